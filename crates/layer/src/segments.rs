@@ -24,10 +24,11 @@ pub trait MakeImage {
 
     /// The page at `lsn`, of which `values` are all the values up to then that this timeline has, or all since one that
     /// stands alone. Values of an earlier life of the page, before a drop or truncation, may be among them: the caller
-    /// knows where the life began. `None` for what has no image.
+    /// knows where the life began. `None` for what has no image, such as a page that a value does not fit: its values stay as they
+    /// are, and none is asked for again before a value stands alone or the life ends.
     ///
     /// # Errors
-    /// A value does not fit the page, or what else the caller says. The merge ends.
+    /// What the caller says. The merge ends.
     fn image(
         &mut self,
         key: &PageKey,
@@ -53,6 +54,8 @@ type Versions = Vec<(Lsn, Value)>;
 pub(crate) struct Segments {
     open: Versions,
     since: SinceImage,
+    /// The open segment got no image. More deltas do not change that, and each attempt would go through all of them again.
+    refused: bool,
     /// Ends of lives that are yet to come.
     ends: Peekable<IntoIter<Lsn>>,
 }
@@ -76,6 +79,7 @@ impl Segments {
         Segments {
             open: Vec::new(),
             since: SinceImage::default(),
+            refused: false,
             ends: ends.into_iter().peekable(),
         }
     }
@@ -131,7 +135,8 @@ impl Segments {
         images: &mut M,
         cut: &mut Cut,
     ) -> Result<(), M::Error> {
-        let Some((lsn, _)) = self.open.last().filter(|_| self.since.is_due(policy)) else {
+        let is_due = !self.refused && self.since.is_due(policy);
+        let Some((lsn, _)) = self.open.last().filter(|_| is_due) else {
             return Ok(());
         };
         let lsn = *lsn;
@@ -140,6 +145,8 @@ impl Segments {
             self.close(lsn, points, cut);
             self.open.push((lsn, Value { kind, body }));
             cut.images += 1;
+        } else {
+            self.refused = true;
         }
         self.since = SinceImage::default();
         Ok(())
@@ -165,6 +172,7 @@ impl Segments {
             bytes => cut.superseded.add_pinned(bytes),
         }
         cut.history.extend(self.open.drain(..).take(kept));
+        self.refused = false;
     }
 }
 

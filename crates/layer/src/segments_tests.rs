@@ -260,6 +260,44 @@ fn whatever_is_read_is_there() {
     }
 }
 
+/// Makes no image, and notes at which LSNs it was asked for one.
+struct Refuse(Vec<u64>);
+
+impl MakeImage for Refuse {
+    type Error = Infallible;
+
+    fn image(&mut self, key: &PageKey, lsn: Lsn, _: &[(Lsn, Value)]) -> Result<Option<Bytes>, Infallible> {
+        self.read(key, lsn)
+    }
+
+    fn read(&mut self, _: &PageKey, lsn: Lsn) -> Result<Option<Bytes>, Infallible> {
+        self.0.push(lsn.0);
+        Ok(None)
+    }
+
+    fn ends(&mut self, _: &PageKey) -> Vec<Lsn> {
+        Vec::new()
+    }
+}
+
+#[test]
+fn an_image_that_was_refused_is_not_asked_for_again_in_its_segment() {
+    let policy = ImagePolicy {
+        deltas: 2,
+        ..ImagePolicy::default()
+    };
+    let rules = (&policy, &ReadPoints::new([(Lsn(0), Lsn::MAX)]));
+    let (mut segments, mut asked) = (Segments::new(vec![Lsn(30)]), Refuse(Vec::new()));
+    let values = "b10 d11 d12 d13 d14 b20 d21 d22 d23 d24 d25 d31 d32 d33 d34";
+    for (lsn, value) in values.split(' ').map(value) {
+        let cut = segments.push((&PageKey::Control, lsn, value), rules, &mut asked);
+        assert_eq!(cut.unwrap().dropped, 0);
+    }
+    let (_, current) = segments.end(&PageKey::Control, rules, &mut asked).unwrap();
+    assert_eq!(text(&current), "i30= d31 d32 d33 d34");
+    assert_eq!(asked.0, [12, 22, 32]);
+}
+
 fn parse_kept(text: &str) -> (Lsn, String, bool) {
     match text.split_once('=') {
         Some((image, body)) => (Lsn(image[1..].parse().unwrap()), body.to_owned(), true),

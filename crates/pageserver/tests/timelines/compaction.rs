@@ -15,9 +15,10 @@ use lakebed_pageserver::timeline::{Identity, Storage, Thresholds, Timeline, Time
 use lakebed_pgtest::{Cluster, temp_dir};
 use lakebed_redo::PageBytes;
 use lakebed_types::{Generation, Lsn, PageKey, TimelineId};
+use lakebed_wal::record::DecodedRecord;
 
 use crate::records::{BLOCKS, Expected, Numbers, ingest, make, make_some, truncated_to};
-use crate::toy::{REL, imported, managers, taken_over};
+use crate::toy::{REL, RMID_OF_CHANGES, imported, lenient_managers, managers, record, taken_over};
 
 /// Small, so that a few thousand records make many partitions.
 fn storage(directory: &Path, store: &BlobStore) -> Storage {
@@ -334,6 +335,48 @@ async fn a_timeline_can_be_taken_back_to_manifests_that_are_kept() {
     let at = again.last_record();
     assert!(at < timeline.last_record());
     check(&again, &back, &[at]);
+}
+
+/// As with a mistake in redo, which a later release corrects.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_page_that_cannot_be_replayed_holds_up_nothing_and_keeps_its_records() {
+    let (cluster, local) = (Cluster::init(), temp_dir());
+    let store = BlobStore::open("memory:").unwrap();
+    let timeline = imported(&cluster.data_dir(), storage(&local.path().join("a"), &store)).await;
+    let [bad, good] = [0, 1].map(|block| PageKey::Rel { rel: REL, block });
+    // Each record writes one more byte of both pages. Nothing is on the first, and so all of them are refused there.
+    ingest(
+        &timeline,
+        &[record(timeline.last_record(), 99, &[(1, b"-")], true)],
+    );
+    let bytes: Vec<u8> = (1..=120).collect();
+    for flushed in bytes.chunks(20) {
+        for byte in flushed {
+            let blocks = [(0, &[*byte][..]), (1, &[*byte][..])];
+            let change = DecodedRecord {
+                rmid: RMID_OF_CHANGES,
+                ..record(timeline.last_record(), 99 + u16::from(*byte), &blocks, false)
+            };
+            ingest(&timeline, &[change]);
+        }
+        timeline.flush().await.unwrap();
+    }
+    let end = timeline.last_record();
+    let (_, cost) = timeline.page_and_cost(&good, end).unwrap();
+    assert_eq!(cost.values, 1, "the flush made an image of the next page");
+
+    timeline.compact().await.unwrap();
+    assert_eq!(timeline.sizes().level0, 0);
+    assert_eq!(timeline.page(&good, end).unwrap()[100..220], bytes);
+    let error = timeline.page(&bad, end).unwrap_err().to_string();
+    assert!(error.contains("there is nothing to change"), "{error}");
+
+    let corrected = Storage {
+        managers: lenient_managers(),
+        ..storage(&local.path().join("b"), &store)
+    };
+    let timeline = taken_over(&timeline, &store, corrected).await;
+    assert_eq!(timeline.page(&bad, end).unwrap()[100..220], bytes);
 }
 
 #[tokio::test]

@@ -61,8 +61,17 @@ impl ResourceManager for Plugin {
 
 /// The plug-ins of a node that knows it.
 pub fn managers() -> Managers {
+    managers_with(false)
+}
+
+/// As [`managers`], but records of [`RMID_OF_CHANGES`] fit pages of zeros too.
+pub fn lenient_managers() -> Managers {
+    managers_with(true)
+}
+
+fn managers_with(changes_take_zeros: bool) -> Managers {
     let mut managers = Managers::default();
-    for (rmid, takes_zeros) in [(RMID, true), (RMID_OF_CHANGES, false)] {
+    for (rmid, takes_zeros) in [(RMID, true), (RMID_OF_CHANGES, changes_take_zeros)] {
         managers.register(rmid, Arc::new(Plugin { takes_zeros })).unwrap();
     }
     managers
