@@ -136,6 +136,24 @@ async fn another_member_takes_over_the_upload() {
     assert!(wal(&home, sample().start, third) == sample().bytes(sample().start, third));
 }
 
+/// It answers the others and takes WAL, so nothing but the lack of progress tells them.
+#[tokio::test(flavor = "multi_thread")]
+async fn wal_is_uploaded_when_the_elected_member_cannot_store_it() {
+    let mut nodes = Nodes::start_with(3, config(1, 3600)).await;
+    let driver = Driver::start(&nodes.addresses, 3, 0);
+    let (start, end) = (sample().start, sample().at_percent(10));
+    driver.commit(sample().at_percent(5)).await;
+    backed_up(&nodes, &[1, 2, 3], sample().at_percent(5)).await;
+    let chosen = uploader(&nodes, 1).unwrap();
+    nodes.down(chosen).await;
+    nodes.up_without_objects(chosen).await;
+    driver.commit(end).await;
+    let others: Vec<u64> = (1..=3).filter(|id| *id != chosen).collect();
+    backed_up(&nodes, &others, end).await;
+    let (home, _) = restored(&nodes, None).await;
+    assert!(wal(&home, start, end) == sample().bytes(start, end));
+}
+
 fn first_segment_is_there(nodes: &Nodes, id: u64) -> bool {
     let number = sample().start.0 / u64::from(SEGMENT);
     let name = format!("{:024X}", (1u128 << 64) + u128::from(number));

@@ -125,14 +125,29 @@ impl Nodes {
     }
 
     pub async fn up(&mut self, id: u64) {
+        self.up_with(id, self.backup.clone()).await;
+    }
+
+    /// Starts a node that can store no object, while the others can.
+    pub async fn up_without_objects(&mut self, id: u64) {
+        let directory = self.home.path().join(format!("no-objects-{id}"));
+        std::fs::create_dir(&directory).unwrap();
+        // A file, where every object needs a directory.
+        std::fs::write(directory.join("tenants"), "").unwrap();
+        let mut backup = self.backup.clone().expect("nodes with object storage");
+        backup["store"] = format!("file://{}", directory.display()).into();
+        self.up_with(id, Some(backup)).await;
+    }
+
+    async fn up_with(&mut self, id: u64, backup: Option<serde_json::Value>) {
         let mut config = serde_json::json!({
             "data_dir": self.data_dir(id),
             "listen": "127.0.0.1:0",
             "node_id": id,
             "scrub": {"interval_ms": 100},
         });
-        if let Some(backup) = &self.backup {
-            config["backup"] = backup.clone();
+        if let Some(backup) = backup {
+            config["backup"] = backup;
         }
         let config: SafekeeperConfig = serde_json::from_value(config).unwrap();
         let safekeeper = Safekeeper::open(config).await.unwrap();
