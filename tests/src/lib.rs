@@ -157,24 +157,23 @@ impl Tier {
         let node = tier.node_table();
         let mut pageservers = Vec::new();
         for number in 1..=shape.shards {
-            let name = format!("pageserver-{number}");
+            let (name, id) = (format!("pageserver-{number}"), 100 + number);
             let text = format!(
-                "{node}[pageserver]\nnode_id = {}\ndata_dir = '{}'\nlisten = '127.0.0.1:{}'\n\
+                "{node}[pageserver]\nnode_id = {id}\ndata_dir = '{}'\nlisten = '127.0.0.1:{}'\n\
                  admin_listen = '127.0.0.1:0'\nstore = '{store}'\nflush_bytes = {}\nlease_s = {}\n",
-                100 + number,
                 path(&name),
                 free_port(),
                 shape.flush_bytes,
                 shape.lease_s
             );
-            pageservers.push((name, text));
+            pageservers.push((name, id, text));
         }
         tier.add_role("controller", "controller", &text);
         for number in 1..=shape.safekeepers {
             tier.add_safekeeper(number);
         }
-        for (name, text) in pageservers {
-            tier.add_role(&name, "pageserver", &text);
+        for (name, id, text) in pageservers {
+            tier.add_node(&name, "pageserver", id, &text);
         }
         tier
     }
@@ -183,7 +182,7 @@ impl Tier {
         format!("[node]\ncontrollers = ['{}']\n", self.controller)
     }
 
-    /// Starts one more safekeeper, `safekeeper-NUMBER`.
+    /// Starts one more safekeeper, `safekeeper-NUMBER`, and waits until the controller knows it.
     pub fn add_safekeeper(&mut self, number: usize) {
         let name = format!("safekeeper-{number}");
         let text = format!(
@@ -193,7 +192,15 @@ impl Tier {
             free_port(),
             self.backup,
         );
-        self.add_role(&name, "safekeeper", &text);
+        self.add_node(&name, "safekeeper", number, &text);
+    }
+
+    /// A node serves before it has registered, and a tenant that is made in between is placed on the others.
+    fn add_node(&mut self, name: &str, role: &str, id: usize, text: &str) {
+        self.add_role(name, role, text);
+        wait_until(&format!("{name} to be registered"), || {
+            self.status("controller")["state"]["nodes"][id.to_string()].is_object()
+        });
     }
 
     fn add_role(&mut self, name: &str, role: &str, text: &str) {

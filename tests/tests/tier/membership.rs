@@ -37,16 +37,6 @@ fn change(tier: &Tier, to: &str) -> Value {
     told
 }
 
-/// Starts one more safekeeper and waits until the controller knows it.
-fn add_safekeeper(tier: &mut Tier, number: usize) {
-    tier.add_safekeeper(number);
-    wait_until("a safekeeper to be registered", || {
-        let status: Value = serde_json::from_str(&tier.client(&["--json", "status"])).expect("a status");
-        let nodes = status["nodes"].as_array().expect("nodes");
-        nodes.iter().any(|node| node["node_id"] == number)
-    });
-}
-
 /// Waits until so many safekeepers have to do with the branch: those who left are free again.
 fn wait_until_only(tier: &Tier, count: usize) {
     wait_until("those who left to be free again", || {
@@ -74,7 +64,7 @@ fn a_safekeeper_is_replaced_under_load() {
     let compute = tier.compute("main", "first");
     prepare(&compute);
     let load = Load::start(&compute);
-    add_safekeeper(&mut tier, 4);
+    tier.add_safekeeper(4);
     let told = change(&tier, "2,3,4");
     assert_eq!(
         (&told["generation"], &told["current"]),
@@ -110,7 +100,7 @@ fn commits_do_not_wait_for_those_who_catch_up() {
     let load = Load::start(&compute);
     let slow = ["safekeeper-4", "safekeeper-5"];
     for (number, name) in (4..).zip(slow) {
-        add_safekeeper(&mut tier, number);
+        tier.add_safekeeper(number);
         tier.pause_role(name);
     }
     let told = safekeepers(&tier, "change", &["--to=3,4,5"]);
@@ -162,7 +152,7 @@ fn who_does_not_catch_up_in_time_does_not_join() {
     let compute = tier.compute("main", "first");
     prepare(&compute);
     let load = Load::start(&compute);
-    add_safekeeper(&mut tier, 4);
+    tier.add_safekeeper(4);
     tier.kill_role("safekeeper-4");
     let refused = tier.refused_client(&[
         "safekeepers",
@@ -205,7 +195,7 @@ fn a_change_may_be_given_up_repeated_and_interrupted() {
     let compute = tier.compute("main", "first");
     prepare(&compute);
     let load = Load::start(&compute);
-    add_safekeeper(&mut tier, 4);
+    tier.add_safekeeper(4);
     tier.kill_role("safekeeper-4");
     for _ in 0..2 {
         let told = safekeepers(&tier, "change", &["--to=2,3,4"]);
@@ -313,7 +303,7 @@ fn a_safekeeper_joins_where_wal_was_removed_and_all_three_are_exchanged() {
     });
     let load = Load::start(&compute);
     for number in 4..=6 {
-        add_safekeeper(&mut tier, number);
+        tier.add_safekeeper(number);
     }
     change(&tier, "4,5,6");
     let status = tier.status("safekeeper-4");
@@ -373,7 +363,7 @@ fn a_change_is_finished_without_a_compute() {
     load.advance(50);
     let records = load.stop(&compute);
     let before = content(&compute);
-    add_safekeeper(&mut tier, 4);
+    tier.add_safekeeper(4);
     tier.kill_role("safekeeper-4");
     safekeepers(&tier, "change", &["--to=2,3,4"]);
     let refused = tier.refused_client(&["safekeepers", "finish", "test", "main"]);
