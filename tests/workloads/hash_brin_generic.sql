@@ -1,15 +1,4 @@
 -- hash: splits with phased allocation of buckets, overflow pages and their reuse, squeezing, dead items
--- (a snapshot of an autovacuum worker would keep dead rows from going)
-ALTER SYSTEM SET autovacuum = off;
-SELECT pg_reload_conf();
-DO $$
-BEGIN
-  PERFORM pg_sleep(0.5);
-  WHILE EXISTS (SELECT FROM pg_stat_activity WHERE backend_type = 'autovacuum worker') LOOP
-    PERFORM pg_sleep(0.05);
-    PERFORM pg_stat_clear_snapshot();
-  END LOOP;
-END $$;
 CREATE TABLE h (k int, n int) WITH (autovacuum_enabled = off);
 CREATE INDEX h_k ON h USING hash (k) WITH (fillfactor = 10);
 INSERT INTO h SELECT i, i FROM generate_series(1, 24000) i;
@@ -94,8 +83,6 @@ INSERT INTO bl SELECT i, i % 100, i % 7 FROM generate_series(2001, 6000) i;
 DELETE FROM bl WHERE a % 3 = 0 OR a BETWEEN 1000 AND 3000;
 VACUUM bl;
 INSERT INTO bl SELECT i, i % 100, i % 7 FROM generate_series(1, 2000) i;
-ALTER SYSTEM RESET autovacuum;
-SELECT pg_reload_conf();
 -- records that name no page
 SELECT length(pg_logical_emit_message(true, 'test', 'in a transaction')::text) > 0;
 SELECT length(pg_logical_emit_message(false, 'test', 'at once')::text) > 0;

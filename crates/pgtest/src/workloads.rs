@@ -1,5 +1,8 @@
 //! SQL that makes the record types of Postgres, shared by the tests of redo, of the pageserver, of `verify-wal` and of
 //! the whole tier. The files are in `tests/workloads`.
+//!
+//! A test that counts on certain records runs these with `autovacuum=off`. A worker that analyzes has a snapshot, and while
+//! it does, `VACUUM` neither removes nor freezes what is newer: no index page goes, and no segment of an SLRU.
 
 /// Heap, B-tree and sequence records, partitions, rewrites of tables, `VACUUM (FREEZE)`.
 pub const DDL: &str = concat!(

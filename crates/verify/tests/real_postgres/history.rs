@@ -42,13 +42,20 @@ impl History {
         })
     }
 
-    /// Runs `load`, without full page writes: images of theirs would take the place of redo.
+    /// Runs `load`, without full page writes: images of theirs would take the place of redo. Autovacuum is off, as
+    /// [`workloads`] need it, until `load` runs [`START_AUTOVACUUM`].
     pub fn of(installation: &Installation, load: impl FnOnce(&Cluster, &Path)) -> History {
         let mut primary = Cluster::init_with(installation, &InitOptions::default());
         let base = primary.copy();
         let tablespace = temp_dir();
         let mut settings = SETTINGS.to_vec();
         settings.push("full_page_writes=off");
+        // Not on the command line, which `ALTER SYSTEM` does not override.
+        fs::write(
+            primary.data_dir().join("postgresql.auto.conf"),
+            "autovacuum = off\n",
+        )
+        .unwrap();
         primary.start(&settings);
         // There are gigabytes of images. Twice as many are written in a thirtieth of the time that pglz may take.
         primary.sql(
@@ -120,6 +127,9 @@ pub fn recover(base: &Cluster, wal: &Path) -> Cluster {
     ]);
     copy
 }
+
+/// For the rest of a [`History`].
+pub const START_AUTOVACUUM: &str = "ALTER SYSTEM SET autovacuum = on; SELECT pg_reload_conf()";
 
 /// Stock recovery would end at the first Gist/DELETE with an image.
 pub const WITHOUT_GIST_IMAGES: &str =

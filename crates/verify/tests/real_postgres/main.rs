@@ -299,7 +299,7 @@ fn rare_records_are_verified() {
         primary.stop(Stop::Clean);
         let base = primary.copy();
         let mut settings = SETTINGS.to_vec();
-        settings.extend(["wal_level=logical", "wal_log_hints=on"]);
+        settings.extend(["wal_level=logical", "wal_log_hints=on", "autovacuum=off"]);
         primary.start(&settings);
         primary.sql(workloads::RARE);
         primary.stop(Stop::Clean);
@@ -463,6 +463,7 @@ fn a_difference_that_stock_recovery_has_too_is_counted_and_not_a_mismatch() {
             "full_page_writes=off",
             "fsync=off",
             "wal_keep_size=1GB",
+            "autovacuum=off",
         ]);
         primary.sql(workloads::GIST_DEAD);
         primary.stop(Stop::Clean);

@@ -17,7 +17,7 @@ use lakebed_wal::page::WalFormat;
 use lakebed_wal::record::{BlockRef, DecodedRecord};
 
 use crate::corpus_writer::CorpusWriter;
-use crate::history::{History, WITHOUT_GIST_IMAGES};
+use crate::history::{History, START_AUTOVACUUM, WITHOUT_GIST_IMAGES};
 use crate::{assert_ok, verified};
 
 /// Redo that goes through the stored form too, and takes note of what it met.
@@ -139,15 +139,19 @@ const ONLY_INDEX_IMAGES: &str = "SET wal_consistency_checking = 'hash,gin,gist,s
 
 fn load(primary: &Cluster, everything: bool) {
     run(primary.client("pgbench").args(["-i", "-q", "-s", "2"]));
+    primary.sql(workloads::DDL);
+    if everything {
+        primary.sql(&format!("{ONLY_INDEX_IMAGES}{}", workloads::INDEXES));
+        primary.sql(&format!("{WITHOUT_GIST_IMAGES}{}", workloads::GIST_DEAD));
+    }
+    // Every kind of record that is asked for has been made. What follows makes them side by side, as chance has it.
+    primary.sql(START_AUTOVACUUM);
     // Every release has pglz, which is slow: for some of the images.
     run(primary
         .client("pgbench")
         .env("PGOPTIONS", "-c wal_compression=pglz")
         .args(["-n", "-c", "4", "-j", "2", "-t", "500"]));
-    primary.sql(workloads::DDL);
     if everything {
-        primary.sql(&format!("{ONLY_INDEX_IMAGES}{}", workloads::INDEXES));
-        primary.sql(&format!("{WITHOUT_GIST_IMAGES}{}", workloads::GIST_DEAD));
         let script = primary.home().join("concurrent.sql");
         let concurrent = format!("{ONLY_INDEX_IMAGES}{}", workloads::CONCURRENT);
         fs::write(&script, concurrent).unwrap();
