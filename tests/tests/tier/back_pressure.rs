@@ -1,5 +1,7 @@
 //! Pageservers that take in less WAL than Postgres writes.
 
+use std::collections::BTreeSet;
+
 use lakebed_pgtest::wait_until;
 use lakebed_tests::{Shape, Tier};
 use postgres::{Client, NoTls};
@@ -8,6 +10,17 @@ use postgres::{Client, NoTls};
 fn commit(session: &mut Client, kilobytes: i32) {
     let message = "select pg_logical_emit_message(true, 'back pressure', repeat('x', $1 * 1024))";
     session.execute(message, &[&kilobytes]).expect("a commit");
+}
+
+/// The shards that a safekeeper has begun to feed.
+fn fed_shards(tier: &Tier) -> BTreeSet<String> {
+    let mut fed = BTreeSet::new();
+    for name in tier.names("safekeeper") {
+        let status = tier.status(&name);
+        let shards = status["timelines"][0]["shards"].as_array().into_iter().flatten();
+        fed.extend(shards.map(|shard| shard["shard"].to_string()));
+    }
+    fed
 }
 
 #[test]
@@ -24,6 +37,8 @@ fn postgres_writes_less_for_a_pageserver_that_stands_still_and_goes_on() {
     let mut session = Client::connect(&compute.url(), NoTls).expect("a session");
     commit(&mut session, 1);
     assert_eq!(behind().1, None);
+    // A compute starts without the feeds, and is not slowed down for a pageserver that has none.
+    wait_until("both shards to be fed", || fed_shards(&tier).len() == 2);
     tier.pause_role("pageserver-1");
     wait_until("Postgres to be slowed down", || {
         commit(&mut session, 256);
