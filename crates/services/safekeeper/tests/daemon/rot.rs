@@ -28,7 +28,15 @@ async fn three_down(end: Lsn, backup: Option<serde_json::Value>) -> Nodes {
     let driver = Driver::start(&nodes.addresses, 3, 0);
     // What is committed last is too little to be worth a control write.
     let last = sample().records.partition_point(|record| record.end < end);
-    driver.commit(sample().records[last - 1].end).await;
+    let before = sample().records[last - 1].end;
+    driver.commit(before).await;
+    // A node that lags would learn both commits at once.
+    for id in 1..=3 {
+        eventually("the commit to be known", async || {
+            nodes.status(id).await.commit_lsn >= before.0
+        })
+        .await;
+    }
     driver.commit(end).await;
     for id in 1..=3 {
         nodes.flushed(id, end).await;
