@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "common",
         "safekeeper",
         "pageserver",
+        "endpoint",
         "controller",
         "raft",
         "supervisor",

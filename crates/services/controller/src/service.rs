@@ -303,6 +303,20 @@ impl v1::controller_server::Controller for Service {
         Ok(Response::new(self.recover(request.into_inner()).await?))
     }
 
+    async fn resolve_endpoint(
+        &self,
+        _: Request<v1::EndpointRef>,
+    ) -> Result<Response<v1::EndpointInfo>, Status> {
+        Err(Status::unimplemented("endpoints"))
+    }
+
+    async fn register_gateway(
+        &self,
+        _: Request<v1::GatewayInfo>,
+    ) -> Result<Response<v1::RegisterGatewayResponse>, Status> {
+        Err(Status::unimplemented("endpoints"))
+    }
+
     async fn get_member(&self, _: Request<v1::GetMemberRequest>) -> Answer<v1::MemberInfo> {
         let raft = self.0.raft_status();
         Ok(Response::new(v1::MemberInfo {

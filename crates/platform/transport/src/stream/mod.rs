@@ -27,6 +27,8 @@ pub mod first;
 pub const PROPOSE: Preamble = Preamble::new(*b"LKBDPRO", 2, "a proposer");
 /// Reads of pages from a pageserver.
 pub const PAGES: Preamble = Preamble::new(*b"LKBDPAG", 2, "a reader of pages");
+/// A client's connection from a gateway to a compute, through the compute's agent.
+pub const TUNNEL: Preamble = Preamble::new(*b"LKBDTUN", 1, "a gateway");
 
 /// A connection is idle for this long before its peer is asked whether it is there.
 const KEEPALIVE: Duration = Duration::from_secs(5);
@@ -128,4 +130,11 @@ pub async fn part(socket: &mut TcpStream, last: &[u8]) {
         io::Result::Ok(())
     };
     let _ = tokio::time::timeout(END_PATIENCE, parting).await;
+}
+
+/// Identifies this process's network stack: processes with equal values share a loopback interface.
+pub fn network_id() -> Option<String> {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let namespace = std::fs::read_link("/proc/self/ns/net").ok()?;
+    Some(format!("{} {}", boot.trim(), namespace.display()))
 }
