@@ -121,6 +121,20 @@ pub async fn keep_reporting(
     stop: CancellationToken,
     on_registered: impl FnOnce() + Send,
 ) -> Result<(), Refused> {
+    keep_negotiating(registration, report, stop, on_registered, |_| {}).await
+}
+
+/// As [`keep_reporting`]. After each heartbeat, calls `on_protocol` with the newest protocol version that every node speaks.
+///
+/// # Errors
+/// A controller refused the node for good.
+pub async fn keep_negotiating(
+    registration: Registration,
+    report: impl Fn() -> Report + Send,
+    stop: CancellationToken,
+    on_registered: impl FnOnce() + Send,
+    on_protocol: impl Fn(u32) + Send,
+) -> Result<(), Refused> {
     let (node_id, mut on_registered) = (registration.node_id, Some(on_registered));
     let (mut sender, mut backoff, mut trouble) =
         (Sender::new(registration), Backoff::new(FIRST_PAUSE, REPEAT), None);
@@ -129,7 +143,8 @@ pub async fn keep_reporting(
             return Ok(());
         };
         let pause = match sent {
-            Ok(()) => {
+            Ok(protocol) => {
+                on_protocol(protocol);
                 if trouble.take().is_some() {
                     tracing::info!(node_id, "registered with the controllers again");
                 }
@@ -163,7 +178,10 @@ pub async fn keep_reporting(
 /// # Errors
 /// What the last controller said. `FailedPrecondition` and `InvalidArgument` are final.
 pub async fn register(registration: &Registration) -> Result<(), Status> {
-    Sender::new(registration.clone()).send(Report::default()).await
+    Sender::new(registration.clone())
+        .send(Report::default())
+        .await
+        .map(drop)
 }
 
 fn is_final(status: &Status) -> bool {
@@ -188,7 +206,7 @@ impl Sender {
         }
     }
 
-    async fn send(&mut self, report: Report) -> Result<(), Status> {
+    async fn send(&mut self, report: Report) -> Result<u32, Status> {
         let registration = &self.registration;
         let request = RegisterNodeRequest {
             node_id: registration.node_id,
@@ -222,7 +240,7 @@ impl Sender {
         if let Some(told) = response.state.filter(is_news) {
             self.seen = Some(told);
         }
-        Ok(())
+        Ok(response.protocol)
     }
 
     async fn send_to(

@@ -264,6 +264,21 @@ impl Acceptor {
         Ok(())
     }
 
+    /// Where the WAL here would end under another history; `None` if that is another timeline's.
+    pub fn kept_under(&self, other: &TermHistory) -> Option<Lsn> {
+        let own = &self.state.term_history;
+        if !own.predates(other) {
+            return own.common_point(self.write, other);
+        }
+        // The point of divergence was folded. Only committed WAL is certain to be in both logs.
+        let certain = if self.broken.is(Mutation::KeepTailBeforeFold) {
+            self.write
+        } else {
+            self.state.commit
+        };
+        Some(other.entries().get(1).map_or(certain, |next| certain.min(next.1)))
+    }
+
     fn in_order(&self) -> bool {
         let s = &self.state;
         s.truncate <= s.backup && s.backup <= s.commit && s.commit <= self.flush && self.flush <= self.write

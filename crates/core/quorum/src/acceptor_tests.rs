@@ -79,6 +79,7 @@ fn rule_1_generation_and_identity() {
         commit: Lsn(100),
         truncate: Lsn(50),
         timeline_start: Lsn(50),
+        may_fold: true,
     };
     let refused = |refusal| Body::Refused(refusal);
     for (generation, ids, system_id, want) in [
@@ -140,7 +141,11 @@ fn rule_4_truncates_before_the_history_and_never_below_commit() {
         (&[(0, 50), (2, 100), (3, 150), (4, 200)], 200, Ok(200)),
         (&[(0, 50), (2, 100), (4, 140)], 150, Err(Refusal::History)),
         (&[(0, 50), (2, 100), (3, 150)], 200, Err(Refusal::History)),
-        (&[(1, 50), (4, 140)], 50, Err(Refusal::NoCommonHistory)),
+        (&[(0, 58), (4, 140)], 50, Err(Refusal::NoCommonHistory)),
+        // Folded up to a term that is known here, and up to one that is not.
+        (&[(2, 50), (4, 140)], 140, Ok(140)),
+        (&[(1, 50), (4, 140)], 50, Ok(100)),
+        (&[(1, 50), (4, 90)], 50, Err(Refusal::BelowCommit(Lsn(100)))),
         (&[(0, 50), (4, 90)], 90, Err(Refusal::BelowCommit(Lsn(100)))),
     ] {
         let mut a = acceptor();

@@ -1,6 +1,6 @@
 //! The safekeeper quorum as a pure core: no IO, no clock, no random numbers.
 //!
-//! * [`history`]: which term wrote which range of the WAL, and where two histories part.
+//! * [`history`]: which term wrote which range of the WAL, where two histories part, and how old terms are folded.
 //! * [`membership`]: who counts, also while the set of acceptors changes (both sets must agree).
 //! * [`message`]: what travels between a proposer and an acceptor.
 //! * [`acceptor`]: one safekeeper's decisions for one timeline.

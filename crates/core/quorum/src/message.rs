@@ -109,6 +109,9 @@ pub enum Body {
         truncate: Lsn,
         /// Start of the timeline.
         timeline_start: Lsn,
+        /// Whether the history may be [folded](TermHistory::folded). A driver clears it while some safekeeper cannot
+        /// handle that.
+        may_fold: bool,
     },
     /// Promise given.
     Voted {

@@ -73,11 +73,15 @@ pub enum Mutation {
     WaitForLearners,
     /// Rule 10: the controller lets learners join before they have caught up.
     JoinBeforeCaughtUp,
+    /// Rule 3: terms are folded although their WAL is not known to be committed.
+    FoldUncommitted,
+    /// Rule 4: a log that predates a fold keeps WAL that is not known to be committed.
+    KeepTailBeforeFold,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Mutation; 33] = [
+    pub const ALL: [Mutation; 35] = [
         Mutation::VoteWithoutDurableTerm,
         Mutation::VoteWithoutWalFlush,
         Mutation::VoteTwice,
@@ -111,6 +115,8 @@ impl Mutation {
         Mutation::LearnerCounts,
         Mutation::WaitForLearners,
         Mutation::JoinBeforeCaughtUp,
+        Mutation::FoldUncommitted,
+        Mutation::KeepTailBeforeFold,
     ];
 }
 

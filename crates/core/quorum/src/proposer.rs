@@ -55,6 +55,8 @@ pub struct Config {
     pub chunk_bytes: u64,
     /// WAL on its way to one acceptor, not yet flushed there; a single record may exceed it.
     pub in_flight_bytes: u64,
+    /// A history of more than twice this many terms is [folded](TermHistory::folded) to this many; `None`: never.
+    pub kept_terms: Option<usize>,
 }
 
 /// What a proposer reacts to.
@@ -607,9 +609,18 @@ impl Proposer {
         }
         peer.heard_ms = Some(self.now_ms);
         match msg.body {
-            Body::Greeted { history, flush, .. } => {
+            Body::Greeted {
+                history,
+                flush,
+                commit,
+                may_fold,
+                ..
+            } => {
                 if peer.link != Link::Greeting {
                     return Vec::new();
+                }
+                if self.config.kept_terms.is_some() {
+                    (peer.commit, peer.forbids_fold) = (commit, !may_fold);
                 }
                 (peer.link, peer.term, peer.log) = (Link::Greeted, msg.term, Some((history, flush)));
                 self.greeted(from)

@@ -38,6 +38,7 @@ impl Bench {
             election_ms: 3000,
             chunk_bytes: 40,
             in_flight_bytes: 60,
+            kept_terms: Some(2),
         };
         Bench {
             core: Proposer::new(config, Term(0), 0),
@@ -64,6 +65,7 @@ impl Bench {
             commit: Lsn(50),
             truncate: Lsn(50),
             timeline_start: Lsn(50),
+            may_fold: true,
         };
         self.says(node, term, body)
     }
@@ -196,7 +198,7 @@ fn rules_3_and_4_the_later_log_term_beats_the_longer_log() {
     assert_eq!(commons, [(1, 60), (2, 200)]);
     // Another timeline's WAL is named, not passed over.
     b.core.handle(Input::Connected(NodeId(3)));
-    let commands = b.greets(3, 1, &[(1, 50)], 100);
+    let commands = b.greets(3, 1, &[(0, 58)], 100);
     let rejected = Command::Rejected {
         acceptor: NodeId(3),
         refusal: Refusal::NoCommonHistory,
@@ -613,4 +615,32 @@ fn rule_10_nobody_is_spare_in_another_configuration() {
     let membership = members(2, &[1, 2, 3], Some(&[1, 2, 4]));
     b.core.handle(Input::Reconfigure { membership });
     assert_eq!(b.core.spare(), None);
+}
+
+#[test]
+fn a_long_history_is_folded_below_the_donors_commit_unless_an_acceptor_forbids_it() {
+    let log = [(0, 50), (1, 50), (2, 80), (3, 120), (4, 160)];
+    for (commit, may_fold, first) in [(200, true, 2), (100, true, 1), (200, false, 0)] {
+        let mut b = Bench::new();
+        // Node 2 is the donor.
+        for (node, flush, commit, may_fold) in [(1, 190, 190, may_fold), (2, 200, commit, true)] {
+            b.core.handle(Input::Connected(NodeId(node)));
+            let body = Body::Greeted {
+                history: history(&log),
+                flush: Lsn(flush),
+                commit: Lsn(commit),
+                truncate: Lsn(50),
+                timeline_start: Lsn(50),
+                may_fold,
+            };
+            b.says(node, 4, body);
+        }
+        b.votes(1, 5, &log, 190);
+        b.votes(2, 5, &log, 200);
+        let won = b.core.history().unwrap();
+        assert_eq!(
+            (won.first(), won.last()),
+            ((Term(first), Lsn(50)), (Term(5), Lsn(200)))
+        );
+    }
 }

@@ -30,7 +30,7 @@ fn an_offer_names_only_terms_that_wrote_committed_wal() {
 #[test]
 fn what_is_lacking_is_told_from_both_histories() {
     type Row = (&'static [(u64, u64)], u64, Result<Lack, Refusal>);
-    let table: [Row; 10] = [
+    let table: [Row; 11] = [
         (&[(0, 50)], 100, Ok(Lack::Nothing)),
         (&[(0, 50), (2, 100)], 140, Ok(Lack::Commit(Lsn(140)))),
         (&[(0, 50), (2, 100), (3, 150)], 200, Ok(Lack::Commit(Lsn(200)))),
@@ -54,7 +54,9 @@ fn what_is_lacking_is_told_from_both_histories() {
         // The same last term cannot have begun in two places.
         (&[(0, 50), (3, 100)], 240, Err(Refusal::History)),
         (&[(0, 50), (5, 80)], 240, Err(Refusal::BelowCommit(Lsn(100)))),
-        (&[(1, 50)], 240, Err(Refusal::NoCommonHistory)),
+        (&[(0, 58)], 240, Err(Refusal::NoCommonHistory)),
+        // The offer has folded every term that is known here.
+        (&[(7, 50), (8, 220)], 240, Ok(Lack::History(Lsn(100)))),
     ];
     for (entries, commit, lack) in table {
         assert_eq!(

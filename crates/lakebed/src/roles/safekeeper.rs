@@ -8,10 +8,11 @@ use std::time::Duration;
 use anyhow::Context;
 use lakebed_admin::{Health, StatusSource, telemetry};
 use lakebed_blobstore::{BlobStore, paths};
-use lakebed_control_client::registration::{Registration, Report, keep_reporting, stored_incarnation};
+use lakebed_control_client::registration::{Registration, Report, keep_negotiating, stored_incarnation};
 use lakebed_fs::permissions::make_private;
 use lakebed_proto::v1;
 use lakebed_safekeeper::{Safekeeper, SafekeeperConfig};
+use lakebed_transport::version::OLDEST_PROTOCOL;
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 
@@ -81,6 +82,11 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
     };
     let (ready, listening) = oneshot::channel();
     let peers = safekeeper.peers().clone();
+    if !node.controllers.is_empty() {
+        safekeeper.set_tier_protocol(OLDEST_PROTOCOL);
+    }
+    let negotiating = safekeeper.clone();
+    let on_protocol = move |version| negotiating.set_tier_protocol(version);
     let mut serving = tokio::spawn(safekeeper.serve(shutdown.clone(), ready));
     let Ok(address) = listening.await else {
         return serving.await.context("serving")?;
@@ -114,7 +120,7 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
     tokio::select! {
         served = &mut serving => served.context("serving")?,
         () = superseded.cancelled() => anyhow::bail!(SUPERSEDED),
-        registered = keep_reporting(registration, report, shutdown, on_registered) => {
+        registered = keep_negotiating(registration, report, shutdown, on_registered, on_protocol) => {
             registered?;
             serving.await.context("serving")?
         }

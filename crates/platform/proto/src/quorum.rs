@@ -180,6 +180,7 @@ pub fn response(wire: v1::AcceptorMessage) -> Result<Response, InvalidMessage> {
                 commit: Lsn(greeting.commit_lsn),
                 truncate: Lsn(greeting.truncate_lsn),
                 timeline_start: Lsn(greeting.start_lsn),
+                may_fold: greeting.may_fold,
             };
             response(generation, greeting.term, body)
         }

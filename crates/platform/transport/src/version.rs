@@ -6,7 +6,7 @@
 //! | version | adds |
 //! |---|---|
 //! | 1 | the first release |
-//! | 2 | health in heartbeats, controller state format 4 |
+//! | 2 | health in heartbeats, controller state format 4, folded term histories |
 
 /// The newest version that this program speaks.
 pub const PROTOCOL: u32 = 2;

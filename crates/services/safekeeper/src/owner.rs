@@ -56,7 +56,7 @@ const MAX_BATCH_OPERATIONS: usize = 256;
 /// A proposer is told this often how far shards are: it looks at their progress over seconds.
 const SHARDS_EVERY: Duration = Duration::from_millis(100);
 
-/// A history of more terms is told: each start of a compute that writes adds one, so there are months left.
+/// A longer history is logged. Only proposers that may not fold it, as during an upgrade, let it grow so far.
 const MANY_TERMS: usize = MAX_HISTORY_ENTRIES / 2;
 
 struct Waiting {
@@ -436,7 +436,7 @@ impl Owner {
         let term = *term;
         let state = self.acceptor.state();
         let (_, write) = self.acceptor.ends();
-        let common = state.term_history.common_point(write, history);
+        let common = self.acceptor.kept_under(history);
         let mut end = self.intake.boundary();
         // Other histories are refused by the core before they cut anything.
         if let Some(common) = common
@@ -466,7 +466,7 @@ impl Owner {
             tracing::warn!(
                 entries,
                 most = MAX_HISTORY_ENTRIES,
-                "the term history is nearing its limit: create a branch of this one and switch to it"
+                "the term history is nearing its limit: upgrade every safekeeper and compute, so that old terms are folded"
             );
         }
         if applied && self.acceptor.ends().1 == end.lsn {

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use lakebed_quorum::acceptor::Durable;
 use lakebed_quorum::history::TermHistory;
 use lakebed_quorum::membership::Membership;
 use lakebed_transport::server::GrpcServer;
+use lakebed_transport::version::PROTOCOL;
 use lakebed_types::{Generation, Lsn, NodeId, Term};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
@@ -52,6 +54,8 @@ const END_GRACE: Duration = Duration::from_secs(5);
 const KEEPALIVE: Duration = Duration::from_secs(5);
 /// Room in a message for what is not WAL.
 const MESSAGE_OVERHEAD_BYTES: usize = 1 << 20;
+/// The protocol version that introduced folded term histories.
+const FOLDING_PROTOCOL: u32 = 2;
 
 /// Serves until `shutdown`; tells the address once requests are answered.
 pub async fn run(
@@ -77,6 +81,8 @@ pub struct Safekeeper {
     /// Where the other safekeepers are.
     peers: Arc<Peers>,
     scrub: scrub::Passes,
+    /// The newest protocol version that every node speaks.
+    tier_protocol: AtomicU32,
     ending: CancellationToken,
     /// Streams that are being served, and changes that go on without whoever asked for them.
     streams: TaskTracker,
@@ -121,10 +127,21 @@ impl Safekeeper {
                     .unwrap_or_default(),
                 backup,
                 scrub: scrub::Passes::default(),
+                tier_protocol: AtomicU32::new(PROTOCOL),
                 ending: CancellationToken::new(),
                 streams: TaskTracker::new(),
             }))
         })
+    }
+
+    /// Records the newest protocol version that every node speaks. The default is this program's own.
+    pub fn set_tier_protocol(&self, version: u32) {
+        self.tier_protocol.store(version, Ordering::Relaxed);
+    }
+
+    /// Whether proposers may fold term histories. A safekeeper of the first release would refuse the result.
+    pub(crate) fn may_fold(&self) -> bool {
+        self.tier_protocol.load(Ordering::Relaxed) >= FOLDING_PROTOCOL
     }
 
     /// Answers gRPC and proposers until `shutdown`, then ends every timeline. Tells the address once requests are answered.

@@ -93,7 +93,7 @@ pub(crate) fn membership(wire: Option<&v1::Membership>) -> Result<Membership, In
 fn history(wire: &[v1::TermStart]) -> Result<TermHistory, InvalidMessage> {
     if wire.len() > MAX_HISTORY_ENTRIES {
         let reason = format!(
-            "more than {MAX_HISTORY_ENTRIES} entries: create a branch of this one, which starts a new term history"
+            "more than {MAX_HISTORY_ENTRIES} entries: upgrade every safekeeper and this proposer, which then folds old terms"
         );
         return Err(invalid("history", reason));
     }
@@ -233,6 +233,7 @@ pub(crate) fn answer(answer: Answer, node_id: u64) -> v1::AcceptorMessage {
             commit,
             truncate,
             timeline_start,
+            may_fold,
         } => Message::Greeting(v1::AcceptorGreeting {
             protocol_version: PROTOCOL_VERSION,
             node_id,
@@ -244,6 +245,7 @@ pub(crate) fn answer(answer: Answer, node_id: u64) -> v1::AcceptorMessage {
             truncate_lsn: truncate.0,
             start_lsn: timeline_start.0,
             codec: lakebed_walcodec::stream::VERSION.into(),
+            may_fold,
         }),
         Body::Voted {
             history,

@@ -423,3 +423,13 @@ fn the_newest_whole_segment_never_expires() {
         [objects[0].0]
     );
 }
+
+#[test]
+fn wal_is_kept_from_the_lowest_commit_of_a_working_member() {
+    let stopped = Report {
+        works: false,
+        ..report(3, 0)
+    };
+    let reports = [report(1, 100), report(2, 60), stopped];
+    assert_eq!(refetched_from(&reports), Some(Lsn(60)));
+}

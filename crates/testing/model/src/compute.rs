@@ -23,6 +23,7 @@ impl Compute {
             lease_ms: NEVER_MS,
             heartbeat_ms: 1,
             election_ms: NEVER_MS,
+            kept_terms: None,
             chunk_bytes: 64,
             in_flight_bytes: 64,
         };

@@ -63,6 +63,8 @@ impl World {
             election_ms: 1000,
             chunk_bytes: 64,
             in_flight_bytes: 256,
+            // Proposers that fold eagerly, late and never share a timeline, as during an upgrade.
+            kept_terms: [Some(0), Some(0), Some(1), None][self.rng.index(4)],
         };
         let h = &mut self.hosts[host];
         let mut core = Proposer::new(config, h.floor, self.now + h.clock_ms);

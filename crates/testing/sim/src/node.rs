@@ -63,6 +63,9 @@ impl World {
         request: Request,
         stream: Option<usize>,
     ) -> Checked {
+        if let (Request::Elected { history, .. }, Some(acceptor)) = (&request, &self.nodes[n].acceptor) {
+            self.report.logs_older_than_a_fold += u64::from(acceptor.state().term_history.predates(history));
+        }
         self.node_input(n, Input::Request { from, request }, stream)
     }
 

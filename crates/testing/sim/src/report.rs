@@ -30,6 +30,7 @@ counters! {
     appends,
     commits,
     truncations,
+    logs_older_than_a_fold,
     crashes,
     power_cuts,
     torn_tails,

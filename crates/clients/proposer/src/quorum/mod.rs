@@ -46,6 +46,8 @@ const ELECTION: Duration = Duration::from_secs(5);
 const ELECTION_PAUSE_MS: std::ops::Range<u64> = 50..400;
 /// WAL on its way to one safekeeper.
 const IN_FLIGHT_BYTES: u64 = 16 << 20;
+/// Terms that remain after a fold. Twice as many still fit in one block of a control file.
+const KEPT_TERMS: usize = 64;
 /// Events that wait for the task.
 const EVENTS: usize = 1024;
 /// Answers to what was asked beside the streams that wait for it.
@@ -247,6 +249,7 @@ async fn attempt(
         election_ms: ELECTION.as_millis() as u64,
         chunk_bytes: executor::CHUNK_BYTES,
         in_flight_bytes: IN_FLIGHT_BYTES,
+        kept_terms: Some(KEPT_TERMS),
     };
     let (sender, mut events) = mpsc::channel(EVENTS);
     let (answer, mut answers) = mpsc::channel(ANSWERS);

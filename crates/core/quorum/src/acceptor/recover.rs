@@ -71,8 +71,10 @@ impl Acceptor {
     /// wrote here, or what is known here to be committed; one of the two nodes is damaged and somebody must look at it.
     pub fn lack(&self, offer: &Offer) -> Result<Lack, Refusal> {
         let own = &self.state.term_history;
-        let common = own.common_point(self.write, &offer.history);
-        let common = common.ok_or(Refusal::NoCommonHistory)?;
+        if offer.history.predates(own) {
+            return Ok(Lack::Nothing);
+        }
+        let common = self.kept_under(&offer.history).ok_or(Refusal::NoCommonHistory)?;
         if offer.commit <= common {
             let known = offer.commit.min(self.flush);
             return Ok(if known > self.state.commit {
@@ -85,10 +87,13 @@ impl Acceptor {
             return Err(Refusal::BelowCommit(self.state.commit));
         }
         let (mine, theirs) = (own.entries(), offer.history.entries());
-        let knows_terms = mine.starts_with(theirs) || self.broken.is(Mutation::RecoverKeepsHistory);
+        let shared = own.last_shared(&offer.history);
+        let known = shared.filter(|(_, last)| last + 1 == theirs.len());
+        let knows_terms = known.is_some() || self.broken.is(Mutation::RecoverKeepsHistory);
         let (begin, end) = (common, offer.commit);
         // A later term than the offer's last begins with everything that the offer has.
-        let later = mine.get(theirs.len()).is_none_or(|next| next.1 >= end);
+        let next = known.and_then(|(last, _)| mine.get(last + 1));
+        let later = next.is_none_or(|next| next.1 >= end);
         if common == self.write && knows_terms && later {
             return Ok(Lack::Wal { begin, end });
         }

@@ -110,6 +110,7 @@ impl Acceptor {
             commit: s.commit,
             truncate: s.truncate,
             timeline_start: s.timeline_start,
+            may_fold: true,
         };
         // Term and history leave as well, so every control write under way is waited for.
         commands.push(self.reply(from, body, When::AfterBoth(self.seq, self.write)));
@@ -163,9 +164,10 @@ impl Acceptor {
         if self.state.term_history.last().0 == term {
             return self.elected_again(from, term, &history);
         }
-        let own = self.state.term_history.common_point(self.write, &history);
-        let mut own = own.ok_or(Refusal::NoCommonHistory)?;
-        if own != common {
+        let mine = &self.state.term_history;
+        let mut own = self.kept_under(&history).ok_or(Refusal::NoCommonHistory)?;
+        // A history that predates this one lacks committed WAL: its proposer has been superseded.
+        if mine.common_point(self.write, &history) != Some(common) || history.predates(mine) {
             return Err(Refusal::History);
         }
         if self.broken.is(Mutation::TruncateBelowCommit) {

@@ -92,9 +92,9 @@ impl Proposer {
             return Vec::new();
         };
         let (donor, start) = (*donor, *start);
-        // Terms that wrote nothing into the donor's WAL are left out: each attempt to start would lengthen the history
-        // for ever. They started where this one does, so any log parts from this one where it did with them.
-        let written = history.below(start);
+        // Terms that wrote nothing into the donor's WAL are left out: each attempt to start would lengthen the history,
+        // and nothing would be committed to fold it. They started where this one does, so any log parts from this one where it did with them.
+        let written = self.fold(history.below(start), donor, start);
         let entries = written.entries().iter().copied().chain([(term, start)]);
         let Ok(history) = TermHistory::new(entries.collect()) else {
             return Vec::new();
@@ -112,6 +112,19 @@ impl Proposer {
         let waiting: Vec<_> = waiting.map(|p| *p.0).collect();
         commands.extend(waiting.into_iter().flat_map(|id| self.announce(id)));
         commands
+    }
+
+    /// Folds the donor's history when it is long. Only the donor's own commit LSN is known to describe the donor's log.
+    fn fold(&self, history: TermHistory, donor: NodeId, start: Lsn) -> TermHistory {
+        let (Some(keep), Some(donor)) = (self.config.kept_terms, self.peers.get(&donor)) else {
+            return history;
+        };
+        let is_long = history.entries().len() > keep.saturating_mul(2);
+        if !is_long || self.peers.values().any(|peer| peer.forbids_fold) {
+            return history;
+        }
+        let unchecked = self.broken.is(Mutation::FoldUncommitted);
+        history.folded(if unchecked { start } else { donor.commit }, keep)
     }
 
     /// Rule 4: the history goes first, with the point where this acceptor's log parts from it.

@@ -68,6 +68,9 @@ pub(super) struct Peer {
     /// Its promised term and its log, as it last told.
     pub(super) term: Term,
     pub(super) log: Option<(TermHistory, Lsn)>,
+    /// From its greeting, if this proposer folds histories.
+    pub(super) commit: Lsn,
+    pub(super) forbids_fold: bool,
     /// Its vote in this term.
     pub(super) vote: Option<(TermHistory, Lsn)>,
     /// Flush reported after this term's Elected was applied under this generation; never an older one.

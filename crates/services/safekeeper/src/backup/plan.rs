@@ -205,6 +205,13 @@ pub fn unneeded(members: &BTreeSet<NodeId>, reports: &[Report], segment_bytes: u
         .min()
 }
 
+/// The lowest LSN from which a working member may fetch WAL again: one whose log predates a folded term history keeps only
+/// what it knows to be committed.
+pub fn refetched_from(reports: &[Report]) -> Option<Lsn> {
+    let working = reports.iter().filter(|report| report.works);
+    working.map(|report| report.commit).min()
+}
+
 /// Every shard, as its newest owner told last. `None` until every member has reported (one that is silent may know of
 /// a newer owner of a shard), and every shard of every count that is being fed has told.
 ///

@@ -271,6 +271,7 @@ impl Look<'_> {
         if known.expiry_is_due(self.backup)
             && let Some(unneeded) = plan::unneeded(&members, &reports, state.segment_bytes)
         {
+            let unneeded = plan::refetched_from(&reports).map_or(unneeded, |from| from.min(unneeded));
             let next = match elected == Some(self.node) {
                 true => self.expire(unneeded).await?,
                 false => Expiry::Never,

@@ -12,7 +12,7 @@
 //! | 60..68 | membership generation |
 //! | then | count (4 bytes) and node ids (8 each) of the set in force |
 //! | then | the same for the set that is to follow; count `0xffffffff` when there is none |
-//! | then | count (4 bytes) and entries (term, start LSN: 16 bytes) of the term history |
+//! | then | count (4 bytes) and entries (term, start LSN: 16 bytes) of the [term history](lakebed_quorum::history) |
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -34,7 +34,7 @@ pub const FORMAT_VERSION: u32 = 2;
 pub const FILE_NAMES: [&str; 2] = ["control", "control-copy"];
 /// Most members of one set; more is a mistake.
 pub const MAX_MEMBERS: usize = 64;
-/// Most entries of a term history, so that the file stays below its bound.
+/// Most entries of a term history, so that the file stays below its bound. Proposers fold a history long before.
 pub const MAX_HISTORY_ENTRIES: usize = 60_000;
 
 const NO_SET: u32 = u32::MAX;

@@ -71,7 +71,7 @@ pub(crate) async fn greet(safekeeper: Arc<Safekeeper>, mut socket: TcpStream) {
     let Some(working) = &timeline.working else {
         return refuse(&mut socket, &stopped_status(&timeline)).await;
     };
-    let pack = Pack::new(safekeeper.config().node_id, shorten);
+    let pack = Pack::new(safekeeper.config().node_id, safekeeper.may_fold(), shorten);
     let socket = match socket.into_std() {
         Ok(socket) => socket,
         Err(error) => return tracing::warn!(%error, "a proposer's connection is lost"),

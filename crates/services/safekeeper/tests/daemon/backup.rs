@@ -12,6 +12,7 @@ use tempfile::TempDir;
 
 use crate::driver::Driver;
 use crate::feeding::{Feed, expected, routed};
+use crate::folding::start_often;
 use crate::node::{Nodes, TENANT, TIMELINE, create_request, eventually, timeline_ref};
 use crate::sample::{SEGMENT, sample};
 
@@ -112,6 +113,29 @@ async fn committed_wal_is_uploaded_by_one_and_comes_back_byte_for_byte() {
     assert!(!read.is_empty() && read == sample().bytes(at, Lsn(at.0 + read.len() as u64)));
     let gap = archive(&nodes).read(&mut reader, end).await.unwrap_err();
     assert!(gap.to_string().contains("object storage has no WAL at"), "{gap}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_timeline_with_folded_terms_is_restored_and_written_again() {
+    let mut nodes = Nodes::start_with(1, config(1, 3600)).await;
+    let (start, end) = (sample().start, start_often(&nodes, 1, 1..16).await);
+    backed_up(&nodes, &[1], end).await;
+    let early = sample().at_percent(2);
+    let (home, state) = restored(&nodes, Some(early)).await;
+    assert_eq!(state.commit, early);
+    timeline::load(home.path(), early).unwrap();
+
+    nodes.down(1).await;
+    std::fs::remove_dir_all(nodes.timeline_dir(1)).unwrap();
+    std::fs::create_dir(nodes.timeline_dir(1)).unwrap();
+    let state = restore(&archive(&nodes), &nodes.timeline_dir(1), None)
+        .await
+        .unwrap()
+        .state;
+    assert!(state.term_history.first().0.0 > 0, "{state:?}");
+    nodes.up(1).await;
+    let last = start_often(&nodes, 1, 16..18).await;
+    assert!(nodes.read(1, start, last, 0).await.unwrap() == sample().bytes(start, last));
 }
 
 #[tokio::test(flavor = "multi_thread")]

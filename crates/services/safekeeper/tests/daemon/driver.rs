@@ -23,6 +23,7 @@ use crate::stream::framed;
 /// Small pieces, and many of them on their way.
 const CHUNK_BYTES: u64 = 20_000;
 const IN_FLIGHT_BYTES: u64 = 1 << 20;
+pub const KEPT_TERMS: usize = 4;
 
 /// What a proposer achieved.
 #[derive(Clone, Debug, Default)]
@@ -83,6 +84,7 @@ impl Driver {
             election_ms: 60_000,
             chunk_bytes: CHUNK_BYTES,
             in_flight_bytes: IN_FLIGHT_BYTES,
+            kept_terms: Some(KEPT_TERMS),
         };
         let proposing = Proposing {
             core: Proposer::new(config, Term(floor), 0),

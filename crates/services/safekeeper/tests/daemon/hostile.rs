@@ -45,7 +45,7 @@ async fn proposers_are_refused_by_kind() {
     assert_eq!(stream.refused(unelected).await, (RefusalKind::NotElected, 0));
     assert!(matches!(stream.ask(vote(3)).await, Ok(Answer::Vote(_))));
     assert_eq!(stream.refused(vote(3)).await, (RefusalKind::Term, 3));
-    let foreign = elected(&[(1, start), (3, start)], start);
+    let foreign = elected(&[(0, end), (3, end)], start);
     assert_eq!(stream.refused(foreign).await, (RefusalKind::NoCommonHistory, 0));
     let history = elected(&[(0, start), (3, start)], start);
     assert!(matches!(stream.ask(history).await, Ok(Answer::Elected(_))));

@@ -175,6 +175,11 @@ impl Nodes {
         }
     }
 
+    /// Reports the protocol version of the whole tier to a node, as a controller would.
+    pub fn set_tier_protocol(&self, id: u64, version: u32) {
+        self.running[&id].safekeeper.set_tier_protocol(version);
+    }
+
     /// What a node tells people.
     pub fn status_json(&self, id: u64) -> serde_json::Value {
         self.running[&id].safekeeper.status_json()
