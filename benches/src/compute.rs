@@ -66,6 +66,8 @@ impl Compute {
             format!("--pg-port={port}"),
             format!("--admin-listen=127.0.0.1:{admin_port}"),
             format!("--run-as={}", tier.run_as),
+            // Benchmarks restart a compute to make it cold.
+            "--prewarm=off".to_owned(),
             "--stop-with-parent".to_owned(),
         ]);
         command.args(arguments);

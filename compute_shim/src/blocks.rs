@@ -252,6 +252,11 @@ fn present(file: File, block: u32, end: u32, call: Option<Call>) -> Result<Word,
     loop {
         let word = load(file, block);
         match word.state() {
+            State::Present if word.is_unread() => {
+                let (place, read) = (file.region.word(file.of.slot, block), word.with_unread(false));
+                // The word is loaded again whether or not this wins.
+                let _ = place.compare_exchange(word.bits(), read.bits(), Ordering::AcqRel, Ordering::Relaxed);
+            }
             State::Present => return Ok(word),
             State::Absent => fill_run(file, block, end, call)?,
             State::Busy if patience.is_stalled() && call.is_some_and(interrupt::can_abandon) => {

@@ -61,6 +61,10 @@ impl Compute {
         if !more.iter().any(|argument| argument.starts_with("--lease-ms")) {
             arguments.push("--lease-ms=60000".to_owned());
         }
+        // Many tests need a cold compute. The first release has no such option.
+        if programs == crate::build_dir() && !more.iter().any(|argument| argument.starts_with("--prewarm")) {
+            arguments.push("--prewarm=off".to_owned());
+        }
         arguments.extend(more.iter().map(|&argument| argument.to_owned()));
         let name = directory
             .file_name()

@@ -26,7 +26,7 @@ use observe::{connect, execute};
 /// Autovacuum would make sizes depend on timing.
 const CONFIGURATION: &str = "autovacuum = off\nshared_buffers = 3MB\njit = off\n";
 const STOCK: &[&str] = &["fsync=off"];
-const COMPUTE: &[&str] = &["--local-cache=4MiB"];
+const COMPUTE: &[&str] = &["--local-cache=4MiB", "--prewarm=on"];
 /// Values that a sequence logs ahead (`SEQ_LOG_VALS`), and so may skip in a crash.
 const LOGGED_AHEAD: i64 = 32;
 /// Missing rows would mean a page read as zeros; a wrong sum alone, an old version of a page.

@@ -38,6 +38,7 @@ mod operator_mistakes;
 mod package;
 mod pageserver_loss;
 mod pageserver_outage;
+mod prewarm;
 mod regression_suite;
 mod released_data;
 mod settings;

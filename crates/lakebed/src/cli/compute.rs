@@ -53,6 +53,9 @@ pub struct ComputeRunArgs {
     /// Under load, delay WAL by a few milliseconds for a safekeeper that the quorum does not need.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL", value_parser = clap::builder::BoolishValueParser::new())]
     pub spare_safekeeper: bool,
+    /// After the start, fetch the pages that the branch's previous computes used.
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL", value_parser = clap::builder::BoolishValueParser::new())]
+    pub prewarm: bool,
     #[command(flatten)]
     pub server: ServerArgs,
     /// Exit when the parent process exits.

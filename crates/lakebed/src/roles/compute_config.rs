@@ -68,6 +68,7 @@ pub fn resolve(args: ComputeRunArgs) -> anyhow::Result<Resolved> {
             "spare_safekeeper",
             Some(args.spare_safekeeper.into()),
         ),
+        ("prewarm", "prewarm", Some(args.prewarm.into())),
         ("local_cache", "local_cache_bytes", size(server.local_cache)),
     ];
     for (option, key, value) in options {
@@ -121,7 +122,7 @@ mod tests {
         let file = "--config ../../deploy/compute.toml";
         let options = "--connect c --dir /d --pg-bin /b --shim /s --pg-listen 127.0.0.1 --pg-port 1 --run-as u \
                        --admin-listen 127.0.0.1:0 --lease-ms 3s --if-unused --pageserver-lag none --wire-wal plain \
-                       --spare-safekeeper off --local-cache none --set a=b --stop-with-parent";
+                       --spare-safekeeper off --prewarm off --local-cache none --set a=b --stop-with-parent";
         let both = format!("{file} {options}");
         for arg in cli::command().find_subcommand("compute").unwrap().get_arguments() {
             assert!(

@@ -3,13 +3,14 @@
 //! | bits | holds |
 //! |---|---|
 //! | 0–1 | [`State`] |
-//! | 2–31 | version, raised with every change of state |
+//! | 2–30 | version, raised with every change of state |
+//! | 31 | UNREAD: the block was prewarmed, and Postgres has not used it |
 //! | 32–63 | the epoch of the last local write; while BUSY or EVICTING the pid of the owner |
 //!
 //! PRESENT is 0 on purpose: the arena is a sparse file, so a block that nobody has told anything about, such as one
 //! that Postgres has just extended a relation by, is local and valid.
 //!
-//! * **Reader**: load each word. PRESENT: remember it. ABSENT: exchange for BUSY, have the sidecar fill it, store
+//! * **Reader**: load each word. PRESENT: clear UNREAD and remember it. ABSENT: exchange for BUSY, have the sidecar fill it, store
 //!   PRESENT with the *old epoch* (a fill is no write). BUSY, EVICTING: wait. Read the file. Then, after a full
 //!   fence, load every word again; if one changed, the file may have had a hole meanwhile: do it all again.
 //! * **Writer**: ascending, exchange PRESENT or ABSENT for BUSY (a partial write of an ABSENT block fills first),
@@ -36,7 +37,8 @@ pub enum State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Word(u64);
 
-const VERSION_MASK: u64 = (1 << 30) - 1;
+const VERSION_MASK: u64 = (1 << 29) - 1;
+const UNREAD: u64 = 1 << 31;
 
 impl Word {
     /// From what was loaded.
@@ -66,7 +68,7 @@ impl Word {
         }
     }
 
-    /// The version, modulo 2^30.
+    /// The version, modulo 2^29.
     pub const fn version(self) -> u64 {
         self.0 >> 2 & VERSION_MASK
     }
@@ -84,7 +86,17 @@ impl Word {
         }
     }
 
-    /// The next word, in this state, with this epoch or owner.
+    /// Whether the block was prewarmed and Postgres has not used it since.
+    pub const fn is_unread(self) -> bool {
+        self.0 & UNREAD != 0
+    }
+
+    /// The same word with that mark set or cleared.
+    pub const fn with_unread(self, unread: bool) -> Word {
+        Word(if unread { self.0 | UNREAD } else { self.0 & !UNREAD })
+    }
+
+    /// The next word, in this state, with this epoch or owner. It is not marked unread.
     pub const fn next(self, state: State, epoch_or_owner: u32) -> Word {
         Word::new(state, self.version() + 1, epoch_or_owner)
     }

@@ -60,6 +60,12 @@ pub struct ComputeConfig {
     /// before evicting pages. If unset, it connects as `postgres` through the socket in `dir`.
     #[serde(default)]
     pub local_cache_connection: Option<String>,
+    /// After a start, fetch the pages that the branch's previous computes used, and save that list for the next one.
+    #[serde(default = "default_prewarm")]
+    pub prewarm: bool,
+    /// Interval between saves of that list, which is also saved at a clean stop.
+    #[serde(default = "default_prewarm_save_s")]
+    pub prewarm_save_s: NonZeroU64,
     /// Postgres settings, such as `["shared_buffers=1GB"]`. Settings that would endanger data are refused.
     #[serde(default)]
     pub settings: Vec<String>,
@@ -87,6 +93,14 @@ fn default_heartbeat_ms() -> u64 {
 
 fn default_spare_safekeeper() -> bool {
     true
+}
+
+fn default_prewarm() -> bool {
+    true
+}
+
+fn default_prewarm_save_s() -> NonZeroU64 {
+    const { NonZeroU64::new(600).unwrap() }
 }
 
 fn default_local_wal_bytes() -> usize {

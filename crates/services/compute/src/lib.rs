@@ -18,6 +18,7 @@ mod lifecycle;
 pub mod local_cache;
 pub mod metrics;
 pub mod old_wal;
+mod prewarm;
 pub mod shared_memory;
 pub mod sidecar;
 

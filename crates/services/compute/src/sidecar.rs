@@ -38,6 +38,7 @@ use crate::own_config::OwnConfig;
 use crate::pace::Pace;
 use crate::pages::{PageClient, Placement};
 use crate::postgres::{self, Postgres};
+use crate::prewarm::Prewarm;
 use crate::programs;
 use crate::quorum::{Driver, Lost, Members, Standing, written};
 use crate::settings::{self, Settings};
@@ -94,6 +95,7 @@ pub struct Inspect {
     pid: i32,
     boot: Duration,
     page_images: Switch,
+    prewarm: Prewarm,
     /// Microseconds; none if the user has set it.
     commit_delay: Option<Arc<AtomicU32>>,
     history: HistoryLease,
@@ -176,7 +178,7 @@ impl Sidecar {
                 tracing::info!("stopping Postgres");
                 // The tier goes on serving it meanwhile; should it be lost now, Postgres must not wait for it.
                 tokio::select! {
-                    () = self.postgres.stop(STOP_PATIENCE) => {}
+                    _ = async { tokio::join!(self.postgres.stop(STOP_PATIENCE), self.inspect.prewarm.finish()) } => {}
                     _ = standing.wait_for(|standing| standing.lost.is_some()) => {}
                 }
                 self.postgres.stop_now(FENCED_PATIENCE).await;
@@ -421,6 +423,7 @@ async fn boot(
             .run_until_cancelled_owned(page_images.clone().follow_libraries()),
     );
     let inspect = Inspect {
+        prewarm: Prewarm::start(&config, branch.version, &metrics, &stop),
         branch,
         config: config.clone(),
         standing: standing.clone(),
@@ -534,6 +537,7 @@ impl Inspect {
     /// Adds its counters to a registry.
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.metrics.register(registry);
+        self.prewarm.register(registry);
     }
 
     /// What `/v1/status` tells.
@@ -576,6 +580,7 @@ impl Inspect {
             },
             "history_lease": self.history.status_json(),
             "local_cache": self.metrics.local_cache.status_json(self.metrics.files.counters()),
+            "prewarm": self.prewarm.status_json(),
             "safekeepers_generation": standing.generation.0,
             "safekeepers_settled": standing.settled.0,
             "postgres": {

@@ -30,6 +30,7 @@ use size_history::{Size, SizeHistory};
 
 /// Where Postgres keeps statistics while it is down. They may have many megabytes, and there are new ones each time that a
 /// compute stops, so only the newest version of each file is kept. Who reads at an older LSN finds none and begins anew.
+/// Computes keep their list of pages to prewarm here for the same reason.
 const STATISTICS: &str = "pg_stat/";
 
 /// Whether it is one of them.

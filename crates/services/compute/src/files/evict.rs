@@ -183,8 +183,9 @@ impl Slots {
                 // It is as it was.
                 Err(_) => (State::Present, word.epoch()),
             };
-            let word = word.next(State::Evicting, 0).next(state, epoch);
-            self.word(of, block).store(word.bits(), Ordering::Release);
+            let next = word.next(State::Evicting, 0).next(state, epoch);
+            let next = next.with_unread(word.is_unread());
+            self.word(of, block).store(next.bits(), Ordering::Release);
         }
         punched?;
         *freed += bytes;

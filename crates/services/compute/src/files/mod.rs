@@ -17,6 +17,7 @@ mod free_space;
 mod save;
 pub mod server;
 mod slots;
+mod warm;
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};

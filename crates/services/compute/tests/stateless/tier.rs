@@ -272,6 +272,8 @@ impl Tier {
             wire_wal: Default::default(),
             spare_safekeeper: true,
             local_cache_bytes: None,
+            prewarm: false,
+            prewarm_save_s: std::num::NonZeroU64::MAX,
             local_cache_connection: None,
             settings: vec!["autovacuum_naptime=1".to_owned()],
         };

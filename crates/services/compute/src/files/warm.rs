@@ -1,0 +1,149 @@
+//! The local files' part of [prewarming](crate::prewarm): which pages were used, and fetching pages that nobody waits for.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt;
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+
+use lakebed_shim_abi::region::SlotRef;
+use lakebed_shim_abi::word::{State, Word};
+use lakebed_types::data_directory::{FileKind, RELATION_SEGMENT_BLOCKS, classify, database_directory};
+use lakebed_types::{ForkNumber, PAGE_SIZE, PgVersion, RelTag};
+
+use super::{FileError, Files, PathState, init_fork};
+
+/// The suffix of a fork's files, if it is prewarmed. A clean stop writes WAL for each free space map that was opened.
+fn suffix(fork: ForkNumber) -> Option<&'static str> {
+    match fork {
+        ForkNumber::Main => Some(""),
+        ForkNumber::Vm => Some("_vm"),
+        ForkNumber::Fsm | ForkNumber::Init => None,
+    }
+}
+
+/// Whether Postgres has read or written a block. An evicted one counts: it may still be in shared buffers.
+fn was_used(word: Word) -> bool {
+    match word.state() {
+        State::Present => !word.is_unread(),
+        State::Absent => word != Word::ABSENT && !word.is_unread(),
+        State::Busy | State::Evicting => false,
+    }
+}
+
+impl Files {
+    /// Reports each page of a logged relation that Postgres has used, in ascending order within a file. Blocks on the disk.
+    pub(crate) fn used_pages(&self, mut report: impl FnMut(RelTag, u32)) {
+        let paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        for (path, state) in paths {
+            let FileKind::Relation { rel, segment } = classify(&path) else {
+                continue;
+            };
+            let slot = match state.try_lock().as_deref() {
+                Ok(PathState::Slotted(of)) => Some(*of),
+                Ok(PathState::Local) => None,
+                // A locked one is being opened or removed.
+                Ok(PathState::Unknown | PathState::Gone) | Err(_) => continue,
+            };
+            if suffix(rel.fork).is_none() || self.data.join(init_fork(&path)).exists() {
+                continue;
+            }
+            let bytes = self.data.join(&path).metadata().map_or(0, |status| status.len());
+            let blocks = (bytes / PAGE_SIZE as u64).min(RELATION_SEGMENT_BLOCKS.into()) as u32;
+            let first = segment.saturating_mul(RELATION_SEGMENT_BLOCKS);
+            for block in 0..blocks {
+                let is_used = match slot {
+                    Some(of) if !self.slots.is_current(of) => break,
+                    Some(of) if block < self.slots.blocks(of) => was_used(Word::from_bits(
+                        self.slots.word(of, block).load(Ordering::Acquire),
+                    )),
+                    // A block without a state was written here.
+                    _ => true,
+                };
+                if is_used {
+                    report(rel, first.saturating_add(block));
+                }
+            }
+        }
+    }
+
+    /// Whether more files may be opened on a guess. Postgres needs the remaining slots: without one, a file is fetched whole.
+    pub(crate) fn has_spare_slots(&self) -> bool {
+        self.slots.given() < self.slots.most / 4
+    }
+
+    /// Fetches those of the pages that exist and are absent, in one request. Returns how many.
+    ///
+    /// Drop the future only when Postgres has exited: it holds the blocks meanwhile.
+    pub(crate) async fn warm(&self, version: PgVersion, pages: &[(RelTag, u32)]) -> Result<usize, FileError> {
+        let mut by_file = BTreeMap::<_, Vec<u32>>::new();
+        for (rel, block) in pages {
+            let blocks = by_file
+                .entry((*rel, block / RELATION_SEGMENT_BLOCKS))
+                .or_default();
+            blocks.push(block % RELATION_SEGMENT_BLOCKS);
+        }
+        let mut wanted = Vec::new();
+        for ((rel, segment), blocks) in by_file {
+            if let Some(of) = self.open_to_warm(version, rel, segment).await?
+                && let Some(file) = self.slots.get(of)
+            {
+                wanted.extend(blocks.into_iter().map(|block| (of, file.clone(), block)));
+            }
+        }
+        // Only now, so that no block is held during a lookup.
+        wanted.retain(|(of, _, block)| self.slots.is_current(*of) && self.slots.claim(*of, *block));
+        let keys: Vec<_> = wanted
+            .iter()
+            .map(|(_, file, block)| file.pages.key(*block))
+            .collect();
+        let filled = self.read(&keys).await.and_then(|pages| {
+            wanted.iter().zip(pages).try_for_each(|((_, file, block), page)| {
+                let written = file
+                    .file
+                    .write_all_at(&page, u64::from(*block) * PAGE_SIZE as u64);
+                written.map_err(|error| self.io(&file.path.to_string_lossy())(error))
+            })
+        });
+        let state = if filled.is_ok() {
+            State::Present
+        } else {
+            State::Absent
+        };
+        for (of, _, block) in &wanted {
+            let place = self.slots.word(*of, *block);
+            let word = Word::from_bits(place.load(Ordering::Acquire)).next(state, 0);
+            place.store(word.with_unread(true).bits(), Ordering::Release);
+        }
+        filled?;
+        self.counters
+            .filled
+            .fetch_add(wanted.len() as u64, Ordering::Relaxed);
+        Ok(wanted.len())
+    }
+
+    /// The slot of a segment, if a logged relation had that segment at the start and still has it.
+    async fn open_to_warm(
+        &self,
+        version: PgVersion,
+        rel: RelTag,
+        segment: u32,
+    ) -> Result<Option<SlotRef>, FileError> {
+        let Some(suffix) = suffix(rel.fork) else {
+            return Ok(None);
+        };
+        let directory = database_directory(version, rel.spcnode, rel.dbnode);
+        let path = match segment {
+            0 => format!("{directory}/{}{suffix}", rel.relnode),
+            _ => format!("{directory}/{}{suffix}.{segment}", rel.relnode),
+        };
+        if classify(&path) != (FileKind::Relation { rel, segment }) {
+            return Ok(None);
+        }
+        let found = self.relation(rel).await?;
+        if found.unlogged || found.blocks.is_none() {
+            return Ok(None);
+        }
+        let (_, of) = self.open(&path, false).await?;
+        Ok((of != SlotRef::default()).then_some(of))
+    }
+}

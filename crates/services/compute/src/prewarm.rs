@@ -1,0 +1,320 @@
+//! Prewarming: a compute fetches the pages that its predecessors used, before Postgres asks for them.
+//!
+//! The [list](list) holds block numbers only, so a stale or corrupt one costs at most some reads. It is stored as an auxiliary
+//! file among the statistics, of which shard 0 keeps only the newest version. It therefore reaches any host with the base
+//! backup, and adds nothing to the retained history.
+//!
+//! A page counts as used if Postgres has read or written it at any time since the start, because a page that stays in shared
+//! buffers is read only once. A prewarmed page does not count until Postgres reads it.
+
+mod list;
+
+use std::fmt;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::Context;
+use lakebed_types::{PAGE_SIZE, PgVersion};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use serde::Serialize;
+use tokio::sync::{Mutex as AsyncMutex, OnceCell};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::ComputeConfig;
+use crate::metrics::Metrics;
+use list::{List, Used};
+
+/// The list, relative to the data directory.
+const PATH: &str = "pg_stat/lakebed.prewarm";
+/// The connection that woke the compute has the machine to itself for this long.
+const HEAD_START: Duration = Duration::from_millis(100);
+/// Pages in the one request that is under way.
+const BATCH_PAGES: usize = 32;
+/// While Postgres waits for pages too, a request is followed by a pause this many times as long, up to a limit.
+const PAUSE_FACTOR: u32 = 3;
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// Limit on storing the list. A stop waits for it.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Phase {
+    Off,
+    Running,
+    Done,
+    /// Ended early, because the local cache or the table of open files has no room to spare.
+    CacheFull,
+    Failed,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct Progress {
+    state: Phase,
+    /// Pages to prewarm, and those that have not been looked at yet.
+    pages_listed: u64,
+    pages_remaining: u64,
+    /// The others were local already, or no longer exist.
+    pages_fetched: u64,
+    lists_saved: u64,
+    error: Option<String>,
+}
+
+/// Prewarms one compute and saves its list; cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Prewarm(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    enabled: bool,
+    version: PgVersion,
+    file: PathBuf,
+    compute: Metrics,
+    progress: Mutex<Progress>,
+    inherited: OnceCell<List>,
+    /// What this compute stored last. Held during a save.
+    saved: AsyncMutex<Option<List>>,
+    stopping: CancellationToken,
+}
+
+impl Prewarm {
+    /// Begins in the background. `stop` must not be cancelled while Postgres runs.
+    pub(crate) fn start(
+        config: &ComputeConfig,
+        version: PgVersion,
+        compute: &Metrics,
+        stop: &CancellationToken,
+    ) -> Prewarm {
+        let prewarm = Prewarm(Arc::new(Shared {
+            enabled: config.prewarm,
+            version,
+            file: config.data_dir().join(PATH),
+            compute: compute.clone(),
+            progress: Mutex::new(Progress {
+                state: if config.prewarm {
+                    Phase::Running
+                } else {
+                    Phase::Off
+                },
+                pages_listed: 0,
+                pages_remaining: 0,
+                pages_fetched: 0,
+                lists_saved: 0,
+                error: None,
+            }),
+            inherited: OnceCell::new(),
+            saved: AsyncMutex::default(),
+            stopping: stop.child_token(),
+        }));
+        let (shared, interval) = (
+            prewarm.0.clone(),
+            Duration::from_secs(config.prewarm_save_s.get()),
+        );
+        tokio::spawn(
+            stop.clone()
+                .run_until_cancelled_owned(async move { shared.run(interval).await }),
+        );
+        prewarm
+    }
+
+    /// Stops fetching and saves the list. It may run while Postgres shuts down.
+    pub(crate) async fn finish(&self) {
+        self.0.stopping.cancel();
+        if self.0.enabled {
+            self.0.save().await;
+        }
+    }
+
+    /// Its part of `/v1/status`.
+    pub fn status_json(&self) -> serde_json::Value {
+        serde_json::json!(*self.0.progress())
+    }
+
+    /// Adds its metrics to a registry.
+    pub fn register(&self, registry: &mut Registry) {
+        registry.register_collector(Box::new(self.clone()));
+    }
+}
+
+impl Shared {
+    fn progress(&self) -> std::sync::MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn run(&self, interval: Duration) {
+        tokio::time::sleep(HEAD_START).await;
+        // Also when prewarming is off, so that the file does not end up in base backups.
+        let list = self.inherited().await;
+        if !self.enabled {
+            return;
+        }
+        let state = self.fetch(list).await.unwrap_or_else(|error| {
+            self.report(&error.context("prewarming ended early"));
+            Phase::Failed
+        });
+        self.progress().state = state;
+        let pause = || self.stopping.run_until_cancelled(tokio::time::sleep(interval));
+        while pause().await.is_some() {
+            self.save().await;
+        }
+    }
+
+    fn report(&self, error: &anyhow::Error) {
+        let error = format!("{error:#}");
+        tracing::warn!("{error}");
+        self.progress().error = Some(error);
+    }
+
+    /// The list that came with the base backup.
+    async fn inherited(&self) -> &List {
+        let load = async || {
+            let file = self.file.clone();
+            let taken = async { spawn_blocking(move || take(&file)).await? };
+            taken.await.unwrap_or_else(|error| {
+                self.report(&error.context("ignoring the list of pages to prewarm"));
+                List::default()
+            })
+        };
+        self.inherited.get_or_init(load).await
+    }
+
+    /// Pages that may be local before prewarming ends. The rest of the cache is for pages that the list lacks.
+    fn limit(&self) -> usize {
+        match self.compute.local_cache.bound {
+            0 => usize::MAX,
+            bytes => usize::try_from(bytes / 4 * 3 / PAGE_SIZE as u64).unwrap_or(usize::MAX),
+        }
+    }
+
+    fn room(&self) -> usize {
+        let (files, load) = (&self.compute.files, |count: &AtomicU64| {
+            count.load(Ordering::Relaxed)
+        });
+        if !files.has_spare_slots() || load(&files.counters().evicted) > 0 {
+            return 0;
+        }
+        // The measured size includes written pages, but is up to a second old.
+        let measured = load(&self.compute.local_cache.bytes) / PAGE_SIZE as u64;
+        let local = measured.max(load(&files.counters().filled));
+        self.limit()
+            .saturating_sub(usize::try_from(local).unwrap_or(usize::MAX))
+    }
+
+    async fn fetch(&self, list: &List) -> anyhow::Result<Phase> {
+        let pages = list.ranked();
+        {
+            let mut progress = self.progress();
+            (progress.pages_listed, progress.pages_remaining) = (pages.len() as u64, pages.len() as u64);
+        }
+        let waited_for = || {
+            self.compute
+                .region
+                .control()
+                .counters
+                .blocks_filled
+                .load(Ordering::Relaxed)
+        };
+        let (mut rest, mut seen) = (&pages[..], waited_for());
+        while !rest.is_empty() && !self.stopping.is_cancelled() {
+            let (batch, later) = rest.split_at(rest.len().min(BATCH_PAGES).min(self.room()));
+            if batch.is_empty() {
+                return Ok(Phase::CacheFull);
+            }
+            let began = Instant::now();
+            let fetched = self.compute.files.warm(self.version, batch).await?;
+            rest = later;
+            {
+                let mut progress = self.progress();
+                progress.pages_fetched += fetched as u64;
+                progress.pages_remaining = rest.len() as u64;
+            }
+            let now = waited_for();
+            if std::mem::replace(&mut seen, now) != now {
+                tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).min(LONGEST_PAUSE)).await;
+            }
+        }
+        Ok(Phase::Done)
+    }
+
+    async fn save(&self) {
+        let saved = tokio::time::timeout(SAVE_TIMEOUT, self.store()).await;
+        if let Err(error) = saved.context("shard 0 did not respond in time").flatten() {
+            self.report(&error.context("could not save the list of pages to prewarm"));
+        }
+    }
+
+    /// Stores the list if it has changed. Each change flushes shard 0.
+    async fn store(&self) -> anyhow::Result<()> {
+        let mut saved = self.saved.lock().await;
+        let inherited = self.inherited().await;
+        let (files, old, limit) = (self.compute.files.clone(), inherited.clone(), self.limit());
+        let hour = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 3600;
+        let list = spawn_blocking(move || {
+            let mut used = Used::default();
+            files.used_pages(|rel, block| used.add(rel, block));
+            old.updated(used, u32::try_from(hour).unwrap_or(u32::MAX), limit)
+        });
+        let list = list.await?;
+        if list != *saved.as_ref().unwrap_or(inherited) {
+            self.compute.files.put(PATH, Some(list.encode())).await?;
+            *saved = Some(list);
+            self.progress().lists_saved += 1;
+        }
+        Ok(())
+    }
+}
+
+/// Reads the list and deletes the local file.
+fn take(path: &Path) -> anyhow::Result<List> {
+    let file = match std::fs::File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(List::default()),
+        opened => opened?,
+    };
+    std::fs::remove_file(path)?;
+    let mut bytes = Vec::new();
+    file.take(list::MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(List::decode(&bytes)?)
+}
+
+impl Collector for Prewarm {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let progress = self.0.progress().clone();
+        let mut put = |name: &str, help: &str, metric: &dyn EncodeMetric| {
+            let name = format!("lakebed_compute_prewarm_{name}");
+            metric.encode(encoder.encode_descriptor(&name, help, None, metric.metric_type())?)
+        };
+        let gauge = |value: u64| ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
+        put(
+            "running",
+            "Whether pages are being prewarmed",
+            &gauge((progress.state == Phase::Running).into()),
+        )?;
+        put(
+            "pages_listed",
+            "Pages on the list to prewarm",
+            &gauge(progress.pages_listed),
+        )?;
+        put(
+            "pages_remaining",
+            "Listed pages that prewarming has not reached",
+            &gauge(progress.pages_remaining),
+        )?;
+        put(
+            "pages_fetched",
+            "Pages fetched by prewarming",
+            &ConstCounter::new(progress.pages_fetched),
+        )?;
+        put(
+            "lists_saved",
+            "Lists stored for the next compute",
+            &ConstCounter::new(progress.lists_saved),
+        )
+    }
+}
