@@ -22,6 +22,7 @@ mod failover;
 mod faults;
 mod fencing;
 mod followers;
+mod frequent_starts;
 mod full_page_writes;
 mod getting_started;
 mod group_commit;
