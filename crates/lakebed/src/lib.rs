@@ -106,6 +106,10 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
             tie(args.stop_with_parent)?;
             roles::pageserver::run(args, managers).await
         }
+        Command::Gateway(args) => {
+            tie(args.stop_with_parent)?;
+            roles::gateway::run(args).await
+        }
         Command::Compute(args) => match args.command {
             Some(command) => client::compute::run(command, cli.json).await,
             None => {

@@ -24,6 +24,7 @@ mod fencing;
 mod followers;
 mod frequent_starts;
 mod full_page_writes;
+mod gateway;
 mod getting_started;
 mod group_commit;
 mod health;

@@ -3,26 +3,26 @@
 use bytes::{BufMut, BytesMut};
 
 /// Protocol 3.0.
-const PROTOCOL: u32 = 196_608;
+pub(crate) const PROTOCOL: u32 = 196_608;
 /// Asks for TLS, in place of a protocol version.
-const SSL_REQUEST: u32 = 80_877_103;
+pub(crate) const SSL_REQUEST: u32 = 80_877_103;
 
 /// Writes a message of this type around what `body` writes.
-fn message(out: &mut BytesMut, kind: Option<u8>, body: impl FnOnce(&mut BytesMut)) {
+pub(crate) fn message(out: &mut BytesMut, kind: Option<u8>, body: impl FnOnce(&mut BytesMut)) {
     if let Some(kind) = kind {
         out.put_u8(kind);
     }
     let start = out.len();
     out.put_u32(0);
     body(out);
-    // Nothing that this client writes comes near 4 GiB: texts are from its own command line.
+    // Nothing comes near 4 GiB: every text is from a command line or of limited size.
     let length = u32::try_from(out.len() - start).unwrap_or(u32::MAX);
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 
 /// Text and the zero byte that ends it. A zero inside would end it early and turn the rest into something else.
-fn text(out: &mut BytesMut, text: &str) {
-    out.extend(text.bytes().filter(|&byte| byte != 0));
+pub(crate) fn text(out: &mut BytesMut, text: impl AsRef<[u8]>) {
+    out.extend(text.as_ref().iter().filter(|&&byte| byte != 0));
     out.put_u8(0);
 }
 

@@ -1,4 +1,6 @@
-//! The client's side of Postgres's replication protocol, as pure code: bytes in, messages out, and back.
+//! Postgres's wire protocol, as pure code: bytes in, messages out, and back.
+//!
+//! A replication client uses:
 //!
 //! ```text
 //!  bytes ──► Frames ──► Backend messages ──► auth        answers to authentication requests
@@ -6,8 +8,11 @@
 //!                                       └──► backup      base backup ──► tar ──► files
 //! ```
 //!
+//! A gateway uses [`startup`] and [`route`] for a client's first packet, [`scram`] and [`reply`] to log it in, [`tracker`]
+//! to follow the session, and [`probe`] to find and restore its state.
+//!
 //! The formats are those of the manual's chapter "Frontend/Backend Protocol" (message formats, streaming replication).
-//! Everything comes from a server that may be broken or hostile: lengths are bounded before anything is kept, and what
+//! Everything comes from a peer that may be broken or hostile: lengths are bounded before anything is kept, and what
 //! does not parse is an error that names it.
 #![forbid(unsafe_code)]
 
@@ -18,9 +23,16 @@ mod conninfo;
 pub mod frontend;
 pub mod message;
 pub mod passfile;
+pub mod probe;
+pub mod raw;
 pub mod replication;
+pub mod reply;
+pub mod route;
+pub mod scram;
+pub mod startup;
 pub mod tar;
 pub mod target;
+pub mod tracker;
 
 pub use message::{Backend, Frames, ServerError, WireError};
 pub use target::{Binding, SslMode, Target};

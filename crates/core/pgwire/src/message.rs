@@ -198,7 +198,7 @@ impl Body {
     }
 }
 
-fn parse(kind: u8, rest: Bytes) -> Result<Backend, WireError> {
+pub(crate) fn parse(kind: u8, rest: Bytes) -> Result<Backend, WireError> {
     let mut body = Body { kind, rest };
     Ok(match kind {
         b'R' => Backend::Authentication(authentication(&mut body)?),

@@ -1,12 +1,16 @@
-//! Property tests of everything that reads a server's bytes: real messages in pieces of any size, and damaged.
+//! Property tests of everything that reads a peer's bytes: real messages in pieces of any size, and damaged.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use lakebed_pgtest::fuzz::{Choices, Tally};
 use lakebed_pgwire::auth::Login;
 use lakebed_pgwire::backup::BackupLabel;
 use lakebed_pgwire::message::MAX_MESSAGE_BYTES;
+use lakebed_pgwire::raw::RawMessage;
+use lakebed_pgwire::scram::{Challenge, Verifier};
+use lakebed_pgwire::startup::{CancelKey, Request};
 use lakebed_pgwire::tar::{TarItem, TarReader};
-use lakebed_pgwire::{Backend, Binding, Frames, Target, backup, replication};
+use lakebed_pgwire::tracker::Tracker;
+use lakebed_pgwire::{Backend, Binding, Frames, Target, backup, frontend, replication, route};
 
 fn message(kind: u8, body: &[u8]) -> Vec<u8> {
     let length = u32::try_from(body.len() + 4).unwrap();
@@ -170,5 +174,65 @@ fn texts() {
         let text = String::from_utf8_lossy(input);
         let _ = BackupLabel::parse(&text);
         let _ = format!("postgresql://{text}").parse::<Target>();
+    });
+}
+
+/// A client's first packet, and then its first SCRAM message.
+#[test]
+fn startup() {
+    let mut session = BytesMut::new();
+    let options = r"-c a=b\ c -c lakebed.endpoint=dev --lakebed.endpoint=dev";
+    frontend::startup(
+        &mut session,
+        &[
+            ("user", "me"),
+            ("database", "d@dev"),
+            ("options", options),
+            ("_pq_.x", "1"),
+        ],
+    );
+    frontend::sasl_initial(&mut session, "SCRAM-SHA-256", b"n,,n=,r=nonce");
+    let (mut cancel, mut tls) = (BytesMut::new(), BytesMut::new());
+    CancelKey {
+        process: 7,
+        secret: vec![9; 32],
+    }
+    .request(&mut cancel);
+    frontend::ssl_request(&mut tls);
+    let tally = Tally::new("pgwire::startup");
+    bolero::check!().with_max_len(256).for_each(|input: &[u8]| {
+        let mut choices = Choices::new(input);
+        let mut bytes = choices
+            .of(&[&session, &session, &session, &cancel, &tls])
+            .to_vec();
+        let changes = choices.below(4);
+        (0..changes).for_each(|_| choices.damage(&mut bytes));
+        let mut rest = BytesMut::from(&bytes[..]);
+        let whole = Request::split(&mut rest, 200);
+        let part = Request::split(&mut BytesMut::from(&bytes[..choices.below(bytes.len())]), 200);
+        assert!(part == Ok(None) || part == whole, "the pieces matter");
+        assert!(changes > 0 || matches!(whole, Ok(Some(_))));
+        tally.count(whole.is_err());
+        let Ok(Some(Request::Session(mut startup))) = whole else {
+            return;
+        };
+        let user = startup.user().to_vec();
+        let routed = route::take(&mut startup, Some("dev.db.test"), Some("db.test"));
+        assert!(changes > 0 || routed.is_ok());
+        if routed.is_ok() {
+            // Postgres must get a valid packet for the role that the gateway authenticates.
+            let mut forwarded = BytesMut::new();
+            startup.encode(&mut forwarded);
+            let Ok(Some(Request::Session(again))) = Request::split(&mut forwarded, 200) else {
+                panic!("{startup:?}");
+            };
+            assert_eq!((again.user(), forwarded.len()), (&user[..], 0));
+        }
+        Tracker::default().client_sent(&rest);
+        if let Ok(Some(initial)) = RawMessage::split(&mut rest, 200)
+            && let Ok(challenge) = Challenge::new(Verifier::mock(b"", &user), None, initial.body(), [0; 18])
+        {
+            assert!(challenge.verify(input).is_err());
+        }
     });
 }

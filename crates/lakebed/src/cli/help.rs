@@ -15,7 +15,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ("Databases", &["branch", "compute", "restore", "config", "tenant"]),
     (
         "Services",
-        &["controller", "safekeeper", "pageserver", "wal-client"],
+        &["controller", "safekeeper", "pageserver", "gateway", "wal-client"],
     ),
     (
         "Diagnostics and recovery",

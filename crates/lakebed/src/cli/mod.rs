@@ -81,6 +81,11 @@ pub enum Command {
         "pageserver --config /etc/lakebed/pageserver.toml",
     ]))]
     Pageserver(RoleArgs),
+    /// Run a gateway, which serves all endpoints on one Postgres port.
+    #[command(after_help = examples(&[
+        "gateway --config /etc/lakebed/gateway.toml",
+    ]))]
+    Gateway(RoleArgs),
     /// Start, stop or run Postgres on a branch.
     ///
     /// The subcommands manage the computes of a running `lakebed up`. Without a subcommand, this runs one

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use lakebed_controller::ControllerConfig;
+use lakebed_gateway::GatewayConfig;
 use lakebed_input::retention_text;
 use lakebed_pageserver::config::PageserverConfig;
 use lakebed_safekeeper::SafekeeperConfig;
@@ -26,6 +27,7 @@ pub fn page() -> String {
         section::<BackupConfig>("safekeeper.backup", "services/safekeeper/src/backup/mod.rs"),
         section::<ScrubConfig>("safekeeper.scrub", "services/safekeeper/src/scrub/mod.rs"),
         section::<PageserverConfig>("pageserver", "services/pageserver/src/config.rs"),
+        section::<GatewayConfig>("gateway", "services/gateway/src/config.rs"),
         compute_section(),
     ]
     .concat()

@@ -4,6 +4,7 @@ mod compaction;
 pub mod compute;
 pub mod compute_config;
 pub mod controller;
+pub mod gateway;
 mod page_images;
 pub mod pageserver;
 pub mod safekeeper;
@@ -193,6 +194,7 @@ mod tests {
         read_config::<ControllerConfig>(&example("controller"), "controller").unwrap();
         read_config::<SafekeeperConfig>(&example("safekeeper"), "safekeeper").unwrap();
         read_config::<PageserverConfig>(&example("pageserver"), "pageserver").unwrap();
+        read_config::<lakebed_gateway::GatewayConfig>(&example("gateway"), "gateway").unwrap();
         let (_, mut compute) = read_config::<toml::Table>(&example("compute"), "compute").unwrap();
         assert!(compute.remove("connect").is_some());
         compute.insert("shim".to_owned(), "liblakebed_compute_shim.so".into());

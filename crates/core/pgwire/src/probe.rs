@@ -1,0 +1,282 @@
+//! Finds the state of an idle session by asking inside it, and restores that state in another session.
+//!
+//! Each step is a [`Script`]: messages to send, and a reader of the responses. Scripts use a named statement, which leaves
+//! the client's unnamed one alone, and qualify every name, because the client controls `search_path`.
+
+use std::hash::{DefaultHasher, Hasher};
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::frontend::{message, text};
+use crate::raw::RawMessage;
+use crate::{Backend, ServerError};
+
+const STATEMENT: &[u8] = b"lakebed gateway";
+/// The most settings and statement text that are kept for one session.
+pub const MAX_STATE_BYTES: usize = 1 << 20;
+/// The longest response to a script: a value of [`MAX_STATE_BYTES`] characters and the types of its parameters.
+pub const MAX_RESPONSE_BYTES: usize = 5 * MAX_STATE_BYTES;
+
+/// Rows of kind, name, value and parameter types. `$1`: whether to list restorable state. `$2`: custom settings.
+/// `$3`: the longest value. `$4`: this statement's name.
+const QUERY: &str = "\
+SELECT kind, name, pg_catalog.left(value, $3), types FROM (
+SELECT 'held', 'temporary objects', '', '' WHERE EXISTS (SELECT FROM pg_catalog.pg_depend
+ WHERE refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass::pg_catalog.oid
+ AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema())
+UNION ALL SELECT 'held', 'an advisory lock', '', '' WHERE EXISTS (SELECT FROM pg_catalog.pg_locks
+ WHERE locktype OPERATOR(pg_catalog.=) 'advisory' AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid())
+UNION ALL SELECT 'held', 'LISTEN', '', '' WHERE EXISTS (SELECT FROM pg_catalog.pg_listening_channels())
+UNION ALL SELECT 'held', 'a held cursor', '', '' WHERE EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)
+UNION ALL SELECT 'held', 'a statement prepared with PREPARE', '', ''
+ WHERE $1 AND EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)
+UNION ALL SELECT 'setting', name, setting, '' FROM pg_catalog.pg_settings
+ WHERE $1 AND source OPERATOR(pg_catalog.=) 'session' AND name OPERATOR(pg_catalog.<>) ALL
+ ('{transaction_isolation,transaction_read_only,transaction_deferrable}'::pg_catalog.text[])
+UNION ALL SELECT 'setting', name, pg_catalog.current_setting(name, true), ''
+ FROM pg_catalog.unnest(pg_catalog.string_to_array($2, ',')) AS name WHERE $1
+UNION ALL SELECT 'statement', name, statement, pg_catalog.array_to_string(parameter_types::pg_catalog.oid[], ',')
+ FROM pg_catalog.pg_prepared_statements WHERE $1 AND NOT from_sql AND name OPERATOR(pg_catalog.<>) $4
+) AS state (kind, name, value, types)";
+
+/// Messages for an idle session, and what came back.
+#[derive(Debug)]
+pub struct Script {
+    request: BytesMut,
+    /// ReadyForQuery messages that are still due.
+    due: usize,
+    /// The first message, a Close, was answered. Anything earlier is not a response to this script.
+    begun: bool,
+    rows: Vec<Vec<Option<Bytes>>>,
+    row_bytes: usize,
+    /// Of the descriptions of statements.
+    shapes: DefaultHasher,
+    error: Option<ServerError>,
+}
+
+impl Script {
+    fn new(write: impl FnOnce(&mut BytesMut)) -> Script {
+        let mut request = BytesMut::new();
+        close(&mut request);
+        write(&mut request);
+        sync(&mut request);
+        // After an error, Postgres skips everything up to the Sync.
+        close(&mut request);
+        sync(&mut request);
+        Script {
+            request,
+            due: 2,
+            begun: false,
+            rows: Vec::new(),
+            row_bytes: 0,
+            shapes: DefaultHasher::new(),
+            error: None,
+        }
+    }
+
+    /// Looks for state that cannot be restored. With `custom_settings`, also lists the state that can.
+    pub fn examine(custom_settings: Option<&[String]>) -> Script {
+        let listing = if custom_settings.is_some() {
+            "true"
+        } else {
+            "false"
+        };
+        // Postgres does not list the last two either. Their order matters: the first resets the second.
+        let names = custom_settings.unwrap_or_default().iter().map(String::as_str);
+        let names = names
+            .chain(["session_authorization", "role"])
+            .collect::<Vec<_>>()
+            .join(",");
+        let longest = MAX_STATE_BYTES.to_string();
+        Script::new(|out| {
+            parse(out, STATEMENT, QUERY.as_bytes(), &[]);
+            execute(
+                out,
+                &[
+                    listing.as_bytes(),
+                    names.as_bytes(),
+                    longest.as_bytes(),
+                    STATEMENT,
+                ],
+            );
+        })
+    }
+
+    /// Describes the prepared statements. This fails if one is no longer valid.
+    pub fn describe(state: &SessionState) -> Script {
+        Script::new(|out| {
+            state
+                .statements
+                .iter()
+                .for_each(|statement| describe(out, &statement.name))
+        })
+    }
+
+    /// Restores `state` in a new session. [`Script::shapes`] must then equal that of [`Script::describe`]: clients cache
+    /// the result types of a statement, and would misread others.
+    pub fn restore(state: &SessionState) -> Script {
+        Script::new(|out| {
+            parse(
+                out,
+                STATEMENT,
+                b"SELECT pg_catalog.set_config($1, $2, false) IS NULL",
+                &[],
+            );
+            for (name, value) in &state.settings {
+                execute(out, &[name, value]);
+            }
+            for statement in &state.statements {
+                parse(out, &statement.name, &statement.text, &statement.types);
+                describe(out, &statement.name);
+            }
+        })
+    }
+
+    /// Defines the unnamed statement, from the body of the client's Parse.
+    pub fn restore_unnamed(body: &[u8]) -> Script {
+        Script::new(|out| message(out, Some(b'P'), |out| out.put_slice(body)))
+    }
+
+    /// Takes the bytes to send.
+    pub fn request(&mut self) -> BytesMut {
+        std::mem::take(&mut self.request)
+    }
+
+    /// Whether all responses have arrived.
+    pub fn is_done(&self) -> bool {
+        self.due == 0
+    }
+
+    /// Reads a message of the server. Returns whether it is meant for the client instead.
+    pub fn read(&mut self, message: &RawMessage) -> bool {
+        match (message.kind(), self.begun) {
+            (b'3', _) => self.begun = true,
+            (_, false) | (b'A' | b'S', _) => return true,
+            (b'Z', _) => self.due = self.due.saturating_sub(1),
+            (b'T' | b't' | b'n', _) => self.shapes.write(message.bytes()),
+            (b'D', _) => {
+                self.row_bytes += message.body().len();
+                // The rows that name held state are short and come first.
+                if let (..=MAX_STATE_BYTES, Ok(Backend::DataRow(row))) = (self.row_bytes, message.decode()) {
+                    self.rows.push(row);
+                }
+            }
+            (b'E', _) => {
+                let error = match message.decode() {
+                    Ok(Backend::Error(error)) => error,
+                    _ => ServerError::default(),
+                };
+                let ends_session = matches!(&error.severity[..], "FATAL" | "PANIC");
+                self.error.get_or_insert(error);
+                return ends_session;
+            }
+            _ => {}
+        }
+        false
+    }
+
+    /// The first error of the server.
+    pub fn error(&self) -> Option<&ServerError> {
+        self.error.as_ref()
+    }
+
+    /// A hash of the parameter and result types of the statements that were described.
+    pub fn shapes(&self) -> u64 {
+        self.shapes.finish()
+    }
+
+    /// The result of [`Script::examine`] in a session of the role `user`.
+    pub fn state(self, user: &[u8]) -> SessionState {
+        let mut state = SessionState::default();
+        for row in &self.rows {
+            // A custom setting that was never set is null.
+            let [Some(kind), Some(name), Some(value), Some(types)] = &row[..] else {
+                continue;
+            };
+            match (&kind[..], &name[..]) {
+                (b"held", _) => state.held.push(String::from_utf8_lossy(name).into_owned()),
+                (b"setting", b"session_authorization") if value == user => {}
+                // The other values are in this encoding.
+                (b"setting", b"client_encoding") => state.settings.insert(0, (name.to_vec(), value.to_vec())),
+                (b"setting", _) => state.settings.push((name.to_vec(), value.to_vec())),
+                _ => state.statements.push(Statement {
+                    name: name.to_vec(),
+                    text: value.to_vec(),
+                    types: String::from_utf8_lossy(types)
+                        .split(',')
+                        .flat_map(str::parse)
+                        .collect(),
+                }),
+            }
+        }
+        if self.row_bytes > MAX_STATE_BYTES {
+            state
+                .held
+                .push("more than 1 MiB of prepared statements and settings".to_owned());
+        }
+        state
+    }
+}
+
+/// What a session holds.
+#[derive(Debug, Default)]
+pub struct SessionState {
+    /// State that cannot be restored, in plain words.
+    pub held: Vec<String>,
+    settings: Vec<(Vec<u8>, Vec<u8>)>,
+    statements: Vec<Statement>,
+}
+
+#[derive(Debug)]
+struct Statement {
+    name: Vec<u8>,
+    text: Vec<u8>,
+    types: Vec<u32>,
+}
+
+fn count(out: &mut BytesMut, items: usize) {
+    out.put_u16(u16::try_from(items).unwrap_or(u16::MAX));
+}
+
+fn parse(out: &mut BytesMut, name: &[u8], query: &[u8], types: &[u32]) {
+    message(out, Some(b'P'), |out| {
+        text(out, name);
+        text(out, query);
+        count(out, types.len());
+        types.iter().for_each(|&oid| out.put_u32(oid));
+    });
+}
+
+/// Runs [`STATEMENT`] in the unnamed portal, which an idle session does not have. All values are text.
+fn execute(out: &mut BytesMut, parameters: &[&[u8]]) {
+    message(out, Some(b'B'), |out| {
+        text(out, "");
+        text(out, STATEMENT);
+        count(out, 0);
+        count(out, parameters.len());
+        for parameter in parameters {
+            out.put_u32(u32::try_from(parameter.len()).unwrap_or(u32::MAX));
+            out.put_slice(parameter);
+        }
+        count(out, 0);
+    });
+    message(out, Some(b'E'), |out| out.put_slice(&[0; 5]));
+}
+
+fn describe(out: &mut BytesMut, name: &[u8]) {
+    message(out, Some(b'D'), |out| {
+        out.put_u8(b'S');
+        text(out, name);
+    });
+}
+
+fn close(out: &mut BytesMut) {
+    message(out, Some(b'C'), |out| {
+        out.put_u8(b'S');
+        text(out, STATEMENT);
+    });
+}
+
+fn sync(out: &mut BytesMut) {
+    message(out, Some(b'S'), |_| {});
+}

@@ -1,0 +1,231 @@
+//! Which endpoint a client asks for.
+//!
+//! It may be named by the TLS server name, by the setting `lakebed.endpoint`, or by a database name `DB@NAME`. All that
+//! are present must agree. The last two are removed from the startup packet, because Postgres does not know them.
+
+use std::ops::Range;
+
+use crate::startup::Startup;
+
+const SETTING: &[u8] = b"lakebed.endpoint";
+const POOLER_SUFFIX: &str = "-pooler";
+
+/// Why a connection cannot be routed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RouteError {
+    /// Nothing names an endpoint.
+    #[error("the connection does not name an endpoint")]
+    Missing,
+    /// The name is not a DNS label.
+    #[error("invalid endpoint name \"{0}\": use up to 63 letters, digits and hyphens")]
+    Invalid(String),
+    /// Two sources disagree.
+    #[error("the connection names two endpoints: {0} and {1}")]
+    Conflict(String, String),
+}
+
+/// An endpoint, or its pooler.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// In lower case.
+    pub endpoint: String,
+    /// Whether the name ended in `-pooler`.
+    pub pooler: bool,
+}
+
+impl Route {
+    /// From `NAME` or `NAME-pooler`.
+    ///
+    /// # Errors
+    /// `NAME` is not a DNS label.
+    pub fn parse(name: &[u8]) -> Result<Route, RouteError> {
+        let lower = String::from_utf8_lossy(name).to_ascii_lowercase();
+        let endpoint = lower.strip_suffix(POOLER_SUFFIX).unwrap_or(&lower);
+        let is_label = (1..=63).contains(&endpoint.len())
+            && endpoint
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        if !is_label {
+            return Err(RouteError::Invalid(
+                name[..name.len().min(80)].escape_ascii().to_string(),
+            ));
+        }
+        Ok(Route {
+            endpoint: endpoint.to_owned(),
+            pooler: endpoint.len() < lower.len(),
+        })
+    }
+
+    fn named_by(&self, source: &str) -> String {
+        let suffix = if self.pooler { POOLER_SUFFIX } else { "" };
+        format!("\"{}{suffix}\" in {source}", self.endpoint)
+    }
+}
+
+/// Finds the route, and removes it from `startup`. `server_name` counts only if it is one label under `domain`.
+///
+/// # Errors
+/// See [`RouteError`].
+pub fn take(
+    startup: &mut Startup,
+    server_name: Option<&str>,
+    domain: Option<&str>,
+) -> Result<Route, RouteError> {
+    let mut found = Vec::new();
+    if let Some((label, rest)) = server_name.and_then(|name| name.trim_end_matches('.').split_once('.'))
+        && domain.is_some_and(|domain| domain.eq_ignore_ascii_case(rest))
+    {
+        found.push((Route::parse(label.as_bytes())?, "the host name"));
+    }
+    let mut kept = Vec::new();
+    for (name, mut value) in std::mem::take(&mut startup.parameters) {
+        if name.eq_ignore_ascii_case(SETTING) {
+            found.push((Route::parse(&value)?, "the startup parameters"));
+            continue;
+        }
+        if name == b"options" {
+            let names = take_options(&mut value);
+            for name in names {
+                found.push((Route::parse(&name)?, "the options"));
+            }
+        } else if name == b"database"
+            && let Some(at) = value.iter().rposition(|&byte| byte == b'@')
+            // Otherwise it is part of the database's name, as in me@example.com.
+            && let Ok(route) = Route::parse(&value[at + 1..])
+        {
+            found.push((route, "the database name"));
+            value.truncate(at);
+        }
+        // PgBouncer refuses even empty options.
+        if !(value.is_empty() && matches!(&name[..], b"options" | b"database")) {
+            kept.push((name, value));
+        }
+    }
+    startup.parameters = kept;
+    let (first, source) = found.first().ok_or(RouteError::Missing)?;
+    match found.iter().find(|(route, _)| route != first) {
+        Some((other, its)) => Err(RouteError::Conflict(first.named_by(source), other.named_by(its))),
+        None => Ok(first.clone()),
+    }
+}
+
+/// Removes our setting from `options`, in each spelling that Postgres accepts, and returns its values.
+fn take_options(options: &mut Vec<u8>) -> Vec<Vec<u8>> {
+    let value = |assignment: &[u8]| {
+        let (name, rest) = assignment.split_at_checked(SETTING.len())?;
+        let value = rest
+            .strip_prefix(b"=")
+            .filter(|_| name.eq_ignore_ascii_case(SETTING));
+        value.map(<[u8]>::to_vec)
+    };
+    let (mut kept, mut names) = (Vec::new(), Vec::new());
+    let mut words = words(options).into_iter().map(|range| &options[range]);
+    while let Some(word) = words.next() {
+        let argument = if word == b"-c" { words.next() } else { None };
+        let assignment = argument.or(word.strip_prefix(b"-c")).or(word.strip_prefix(b"--"));
+        match assignment.and_then(value) {
+            Some(name) => names.push(name),
+            None => kept.extend([word].into_iter().chain(argument)),
+        }
+    }
+    if !names.is_empty() {
+        *options = kept.join(&b' ');
+    }
+    names
+}
+
+/// Words are separated by white space that no backslash precedes.
+fn words(options: &[u8]) -> Vec<Range<usize>> {
+    let (mut words, mut start, mut escaped) = (Vec::new(), 0, false);
+    for (at, &byte) in options.iter().enumerate() {
+        if !escaped && (byte.is_ascii_whitespace() || byte == 0x0b) {
+            words.push(start..at);
+            start = at + 1;
+        }
+        escaped = !escaped && byte == b'\\';
+    }
+    words.push(start..options.len());
+    words.retain(|word| !word.is_empty());
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+
+    use super::*;
+    use crate::frontend;
+    use crate::startup::Request;
+
+    /// The route and what remains of database and options, or the error.
+    fn routed(host: &str, database: &str, options: &str) -> String {
+        let mut packet = BytesMut::new();
+        frontend::startup(
+            &mut packet,
+            &[("user", "me"), ("database", database), ("options", options)],
+        );
+        let Ok(Some(Request::Session(mut startup))) = Request::split(&mut packet, 1000) else {
+            panic!("not a session");
+        };
+        let route = match take(&mut startup, Some(host), Some("db.test")) {
+            Ok(route) => route,
+            Err(error) => return error.to_string(),
+        };
+        let rest = |name| String::from_utf8_lossy(startup.get(name).unwrap_or(b"none")).into_owned();
+        format!(
+            "{} {}|{}|{}",
+            route.endpoint,
+            route.pooler,
+            rest("database"),
+            rest("options")
+        )
+    }
+
+    #[test]
+    fn every_source_routes_and_is_removed() {
+        for (host, database, options, expected) in [
+            ("Dev.DB.test.", "d", "", "dev false|d|none"),
+            (
+                "dev-pooler.db.test",
+                "me@example.com",
+                "",
+                "dev true|me@example.com|none",
+            ),
+            ("other.test", "a@b@dev", "-c  x=1", "dev false|a@b|-c  x=1"),
+            ("a.b.db.test", "@dev", "", "dev false|none|none"),
+            ("", "d", "-c lakebed.endpoint=dev", "dev false|d|none"),
+            (
+                "",
+                "d",
+                r"-c a=b\ c -clakebed.endpoint=dev -e",
+                r"dev false|d|-c a=b\ c -e",
+            ),
+            (
+                "dev.db.test",
+                "d@dev",
+                "--Lakebed.Endpoint=dev",
+                "dev false|d|none",
+            ),
+            (
+                "",
+                "d",
+                r"-c a=\ --lakebed.endpoint=dev",
+                "the connection does not name an endpoint",
+            ),
+            (
+                "dev.db.test",
+                "d@dev-pooler",
+                "",
+                "the connection names two endpoints: \"dev\" in the host name and \"dev-pooler\" in the database name",
+            ),
+            (
+                "",
+                "d",
+                "-c lakebed.endpoint=a/b",
+                "invalid endpoint name \"a/b\": use up to 63 letters, digits and hyphens",
+            ),
+        ] {
+            assert_eq!(routed(host, database, options), expected);
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! Follows both directions of a session, in pieces of any size, to know when it is idle.
+//!
+//! Each Query, FunctionCall and Sync is answered by one ReadyForQuery, except that Postgres ignores Sync during
+//! `COPY FROM STDIN`. Where the count is uncertain it errs towards busy.
+
+/// An unnamed Parse with a longer body is not recorded.
+pub const MAX_UNNAMED_BYTES: usize = 8 << 10;
+
+/// What a session is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Activity {
+    /// No request is outstanding and no transaction is open.
+    Idle,
+    /// No request is outstanding, within a transaction block.
+    InTransaction,
+    /// A request or a message is incomplete.
+    Busy,
+}
+
+/// A piece of one message.
+struct Piece<'a> {
+    kind: u8,
+    /// Of the whole body.
+    length: usize,
+    /// Whether this is the message's first piece. That is empty only if the body is.
+    is_first: bool,
+    bytes: &'a [u8],
+}
+
+/// Finds message boundaries in one direction.
+#[derive(Debug, Default)]
+struct Framing {
+    header: [u8; 5],
+    header_bytes: usize,
+    remaining: usize,
+}
+
+impl Framing {
+    fn next<'a>(&mut self, input: &mut &'a [u8]) -> Option<Piece<'a>> {
+        if self.header_bytes < 5 {
+            let (part, rest) = input.split_at(input.len().min(5 - self.header_bytes));
+            self.header[self.header_bytes..][..part.len()].copy_from_slice(part);
+            self.header_bytes += part.len();
+            *input = rest;
+            if self.header_bytes < 5 {
+                return None;
+            }
+            self.remaining = self.length();
+        }
+        if input.is_empty() && self.remaining > 0 {
+            return None;
+        }
+        let (bytes, rest) = input.split_at(input.len().min(self.remaining));
+        let length = self.length();
+        let piece = Piece {
+            kind: self.header[0],
+            length,
+            is_first: self.remaining == length,
+            bytes,
+        };
+        *input = rest;
+        self.remaining -= bytes.len();
+        if self.remaining == 0 {
+            self.header_bytes = 0;
+        }
+        Some(piece)
+    }
+
+    /// Postgres ends a session that sends an invalid length, so any reading of one will do.
+    fn length(&self) -> usize {
+        let [_, length @ ..] = self.header;
+        (u32::from_be_bytes(length) as usize).saturating_sub(4)
+    }
+
+    fn is_between_messages(&self) -> bool {
+        self.header_bytes == 0
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum CopyIn {
+    #[default]
+    Off,
+    Running,
+    /// The client ended a copy that the server has not begun, or has already aborted.
+    EndedEarly,
+}
+
+/// The state of a session, from its first ReadyForQuery.
+#[derive(Debug, Default)]
+pub struct Tracker {
+    client: Framing,
+    server: Framing,
+    /// ReadyForQuery messages that are due.
+    due: u64,
+    /// Extended-query messages were sent since the last Sync.
+    unsynced: bool,
+    syncs_since_command: u64,
+    copy: CopyIn,
+    in_transaction: bool,
+    ended: bool,
+    server_failed: bool,
+    /// The body of the Parse that defined the unnamed statement.
+    unnamed: Vec<u8>,
+    recording: bool,
+}
+
+impl Tracker {
+    /// Notes bytes that are sent to the server.
+    pub fn client_sent(&mut self, mut bytes: &[u8]) {
+        while let Some(piece) = self.client.next(&mut bytes) {
+            if piece.is_first {
+                self.client_message(&piece);
+            }
+            if self.recording {
+                self.unnamed.extend_from_slice(piece.bytes);
+            }
+        }
+    }
+
+    fn client_message(&mut self, piece: &Piece<'_>) {
+        self.recording = false;
+        if self.due == 0 && !self.unsynced {
+            self.copy = CopyIn::Off;
+        }
+        match piece.kind {
+            b'Q' | b'F' => {
+                self.due += 1;
+                (self.unsynced, self.syncs_since_command) = (false, 0);
+            }
+            b'S' if self.copy == CopyIn::Running => {}
+            b'S' => {
+                self.due += 1;
+                self.syncs_since_command += 1;
+                self.unsynced = false;
+            }
+            b'c' | b'f' if self.copy == CopyIn::Running => self.copy = CopyIn::Off,
+            b'c' | b'f' => self.copy = CopyIn::EndedEarly,
+            b'd' | b'H' => {}
+            b'X' => self.ended = true,
+            _ => (self.unsynced, self.syncs_since_command) = (true, 0),
+        }
+        match (piece.kind, piece.bytes) {
+            (b'Q', _) | (b'C', [b'S', 0]) => self.unnamed.clear(),
+            (b'P', [0, ..]) => {
+                self.unnamed.clear();
+                self.recording = piece.length <= MAX_UNNAMED_BYTES;
+                self.unnamed
+                    .reserve_exact(if self.recording { piece.length } else { 0 });
+            }
+            _ => {}
+        }
+    }
+
+    /// Notes bytes that are sent to the client.
+    pub fn server_sent(&mut self, mut bytes: &[u8]) {
+        while let Some(piece) = self.server.next(&mut bytes) {
+            if !piece.is_first {
+                continue;
+            }
+            self.server_failed = piece.kind == b'E';
+            match piece.kind {
+                b'Z' => {
+                    self.due = self.due.saturating_sub(1);
+                    self.in_transaction = piece.bytes != b"I";
+                }
+                b'G' if self.copy == CopyIn::EndedEarly => self.copy = CopyIn::Off,
+                b'G' => {
+                    self.copy = CopyIn::Running;
+                    let ignored = std::mem::take(&mut self.syncs_since_command);
+                    self.due = self.due.saturating_sub(ignored);
+                    self.unsynced |= ignored > 0;
+                }
+                b'E' => {
+                    if self.copy == CopyIn::Running {
+                        self.copy = CopyIn::Off;
+                    }
+                    // The recorded Parse may have failed or been skipped.
+                    self.unnamed.clear();
+                    self.recording = false;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// What the session is doing.
+    pub fn activity(&self) -> Activity {
+        let is_quiet = self.client.is_between_messages() && self.server.is_between_messages();
+        match (is_quiet && self.due == 0 && !self.unsynced, self.in_transaction) {
+            (false, _) => Activity::Busy,
+            (true, true) => Activity::InTransaction,
+            (true, false) => Activity::Idle,
+        }
+    }
+
+    /// Whether the client has sent Terminate.
+    pub fn has_ended(&self) -> bool {
+        self.ended
+    }
+
+    /// Whether an error can be sent to the client now, and would tell it something new.
+    pub fn can_report_error(&self) -> bool {
+        self.server.is_between_messages() && !self.server_failed && !self.ended
+    }
+
+    /// The body of the Parse message of the unnamed statement, if there is one and it is known.
+    pub fn unnamed_statement(&self) -> Option<&[u8]> {
+        (!self.unnamed.is_empty()).then_some(&self.unnamed[..])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Plays words such as `>PBES` (from the client) and `<12CZ` (from the server), in pieces of `size` bytes.
+    /// `Z` is ReadyForQuery outside a transaction and `z` within one.
+    fn play(script: &str, size: usize) -> Tracker {
+        let mut tracker = Tracker::default();
+        for word in script.split(' ') {
+            let mut bytes = Vec::new();
+            for kind in word.bytes().skip(1) {
+                let (kind, body) = match kind {
+                    b'Z' => (b'Z', &b"I"[..]),
+                    b'z' => (b'Z', &b"T"[..]),
+                    b'P' => (b'P', &b"\0select 1\0\0\0"[..]),
+                    b'p' => (b'P', &b"name\0select 2\0\0\0"[..]),
+                    b'S' | b'H' | b'c' => (kind, &b""[..]),
+                    _ => (kind, &b"Z\0\0\0\x05I"[..]),
+                };
+                bytes.extend([kind, 0, 0, 0, 4 + u8::try_from(body.len()).unwrap()]);
+                bytes.extend(body);
+            }
+            for piece in bytes.chunks(size) {
+                match word.starts_with('>') {
+                    true => tracker.client_sent(piece),
+                    false => tracker.server_sent(piece),
+                }
+            }
+        }
+        tracker
+    }
+
+    #[test]
+    fn a_session_is_idle_once_every_request_is_answered() {
+        use Activity::*;
+        for (script, expected) in [
+            (">Q <TDC", Busy),
+            (">Q <TDCZ", Idle),
+            (">Q <Cz", InTransaction),
+            (">Q <Cz >Q <CZ <AN", Idle),
+            (">PBEH <12C", Busy),
+            (">PBESPBES <12CZ", Busy),
+            (">PBESPBES <12CZ12CZ", Idle),
+            (">Q <G >dd", Busy),
+            (">Q <G >dSdc <CZ", Idle),
+            (">Q <G >d <EZ >dc", Idle),
+            (">PBES <12G >dc <C", Busy),
+            (">PBES <12G >dcS <CZ", Idle),
+            (">PBES <12G >d <E >S <Z", Idle),
+            (">Q <G >d <EZ >c >PBES <12G >dcS <CZ", Idle),
+            // The last Sync follows the copy, and is not ignored.
+            (">QdcPBES <GCZ", Busy),
+            (">QdcPBES <GCZ12CZ", Idle),
+        ] {
+            for size in [1, 2, 7, 1000] {
+                assert_eq!(
+                    play(script, size).activity(),
+                    expected,
+                    "{script} in pieces of {size}"
+                );
+            }
+        }
+        let mut tracker = Tracker::default();
+        tracker.client_sent(b"Q\0");
+        assert_eq!(tracker.activity(), Busy);
+    }
+
+    #[test]
+    fn the_unnamed_statement_is_recorded_while_it_exists() {
+        for (script, exists) in [
+            (">PS <1Z >pS <1Z", true),
+            (">PS <EZ", false),
+            (">PS <1Z >Q <CZ", false),
+        ] {
+            for size in [1, 7, 1000] {
+                let expected = exists.then_some(&b"\0select 1\0\0\0"[..]);
+                assert_eq!(play(script, size).unnamed_statement(), expected, "{script}");
+            }
+        }
+    }
+}

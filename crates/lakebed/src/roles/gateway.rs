@@ -1,0 +1,42 @@
+//! `lakebed gateway`.
+
+use std::sync::Arc;
+
+use anyhow::ensure;
+use lakebed_admin::axum::Router;
+use lakebed_admin::{Health, StatusSource, telemetry};
+use lakebed_gateway::{Controllers, Gateway, GatewayConfig, Node};
+use prometheus_client::registry::Registry;
+
+use super::{read_config, say_ready, serve_admin, shutdown_on_signals};
+use crate::cli::RoleArgs;
+use crate::connection::is_host_and_port;
+
+/// Runs until a signal.
+pub async fn run(args: RoleArgs) -> anyhow::Result<()> {
+    let (node, config) = read_config::<GatewayConfig>(&args.config, "gateway")?;
+    if let Some(address) = &config.public_address {
+        ensure!(
+            is_host_and_port(address),
+            "{}, table [gateway]: `public_address` must be of the form HOST:PORT, not `{address}`",
+            args.config.display()
+        );
+    }
+    telemetry::init(node.log_format, "info")?;
+    let shutdown = shutdown_on_signals()?;
+    let controllers = Arc::new(Controllers::new(&node.controllers)?);
+    let node = Node {
+        zone: node.zone()?,
+        advertise: node.advertise,
+    };
+    let (admin, mut registry) = (config.admin_listen, Registry::default());
+    let gateway = Gateway::start(config, node, controllers, &mut registry, shutdown.clone()).await?;
+    let (health, status) = (gateway.monitor(), gateway.monitor());
+    // It stays ready without controllers: a load balancer must not drop every gateway during their outage.
+    let source =
+        (move || Health::from(health.problem()), move || status.status()).with_readiness(|| Health::Ok);
+    let admin = serve_admin(admin, source, registry, Router::new(), shutdown).await?;
+    say_ready(gateway.address(), admin);
+    gateway.serve().await;
+    Ok(())
+}

@@ -1,0 +1,59 @@
+//! Connections to a compute: direct on the same host, otherwise through its agent.
+
+use std::io;
+use std::net::Ipv4Addr;
+
+use bytes::BytesMut;
+use lakebed_proto::v1;
+use lakebed_transport::frame::{self, Frame, Inbound};
+use lakebed_transport::stream::{self, TUNNEL};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::endpoints::Environment;
+use crate::link::Link;
+use crate::wire::{BackendWire, Wire};
+
+/// Connects to Postgres or its pooler. The caller limits the time.
+pub async fn connect(environment: &Environment, link: &Link, pooler: bool) -> io::Result<BackendWire> {
+    let (awake, route) = (link.awake(), link.route());
+    let stream = if environment.config.direct && link.is_local(environment) {
+        let port =
+            u16::try_from(if pooler { awake.pooler_port } else { awake.port }).map_err(io::Error::other)?;
+        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
+        stream.set_nodelay(true)?;
+        stream
+    } else {
+        let request = v1::Tunnel {
+            endpoint: route.name.clone(),
+            ticket: awake.ticket,
+            pooler,
+        };
+        tunnel(&route.agent_address, &request).await?
+    };
+    // The port of a compute that has stopped may be another's by now.
+    if link.has_ended() {
+        return Err(io::Error::other("the compute has stopped"));
+    }
+    Ok(Wire::new(stream))
+}
+
+async fn tunnel(agent: &str, request: &v1::Tunnel) -> io::Result<TcpStream> {
+    let mut stream = stream::connect(agent).await?;
+    // This timeout also ends a connection whose peer merely does not read, such as a COPY that waits for a lock. The link
+    // notices a dead host.
+    rustix::net::sockopt::set_tcp_user_timeout(&stream, 0)?;
+    let mut out = BytesMut::from(&TUNNEL.bytes()[..]);
+    frame::put(request, &mut out).map_err(io::Error::other)?;
+    stream.write_all(&out).await?;
+    if stream.read_u8().await? == 0 {
+        return Ok(stream);
+    }
+    let mut inbound = Inbound::at_most(8 << 10);
+    while inbound.read(&mut stream).await? > 0 {
+        if let Some(Frame::End(end)) = inbound.next::<v1::Tunnel>().map_err(io::Error::other)? {
+            return Err(io::Error::other(end.reason));
+        }
+    }
+    Err(io::Error::other("the agent refused the tunnel"))
+}

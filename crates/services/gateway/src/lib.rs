@@ -1,0 +1,41 @@
+//! The gateway: one Postgres port for all endpoints. It holds nothing durable.
+//!
+//! ```text
+//!  server ──► handshake ──► login ──► session ◄──► relay ◄──► backend (direct, or a tunnel to the agent)
+//!                 │           │          │
+//!               cancel     endpoint ──► link ◄──► the agent: wakes, and rounds that precede a suspension
+//!                             │
+//!                         directory ◄──► the controllers
+//! ```
+//!
+//! The protocol itself is pure code in `lakebed_pgwire`. `proto/endpoint.proto` is the contract with agents and controllers.
+#![forbid(unsafe_code)]
+
+mod backend;
+mod cancel;
+mod config;
+mod directory;
+mod endpoint;
+mod endpoints;
+mod handshake;
+mod limit;
+mod link;
+mod login;
+mod metrics;
+mod refusal;
+mod relay;
+mod server;
+mod session;
+mod tls;
+mod wire;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use config::GatewayConfig;
+pub use directory::{Controllers, Directory};
+pub use server::{Gateway, Monitor, Node};
+
+/// A panic in one connection must not stop the others.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,438 @@
+//! A gateway's attachment to a running compute, and its side of the rounds that precede a suspension.
+//!
+//! ```text
+//!  Open ──Quiesce──► Quiescing ──Suspend──► Suspending ──all members have left──► Ended
+//!    ▲                   │
+//!    └───────────────────┘ a blocker, Resume, or 15 seconds
+//! ```
+//!
+//! Every connection to the compute belongs to a [`Member`]. None joins outside `Open`, and a member that has consented
+//! forwards nothing of its client until the round is over. So no statement can reach a compute that is being suspended.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use lakebed_proto::v1;
+use lakebed_proto::v1::agent_client::AgentClient;
+use lakebed_proto::v1::agent_message::Message as FromAgent;
+use lakebed_proto::v1::gateway_message::Message as ToAgent;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+
+use crate::directory::cause;
+use crate::endpoint::Route;
+use crate::endpoints::Environment;
+use crate::lock;
+use crate::metrics::Counted;
+use crate::refusal::{Reason, Refusal};
+
+/// Time for sessions to answer. The agent waits for 5 seconds.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+/// The longest that clients are held back after the gateway has consented.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time for sessions to close or park, and for the agent to end the stream afterwards.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_BLOCKERS: usize = 16;
+
+#[derive(Clone, Debug)]
+pub enum Phase {
+    Open,
+    Quiescing(u64),
+    Suspending,
+    /// With the error for sessions that remain.
+    Ended(Arc<Refusal>),
+}
+
+/// A member that has logged in.
+struct Session {
+    role: String,
+    /// `None` for a pooled session.
+    pid: Option<u32>,
+}
+
+#[derive(Default)]
+struct Members {
+    next_id: u64,
+    all: HashMap<u64, Option<Session>>,
+    /// Counts rounds. The agent's numbers need not be unique.
+    round: u64,
+    unanswered: HashSet<u64>,
+    blockers: Vec<String>,
+    /// A client is being held back.
+    disturbed: bool,
+}
+
+impl Members {
+    fn block(&mut self, id: u64, reason: &str) {
+        let blocker = match self.all.get(&id) {
+            Some(Some(Session { role, pid: Some(pid) })) => format!("{reason} (role {role}, pid {pid})"),
+            Some(Some(Session { role, pid: None })) => format!("{reason} (role {role}, pooled)"),
+            _ => reason.to_owned(),
+        };
+        if self.blockers.len() < MAX_BLOCKERS && !self.blockers.contains(&blocker) {
+            self.blockers.push(blocker);
+        }
+    }
+}
+
+pub struct Link {
+    /// The latest Awake, and its endpoint with the agent's address.
+    current: Mutex<(Arc<v1::Awake>, Route)>,
+    phase: watch::Sender<Phase>,
+    members: Mutex<Members>,
+    /// Wakes the driver when `members` has changed.
+    changed: Notify,
+}
+
+fn describe(mut awake: v1::Awake, resolved: &v1::EndpointInfo) -> (Arc<v1::Awake>, Route) {
+    let mut route = awake.endpoint.take().unwrap_or_else(|| resolved.clone());
+    route.agent_address.clone_from(&resolved.agent_address);
+    (Arc::new(awake), Arc::new(route))
+}
+
+impl Link {
+    /// Returns once the compute accepts connections.
+    pub async fn attach(
+        environment: Arc<Environment>,
+        mut agent: AgentClient<Channel>,
+        route: Route,
+    ) -> Result<Arc<Link>, Status> {
+        let (requests, receiver) = mpsc::channel(16);
+        send(&requests, ToAgent::Open(route.name.clone()));
+        let mut responses = agent.attach(ReceiverStream::new(receiver)).await?.into_inner();
+        let Some(FromAgent::Awake(awake)) = responses.message().await?.and_then(|first| first.message) else {
+            return Err(Status::unavailable("the compute stopped while it was starting"));
+        };
+        let link = Arc::new(Link {
+            current: Mutex::new(describe(awake, &route)),
+            phase: watch::Sender::new(Phase::Open),
+            members: Mutex::default(),
+            changed: Notify::new(),
+        });
+        let driver = Driver {
+            link: link.clone(),
+            environment,
+            requests,
+            round: None,
+        };
+        tokio::spawn(driver.run(responses));
+        Ok(link)
+    }
+
+    pub fn awake(&self) -> Arc<v1::Awake> {
+        lock(&self.current).0.clone()
+    }
+
+    pub fn route(&self) -> Route {
+        lock(&self.current).1.clone()
+    }
+
+    /// Whether the compute shares this gateway's loopback interface.
+    pub fn is_local(&self, environment: &Environment) -> bool {
+        environment.network.as_ref() == Some(&self.awake().network)
+    }
+
+    pub fn connections(&self) -> usize {
+        lock(&self.members).all.len()
+    }
+
+    pub fn has_ended(&self) -> bool {
+        matches!(*self.phase.borrow(), Phase::Ended(_))
+    }
+
+    pub fn end(&self, why: Refusal) {
+        self.enter(Phase::Ended(Arc::new(why)));
+        self.changed.notify_one();
+    }
+
+    fn enter(&self, next: Phase) {
+        self.phase.send_if_modified(|phase| {
+            let is_live = !matches!(phase, Phase::Ended(_));
+            if is_live {
+                *phase = next;
+            }
+            is_live
+        });
+    }
+
+    /// The error for a session that a suspension closes.
+    pub fn suspended(&self) -> Refusal {
+        let message = format!(
+            "terminating connection because endpoint \"{}\" is being suspended",
+            self.route().name
+        );
+        Reason::Shutdown
+            .because(message)
+            .hint("Connect again to wake it.")
+    }
+
+    /// Waits for the end of a round in progress. `None`: the link has ended.
+    pub async fn join(self: Arc<Self>) -> Option<Member> {
+        let mut phase = self.phase.subscribe();
+        loop {
+            {
+                let mut members = lock(&self.members);
+                let current = phase.borrow_and_update().clone();
+                match current {
+                    Phase::Open => {
+                        members.next_id += 1;
+                        let id = members.next_id;
+                        members.all.insert(id, None);
+                        return Some(Member {
+                            link: self.clone(),
+                            id,
+                            phase,
+                        });
+                    }
+                    Phase::Ended(_) => return None,
+                    Phase::Quiescing(_) | Phase::Suspending => members.disturbed = true,
+                }
+            }
+            self.changed.notify_one();
+            phase.changed().await.ok()?;
+        }
+    }
+}
+
+/// One connection's place in a link.
+pub struct Member {
+    pub link: Arc<Link>,
+    id: u64,
+    phase: watch::Receiver<Phase>,
+}
+
+impl Member {
+    /// From now on the member answers rounds. Until now it blocked them.
+    pub fn establish(&self, role: &[u8], pid: Option<u32>) {
+        let role = String::from_utf8_lossy(role).into_owned();
+        lock(&self.link.members)
+            .all
+            .insert(self.id, Some(Session { role, pid }));
+    }
+
+    pub async fn next_phase(&mut self) -> Phase {
+        // The link, which this member keeps, has the sender.
+        let _ = self.phase.changed().await;
+        self.phase.borrow_and_update().clone()
+    }
+
+    /// Waits until the compute is stopping, and returns the error for the client.
+    pub async fn stopping(&self) -> Refusal {
+        let mut phase = self.phase.clone();
+        let stopping = phase.wait_for(|phase| matches!(phase, Phase::Suspending | Phase::Ended(_)));
+        match stopping.await.map(|phase| phase.clone()) {
+            Ok(Phase::Ended(why)) => (*why).clone(),
+            _ => self.link.suspended(),
+        }
+    }
+
+    /// Consents to the round, unless there are blockers.
+    pub fn answer(&self, round: u64, blockers: &[String]) {
+        let mut members = lock(&self.link.members);
+        if members.round == round && members.unanswered.remove(&self.id) {
+            blockers.iter().for_each(|reason| members.block(self.id, reason));
+            self.link.changed.notify_one();
+        }
+    }
+
+    /// The client has sent something since this member consented.
+    pub fn disturb(&self) {
+        lock(&self.link.members).disturbed = true;
+        self.link.changed.notify_one();
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        let mut members = lock(&self.link.members);
+        members.all.remove(&self.id);
+        if members.unanswered.remove(&self.id) || members.all.is_empty() {
+            self.link.changed.notify_one();
+        }
+    }
+}
+
+/// An agent that leaves the queue full gets no answer, and so no consent.
+fn send(requests: &mpsc::Sender<v1::GatewayMessage>, message: ToAgent) {
+    let _ = requests.try_send(v1::GatewayMessage {
+        message: Some(message),
+    });
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Collecting,
+    Consented,
+    /// Busy was sent too.
+    Objected,
+}
+
+#[derive(Clone, Copy)]
+struct Round {
+    number: u64,
+    step: Step,
+    deadline: Instant,
+}
+
+/// The task that talks to the agent.
+struct Driver {
+    link: Arc<Link>,
+    environment: Arc<Environment>,
+    requests: mpsc::Sender<v1::GatewayMessage>,
+    round: Option<Round>,
+}
+
+impl Driver {
+    async fn run(mut self, mut responses: Streaming<v1::AgentMessage>) {
+        let attached = Counted::new(&self.environment.metrics.attached);
+        let name = self.link.route().name.clone();
+        let why = loop {
+            let deadline = self.round.map(|round| round.deadline);
+            let response = tokio::select! {
+                response = responses.message() => Some(response),
+                () = self.link.changed.notified() => None,
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => None,
+                () = self.environment.stopping.cancelled() => break Refusal::stopping(),
+            };
+            match response {
+                _ if self.link.has_ended() => return,
+                None => {}
+                Some(Ok(Some(response))) => match response.message {
+                    Some(FromAgent::Awake(awake)) => {
+                        let described = describe(awake, &self.link.route());
+                        *lock(&self.link.current) = described;
+                    }
+                    Some(FromAgent::Quiesce(number)) => self.begin(number),
+                    Some(FromAgent::Resume(number))
+                        if self.round.is_some_and(|round| round.number == number) =>
+                    {
+                        self.reopen("resumed");
+                    }
+                    Some(FromAgent::Suspend(_)) => break self.suspend().await,
+                    Some(FromAgent::Resume(_)) | None => {}
+                },
+                Some(Ok(None)) => {
+                    let message = format!(
+                        "terminating connection because the compute of endpoint \"{name}\" has stopped"
+                    );
+                    break Reason::Shutdown.because(message);
+                }
+                Some(Err(status)) => {
+                    let cause = cause(&status);
+                    tracing::warn!(endpoint = name, cause, "lost the agent");
+                    break Reason::Lost.because(format!(
+                        "the gateway lost the agent of endpoint \"{name}\": {cause}"
+                    ));
+                }
+            }
+            self.advance();
+        };
+        self.link.end(why);
+        // Dropping the responses first would reset the stream, which the agent could take for a failure.
+        drop((self, attached));
+        let _ = timeout(LEAVE_TIMEOUT, async {
+            while let Ok(Some(_)) = responses.message().await {}
+        })
+        .await;
+    }
+
+    fn begin(&mut self, number: u64) {
+        let mut members = lock(&self.link.members);
+        members.round += 1;
+        members.disturbed = false;
+        members.blockers.clear();
+        members.unanswered = members
+            .all
+            .iter()
+            .filter(|(_, session)| session.is_some())
+            .map(|(id, _)| *id)
+            .collect();
+        if members.unanswered.len() < members.all.len() {
+            members.blockers.push("a client that is logging in".to_owned());
+        }
+        // Under the lock, so that no member joins unnoticed.
+        self.link.enter(Phase::Quiescing(members.round));
+        self.round = Some(Round {
+            number,
+            step: Step::Collecting,
+            deadline: Instant::now() + ANSWER_TIMEOUT,
+        });
+    }
+
+    fn advance(&mut self) {
+        let Some(round) = self.round else { return };
+        let is_late = Instant::now() >= round.deadline;
+        let mut members = lock(&self.link.members);
+        match round.step {
+            Step::Collecting if members.unanswered.is_empty() || members.disturbed || is_late => {
+                let unanswered = std::mem::take(&mut members.unanswered);
+                if members.disturbed {
+                    members.block(0, "a client that has just become active");
+                } else {
+                    unanswered
+                        .into_iter()
+                        .for_each(|id| members.block(id, "a session that was not examined in time"));
+                }
+                let quiesced = v1::Quiesced {
+                    round: round.number,
+                    blockers: std::mem::take(&mut members.blockers),
+                    backend_pids: members
+                        .all
+                        .values()
+                        .flatten()
+                        .filter_map(|session| session.pid)
+                        .collect(),
+                };
+                drop(members);
+                let is_blocked = !quiesced.blockers.is_empty();
+                send(&self.requests, ToAgent::Quiesced(quiesced));
+                match is_blocked {
+                    true => self.reopen("blocked"),
+                    false => {
+                        self.round = Some(Round {
+                            step: Step::Consented,
+                            deadline: Instant::now() + HOLD_TIMEOUT,
+                            ..round
+                        });
+                    }
+                }
+            }
+            _ if is_late => {
+                drop(members);
+                // The consent has expired, and the agent must not act on it.
+                send(&self.requests, ToAgent::Busy(round.number));
+                self.reopen("expired");
+            }
+            Step::Consented if members.disturbed => {
+                send(&self.requests, ToAgent::Busy(round.number));
+                self.round = Some(Round {
+                    step: Step::Objected,
+                    ..round
+                });
+            }
+            _ => {}
+        }
+    }
+
+    fn reopen(&mut self, outcome: &'static str) {
+        self.environment.metrics.rounds.count(outcome);
+        self.round = None;
+        self.link.enter(Phase::Open);
+    }
+
+    async fn suspend(&self) -> Refusal {
+        self.environment.metrics.rounds.count("suspended");
+        self.link.enter(Phase::Suspending);
+        let left = async {
+            while self.link.connections() > 0 {
+                self.link.changed.notified().await;
+            }
+        };
+        let _ = timeout(LEAVE_TIMEOUT, left).await;
+        self.link.suspended()
+    }
+}

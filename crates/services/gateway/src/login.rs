@@ -1,0 +1,597 @@
+//! Authenticates a client and opens its backend session.
+//!
+//! Postgres sees every connection of a gateway as coming from loopback, which it usually trusts. So a backend gets a
+//! client's startup packet only if one of these holds:
+//!
+//! * the gateway has verified the client's SCRAM proof against the role's current verifier;
+//! * the backend is known to challenge this role and database;
+//! * the client is on the compute's own loopback interface, and `trust_loopback` is set.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use ipnet::IpNet;
+use lakebed_pgwire::message::Authentication;
+use lakebed_pgwire::raw::RawMessage;
+use lakebed_pgwire::route::Route;
+use lakebed_pgwire::scram::{self, Challenge, ClientKey, KeyLogin, SCRAM_SHA_256, ScramError, Verifier};
+use lakebed_pgwire::startup::{CancelKey, Startup};
+use lakebed_pgwire::{Backend as Message, frontend, reply};
+use lakebed_proto::v1;
+use lakebed_proto::v1::verifier::Source;
+use tokio::time::{Instant, timeout};
+
+use crate::backend;
+use crate::endpoint::{Endpoint, Retry};
+use crate::handshake::Client;
+use crate::limit::source;
+use crate::link::{Link, Member};
+use crate::refusal::{Failure, Reason, Refusal};
+use crate::server::Shared;
+use crate::wire::BackendWire;
+
+/// The longest authentication message of a client, as in Postgres.
+const MAX_TOKEN_BYTES: usize = 65_535;
+/// The most that a backend may send before it is ready.
+const MAX_GREETING_BYTES: usize = 1 << 20;
+/// Messages in a relayed authentication. SCRAM needs three.
+const MAX_CHALLENGES: usize = 8;
+
+/// Who a session is; enough to log in again after parking.
+pub struct Account {
+    pub endpoint: Arc<Endpoint>,
+    pub pooler: bool,
+    pub startup: Startup,
+    pub address: IpAddr,
+    key: Option<ClientKey>,
+    /// Only the client can answer the backend's challenge.
+    pub was_relayed: bool,
+}
+
+/// A backend that is ready for a query.
+pub struct Backend {
+    pub wire: BackendWire,
+    pub member: Member,
+    pub key: Option<CancelKey>,
+}
+
+impl Account {
+    /// Finds the endpoint's entry, within the client's limits.
+    pub async fn new(
+        shared: &Shared,
+        route: Route,
+        startup: Startup,
+        address: IpAddr,
+    ) -> Result<Account, Failure> {
+        let limited =
+            |what: &str| Reason::Limit.because(format!("too many {what} from {address}; try again later"));
+        if shared
+            .failures
+            .is_exhausted(&(source(address), route.endpoint.clone()))
+        {
+            return Err(limited("failed logins").into());
+        }
+        let endpoint = match shared.endpoints.get(&route.endpoint) {
+            Some(endpoint) => endpoint,
+            None if shared.unknown_names.is_exhausted(&source(address)) => {
+                return Err(limited("unknown endpoint names").into());
+            }
+            None => {
+                let endpoint = shared.endpoints.add(&route.endpoint)?;
+                if endpoint.route().await.is_err() {
+                    shared.unknown_names.take(source(address));
+                }
+                endpoint
+            }
+        };
+        Ok(Account {
+            endpoint,
+            pooler: route.pooler,
+            startup,
+            address,
+            key: None,
+            was_relayed: false,
+        })
+    }
+}
+
+/// What the agent knows about a role's password.
+struct Password {
+    source: Source,
+    scram: Option<Verifier>,
+}
+
+/// One login. It queues the backend's greeting for the client, except for BackendKeyData and ReadyForQuery.
+pub struct Login<'a> {
+    shared: &'a Shared,
+    account: &'a mut Account,
+    client: &'a mut Client,
+    /// The session was parked, so the client takes no part.
+    is_resuming: bool,
+    deadline: Instant,
+    /// The link on which the client's key was checked against a live verifier.
+    confirmed: Option<Arc<Link>>,
+}
+
+impl Login<'_> {
+    pub async fn run(
+        shared: &Shared,
+        account: &mut Account,
+        client: &mut Client,
+        is_resuming: bool,
+    ) -> Result<Backend, Failure> {
+        let (endpoint, mut retry) = (account.endpoint.clone(), Retry::new(&shared.environment));
+        let mut login = Login {
+            shared,
+            account,
+            client,
+            is_resuming,
+            deadline: retry.deadline,
+            confirmed: None,
+        };
+        while let Err(failure) = login.before_wake().await {
+            retry.after(&endpoint, failure).await?;
+        }
+        let (wire, member) = loop {
+            match login.attempt().await {
+                Ok(authenticated) => break authenticated,
+                Err(failure) => retry.after(&endpoint, failure).await?,
+            }
+        };
+        endpoint.note_login();
+        login.greet(wire, member).await.map_err(final_failure)
+    }
+
+    fn may_be_local(&self) -> bool {
+        self.shared.environment.config.trust_loopback && self.account.address.is_loopback()
+    }
+
+    /// Everything that can be decided without the compute.
+    async fn before_wake(&mut self) -> Result<(), Failure> {
+        let endpoint = self.account.endpoint.clone();
+        let link = endpoint.link();
+        let route = endpoint.route().await?;
+        self.check(&route)?;
+        if self.is_resuming || self.may_be_local() {
+            return Ok(());
+        }
+        let password = self.password(&route).await?;
+        let Some(verifier) = password.scram else {
+            return Ok(endpoint.admit_unverified()?);
+        };
+        let proved = self.prove(verifier).await;
+        match password.source {
+            Source::Live => self.confirmed = link,
+            // The proof is for the old salt, so only the client's next attempt can succeed.
+            _ if matches!(&proved, Err(Failure::Refused(refusal)) if refusal.reason == Reason::Password)
+                && endpoint.may_recheck() =>
+            {
+                let _ = endpoint.join(self.deadline).await;
+            }
+            _ => {}
+        }
+        proved
+    }
+
+    fn check(&self, route: &v1::EndpointInfo) -> Result<(), Refusal> {
+        let (name, address) = (&self.account.endpoint.name, self.account.address);
+        let options = route.options.as_ref();
+        if !is_allowed(options.map_or(&[], |options| &options.allowed_networks), address) {
+            return Err(Reason::Forbidden.because(format!(
+                "endpoint \"{name}\" does not allow connections from {address}"
+            )));
+        }
+        if self.account.pooler && options.is_none_or(|options| options.pool_size == 0) {
+            let refusal = Reason::Route.because(format!("endpoint \"{name}\" has no pooler"));
+            return Err(refusal.hint(format!(
+                "Connect to \"{name}\", or give the endpoint a pool size."
+            )));
+        }
+        Ok(())
+    }
+
+    async fn password(&self, route: &v1::EndpointInfo) -> Result<Password, Failure> {
+        let Ok(role) = str::from_utf8(self.account.startup.user()) else {
+            return Ok(Password {
+                source: Source::Unspecified,
+                scram: None,
+            });
+        };
+        let verifier = self.account.endpoint.verifier(route, role, self.deadline).await?;
+        let source = verifier.source();
+        Ok(Password {
+            source,
+            scram: Verifier::parse(&verifier.scram).filter(|_| source != Source::Unspecified),
+        })
+    }
+
+    /// Wakes the compute, and returns a connection on which Postgres has sent AuthenticationOk.
+    async fn attempt(&mut self) -> Result<(BackendWire, Member), Failure> {
+        let member = self.account.endpoint.join(self.deadline).await?;
+        let link = &member.link;
+        self.check(&link.route())?;
+        let awake = link.awake();
+        if self.account.pooler && awake.pooler_port == 0 {
+            let name = &self.account.endpoint.name;
+            return Err(match &awake.pooler_error[..] {
+                "" => Failure::Transient("its pooler has not started yet".to_owned()),
+                error => Reason::Unavailable
+                    .because(format!(
+                        "the pooler of endpoint \"{name}\" is not running: {error}"
+                    ))
+                    .into(),
+            });
+        }
+        let wire = match self.may_be_local() && link.is_local(&self.shared.environment) {
+            true => self.follow_backend(link).await?,
+            false => self.guard_backend(link).await?,
+        };
+        Ok((wire, member))
+    }
+
+    /// For a client that could as well connect to the compute's own port.
+    async fn follow_backend(&mut self, link: &Link) -> Result<BackendWire, Failure> {
+        let (wire, request) = self.dial(link, Startup::encode).await?;
+        if let Authentication::Sasl(_) = request.kind
+            && self.account.key.is_none()
+            && let Some(verifier) = self.password(&link.route()).await?.scram
+        {
+            self.prove(verifier).await?;
+        }
+        self.answer(link, wire, request).await
+    }
+
+    async fn guard_backend(&mut self, link: &Arc<Link>) -> Result<BackendWire, Failure> {
+        let route = link.route();
+        if !self
+            .confirmed
+            .as_ref()
+            .is_some_and(|confirmed| Arc::ptr_eq(confirmed, link))
+        {
+            let password = self.password(&route).await?;
+            match (password.source, password.scram, &self.account.key) {
+                (Source::Live, Some(verifier), None) => self.prove(verifier).await?,
+                (Source::Live, Some(verifier), Some(key)) if verifier.accepts(key) => {}
+                (Source::Live, _, Some(_)) => return Err(self.wrong_password()),
+                (source, ..) => return self.require_challenge(link, source == Source::Live).await,
+            }
+        }
+        let (wire, request) = self.dial(link, Startup::encode).await?;
+        self.answer(link, wire, request).await
+    }
+
+    /// For a client that the gateway cannot verify. `lacks_verifier`: the role is known to have none, or not to exist.
+    async fn require_challenge(&mut self, link: &Link, lacks_verifier: bool) -> Result<BackendWire, Failure> {
+        // PgBouncer offers only SCRAM, and its error would tell whether the role exists.
+        if lacks_verifier && self.account.pooler {
+            return Err(self.mock(link).await);
+        }
+        let (_, request) = self.dial(link, Startup::encode_without_settings).await?;
+        match request.kind {
+            Authentication::Ok | Authentication::Sasl(_) if lacks_verifier => {
+                return Err(self.mock(link).await);
+            }
+            Authentication::Ok => return Err(self.unchallenged()),
+            _ => {}
+        }
+        let (wire, request) = self.dial(link, Startup::encode).await?;
+        if request.kind == Authentication::Ok {
+            return Err(self.unchallenged());
+        }
+        self.answer(link, wire, request).await
+    }
+
+    /// Fails exactly as a wrong password does, which hides whether the role exists.
+    async fn mock(&mut self, link: &Link) -> Failure {
+        let verifier = Verifier::mock(&link.route().id.to_be_bytes(), self.account.startup.user());
+        self.prove(verifier)
+            .await
+            .err()
+            .unwrap_or_else(|| self.wrong_password())
+    }
+
+    fn role(&self) -> String {
+        String::from_utf8_lossy(self.account.startup.user()).into_owned()
+    }
+
+    fn password_hint(&self) -> String {
+        let name = &self.account.endpoint.name;
+        format!(
+            "A role needs a password to log in through the gateway. `lakebed endpoint password {name}` sets one."
+        )
+    }
+
+    fn count_failure(&self) {
+        if !self.is_resuming {
+            self.shared
+                .failures
+                .take((source(self.account.address), self.account.endpoint.name.clone()));
+        }
+    }
+
+    fn wrong_password(&self) -> Failure {
+        self.count_failure();
+        let message = format!("password authentication failed for user \"{}\"", self.role());
+        Reason::Password
+            .because(message)
+            .hint(self.password_hint())
+            .into()
+    }
+
+    fn unchallenged(&self) -> Failure {
+        self.count_failure();
+        let message = format!(
+            "the gateway cannot authenticate user \"{}\", because Postgres asks for no password",
+            self.role()
+        );
+        Reason::Forbidden
+            .because(message)
+            .hint(self.password_hint())
+            .into()
+    }
+
+    /// The client's answer to the authentication request that was just queued.
+    async fn client_token(&mut self) -> Result<RawMessage, Failure> {
+        let limit = self.shared.environment.config.startup_timeout();
+        match timeout(limit, self.client.wire.message(MAX_TOKEN_BYTES)).await {
+            Ok(Ok(message)) if message.kind() == b'p' => Ok(message),
+            Ok(Ok(message)) if message.kind() == b'X' => Err(Failure::ClientGone),
+            Ok(Ok(_)) => Err(Reason::Protocol.because("expected a password response").into()),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                Err(Reason::Protocol.because(error).into())
+            }
+            Ok(Err(_)) => Err(Failure::ClientGone),
+            Err(_) => Err(Reason::Protocol
+                .because(format!("no password response within {limit:?}"))
+                .into()),
+        }
+    }
+
+    /// Whether the client can still be asked for a password.
+    fn require_client(&self) -> Result<(), Refusal> {
+        if !self.is_resuming && self.account.key.is_none() {
+            return Ok(());
+        }
+        let message = format!(
+            "Postgres asks user \"{}\" for a password in a form that the gateway does not have",
+            self.role()
+        );
+        Err(Reason::Forbidden
+            .because(message)
+            .hint("Use scram-sha-256 for 127.0.0.1 in pg_hba.conf, and connect again."))
+    }
+
+    /// SCRAM with the client.
+    async fn prove(&mut self, verifier: Verifier) -> Result<(), Failure> {
+        self.require_client()?;
+        let end_point = self
+            .client
+            .tls
+            .as_ref()
+            .and_then(|identity| identity.end_point.clone());
+        reply::sasl(
+            &mut self.client.wire.output,
+            scram::mechanisms(end_point.as_deref()),
+        );
+        let initial = self.client_token().await?;
+        let challenge = Challenge::new(verifier, end_point.as_deref(), initial.body(), rand::random());
+        let challenge = challenge.map_err(|error| Reason::Protocol.because(error))?;
+        reply::sasl_continue(&mut self.client.wire.output, challenge.message());
+        match challenge.verify(self.client_token().await?.body()) {
+            Ok((key, last)) => {
+                reply::sasl_final(&mut self.client.wire.output, &last);
+                self.account.key = Some(key);
+                Ok(())
+            }
+            Err(ScramError::Mismatch) => Err(self.wrong_password()),
+            Err(error) => Err(Reason::Protocol.because(error).into()),
+        }
+    }
+
+    /// Sends a startup packet on a new connection.
+    async fn dial(
+        &mut self,
+        link: &Link,
+        encode: fn(&Startup, &mut BytesMut),
+    ) -> Result<(BackendWire, Request), Failure> {
+        let connecting = async {
+            let wire = backend::connect(&self.shared.environment, link, self.account.pooler).await;
+            wire.map_err(|error| Failure::Transient(format!("cannot connect to its compute: {error}")))
+        };
+        let mut wire = self
+            .account
+            .endpoint
+            .guard(&link.route(), self.deadline, connecting)
+            .await?;
+        encode(&self.account.startup, &mut wire.output);
+        let request = self.backend_request(link, &mut wire).await?;
+        Ok((wire, request))
+    }
+
+    async fn backend_message(&self, link: &Link, wire: &mut BackendWire) -> Result<RawMessage, Failure> {
+        let reading = async {
+            let message = wire.message(MAX_GREETING_BYTES).await;
+            message
+                .map_err(|error| Failure::Transient(format!("the connection to its compute failed: {error}")))
+        };
+        self.account
+            .endpoint
+            .guard(&link.route(), self.deadline, reading)
+            .await
+    }
+
+    async fn backend_request(&mut self, link: &Link, wire: &mut BackendWire) -> Result<Request, Failure> {
+        loop {
+            let message = self.backend_message(link, wire).await?;
+            match message.decode() {
+                Ok(Message::Authentication(kind)) => return Ok(Request { kind, message }),
+                Ok(Message::Notice(_)) => {}
+                // Postgres is starting or stopping.
+                Ok(Message::Error(error)) if error.code == "57P03" => {
+                    return Err(Failure::Transient(error.message));
+                }
+                Ok(Message::Error(error)) => {
+                    if error.code.starts_with("28") {
+                        self.count_failure();
+                    }
+                    self.client.wire.output.extend_from_slice(message.bytes());
+                    return Err(Failure::Forwarded);
+                }
+                _ => return Err(unexpected()),
+            }
+        }
+    }
+
+    /// Takes the backend from its first request to AuthenticationOk.
+    async fn answer(
+        &mut self,
+        link: &Link,
+        mut wire: BackendWire,
+        request: Request,
+    ) -> Result<BackendWire, Failure> {
+        match (&request.kind, self.account.key.clone()) {
+            (Authentication::Ok, _) => {}
+            (Authentication::Sasl(_), Some(key)) => self.log_in_with(&key, link, &mut wire).await?,
+            _ => self
+                .relay(link, &mut wire, request)
+                .await
+                .map_err(final_failure)?,
+        }
+        Ok(wire)
+    }
+
+    async fn log_in_with(
+        &mut self,
+        key: &ClientKey,
+        link: &Link,
+        wire: &mut BackendWire,
+    ) -> Result<(), Failure> {
+        let login = KeyLogin::new(key, rand::random());
+        frontend::sasl_initial(&mut wire.output, SCRAM_SHA_256, login.message().as_bytes());
+        let Authentication::SaslContinue(challenge) = self.backend_request(link, wire).await?.kind else {
+            return Err(unexpected());
+        };
+        let (response, signature) = login.respond(&challenge).map_err(|_| unexpected())?;
+        frontend::sasl_response(&mut wire.output, response.as_bytes());
+        match self.backend_request(link, wire).await?.kind {
+            Authentication::SaslFinal(last) if signature.matches(&last) => {}
+            _ => return Err(unexpected()),
+        }
+        match self.backend_request(link, wire).await?.kind {
+            Authentication::Ok => Ok(()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    async fn relay(
+        &mut self,
+        link: &Link,
+        wire: &mut BackendWire,
+        mut request: Request,
+    ) -> Result<(), Failure> {
+        self.require_client()?;
+        self.account.was_relayed = true;
+        for _ in 0..MAX_CHALLENGES {
+            match request.kind {
+                Authentication::Ok => return Ok(()),
+                Authentication::Cleartext
+                    if self.client.tls.is_none() && !self.account.address.is_loopback() =>
+                {
+                    return Err(Reason::Forbidden
+                        .because("Postgres asks for a cleartext password, which requires TLS")
+                        .into());
+                }
+                Authentication::Other(_) => {
+                    return Err(Reason::Forbidden
+                        .because("the gateway does not support GSSAPI or SSPI authentication")
+                        .into());
+                }
+                _ => self.client.wire.output.extend_from_slice(request.message.bytes()),
+            }
+            if !matches!(request.kind, Authentication::SaslFinal(_)) {
+                wire.output.extend_from_slice(self.client_token().await?.bytes());
+            }
+            request = self.backend_request(link, wire).await?;
+        }
+        Err(unexpected())
+    }
+
+    async fn greet(&mut self, mut wire: BackendWire, member: Member) -> Result<Backend, Failure> {
+        if !self.is_resuming {
+            reply::authentication_ok(&mut self.client.wire.output);
+        }
+        let mut key = None;
+        while self.client.wire.output.len() < MAX_GREETING_BYTES {
+            let message = self.backend_message(&member.link, &mut wire).await?;
+            match message.kind() {
+                b'Z' => return Ok(Backend { wire, member, key }),
+                b'K' => key = CancelKey::parse(message.body()),
+                b'N' if self.is_resuming => {}
+                b'S' | b'N' => self.client.wire.output.extend_from_slice(message.bytes()),
+                b'E' => {
+                    self.client.wire.output.extend_from_slice(message.bytes());
+                    return Err(Failure::Forwarded);
+                }
+                _ => break,
+            }
+        }
+        Err(unexpected())
+    }
+}
+
+/// An authentication message of the backend.
+struct Request {
+    kind: Authentication,
+    message: RawMessage,
+}
+
+fn unexpected() -> Failure {
+    Reason::Protocol
+        .because("the compute sent an unexpected message during the login")
+        .into()
+}
+
+/// For a step that the client has seen part of, and that therefore cannot be repeated.
+fn final_failure(failure: Failure) -> Failure {
+    match failure {
+        Failure::Transient(problem) => Reason::Unavailable
+            .because(format!("the endpoint failed during the login: {problem}"))
+            .into(),
+        other => other,
+    }
+}
+
+/// An entry that does not parse allows nothing.
+fn is_allowed(networks: &[String], address: IpAddr) -> bool {
+    let contains = |network: &String| match network.parse::<IpNet>() {
+        Ok(network) => network.contains(&address),
+        Err(_) => network.parse() == Ok(address),
+    };
+    networks.is_empty() || networks.iter().any(contains)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_must_be_in_a_listed_network() {
+        for (networks, address, expected) in [
+            ("", "192.0.2.1", true),
+            ("10.0.0.0/8 192.0.2.0/24", "192.0.2.1", true),
+            ("192.0.2.1", "192.0.2.1", true),
+            ("2001:db8::/32", "2001:db8::1", true),
+            ("0.0.0.0/0", "2001:db8::1", false),
+            ("10.0.0.0/8 nonsense", "127.0.0.1", false),
+        ] {
+            let list: Vec<String> = networks.split_whitespace().map(str::to_owned).collect();
+            assert_eq!(
+                is_allowed(&list, address.parse().unwrap()),
+                expected,
+                "{address} in {networks}"
+            );
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! A connection with buffers that hold memory only while they hold bytes.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf, BytesMut};
+use lakebed_pgwire::raw::RawMessage;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::TcpStream;
+
+/// The most that is read at once, and so the most that a relay buffers in each direction.
+const READ_BYTES: usize = 64 << 10;
+/// How long a peer may take to read its last message.
+const LINGER: Duration = Duration::from_secs(2);
+
+thread_local! {
+    /// Shared by all connections of a thread.
+    static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
+}
+
+/// TCP or TLS.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for S {}
+
+pub type ClientWire = Wire<Box<dyn Stream>>;
+pub type BackendWire = Wire<TcpStream>;
+
+/// All methods are cancel-safe.
+pub struct Wire<S> {
+    pub stream: S,
+    /// Read, and not consumed yet.
+    pub input: BytesMut,
+    /// Not written yet.
+    pub output: BytesMut,
+    /// TLS may still hold written bytes.
+    unflushed: bool,
+}
+
+impl<S: Stream> Wire<S> {
+    pub fn new(stream: S) -> Wire<S> {
+        Wire {
+            stream,
+            input: BytesMut::new(),
+            output: BytesMut::new(),
+            unflushed: false,
+        }
+    }
+
+    pub fn is_flushed(&self) -> bool {
+        self.output.is_empty() && !self.unflushed
+    }
+
+    pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.output.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.output))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written if written == self.output.len() => self.output = BytesMut::new(),
+                written => self.output.advance(written),
+            }
+            self.unflushed = true;
+        }
+        if self.unflushed {
+            ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+            self.unflushed = false;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    pub async fn flush(&mut self) -> io::Result<()> {
+        poll_fn(|cx| self.poll_flush(cx)).await
+    }
+
+    /// Writes what the socket takes now, and queues the rest. The caller has flushed before and flushes afterwards.
+    pub fn send(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> io::Result<()> {
+        debug_assert!(self.output.is_empty());
+        let written = match Pin::new(&mut self.stream).poll_write(cx, bytes) {
+            Poll::Ready(written) => written?,
+            Poll::Pending => 0,
+        };
+        self.unflushed = true;
+        self.output.extend_from_slice(&bytes[written..]);
+        Ok(())
+    }
+
+    /// Reads past `input`, and lends the bytes to `consume`. The end of the stream is an error.
+    pub fn poll_read<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        consume: impl FnOnce(&mut Context<'_>, &[u8]) -> T,
+    ) -> Poll<io::Result<T>> {
+        SCRATCH.with_borrow_mut(|scratch| {
+            let mut buffer = ReadBuf::new(scratch);
+            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer))?;
+            Poll::Ready(match buffer.filled() {
+                [] => Err(io::ErrorKind::UnexpectedEof.into()),
+                bytes => Ok(consume(cx, bytes)),
+            })
+        })
+    }
+
+    /// Adds at least one byte to `input`, and writes meanwhile.
+    pub fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // A peer that has closed may have said why, which the read will find.
+        let _ = self.poll_flush(cx);
+        let mut input = std::mem::take(&mut self.input);
+        let read = self.poll_read(cx, |_, bytes| input.extend_from_slice(bytes));
+        if !input.is_empty() {
+            self.input = input;
+        }
+        read
+    }
+
+    pub async fn fill(&mut self) -> io::Result<()> {
+        poll_fn(|cx| self.poll_fill(cx)).await
+    }
+
+    /// The next message. One of more than `limit` bytes is an error of the kind `InvalidData`.
+    pub async fn message(&mut self, limit: usize) -> io::Result<RawMessage> {
+        loop {
+            let message = RawMessage::split(&mut self.input, limit);
+            if let Some(message) =
+                message.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?
+            {
+                if self.input.is_empty() {
+                    self.input = BytesMut::new();
+                }
+                return Ok(message);
+            }
+            self.fill().await?;
+        }
+    }
+
+    /// Sends what is queued, and waits for the peer to close. Closing with unread bytes would reset the connection, and
+    /// the peer might never see its error.
+    pub async fn close(&mut self) {
+        let closing = async {
+            self.flush().await?;
+            self.stream.shutdown().await?;
+            while poll_fn(|cx| self.poll_read(cx, |_, _| ())).await.is_ok() {}
+            io::Result::Ok(())
+        };
+        let _ = tokio::time::timeout(LINGER, closing).await;
+    }
+}

@@ -1,0 +1,269 @@
+//! Rounds before a suspension: blockers, the three policies, and races with clients.
+
+use bytes::BytesMut;
+use lakebed_pgtest::{Installation, Stop, wait_until};
+use lakebed_pgwire::frontend;
+use lakebed_proto::v1::IdlePolicy;
+use lakebed_proto::v1::gateway_message::Message as ToAgent;
+use serde_json::json;
+
+use super::rig::{Raw, Rig, assert_has};
+
+const TRUST: &str = "host all all 127.0.0.1/32 trust";
+const SUSPENDED: &str = "[57P01 terminating connection because endpoint \"dev\" is being suspended]";
+
+/// Objects that would be found before the catalog's, if the probe did not qualify its names.
+const HOSTILE: &str = "
+    create view pg_locks as select 'none'::text locktype, 0 pid;
+    create view pg_cursors as select false is_holdable;
+    create function pg_my_temp_schema() returns oid return 0;
+    create function pg_backend_pid() returns int return 0;
+    create function never(text, text) returns bool return false;
+    create function never(int, int) returns bool return false;
+    create function never(oid, oid) returns bool return false;
+    create operator = (leftarg = text, rightarg = text, function = never);
+    create operator = (leftarg = int, rightarg = int, function = never);
+    create operator = (leftarg = oid, rightarg = oid, function = never);
+    set search_path = public, pg_catalog";
+
+#[test]
+fn session_state_blocks_a_suspension_and_is_named() {
+    for installation in Installation::tested_majors() {
+        let rig = Rig::start_with(&installation, TRUST);
+        let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
+        let mut raw = Raw::log_in(&gateway, "app");
+        let pid = rig
+            .cluster
+            .sql("select pid from pg_stat_activity where usename = 'app'");
+        assert_eq!(raw.query(HOSTILE), "C ".repeat(11) + "Z");
+        for (take, reason, release) in [
+            ("begin", "an open transaction", "rollback"),
+            (
+                "select pg_advisory_lock(1)",
+                "an advisory lock",
+                "select pg_advisory_unlock(1)",
+            ),
+            ("create temp table t ()", "temporary objects", "drop table t"),
+            ("listen news", "LISTEN", "unlisten news"),
+            (
+                "declare c cursor with hold for select",
+                "a held cursor",
+                "close c",
+            ),
+        ] {
+            raw.query(take);
+            assert_eq!(
+                script.quiesce().blockers,
+                [format!("{reason} (role app, pid {pid})")]
+            );
+            raw.query(release);
+            let quiesced = script.quiesce();
+            assert_eq!(
+                (quiesced.blockers, quiesced.backend_pids),
+                (vec![], vec![pid.parse().unwrap()])
+            );
+            script.resume();
+        }
+
+        // The probe is invisible, is cached, and leaves the unnamed statement.
+        raw.query("set client_min_messages = debug5; set debug_print_parse = on; listen news");
+        raw.send(b'P', b"\0select 42\0\0\0");
+        raw.send(b'S', &[]);
+        raw.responses();
+        let probes = gateway.metric("probes_total");
+        (0..3).for_each(|_| assert_has(&script.quiesce().blockers[0], "LISTEN"));
+        assert_eq!(gateway.metric("probes_total"), probes + 1);
+        raw.send(b'S', &[]);
+        assert_eq!(raw.responses(), "Z");
+        assert_has(&raw.execute(""), "(42)");
+        raw.query("discard all");
+        assert_eq!(
+            raw.query("select count(*) from pg_prepared_statements"),
+            "T (0) C Z"
+        );
+
+        raw.send(b'P', b"\0select\0\0\0");
+        raw.send(b'H', &[]);
+        assert_eq!(raw.byte(), b'1');
+        assert_has(&script.quiesce().blockers[0], "a running statement");
+        drop(raw);
+        let mut packet = BytesMut::new();
+        frontend::startup(
+            &mut packet,
+            &[("user", "app"), ("database", "@dev"), ("replication", "true")],
+        );
+        let mut sender = Raw::open(gateway.port, &packet);
+        assert_eq!(sender.responses(), "R K Z");
+        wait_until("the first session to end", || gateway.metric("sessions") == 1);
+        assert_has(&script.quiesce().blockers[0], "a replication connection");
+    }
+}
+
+#[test]
+fn idle_sessions_are_closed_or_keep_the_endpoint_awake() {
+    let rig = Rig::start();
+    let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
+    script.configure(|options| options.pool_size = 1);
+    let mut raw = Raw::log_in(&gateway, "app");
+    raw.query("create table t (); set work_mem = '7MB'");
+    raw.prepare("named", "select");
+    // The script's pooler is Postgres itself, so a probe would find this lock.
+    let mut pooled = Raw::open(gateway.port, &Raw::startup(0, "app", "postgres@dev-pooler"));
+    pooled.responses();
+    pooled.query("select pg_advisory_lock(1)");
+    script.configure(|options| options.set_idle_policy(IdlePolicy::Keep));
+    let blockers = script.quiesce().blockers;
+    assert!(
+        blockers.len() == 2
+            && blockers
+                .iter()
+                .all(|blocker| blocker.contains("idle policy keep")),
+        "{blockers:?}"
+    );
+    script.configure(|options| options.set_idle_policy(IdlePolicy::Close));
+
+    // A statement during a round waits for its end.
+    let quiesced = script.quiesce();
+    assert_eq!((quiesced.blockers.len(), quiesced.backend_pids.len()), (0, 1));
+    raw.begin("insert into t default values");
+    assert_eq!(script.receive(), ToAgent::Busy(quiesced.round));
+    assert_eq!(rig.cluster.sql("select count(*) from t"), "0");
+    script.resume();
+    assert_eq!(raw.responses(), "C Z");
+
+    // If the agent has already decided, the statement fails without having run, and a new client wakes the endpoint.
+    let round = script.quiesce().round;
+    let mut late = Raw::open(gateway.port, &Raw::startup(0, "app", "postgres@dev"));
+    assert_eq!(script.receive(), ToAgent::Busy(round));
+    raw.begin("insert into t default values");
+    script.finish();
+    assert_eq!(
+        (raw.responses(), pooled.responses()),
+        (SUSPENDED.to_owned(), SUSPENDED.to_owned())
+    );
+    assert_eq!(late.responses(), "R K Z");
+    assert_eq!(late.query("select count(*) from t"), "T (1) C Z");
+    assert_eq!(script.state().attaches, 2);
+}
+
+#[test]
+fn parked_sessions_resume_with_their_settings_and_statements() {
+    for installation in Installation::tested_majors() {
+        let rig = Rig::start_with(
+            &installation,
+            &format!("host all app 127.0.0.1/32 scram-sha-256\n{TRUST}"),
+        );
+        let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
+        script.configure(|options| {
+            options.set_idle_policy(IdlePolicy::Park);
+            options.custom_settings = vec!["app.tenant".to_owned(), "app.unset".to_owned()];
+        });
+        let mut client = gateway.connect("").unwrap();
+        client
+            .batch_execute("create table t (a int); set app.tenant = 'o''hara'; set work_mem = '7MB'")
+            .unwrap();
+        let query =
+            "select concat_ws(' ', $1::int8 + 1, current_setting('app.tenant'), current_setting('work_mem'))";
+        let statement = client.prepare(query).unwrap();
+        let mut raw = Raw::log_in(&gateway, "postgres");
+        raw.query(
+            "set application_name = 'x'; set app.tenant = 'é'; set client_encoding = latin1; set role app",
+        );
+        raw.prepare("named", "select current_user, session_user, current_setting('app.tenant'), current_setting('app.unset', true)");
+        raw.prepare("", "select 42");
+        for _ in 0..2 {
+            script.suspend();
+            wait_until("the backends to end", || {
+                rig.cluster
+                    .sql("select count(*) from pg_stat_activity where client_addr is not null")
+                    == "0"
+            });
+            assert_eq!(gateway.metric("parked_sessions"), 2);
+            assert_eq!(
+                client.query_one(&statement, &[&1_i64]).unwrap().get::<_, &str>(0),
+                "2 o'hara 7MB"
+            );
+            assert_eq!(raw.execute("named"), r"2 (app,postgres,\xe9) C Z");
+            assert_eq!(raw.execute(""), "2 (42) C Z");
+        }
+
+        // A statement that loses the race with a suspension runs once, after the wake.
+        let round = script.quiesce().round;
+        raw.begin("insert into t values (1); select count(*) from t");
+        assert_eq!(script.receive(), ToAgent::Busy(round));
+        script.finish();
+        assert_eq!(raw.responses(), "C T (1) C Z");
+        raw.query("prepare p as select");
+        assert_has(&script.quiesce().blockers[0], "a statement prepared with PREPARE");
+        raw.query("deallocate p");
+
+        // A client that leaves wakes nothing.
+        script.suspend();
+        let attaches = script.state().attaches;
+        client.close().unwrap();
+        drop(raw);
+        wait_until("the sessions to end", || gateway.metric("sessions") == 0);
+        assert_eq!(script.state().attaches, attaches);
+    }
+}
+
+#[test]
+fn a_parked_session_that_cannot_be_restored_is_closed() {
+    let rig = Rig::start();
+    let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
+    script.configure(|options| options.set_idle_policy(IdlePolicy::Park));
+    rig.cluster.sql("create table t (a int)");
+    let changes: [(&dyn Fn(), &str); 3] = [
+        (&|| script.state().info.id += 1, "the endpoint was replaced"),
+        (
+            &|| drop(rig.cluster.sql("alter table t alter a type float4")),
+            "result type of a prepared statement",
+        ),
+        (
+            &|| drop(rig.cluster.sql("drop table t")),
+            "relation \"t\" does not exist",
+        ),
+    ];
+    for (change, expected) in changes {
+        let mut raw = Raw::log_in(&gateway, "postgres");
+        raw.prepare("named", "select a from t");
+        script.suspend();
+        change();
+        let responses = raw.execute("named");
+        assert_has(
+            &responses,
+            "[57P01 terminating connection because its parked session cannot be restored",
+        );
+        assert_has(&responses, expected);
+    }
+
+    gateway.stopping.cancel();
+    wait_until("the gateway to detach", || script.state().stream.is_none());
+    let mut raw = Raw::log_in(&rig.gateway(json!({})), "app");
+    script.suspend();
+    rig.cluster.sql("alter role app password 'changed'");
+    assert_has(
+        &raw.query("select"),
+        "cannot be restored: password authentication failed",
+    );
+}
+
+#[test]
+fn sessions_on_a_hot_standby_are_examined_and_parked() {
+    let mut rig = Rig::start();
+    rig.cluster.stop(Stop::Clean);
+    std::fs::write(rig.cluster.data_dir().join("standby.signal"), "").unwrap();
+    rig.cluster
+        .start_on(rig.script.state().port, &["wal_level=logical"]);
+    let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
+    script.configure(|options| options.set_idle_policy(IdlePolicy::Park));
+    let mut raw = Raw::log_in(&gateway, "app");
+    raw.query("set work_mem = '7MB'; begin read only; select pg_advisory_lock(1); commit");
+    assert_has(&script.quiesce().blockers[0], "an advisory lock");
+    raw.query("select pg_advisory_unlock(1)");
+    script.suspend();
+    assert_eq!(
+        raw.query("select pg_is_in_recovery(), current_setting('work_mem')"),
+        "T (t,7MB) C Z"
+    );
+}
