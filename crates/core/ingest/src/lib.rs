@@ -9,6 +9,7 @@
 //!   and horizons. It is the one thing here that depends on what came before. [`ControlVersions`] says which of its
 //!   states are worth storing.
 //! * [`route`] says which shards a record must reach.
+//! * [`standby`] finds the transactions and locks that a read replica starts with.
 //!
 //! The rules are those of Postgres's own redo functions; each module names the C file that it follows. Bytes are
 //! hostile until checked: a parser returns an error, never panics, and a record that is not understood to its last
@@ -16,8 +17,8 @@
 //! timeline in front of that record.
 //!
 //! Absent on purpose: page bytes (`redo`), growth of relations (whoever keeps sizes derives it from
-//! the blocks that records name), the free space map (a hint), and everything that hot standby does (locks, snapshots,
-//! invalidations): the tier runs no queries.
+//! the blocks that records name), the free space map (a hint), and the effects of locks, snapshots and
+//! invalidations: the tier runs no queries.
 #![forbid(unsafe_code)]
 
 mod checkpoints;
@@ -41,6 +42,7 @@ mod route;
 pub mod slru;
 mod slru_records;
 mod smgr;
+pub mod standby;
 mod tablespace;
 #[cfg(test)]
 mod testing;

@@ -38,11 +38,16 @@ pub(crate) struct Prepared {
 }
 
 pub(crate) fn parse(record: &DecodedRecord) -> Result<Prepared, Rule> {
-    let mut data = Reader::new(&record.main_data);
+    parse_state(record.version, &record.main_data).map(|(prepared, _)| prepared)
+}
+
+/// Parses a file without its CRC, up to the resource managers' parts.
+pub(crate) fn parse_state(version: PgVersion, state: &[u8]) -> Result<(Prepared, Reader<'_>), Rule> {
+    let mut data = Reader::new(state);
     if data.u32()? != MAGIC {
         return Err("a two-phase file does not begin with its magic number");
     }
-    if usize::try_from(data.u32()?) != Ok(record.main_data.len() + CRC_BYTES) {
+    if usize::try_from(data.u32()?) != Ok(state.len() + CRC_BYTES) {
         return Err("a two-phase file's length differs from the length in its header");
     }
     let xid = data.u32()?;
@@ -52,7 +57,7 @@ pub(crate) fn parse(record: &DecodedRecord) -> Result<Prepared, Rule> {
     data.skip(16)?; // database, time, owner
     let subxid_count = data.count(4)?;
     // Relations twice, statistics twice, invalidations: length of an element, and of the list.
-    let stats = stats_item_bytes(record.version);
+    let stats = stats_item_bytes(version);
     let mut lists = [(12, 0), (12, 0), (stats, 0), (stats, 0), (16, 0)];
     for (element, count) in &mut lists {
         *count = data.count(*element)?;
@@ -74,11 +79,12 @@ pub(crate) fn parse(record: &DecodedRecord) -> Result<Prepared, Rule> {
     for (element, count) in lists {
         data.skip((element * count).next_multiple_of(8))?;
     }
-    Ok(Prepared {
+    let prepared = Prepared {
         xid,
         subxids,
         origin_lsn,
-    })
+    };
+    Ok((prepared, data))
 }
 
 pub(crate) fn effects(record: &DecodedRecord, effects: &mut Effects) -> Result<(), Rule> {

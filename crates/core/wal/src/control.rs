@@ -27,9 +27,20 @@ pub const CHECKPOINT_BYTES: usize = 88;
 /// Bytes of the settings from `wal_level` to `max_locks_per_transaction`.
 pub const PARAMETER_BYTES: usize = 28;
 
+/// The settings that must be at least as high on a hot standby as on its primary, with their defaults.
+pub const STANDBY_LIMITS: [(&str, u32); 5] = [
+    ("max_connections", 100),
+    ("max_worker_processes", 8),
+    ("max_wal_senders", 10),
+    ("max_prepared_transactions", 0),
+    ("max_locks_per_transaction", 64),
+];
+
 /// Bytes that mean something, the CRC at their end included.
 const USED_BYTES: usize = 296;
 const STATE_SHUT_DOWN: u32 = 1;
+const STATE_SHUT_DOWN_IN_RECOVERY: u32 = 2;
+const WAL_LEVEL_REPLICA: u32 = 1;
 /// `FirstNormalUnloggedLSN` (`access/xlogdefs.h`).
 const FIRST_UNLOGGED_LSN: u64 = 1000;
 
@@ -287,6 +298,23 @@ impl ControlFile {
         self.put(128, &FIRST_UNLOGGED_LSN.to_le_bytes());
         self.put(136, &[0; 33]); // minimum recovery point and backup positions
         self.put(crc_position(self.version), &self.crc().to_le_bytes());
+    }
+
+    /// Makes this the control file of a standby that replays from `checkpoint`, whose record is at its `redo`, and
+    /// accepts connections at `consistent`.
+    pub fn recover_from(&mut self, checkpoint: &Checkpoint, consistent: Lsn) {
+        self.shut_down_at(checkpoint.redo, checkpoint);
+        self.put(16, &STATE_SHUT_DOWN_IN_RECOVERY.to_le_bytes());
+        self.put(136, &consistent.0.to_le_bytes());
+        self.put(144, &checkpoint.timeline.to_le_bytes());
+        // An imported cluster may have had `minimal`, but no WAL of that time is replayed.
+        self.put(172, &self.word(172).max(WAL_LEVEL_REPLICA).to_le_bytes());
+        self.put(crc_position(self.version), &self.crc().to_le_bytes());
+    }
+
+    /// The primary's values of [`STANDBY_LIMITS`].
+    pub fn standby_limits(&self) -> [u32; 5] {
+        [180, 184, 188, 192, 196].map(|at| self.word(at))
     }
 
     fn crc(&self) -> u32 {

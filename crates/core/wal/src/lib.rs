@@ -5,7 +5,7 @@
 //! records end, which is all that a safekeeper's acceptor needs.
 //!
 //! [`segment`] names the files. [`control`] reads and writes the control file, [`boot`] makes the checkpoint that a
-//! stateless compute starts on, [`full_page_writes`] follows the one setting that changes what WAL holds, and
+//! stateless compute starts on, [`prologue`] the records that a replica starts on, [`full_page_writes`] follows the one setting that changes what WAL holds, and
 //! [`commit_time`] tells when transactions were committed.
 #![forbid(unsafe_code)]
 
@@ -16,6 +16,7 @@ pub mod control;
 pub mod full_page_writes;
 pub mod page;
 pub mod parse;
+pub mod prologue;
 pub mod record;
 pub mod segment;
 pub mod stream;
