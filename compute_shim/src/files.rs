@@ -16,9 +16,9 @@ use libc::{DIR, FILE, c_char, c_int, mode_t, off_t};
 use crate::blocks::{self, File};
 use crate::fds::{self, Meaning};
 use crate::interrupt::Call;
-use crate::socket::{Reply, ask, ask_or_raise};
+use crate::socket::{Reply, ask, ask_or_raise, greet};
 use crate::tablespaces::{Name, through_link};
-use crate::{death, errno, real, start, walsender};
+use crate::{death, errno, real, replica, start, walsender};
 
 /// The path below the data directory and what it is; nothing while the shim is inert.
 ///
@@ -117,6 +117,11 @@ fn managed(of: SlotRef) -> Meaning {
 fn open_wal(path: &[u8], segment: WalSegment, flags: c_int, plain: impl Fn(c_int) -> c_int) -> c_int {
     // A writer that probes for a segment must not get one from the tier.
     let reads = flags & (libc::O_ACCMODE | libc::O_CREAT) == libc::O_RDONLY;
+    if replica::is_replica() {
+        let fd = replica::wal_refusal(segment, reads).map_or_else(|| plain(flags), replica::refuse);
+        fds::clear(fd);
+        return fd;
+    }
     // A reader may want WAL from before this compute, which even the local boot segment lacks. The startup process needs
     // only the boot checkpoint, and must not wait for a download.
     if reads && !walsender::is_starting() {
@@ -156,7 +161,12 @@ fn has_meaning(fd: c_int, meaning: Meaning) -> bool {
 pub(crate) unsafe fn fopen(path: *const c_char, mode: *const c_char) -> *mut FILE {
     // SAFETY: the caller's arguments, here and below.
     unsafe {
-        if let Some((region, _, PathKind::Managed | PathKind::Wal(_))) = known(path)
+        let known = known(path);
+        if known.as_ref().is_some_and(|(_, name, _)| replica::hides(name)) {
+            replica::refuse("it cannot be promoted; start a primary compute on the branch instead");
+            return core::ptr::null_mut();
+        }
+        if let Some((region, _, PathKind::Managed | PathKind::Wal(_))) = known
             && *mode == b'r' as c_char
         {
             let fd = open(path, libc::O_RDONLY, 0);
@@ -189,6 +199,10 @@ pub(crate) unsafe fn fopen(path: *const c_char, mode: *const c_char) -> *mut FIL
 /// # Safety
 /// `path` is a C string.
 pub(crate) unsafe fn exists_after_all(path: *const c_char, call: impl Fn() -> c_int) -> c_int {
+    // SAFETY: by the caller.
+    if replica::is_replica() && unsafe { known(path) }.is_some_and(|(_, name, _)| replica::hides(&name)) {
+        return errno::fail(libc::ENOENT);
+    }
     let result = call();
     if result == 0 || errno::get() != libc::ENOENT {
         return result;
@@ -257,6 +271,10 @@ pub(crate) unsafe fn unlink(path: *const c_char) -> c_int {
 /// As `rename`.
 pub(crate) unsafe fn rename(from: *const c_char, to: *const c_char) -> c_int {
     // SAFETY: the caller's arguments, here and below.
+    if replica::is_replica() && unsafe { known(to) }.is_some_and(|(_, to, _)| *to == *b"postgresql.auto.conf")
+    {
+        return replica::refuse("run ALTER SYSTEM on the primary");
+    }
     let result = unsafe { real::rename()(from, to) };
     if result != 0 {
         return result;
@@ -279,17 +297,26 @@ pub(crate) unsafe fn rename(from: *const c_char, to: *const c_char) -> c_int {
 ///
 /// # Safety
 /// As `opendir`.
-pub(crate) unsafe fn opendir(path: *const c_char) -> *mut DIR {
+pub(crate) unsafe fn opendir(directory: *const c_char) -> *mut DIR {
     // SAFETY: the caller's argument, here and below.
-    if let Some((_, path, _)) = unsafe { known(path) }
+    if let Some((_, path, _)) = unsafe { known(directory) }
         && classify_dir(&path) == DirKind::Managed
         && !death::is_postmaster()
     {
+        if is_database(&path) && replica::is_before_replay() {
+            // A replica may need no other file before it accepts connections.
+            greet();
+            return unsafe { real::opendir()(directory) };
+        }
         let path = path.strip_suffix(b"/").unwrap_or(&path);
         if ask_or_raise(&Question::ListDir { path }, Call::Lookup) != Reply::Done {
             errno::set(libc::EIO);
             return core::ptr::null_mut();
         }
     }
-    unsafe { real::opendir()(path) }
+    unsafe { real::opendir()(directory) }
+}
+
+fn is_database(directory: &[u8]) -> bool {
+    directory.starts_with(b"base/") || directory.starts_with(b"pg_tblspc/")
 }

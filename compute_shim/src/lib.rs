@@ -9,6 +9,7 @@
 //! * *Carried* files: a rename waits until the tier has the file.
 //! * Extension [`libraries`]: loading one that may depend on full page writes waits until they are on.
 //! * A wait for a pageserver ends with an [`interrupt`] of Postgres, such as a query cancel.
+//! * A read [`replica`] publishes no WAL and cannot be promoted.
 //! * Everything else goes through untouched, and without `LAKEBED_SHM` in the environment everything does.
 //!
 //! Stages of a process: [`start`] in the constructor maps the shared region and cleans the environment; [`death`]
@@ -29,6 +30,7 @@ mod iov;
 mod libraries;
 mod log;
 mod real;
+mod replica;
 mod socket;
 mod start;
 mod tablespaces;

@@ -110,6 +110,12 @@ pub(crate) fn tell(question: &Question<'_>) {
     }
 }
 
+/// Connects, which tells the sidecar that the shim is loaded.
+pub(crate) fn greet() {
+    let _kept = errno::Kept::now();
+    connection();
+}
+
 /// Whether the sidecar has closed the connection (made now if there was none).
 pub(crate) fn is_closed() -> bool {
     let fd = connection();

@@ -4,13 +4,15 @@ use std::process::ExitCode;
 
 use lakebed_compute::Unanswered;
 
-/// Nothing is wrong but that others do not answer yet: systemd's unit of a compute starts it again (`EX_TEMPFAIL` of
+use crate::roles::compute_replica::RestartReplica;
+
+/// Nothing is wrong but that others do not answer yet, or that a replica needs a restart: systemd's unit of a compute starts it again (`EX_TEMPFAIL` of
 /// `sysexits.h`).
 const TRY_AGAIN: u8 = 75;
 
 /// Of a command that failed.
 pub fn of(error: &anyhow::Error) -> ExitCode {
-    if error.is::<Unanswered>() {
+    if error.is::<Unanswered>() || error.is::<RestartReplica>() {
         ExitCode::from(TRY_AGAIN)
     } else {
         ExitCode::FAILURE

@@ -8,8 +8,8 @@
 //! | `LAKEBED_DIFFERENTIAL_VERSIONS` | major versions, each of which runs every seed | `15`; `15,16,17,18` in a full run |
 //! | `LAKEBED_DIFFERENTIAL_CYCLES` | length of a history, in cycles of about 70 steps | 1; 4 with a duration |
 
-mod history;
-mod observe;
+pub(crate) mod history;
+pub(crate) mod observe;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -33,7 +33,7 @@ const LOGGED_AHEAD: i64 = 32;
 const SUMS: &str = "select * from (select sum(balance), sum(id), count(*) from accounts) a, \
                     (select sum(delta), count(*) from ledger) l";
 
-fn variable<T: std::str::FromStr>(name: &str, default: T) -> T {
+pub(crate) fn variable<T: std::str::FromStr>(name: &str, default: T) -> T {
     let name = format!("LAKEBED_DIFFERENTIAL_{name}");
     std::env::var(&name).map_or(default, |text| {
         text.parse()

@@ -43,6 +43,8 @@ mod pageserver_outage;
 mod prewarm;
 mod regression_suite;
 mod released_data;
+mod replica;
+mod replica_differential;
 mod settings;
 mod split;
 mod state;

@@ -38,10 +38,19 @@ impl Named {
     /// # Errors
     /// There is none of this name, or no controller answers for a minute ([`Unanswered`]).
     pub async fn first_answer(&self) -> anyhow::Result<Branch> {
+        Ok(self.first_answer_as(false).await?.0)
+    }
+
+    /// As [`first_answer`](Self::first_answer), with the controller's whole response. Background maintenance of the
+    /// branch does not yield to a `read_only` caller.
+    ///
+    /// # Errors
+    /// There is none of this name, or no controller answers for a minute ([`Unanswered`]).
+    pub async fn first_answer_as(&self, read_only: bool) -> anyhow::Result<(Branch, v1::BranchInfo)> {
         let deadline = tokio::time::Instant::now() + RESOLVE;
         let mut logged = String::new();
         loop {
-            match self.resolve().await {
+            match self.describe(read_only).await {
                 Ok(branch) => return Ok(branch),
                 Err((error, true)) => return Err(error),
                 Err((error, _)) if tokio::time::Instant::now() > deadline => {
@@ -88,6 +97,10 @@ impl Named {
     /// # Errors
     /// The last controller's error, and whether it is permanent.
     pub async fn resolve_as(&self, read_only: bool) -> Result<Branch, (anyhow::Error, bool)> {
+        Ok(self.describe(read_only).await?.0)
+    }
+
+    async fn describe(&self, read_only: bool) -> Result<(Branch, v1::BranchInfo), (anyhow::Error, bool)> {
         let ask = |controller| self.resolve_at(controller, read_only);
         let answer = first_success(&self.controllers, ask, |(error, _)| error.is::<Deleted>()).await;
         answer.unwrap_or_else(|| Err((anyhow::anyhow!("no controller"), true)))
@@ -97,7 +110,7 @@ impl Named {
         &self,
         controller: &String,
         read_only: bool,
-    ) -> Result<Branch, (anyhow::Error, bool)> {
+    ) -> Result<(Branch, v1::BranchInfo), (anyhow::Error, bool)> {
         let ask = async {
             let mut client = connect(controller).await.map_err(|error| (error.into(), false))?;
             let request = v1::ResolveBranchRequest {
@@ -115,7 +128,8 @@ impl Named {
                     false => (told(status), permanent),
                 }
             })?;
-            Branch::from_wire(answer.get_ref()).map_err(|error| (error.into(), false))
+            let branch = Branch::from_wire(answer.get_ref()).map_err(|error| (error.into(), false))?;
+            Ok((branch, answer.into_inner()))
         };
         match tokio::time::timeout(ONE_CONTROLLER, ask).await {
             Ok(answer) => answer

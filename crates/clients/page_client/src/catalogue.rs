@@ -247,6 +247,34 @@ impl CatalogueClient {
         relations.map_err(|error| Status::internal(format!("invalid pageserver response: {error}")))
     }
 
+    /// The end of the last commit at or before a time, once this client's LSN is ingested. `None` if the branch's own
+    /// history begins later.
+    ///
+    /// # Errors
+    /// Retrying cannot help.
+    pub async fn lsn_by_time(&self, unix_micros: i64) -> Result<Option<Lsn>, Status> {
+        let found = self.ask("GetLsnByTime", NO_ANSWER, |mut client| async move {
+            let ingested = v1::GetRelationRequest {
+                timeline: self.timeline(),
+                at: Some(v1::ReadPoint {
+                    lsn: Lsn::MAX.0,
+                    not_modified_since: self.at.0,
+                }),
+                relation: Some(v1::Relation::default()),
+            };
+            client.get_relation(ingested).await?;
+            let timeline = self.timeline();
+            client
+                .get_lsn_by_time(v1::GetLsnByTimeRequest {
+                    timeline,
+                    unix_micros,
+                })
+                .await
+        });
+        let found = found.await?.into_inner();
+        Ok((!found.before_history).then_some(Lsn(found.lsn)))
+    }
+
     /// Stores or removes a file that no WAL carries; returns when that is durable, however long object storage is away.
     ///
     /// # Errors

@@ -51,7 +51,7 @@ pub trait LeaseHolder {
 }
 
 impl HistoryLease {
-    /// Takes the lease of `at` from every shard, and renews it until `stop`.
+    /// Takes the lease of `at` from every shard, and renews it until `stop`. A replica has term 0.
     ///
     /// # Errors
     /// A shard refuses, or one does not answer for two minutes ([`Unanswered`]).
@@ -63,15 +63,14 @@ impl HistoryLease {
         stop: &CancellationToken,
     ) -> anyhow::Result<HistoryLease> {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let role = match term.0 {
+            0 => "replica".to_owned(),
+            term => format!("compute of term {term}"),
+        };
         let lease = HistoryLease {
             branch: Arc::new(branch.clone()),
             at,
-            holder: format!(
-                "compute of term {} on {}, port {}",
-                term.0,
-                host.trim(),
-                holder.pg_port()
-            ),
+            holder: format!("{role} on {}, port {}", host.trim(), holder.pg_port()),
             shards: placement.shards.clone(),
             stale: placement.stale.clone(),
             lost: Arc::new(watch::Sender::new(None)),
@@ -127,6 +126,17 @@ impl HistoryLease {
             }
             known = now;
         }
+    }
+
+    /// Whether every shard responds that it has ingested the WAL up to `lsn`. This renews the lease.
+    pub async fn is_ingested(&self, lsn: Lsn) -> bool {
+        let shards = self.shards.borrow().len();
+        let responses = try_join_all((0..shards).map(|index| self.request(index, false))).await;
+        // An older pageserver does not report it; reads then wait for it.
+        let has = |response: &v1::LeaseHistoryResponse| {
+            response.last_record_lsn >= lsn.0 || response.last_record_lsn == 0
+        };
+        responses.is_ok_and(|responses| responses.iter().all(has))
     }
 
     /// Returns when a shard has given up what was leased: why.
@@ -210,6 +220,11 @@ impl HistoryLease {
 
     /// Requests the lease from a shard's current owner, or releases it.
     async fn ask(&self, index: usize, release: bool) -> Result<Duration, Status> {
+        let response = self.request(index, release).await?;
+        Ok(Duration::from_millis(u64::from(response.duration_ms)))
+    }
+
+    async fn request(&self, index: usize, release: bool) -> Result<v1::LeaseHistoryResponse, Status> {
         loop {
             let owner = self.shards.borrow().get(index).cloned();
             let owner = owner.ok_or_else(|| Status::internal("no such shard"))?;
@@ -220,7 +235,11 @@ impl HistoryLease {
         }
     }
 
-    async fn ask_owner(&self, owner: &ShardAddress, release: bool) -> Result<Duration, Status> {
+    async fn ask_owner(
+        &self,
+        owner: &ShardAddress,
+        release: bool,
+    ) -> Result<v1::LeaseHistoryResponse, Status> {
         let ShardAddress { shard, address } = owner;
         let request = v1::LeaseHistoryRequest {
             shard: Some(convert::shard_ref(self.branch.tenant, *shard)),
@@ -237,7 +256,7 @@ impl HistoryLease {
         };
         let answer = tokio::time::timeout(PATIENCE, asked).await;
         let answer = answer.map_err(|_| Status::deadline_exceeded("the request timed out"))??;
-        Ok(Duration::from_millis(u64::from(answer.into_inner().duration_ms)))
+        Ok(answer.into_inner())
     }
 }
 

@@ -178,6 +178,11 @@ impl PageClient {
         self.at.0.fetch_max(lsn.0, Ordering::SeqCst);
     }
 
+    /// The LSN at which pages are read.
+    pub fn read_lsn(&self) -> Lsn {
+        self.at.now()
+    }
+
     /// What was counted.
     pub fn counters(&self) -> &PageCounters {
         &self.counters

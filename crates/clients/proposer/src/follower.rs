@@ -71,6 +71,14 @@ impl Follower {
         (follower, placement, members)
     }
 
+    /// The same for a compute that does not write, to which background maintenance need not yield.
+    pub fn read_only(self) -> Follower {
+        Follower {
+            read_only: true,
+            ..self
+        }
+    }
+
     /// Works until it is told to stop, or until the name is another timeline's: then what is written from now on would be missed
     /// by all who know the branch by its name. A restore refuses while somebody writes, but may not have seen one who just began.
     pub async fn run(mut self, stop: CancellationToken) {

@@ -43,6 +43,15 @@ pub struct ComputeRunArgs {
     /// Exit if another compute is running on the branch, instead of fencing it.
     #[arg(long)]
     pub if_unused: bool,
+    /// Run a read replica that follows the branch, beside its primary compute.
+    #[arg(long)]
+    pub replica: bool,
+    /// Run a read replica that stays at this LSN, rounded down to the end of a WAL record.
+    #[arg(long, value_name = "LSN")]
+    pub at_lsn: Option<String>,
+    /// Run a read replica that stays at this time, such as '2026-11-21 10:30:00+01' or '5 minutes ago'.
+    #[arg(long, value_name = "TIME")]
+    pub at_time: Option<String>,
     /// Limit on WAL not yet ingested by pageservers, or `none`. Writes are throttled from half the limit.
     #[arg(long, default_value = "1GiB", value_name = "SIZE")]
     pub pageserver_lag: Bound<Bytes>,

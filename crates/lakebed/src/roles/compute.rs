@@ -14,7 +14,7 @@ use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use super::compute_config::{self, Resolved};
-use super::{page_images, say_ready_with, serve_admin, shutdown_on_signals};
+use super::{compute_replica, page_images, say_ready_with, serve_admin, shutdown_on_signals};
 use crate::cli::ComputeRunArgs;
 use crate::connection::Connection;
 
@@ -45,6 +45,7 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
         pg_bin_given,
     } = compute_config::resolve(args)?;
     telemetry::init(log_format, "info")?;
+    let target = compute_replica::target(&config)?;
     prepare_directory(&config)?;
     let shutdown = shutdown_on_signals()?;
     let connection: Connection = connect.parse()?;
@@ -56,6 +57,9 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
         tenant: part(connection.tenant, "tenant")?,
         name: part(connection.branch, "branch")?,
     };
+    if let Some(target) = target {
+        return compute_replica::run(config, pg_bin_given, (named, target), shutdown).await;
+    }
     let branch = tokio::select! {
         branch = named.first_answer() => branch?,
         () = shutdown.cancelled() => return Ok(()),

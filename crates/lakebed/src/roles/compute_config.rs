@@ -57,6 +57,9 @@ pub fn resolve(args: ComputeRunArgs) -> anyhow::Result<Resolved> {
         ("run_as", "run_as", Some(server.programs.run_as.into())),
         ("lease_ms", "lease_ms", Some(number(args.lease_ms))),
         ("if_unused", "if_unused", Some(args.if_unused.into())),
+        ("replica", "replica", Some(args.replica.into())),
+        ("at_lsn", "at_lsn", args.at_lsn.map(Value::from)),
+        ("at_time", "at_time", args.at_time.map(Value::from)),
         (
             "pageserver_lag",
             "pageserver_lag_bytes",
@@ -122,7 +125,8 @@ mod tests {
         let file = "--config ../../deploy/compute.toml";
         let options = "--connect c --dir /d --pg-bin /b --shim /s --pg-listen 127.0.0.1 --pg-port 1 --run-as u \
                        --admin-listen 127.0.0.1:0 --lease-ms 3s --if-unused --pageserver-lag none --wire-wal plain \
-                       --spare-safekeeper off --prewarm off --local-cache none --set a=b --stop-with-parent";
+                       --spare-safekeeper off --prewarm off --local-cache none --set a=b --stop-with-parent \
+                       --replica --at-lsn 0/8 --at-time now";
         let both = format!("{file} {options}");
         for arg in cli::command().find_subcommand("compute").unwrap().get_arguments() {
             assert!(

@@ -3,6 +3,7 @@
 mod compaction;
 pub mod compute;
 pub mod compute_config;
+pub mod compute_replica;
 pub mod controller;
 pub mod gateway;
 mod page_images;

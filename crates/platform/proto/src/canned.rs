@@ -129,6 +129,15 @@ impl Safekeeper for CannedSafekeeper {
         }))))
     }
 
+    type FollowWalStream = tokio_stream::Empty<Result<v1::FollowedWal, Status>>;
+
+    async fn follow_wal(
+        &self,
+        _: Request<v1::FollowWalRequest>,
+    ) -> Result<Response<Self::FollowWalStream>, Status> {
+        no()
+    }
+
     async fn find_boundary(
         &self,
         _: Request<v1::FindBoundaryRequest>,

@@ -60,6 +60,8 @@ pub struct Control {
     pub page_images_required: AtomicBool,
     /// Set by the shim: Postgres has turned them on for good.
     pub page_images_in_force: AtomicBool,
+    /// Set by the sidecar before Postgres starts: this is a read replica.
+    pub replica: AtomicBool,
     pub(crate) wal: WalLines,
     /// Counters that the shim keeps for the sidecar to show.
     pub counters: Counters,

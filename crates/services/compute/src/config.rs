@@ -40,7 +40,17 @@ pub struct ComputeConfig {
     /// Exit if another compute is running on the branch, instead of fencing it.
     #[serde(default)]
     pub if_unused: bool,
-    /// WAL buffered in memory for lagging safekeepers. Writes block when the quorum lags this far.
+    /// Run a read replica that follows the branch.
+    #[serde(default)]
+    pub replica: bool,
+    /// Run a read replica that stays at this LSN, rounded down to the end of a WAL record.
+    #[serde(default)]
+    pub at_lsn: Option<String>,
+    /// Run a read replica that stays at this time, such as `"2026-11-21 10:30:00+01"`.
+    #[serde(default)]
+    pub at_time: Option<String>,
+    /// WAL buffered in memory for lagging safekeepers. Writes block when the quorum lags this far. On a replica, the
+    /// limit on WAL that is fetched ahead of replay.
     #[serde(default = "default_local_wal_bytes")]
     pub local_wal_bytes: usize,
     /// Limit on WAL not yet ingested by pageservers. Writes are throttled from half the limit; 0 or `"none"`

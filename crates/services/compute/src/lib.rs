@@ -8,7 +8,8 @@
 //! ```
 //!
 //! [`sidecar`] runs the stages: win a term, fetch the basebackup at its start, start Postgres, serve it until it ends
-//! or has to. Nothing below the compute's directory is needed again.
+//! or has to. Nothing below the compute's directory is needed again. A [`replica`] shares the path of pages, and reads
+//! WAL from the safekeepers instead of writing it.
 
 mod commit;
 pub mod config;
@@ -19,6 +20,7 @@ pub mod local_cache;
 pub mod metrics;
 pub mod old_wal;
 mod prewarm;
+pub mod replica;
 pub mod shared_memory;
 pub mod sidecar;
 

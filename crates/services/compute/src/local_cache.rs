@@ -19,6 +19,9 @@
 //! Pages that were only read need none of this, for the tier has them as they are.
 //!
 //! Postgres is asked over SQL, on a connection that lasts for one such round.
+//!
+//! On a replica only replay changes pages, so steps 2 to 4 are: take the end of the WAL that was sent to Postgres, and wait
+//! until it is replayed. Reading at an LSN ahead of replay would make redo skip records.
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,6 +31,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use lakebed_shim_abi::region::Region;
 use lakebed_types::Lsn;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -37,6 +41,7 @@ use crate::files::evict::{Hand, LocalBytes};
 use crate::files::{FileCounters, Files};
 use crate::history_lease::HistoryLease;
 use crate::pace::Pace;
+use crate::replica::progress::Progress;
 
 /// How often it is looked how much there is.
 const LOOK: Duration = Duration::from_secs(1);
@@ -109,12 +114,19 @@ pub struct Evictor {
     pub files: Arc<Files>,
     /// Where epochs are counted.
     pub region: Region,
-    /// Knows what pageservers have.
-    pub pace: Arc<Pace>,
     /// The lease of the boot position.
     pub history: HistoryLease,
-    /// How Postgres is reached.
-    pub postgres: tokio_postgres::Config,
+    /// What changes the pages.
+    pub writer: PageWriter,
+}
+
+/// What changes a compute's pages.
+#[derive(Debug)]
+pub enum PageWriter {
+    /// The sessions of a primary: how Postgres is reached, and what the pageservers have ingested.
+    Sessions(Box<tokio_postgres::Config>, Arc<Pace>),
+    /// The replay of a replica.
+    Replay(watch::Receiver<Progress>),
 }
 
 /// What was written here up to this epoch may go, and the lease of the position that is read at.
@@ -184,7 +196,10 @@ impl Evictor {
                     }
                 }
             };
-            std::mem::replace(safe, next).release().await;
+            match next.lease {
+                Some(_) => std::mem::replace(safe, next).release().await,
+                None => safe.epoch = next.epoch,
+            }
             let wanted = self.too_many().await?;
             if wanted > 0 && self.evict(safe.epoch, wanted, hand).await? == 0 {
                 bail!("no cached page can be evicted at the moment");
@@ -211,20 +226,15 @@ impl Evictor {
         freed.context("evicting pages from the local cache")
     }
 
-    /// Steps 1 to 6.
+    /// Steps 1 to 6. There is no new lease if the read LSN stays the same.
     async fn next_epoch(&self, stop: &CancellationToken) -> anyhow::Result<Safe> {
-        let mut postgres = Session::open(&self.postgres).await?;
         let epoch = self.region.control().epoch.fetch_add(1, Ordering::SeqCst);
-        let (id, _) = postgres.mark().await?;
-        let mut wait = self.wait(format!("transactions below {id} to end"));
-        while postgres.oldest().await? <= id || postgres.moves_a_database().await? {
-            wait.a_moment().await;
-        }
-        let (_, end) = postgres.mark().await?;
-        drop(postgres);
-        let mut wait = self.wait(format!("pageservers to ingest WAL up to {end}"));
-        while self.pace.taken_in() < end {
-            wait.a_moment().await;
+        let end = match &self.writer {
+            PageWriter::Sessions(postgres, pace) => self.end_of_transactions(postgres, pace).await?,
+            PageWriter::Replay(progress) => self.end_of_replay(progress).await,
+        };
+        if end <= self.files.pages().read_lsn() {
+            return Ok(Safe { epoch, lease: None });
         }
         let leased = stop.child_token();
         let guard = leased.clone().drop_guard();
@@ -234,6 +244,40 @@ impl Evictor {
             epoch,
             lease: Some((lease, guard)),
         })
+    }
+
+    async fn end_of_replay(&self, progress: &watch::Receiver<Progress>) -> Lsn {
+        let end = progress.borrow().sent();
+        let mut wait = self.wait(format!("replay to reach {end}"));
+        while progress.borrow().replayed() < end {
+            wait.a_moment().await;
+        }
+        let mut wait = self.wait(format!("pageservers to ingest WAL up to {end}"));
+        while !self.history.is_ingested(end).await {
+            wait.a_moment().await;
+        }
+        end
+    }
+
+    /// Steps 2 to 5.
+    async fn end_of_transactions(
+        &self,
+        postgres: &tokio_postgres::Config,
+        pace: &Pace,
+    ) -> anyhow::Result<Lsn> {
+        let mut postgres = Session::open(postgres).await?;
+        let (id, _) = postgres.mark().await?;
+        let mut wait = self.wait(format!("transactions below {id} to end"));
+        while postgres.oldest().await? <= id || postgres.moves_a_database().await? {
+            wait.a_moment().await;
+        }
+        let (_, end) = postgres.mark().await?;
+        drop(postgres);
+        let mut wait = self.wait(format!("pageservers to ingest WAL up to {end}"));
+        while pace.taken_in() < end {
+            wait.a_moment().await;
+        }
+        Ok(end)
     }
 
     fn wait(&self, what: String) -> Wait<'_> {

@@ -41,60 +41,69 @@ impl Metrics {
     }
 }
 
+/// The counters of the shim and of page reads, which a replica has too.
+pub(crate) fn encode_counters(
+    encoder: &mut DescriptorEncoder<'_>,
+    region: Region,
+    files: &Files,
+) -> fmt::Result {
+    let shim = &region.control().counters;
+    let (files, pages) = (files.counters(), files.pages().counters());
+    let counters = [
+        (
+            "blocks_waited_for",
+            "Blocks that Postgres waited for",
+            &shim.blocks_filled,
+        ),
+        (
+            "block_wait_us",
+            "Microseconds that Postgres waited for blocks",
+            &shim.fill_wait_us,
+        ),
+        ("file_opens", "Relation files opened", &shim.opens),
+        (
+            "reads_repeated",
+            "Reads done again because a block changed its state",
+            &shim.reads_repeated,
+        ),
+        (
+            "flush_waits",
+            "WAL flushes that waited for the quorum",
+            &shim.flush_waits,
+        ),
+        (
+            "flush_wait_us",
+            "Microseconds that WAL flushes waited for the quorum",
+            &shim.flush_wait_us,
+        ),
+        (
+            "wal_ring_full",
+            "WAL writes that found the ring full",
+            &shim.ring_full,
+        ),
+        ("pages_filled", "Pages written into local files", &files.filled),
+        ("pages_prefetched", "Pages fetched ahead", &files.prefetched),
+        ("files_whole", "Files fetched whole", &files.whole),
+        (
+            "pages_evicted",
+            "Pages evicted from the local cache",
+            &files.evicted,
+        ),
+        ("pages_received", "Pages received from pageservers", &pages.pages),
+        ("page_retries", "Page requests retried", &pages.retries),
+    ];
+    for (name, help, value) in counters {
+        let counter = ConstCounter::new(value.load(Ordering::Relaxed));
+        let name = format!("lakebed_compute_{name}");
+        let metric = encoder.encode_descriptor(&name, help, None, counter.metric_type())?;
+        counter.encode(metric)?;
+    }
+    Ok(())
+}
+
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let shim = &self.region.control().counters;
-        let files = self.files.counters();
-        let pages = self.files.pages().counters();
-        let counters = [
-            (
-                "blocks_waited_for",
-                "Blocks that Postgres waited for",
-                &shim.blocks_filled,
-            ),
-            (
-                "block_wait_us",
-                "Microseconds that Postgres waited for blocks",
-                &shim.fill_wait_us,
-            ),
-            ("file_opens", "Relation files opened", &shim.opens),
-            (
-                "reads_repeated",
-                "Reads done again because a block changed its state",
-                &shim.reads_repeated,
-            ),
-            (
-                "flush_waits",
-                "WAL flushes that waited for the quorum",
-                &shim.flush_waits,
-            ),
-            (
-                "flush_wait_us",
-                "Microseconds that WAL flushes waited for the quorum",
-                &shim.flush_wait_us,
-            ),
-            (
-                "wal_ring_full",
-                "WAL writes that found the ring full",
-                &shim.ring_full,
-            ),
-            ("pages_filled", "Pages written into local files", &files.filled),
-            ("pages_prefetched", "Pages fetched ahead", &files.prefetched),
-            ("files_whole", "Files fetched whole", &files.whole),
-            (
-                "pages_evicted",
-                "Pages evicted from the local cache",
-                &files.evicted,
-            ),
-            ("pages_received", "Pages received from pageservers", &pages.pages),
-            ("page_retries", "Page requests retried", &pages.retries),
-        ];
-        for (name, help, value) in counters {
-            let counter = ConstCounter::new(value.load(Ordering::Relaxed));
-            let name = format!("lakebed_compute_{name}");
-            let metric = encoder.encode_descriptor(&name, help, None, counter.metric_type())?;
-            counter.encode(metric)?;
-        }
+        encode_counters(&mut encoder, self.region, &self.files)?;
         let spans = [
             ("wal_read", "Reading WAL that Postgres wrote", &self.spans.read),
             (

@@ -29,7 +29,7 @@ use crate::full_page_writes::Switch;
 use crate::group_commit::GroupCommit;
 use crate::history_lease::HistoryLease;
 use crate::isolation::{self, Isolation};
-use crate::local_cache::{Evictor, LocalCache};
+use crate::local_cache::{Evictor, LocalCache, PageWriter};
 use crate::local_wal::LocalWal;
 use crate::log_files;
 use crate::metrics::Metrics;
@@ -50,9 +50,9 @@ use crate::wal_source::{SourceError, WalSource};
 /// How long after the start of Postgres its shim may take to connect.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a fenced Postgres may take to end before it is killed.
-const FENCED_PATIENCE: Duration = Duration::from_secs(1);
+pub(crate) const FENCED_PATIENCE: Duration = Duration::from_secs(1);
 /// How long Postgres may take to stop in order.
-const STOP_PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const STOP_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Why a compute ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -399,9 +399,8 @@ async fn boot(
             cache: metrics.local_cache.clone(),
             files: metrics.files.clone(),
             region,
-            pace: metrics.pace.clone(),
             history: history.clone(),
-            postgres: own_connection,
+            writer: PageWriter::Sessions(Box::new(own_connection), metrics.pace.clone()),
         };
         tokio::spawn(evictor.run(stop.clone()));
     }
@@ -473,7 +472,11 @@ async fn isolation_of(
 }
 
 /// Waits until Postgres accepts connections and its shim has connected.
-async fn ready(postgres: &Postgres, config: &ComputeConfig, connected: &Notify) -> anyhow::Result<()> {
+pub(crate) async fn ready(
+    postgres: &Postgres,
+    config: &ComputeConfig,
+    connected: &Notify,
+) -> anyhow::Result<()> {
     postgres.ready(config).await?;
     let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, connected.notified()).await;
     handshake.map_err(|_| {
@@ -493,7 +496,7 @@ async fn store_last_edits(files: &mut ConfigFiles) {
 }
 
 /// Keeps a second compute out of the directory.
-fn lock(config: &ComputeConfig) -> anyhow::Result<File> {
+pub(crate) fn lock(config: &ComputeConfig) -> anyhow::Result<File> {
     let path = config.dir.join("lock");
     let lock = File::create(&path).with_context(|| format!("creating {}", path.display()))?;
     if rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive).is_err() {
@@ -506,7 +509,7 @@ fn lock(config: &ComputeConfig) -> anyhow::Result<File> {
 }
 
 /// A name of its own for each directory, the same at each start.
-fn memory_name(config: &ComputeConfig) -> String {
+pub(crate) fn memory_name(config: &ComputeConfig) -> String {
     use std::hash::{DefaultHasher, Hash, Hasher};
     let mut hasher = DefaultHasher::new();
     config

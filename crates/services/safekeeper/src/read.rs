@@ -4,6 +4,7 @@ pub mod boundary;
 pub mod checked_wal;
 pub mod decoded;
 pub mod feed;
+pub(crate) mod follow_wal;
 pub mod read_wal;
 pub mod selection;
 pub(crate) mod watch;

@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::data_dir::Name;
-use crate::read::watch;
+use crate::read::{follow_wal, watch};
 use crate::server::Safekeeper;
 use crate::{feed, read_wal, wire};
 
@@ -103,6 +103,21 @@ impl v1::safekeeper_server::Safekeeper for Service {
         let (out, chunks) = mpsc::channel(read_wal::CHUNKS_AHEAD);
         self.0
             .serve_stream(read_wal::serve(self.0.clone(), timeline, range, out));
+        Ok(Response::new(Box::pin(ReceiverStream::new(chunks))))
+    }
+
+    type FollowWalStream = Out<v1::FollowedWal>;
+
+    async fn follow_wal(
+        &self,
+        request: Request<v1::FollowWalRequest>,
+    ) -> Result<Response<Self::FollowWalStream>, Status> {
+        let request = request.into_inner();
+        let timeline = self.0.timeline(name(request.timeline.as_ref())?)?;
+        let (out, chunks) = mpsc::channel(read_wal::CHUNKS_AHEAD);
+        let begin = lakebed_types::Lsn(request.begin_lsn);
+        self.0
+            .serve_stream(follow_wal::serve(self.0.clone(), timeline, begin, out));
         Ok(Response::new(Box::pin(ReceiverStream::new(chunks))))
     }
 

@@ -70,7 +70,8 @@ impl Libraries {
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned();
-        if KNOWN_SAFE.contains(&name.as_str()) {
+        // A replica writes no WAL.
+        if KNOWN_SAFE.contains(&name.as_str()) || self.region.control().replica.load(Ordering::Relaxed) {
             return Ok(());
         }
         // What cannot be inspected is not known to be safe.

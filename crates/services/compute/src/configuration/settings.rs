@@ -149,6 +149,17 @@ impl Settings {
             .map(|(name, (value, _))| format!("{name}={value}"))
     }
 
+    /// Overrides the options and the files.
+    pub(crate) fn pin(&mut self, name: &str, value: &str, reason: &'static str) {
+        self.pinned.insert(name.to_owned(), (value.to_owned(), reason));
+    }
+
+    /// The user's value, from an option or a file.
+    pub(crate) fn configured(&self, name: &str) -> Option<String> {
+        let in_files = || self.files().get(name).map(|setting| setting.value.clone());
+        self.options.get(name).cloned().or_else(in_files)
+    }
+
     /// Whether the user has set it, by an option or in a file.
     pub(crate) fn is_set(&self, name: &str) -> bool {
         self.options.contains_key(name) || self.files().get(name).is_some()
@@ -182,9 +193,12 @@ impl Settings {
             .options
             .iter()
             .filter(|(name, value)| self.pinned[*name].0 != **value);
-        notices.extend(
-            overridden.map(|(name, value)| format!("the option {name}={value} is not applied: {ISOLATED}")),
-        );
+        notices.extend(overridden.map(|(name, value)| {
+            format!(
+                "the option {name}={value} is not applied: {}",
+                self.pinned[name].1
+            )
+        }));
         let files = self.files();
         for setting in files.effective() {
             if let Some(reason) = self.why_not_applied(setting) {

@@ -111,6 +111,8 @@ pub struct Files {
     old_wal: OldWal,
     /// Whether pages may be taken out of files that Postgres makes as well.
     bounded: bool,
+    /// A replica stores nothing in the tier, and has only the init forks of unlogged relations.
+    replica: bool,
     start: StartKind,
     pub(crate) libraries: Libraries,
     paths: Mutex<HashMap<String, Arc<AsyncMutex<PathState>>>>,
@@ -142,6 +144,7 @@ impl Files {
             carried: Carried::default(),
             old_wal,
             bounded,
+            replica: region.control().replica.load(Ordering::SeqCst),
             start: StartKind::default(),
             libraries: Libraries::new(region),
             paths: Mutex::default(),
@@ -291,6 +294,7 @@ impl Files {
         Ok(match (found.unlogged, rel.fork) {
             (false, ForkNumber::Fsm) => (rel, self.map_blocks(rel, found.blocks).await?),
             (false, _) => (rel, found.blocks),
+            (true, _) if self.replica => (rel, None),
             (true, _) if self.start.is_clean && found.blocks.is_some() => (rel, found.blocks),
             // Postgres starts without recovery, so `ResetUnloggedRelations` (`storage/file/reinit.c`) is done here.
             (true, ForkNumber::Main) => {
@@ -503,6 +507,9 @@ impl Files {
     }
 
     pub(crate) async fn put(&self, path: &str, content: Option<Vec<u8>>) -> Result<(), FileError> {
+        if self.replica {
+            return Ok(());
+        }
         let put = self.catalogue.put_file(self.term, path, content.clone());
         let stored = self.carried.change(path, content.as_deref(), put).await;
         stored.map_err(|status| FileError::Catalogue(path.to_owned(), status.message().to_owned()))

@@ -60,7 +60,7 @@ pub(super) fn lease(
     }
     if request.release {
         timeline.release(lsn, holder);
-        return Ok(v1::LeaseHistoryResponse { duration_ms: 0 });
+        return Ok(v1::LeaseHistoryResponse::default());
     }
     super::check_consistent(timeline, lsn)?;
     let granted = timeline
@@ -68,5 +68,6 @@ pub(super) fn lease(
         .map_err(|error| status(error.into()))?;
     Ok(v1::LeaseHistoryResponse {
         duration_ms: u32::try_from(granted.as_millis()).unwrap_or(u32::MAX),
+        last_record_lsn: timeline.last_record().0,
     })
 }

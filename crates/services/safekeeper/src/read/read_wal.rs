@@ -114,22 +114,10 @@ pub(crate) async fn serve(safekeeper: Arc<Safekeeper>, timeline: Arc<Timeline>, 
 }
 
 async fn send(safekeeper: &Safekeeper, timeline: &Timeline, range: Range, out: &Out) {
-    let archive = safekeeper.archive(timeline.name);
-    let mut reader = Reader::default();
-    let mut checked = None;
+    let mut cursor = Cursor::new(safekeeper, timeline);
     let mut at = range.begin;
     while at < range.end {
-        let length = (range.end.0 - at.0).min(CHUNK_BYTES as u64) as usize;
-        let local = timeline
-            .working
-            .as_ref()
-            .map_or(Lsn::INVALID, |working| working.files.start());
-        let chunk = match &archive {
-            Some(archive) if at < local => {
-                archived_chunk(timeline, &range, (archive, &mut reader), (at, length)).await
-            }
-            _ => chunk(timeline, &range, &mut checked, (at, length)).await,
-        };
+        let chunk = cursor.read(timeline, &range, at).await;
         let sent = chunk.as_ref().map(|chunk| chunk.wal.len() as u64);
         let sent = sent.unwrap_or_default();
         safekeeper.metrics().read_bytes.inc_by(sent);
@@ -137,6 +125,48 @@ async fn send(safekeeper: &Safekeeper, timeline: &Timeline, range: Range, out: &
             return;
         }
         at = Lsn(at.0 + sent);
+    }
+}
+
+/// Reads consecutive chunks, from the local disk or from object storage.
+pub(super) struct Cursor {
+    archive: Option<Archive>,
+    reader: Reader,
+    checked: Option<CheckedWal>,
+}
+
+impl Cursor {
+    pub(super) fn new(safekeeper: &Safekeeper, timeline: &Timeline) -> Cursor {
+        Cursor {
+            archive: safekeeper.archive(timeline.name),
+            reader: Reader::default(),
+            checked: None,
+        }
+    }
+
+    pub(super) fn archive(&self) -> Option<&Archive> {
+        self.archive.as_ref()
+    }
+
+    /// The chunk of `range` that begins at `at`, where the previous one ended.
+    pub(super) async fn read(
+        &mut self,
+        timeline: &Timeline,
+        range: &Range,
+        at: Lsn,
+    ) -> Result<v1::WalChunk, Status> {
+        let length = (range.end.0 - at.0).min(CHUNK_BYTES as u64) as usize;
+        let local = timeline
+            .working
+            .as_ref()
+            .map_or(Lsn::INVALID, |working| working.files.start());
+        match &self.archive {
+            Some(archive) if at < local => {
+                self.checked = None;
+                archived_chunk(timeline, range, (archive, &mut self.reader), (at, length)).await
+            }
+            _ => chunk(timeline, range, &mut self.checked, (at, length)).await,
+        }
     }
 }
 

@@ -1,0 +1,76 @@
+//! `lakebed compute --replica`, `--at-lsn` and `--at-time`.
+
+use anyhow::{Context, anyhow, bail};
+use lakebed_admin::Health;
+use lakebed_compute::control_plane::Named;
+use lakebed_compute::replica::{Position, Replica, Target};
+use lakebed_compute::{ComputeConfig, Ended};
+use lakebed_pghost::installed;
+use prometheus_client::registry::Registry;
+use tokio_util::sync::CancellationToken;
+
+use super::{say_ready_with, serve_admin};
+
+/// Context of an error that a new start cures. A replica fences nothing, so a supervisor may always restart it.
+#[derive(Clone, Copy, Debug)]
+pub struct RestartReplica;
+
+impl std::fmt::Display for RestartReplica {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the replica was stopped; start it again")
+    }
+}
+
+/// What the configuration asks a replica to show; `None` for a primary.
+pub fn target(config: &ComputeConfig) -> anyhow::Result<Option<Target>> {
+    Ok(Some(match (config.replica, &config.at_lsn, &config.at_time) {
+        (false, None, None) => return Ok(None),
+        (true, None, None) => Target::Head,
+        (false, Some(lsn), None) => Target::Lsn(lsn.parse().with_context(|| format!("--at-lsn {lsn}"))?),
+        (false, None, Some(time)) => Target::Time(lakebed_input::unix_micros(time)?),
+        _ => bail!(
+            "give only one of --replica, --at-lsn and --at-time, as an option or in the configuration file"
+        ),
+    }))
+}
+
+/// Runs until a signal, or until the replica cannot continue.
+pub async fn run(
+    mut config: ComputeConfig,
+    pg_bin_given: bool,
+    (named, target): (Named, Target),
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
+    let (admin, name) = (config.admin_listen, named.name.clone());
+    let address = format!("{}:{}", config.pg_listen, config.pg_port);
+    let start = async {
+        let position = Position::find(named, target).await?;
+        if !pg_bin_given && let Some(found) = installed::of_version(position.branch.version) {
+            config.pg_bin = found;
+        }
+        Replica::start(config, position).await
+    };
+    let Some(replica) = shutdown.run_until_cancelled(start).await.transpose()? else {
+        return Ok(());
+    };
+    let status = replica.status();
+    let notices = status.notices();
+    let mut registry = Registry::default();
+    registry.register_collector(Box::new(status.clone()));
+    let serving = CancellationToken::new();
+    let source = (|| Health::Ok, move || status.json());
+    let admin = serve_admin(admin, source, registry, Default::default(), serving.clone()).await?;
+    say_ready_with(address, admin, &notices);
+    let ended = replica.run(shutdown).await;
+    serving.cancel();
+    let error = match ended {
+        Ended::Stopped => return Ok(()),
+        Ended::Postgres(status) => {
+            bail!("Postgres exited ({status}); see postgres.log in the compute's directory")
+        }
+        Ended::Renamed => anyhow!("branch {name} was restored, re-created or deleted"),
+        Ended::History(reason) => anyhow!("its history lease expired ({reason})"),
+        other => anyhow!("{other}"),
+    };
+    Err(error.context(RestartReplica))
+}

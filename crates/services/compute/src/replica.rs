@@ -1,0 +1,86 @@
+//! A read replica: stock Postgres in recovery, with the tier as its disk.
+//!
+//! ```text
+//!  safekeepers ──► source ──► filter ──► walsender ──► walreceiver ──► replay     (following only)
+//!  pageservers ──► files ──► shim                       pages as of the boot LSN, or of the last eviction
+//! ```
+//!
+//! [`boot`] chooses the LSN, fetches the base backup, and writes a private [prologue](lakebed_wal::prologue) that ends at
+//! that LSN. A replica takes no term and stores nothing in the tier; its only trace is a history lease.
+//! `docs/architecture/replicas.md` explains why this is correct.
+
+mod boot;
+mod configuration;
+mod filter;
+mod in_progress;
+mod members;
+mod position;
+pub(crate) mod progress;
+mod source;
+mod status;
+mod walsender;
+
+use std::fs::File;
+
+use lakebed_shim_abi::region::Life;
+use tokio::task::JoinHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::postgres::Postgres;
+use crate::shared_memory::SharedMemory;
+use crate::sidecar::{Ended, FENCED_PATIENCE, STOP_PATIENCE};
+pub use position::{Position, Target};
+pub use status::ReplicaStatus;
+
+/// A replica whose Postgres accepts connections.
+#[derive(Debug)]
+pub struct Replica {
+    postgres: Postgres,
+    memory: SharedMemory,
+    /// Returns when the replica cannot follow any further. A fixed replica has none.
+    walsender: Option<JoinHandle<Option<anyhow::Error>>>,
+    /// Returns when the branch's name refers to another timeline.
+    follower: JoinHandle<()>,
+    status: ReplicaStatus,
+    stop: DropGuard,
+    _lock: File,
+}
+
+impl Replica {
+    /// For status pages and metrics.
+    pub fn status(&self) -> ReplicaStatus {
+        self.status.clone()
+    }
+
+    /// Serves until something ends it, and returns when Postgres has exited.
+    pub async fn run(self, shutdown: CancellationToken) -> Ended {
+        let history = &self.status.history;
+        let walsender = async {
+            match self.walsender {
+                Some(task) => task.await,
+                None => std::future::pending().await,
+            }
+        };
+        let ended = tokio::select! {
+            status = self.postgres.exited() => Ended::Postgres(status),
+            result = walsender => Ended::Wal(match result {
+                Ok(Some(error)) => format!("{error:#}"),
+                Ok(None) | Err(_) => "the WAL sender stopped unexpectedly".to_owned(),
+            }),
+            reason = history.lost() => Ended::History(reason),
+            _ = self.follower => Ended::Renamed,
+            () = shutdown.cancelled() => Ended::Stopped,
+        };
+        if ended == Ended::Stopped {
+            tracing::info!("stopping Postgres");
+            self.postgres.stop(STOP_PATIENCE).await;
+        } else {
+            tracing::error!(reason = %ended, "the replica cannot continue");
+        }
+        self.postgres.stop_now(FENCED_PATIENCE).await;
+        self.memory.region().set_life(Life::Stopped);
+        drop(self.stop);
+        history.release().await;
+        ended
+    }
+}

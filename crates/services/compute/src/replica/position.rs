@@ -1,0 +1,124 @@
+//! Where a replica starts: the branch that holds that WAL, and the last record before it.
+
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+use lakebed_control_client::Named;
+use lakebed_types::{Lsn, TimelineId};
+use lakebed_wal::page::boundary_before;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::members::{Commits, Members, RETRY};
+use crate::branch::Branch;
+use crate::catalogue::CatalogueClient;
+use crate::pages::Placement;
+use crate::quorum::Safekeepers;
+use crate::unanswered::Unanswered;
+
+/// Limit on finding the position.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a requested LSN may take to be committed. Postgres flushes asynchronous commits within 600 ms by default.
+const COMMIT_WAIT: Duration = Duration::from_secs(2);
+
+/// What a replica shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// The head of the branch, which it then follows.
+    Head,
+    /// The state at an LSN, rounded down to the end of a record.
+    Lsn(Lsn),
+    /// The state after the last commit at or before a time, in microseconds since 1970.
+    Time(i64),
+}
+
+/// A resolved [`Target`].
+#[derive(Debug)]
+pub struct Position {
+    /// The branch whose own history contains it: the requested one or an ancestor.
+    pub branch: Branch,
+    pub(super) named: Named,
+    pub(super) follows: bool,
+    pub(super) lsn: Lsn,
+    /// Start of the record that ends at `lsn`.
+    pub(super) previous: Lsn,
+    pub(super) commits: Commits,
+    pub(super) began: Instant,
+}
+
+impl Position {
+    /// Resolves a target on a branch.
+    ///
+    /// # Errors
+    /// The branch does not exist, the target is outside its history, or the tier does not respond ([`Unanswered`]).
+    pub async fn find(named: Named, target: Target) -> anyhow::Result<Position> {
+        let found = tokio::time::timeout(TIMEOUT, Box::pin(find(named, target))).await;
+        found.map_err(|_| {
+            anyhow!("the safekeepers or shard 0 did not respond within {TIMEOUT:?}; check `lakebed status`")
+                .context(Unanswered)
+        })?
+    }
+}
+
+async fn find(mut named: Named, target: Target) -> anyhow::Result<Position> {
+    let began = Instant::now();
+    // An ancestor's history counts only up to the start of the branch that descends from it.
+    let mut limit = Lsn::MAX;
+    loop {
+        let (branch, info) = named.first_answer_as(true).await?;
+        let members = Members::new(&branch, watch::channel(Safekeepers::from(&branch)).1);
+        let mut commits = members.first_commits().await;
+        let parent = TimelineId::from_slice(&info.parent).ok();
+        let lsn = match target {
+            Target::Head => Some(commits.highest()),
+            Target::Lsn(lsn) => Some(boundary_before(lsn, branch.segment_bytes)),
+            Target::Time(micros) => {
+                let found = lsn_by_time(&branch, commits.highest().min(limit), micros).await?;
+                let existed = parent.is_none() && micros >= info.created_unix_micros;
+                let own = found.filter(|found| *found >= branch.start);
+                own.or(existed.then_some(branch.start)).map(|lsn| lsn.min(limit))
+            }
+        };
+        let Some(lsn) = lsn.filter(|lsn| *lsn >= branch.start) else {
+            let parent = parent.with_context(|| {
+                format!(
+                    "the requested point is before the history of {}, which begins at {}",
+                    branch.name, branch.start
+                )
+            })?;
+            (named.name, limit) = (parent.to_string(), limit.min(branch.start));
+            continue;
+        };
+        let deadline = Instant::now() + COMMIT_WAIT;
+        while commits.highest() < lsn {
+            let (name, end) = (&branch.name, commits.highest());
+            ensure!(
+                Instant::now() < deadline,
+                "{lsn} is after the committed WAL of {name}, which ends at {end}"
+            );
+            tokio::time::sleep(RETRY).await;
+            commits = members.first_commits().await;
+        }
+        let (previous, lsn) = members.last_record(&commits, lsn).await?;
+        return Ok(Position {
+            branch,
+            named,
+            follows: target == Target::Head,
+            lsn,
+            previous,
+            commits,
+            began,
+        });
+    }
+}
+
+async fn lsn_by_time(branch: &Branch, head: Lsn, micros: i64) -> anyhow::Result<Option<Lsn>> {
+    let placement = Placement {
+        shards: watch::channel(branch.shards.clone()).1,
+        stale: Default::default(),
+    };
+    let found = CatalogueClient::new(branch, head, &placement)
+        .lsn_by_time(micros)
+        .await;
+    found.map_err(|status| anyhow!("cannot look up the time on shard 0: {}", status.message()))
+}

@@ -1,0 +1,121 @@
+//! A replica's status page and metrics.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use lakebed_shim_abi::region::Region;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::gauge::ConstGauge;
+use serde_json::json;
+use tokio::sync::watch;
+
+use super::progress::Progress;
+use crate::branch::Branch;
+use crate::config::ComputeConfig;
+use crate::files::Files;
+use crate::history_lease::HistoryLease;
+use crate::local_cache::LocalCache;
+use crate::metrics::encode_counters;
+use crate::settings::Settings;
+
+/// What a running replica can be asked for. It is also the collector of its metrics.
+#[derive(Clone, Debug)]
+pub struct ReplicaStatus {
+    pub(super) branch: Branch,
+    pub(super) config: ComputeConfig,
+    pub(super) follows: bool,
+    pub(super) start: lakebed_types::Lsn,
+    pub(super) progress: watch::Receiver<Progress>,
+    pub(super) history: HistoryLease,
+    pub(super) region: Region,
+    pub(super) files: Arc<Files>,
+    pub(super) local_cache: Arc<LocalCache>,
+    pub(super) settings: Settings,
+    pub(super) pid: i32,
+    pub(super) boot: Duration,
+}
+
+impl ReplicaStatus {
+    /// Which parts of the configuration are not applied.
+    pub fn notices(&self) -> Vec<String> {
+        self.settings.notices()
+    }
+
+    /// The replay LSN, and for a following replica its lag in bytes and seconds.
+    fn replay(&self) -> (lakebed_types::Lsn, Option<(u64, f64)>) {
+        let progress = self.progress.borrow();
+        let lag = (progress.lag_bytes(), progress.lag(Instant::now()).as_secs_f64());
+        (progress.replayed(), self.follows.then_some(lag))
+    }
+
+    /// The body of `/v1/status`.
+    pub fn json(&self) -> serde_json::Value {
+        let (replayed, lag) = self.replay();
+        json!({
+            "role": "compute",
+            "branch": self.branch.name,
+            "tenant": self.branch.tenant,
+            "timeline": self.branch.timeline,
+            "start_lsn": self.start.to_string(),
+            "replica": {
+                "mode": if self.follows { "following" } else { "fixed" },
+                "replay_lsn": replayed.to_string(),
+                "lag_bytes": lag.map(|(bytes, _)| bytes),
+                "lag_seconds": lag.map(|(_, seconds)| seconds),
+            },
+            "notices": self.notices(),
+            "history_lease": self.history.status_json(),
+            "local_cache": self.local_cache.status_json(self.files.counters()),
+            "postgres": {
+                "pid": self.pid,
+                "listen": self.config.pg_listen,
+                "port": self.config.pg_port,
+                "boot_ms": self.boot.as_secs_f64() * 1e3,
+            },
+        })
+    }
+}
+
+impl Collector for ReplicaStatus {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        encode_counters(&mut encoder, self.region, &self.files)?;
+        let (replayed, lag) = self.replay();
+        let cache = &self.local_cache;
+        let gauges = [
+            (
+                "replica_replay_lsn",
+                "LSN up to which the replica has replayed WAL",
+                Some(replayed.0 as f64),
+            ),
+            (
+                "replica_lag_bytes",
+                "Committed WAL that the replica has not replayed",
+                lag.map(|(bytes, _)| bytes as f64),
+            ),
+            (
+                "replica_lag_seconds",
+                "Time for which the replica has not been known to be current",
+                lag.map(|(_, seconds)| seconds),
+            ),
+            (
+                "local_cache_bytes",
+                "Size of the local page cache in bytes; 0 if it has no limit",
+                Some(cache.bytes.load(Ordering::Relaxed) as f64),
+            ),
+            (
+                "local_cache_bound_bytes",
+                "Size limit of the local page cache in bytes; 0 if unlimited",
+                Some(cache.bound as f64),
+            ),
+        ];
+        for (name, help, value) in gauges {
+            let Some(value) = value else { continue };
+            let (gauge, name) = (ConstGauge::new(value), format!("lakebed_compute_{name}"));
+            gauge.encode(encoder.encode_descriptor(&name, help, None, gauge.metric_type())?)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,238 @@
+//! The primary's side of streaming replication, for this replica's own walreceiver on a Unix socket.
+//!
+//! Only the two commands that a walreceiver without a slot sends are implemented. Formats are those of the manual's
+//! chapter "Streaming Replication Protocol".
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use bytes::BufMut;
+use lakebed_types::Lsn;
+use lakebed_wal::page::WalFormat;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::mpsc;
+
+use super::filter::Filter;
+use super::members::RETRY;
+use super::source::{Records, Source};
+
+/// Limit on a message from the walreceiver.
+const MAX_MESSAGE_BYTES: usize = 8 << 10;
+/// Limit on the WAL in one message to it.
+const MAX_WAL_BYTES: usize = 1 << 20;
+/// Limit on the time from a connection to the start of streaming.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between requests for the replay LSN while no WAL is sent. They also keep the connection alive.
+const KEEPALIVE: Duration = Duration::from_millis(250);
+/// Microseconds from 1970 to 2000.
+const POSTGRES_EPOCH_MICROS: u128 = 946_684_800_000_000;
+const TEXT_OID: u32 = 25;
+
+/// See the module header.
+#[derive(Debug)]
+pub(super) struct WalSender {
+    pub(super) source: Source,
+    /// See [`Filter`].
+    pub(super) limits: [u32; 5],
+    /// Limit on WAL that was sent and not replayed, which Postgres keeps on the local disk.
+    pub(super) window_bytes: u64,
+}
+
+impl WalSender {
+    /// Serves one walreceiver after the other, until the replica cannot follow any further.
+    pub(super) async fn run(self, listener: UnixListener) -> anyhow::Error {
+        let serve = async {
+            loop {
+                let served = match listener.accept().await {
+                    Ok((stream, _)) => self.serve(stream).await,
+                    Err(error) => Ok(error),
+                };
+                match served {
+                    Ok(error) => tracing::info!(%error, "the walreceiver disconnected"),
+                    Err(error) => return error,
+                }
+                tokio::time::sleep(RETRY).await;
+            }
+        };
+        tokio::select! {
+            never = self.source.poll() => match never {},
+            error = serve => error,
+        }
+    }
+
+    /// Returns why the connection ended.
+    async fn serve(&self, stream: UnixStream) -> anyhow::Result<io::Error> {
+        let format = self.source.members.branch.format();
+        let (reader, mut writer) = stream.into_split();
+        let mut reader = BufReader::new(reader);
+        // The walreceiver asks for the start of a segment, but it writes at the LSN of each message and its files have
+        // everything that was replayed. Before the boot LSN they hold the prologue, which must stay.
+        let begin = self.source.progress.borrow().replayed();
+        let started = tokio::time::timeout(
+            HANDSHAKE_TIMEOUT,
+            handshake(&mut reader, &mut writer, format, begin),
+        );
+        if let Err(error) = started.await.map_err(io::Error::from).flatten() {
+            return Ok(error);
+        }
+        let (out, records) = mpsc::channel(1);
+        let Err(error) = tokio::select! {
+            biased;
+            ended = self.read_replies(&mut reader) => ended,
+            ended = self.send(&mut writer, records) => ended,
+            ended = self.source.stream(Filter::new(format, self.limits, begin), out) => match ended? {},
+        };
+        Ok(error)
+    }
+
+    async fn read_replies(&self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Infallible> {
+        loop {
+            match read_message(reader).await? {
+                // A status update: the written, flushed and replayed LSNs.
+                (b'd', body) if body.first() == Some(&b'r') => {
+                    let replayed = body.get(17..).and_then(<[u8]>::first_chunk);
+                    let replayed =
+                        replayed.ok_or_else(|| io::Error::other("a status update is too short"))?;
+                    let replayed = Lsn(u64::from_be_bytes(*replayed));
+                    self.source
+                        .progress
+                        .send_modify(|progress| progress.note_replayed(replayed));
+                }
+                // Hot standby feedback, which says that it is off.
+                (b'd', _) => {}
+                _ => return Err(io::Error::other("it ended the stream")),
+            }
+        }
+    }
+
+    async fn send(
+        &self,
+        writer: &mut (impl AsyncWrite + Unpin),
+        mut records: mpsc::Receiver<Records>,
+    ) -> io::Result<Infallible> {
+        let mut progress = self.source.progress.subscribe();
+        let mut position = progress.borrow().replayed();
+        loop {
+            let next = async {
+                let unreplayed = |replayed: Lsn| position.0.saturating_sub(replayed.0);
+                // Cannot fail while `self` has the sender.
+                drop(
+                    progress
+                        .wait_for(|now| unreplayed(now.replayed()) <= self.window_bytes)
+                        .await,
+                );
+                records.recv().await
+            };
+            let mut out = Vec::new();
+            let Ok(Some((begin, wal))) = tokio::time::timeout(KEEPALIVE, next).await else {
+                put_message(&mut out, b'd', &[b"k", &position.0.to_be_bytes(), &now(), &[1]]);
+                writer.write_all(&out).await?;
+                continue;
+            };
+            position = Lsn(begin.0 + wal.len() as u64);
+            self.source
+                .progress
+                .send_modify(|progress| progress.note_sent(position));
+            for (at, piece) in (begin.0..).step_by(MAX_WAL_BYTES).zip(wal.chunks(MAX_WAL_BYTES)) {
+                out.clear();
+                put_message(
+                    &mut out,
+                    b'd',
+                    &[b"w", &at.to_be_bytes(), &position.0.to_be_bytes(), &now(), piece],
+                );
+                writer.write_all(&out).await?;
+            }
+        }
+    }
+}
+
+/// Returns when the connection is in streaming mode. The socket's permissions are the only authentication.
+async fn handshake(
+    reader: &mut (impl AsyncRead + Unpin),
+    writer: &mut (impl AsyncWrite + Unpin),
+    format: WalFormat,
+    position: Lsn,
+) -> io::Result<()> {
+    read_body(reader).await?;
+    let mut out = Vec::new();
+    put_message(&mut out, b'R', &[&[0; 4]]);
+    let version = format!("{}.0", format.version.major());
+    put_message(&mut out, b'S', &[b"server_version\0", version.as_bytes(), &[0]]);
+    put_message(&mut out, b'K', &[&[0; 8]]);
+    loop {
+        put_message(&mut out, b'Z', &[b"I"]);
+        writer.write_all(&out).await?;
+        out.clear();
+        match read_message(reader).await? {
+            (b'Q', query) if query.starts_with(b"IDENTIFY_SYSTEM") => {
+                let columns = [
+                    ("systemid", format.system_identifier.to_string()),
+                    ("timeline", format.timeline.to_string()),
+                    ("xlogpos", position.to_string()),
+                    ("dbname", String::new()),
+                ];
+                put_row(&mut out, &columns);
+                put_message(&mut out, b'C', &[b"IDENTIFY_SYSTEM\0"]);
+            }
+            (b'Q', query) if query.starts_with(b"START_REPLICATION") => {
+                put_message(&mut out, b'W', &[&[0; 3]]);
+                return writer.write_all(&out).await;
+            }
+            (_, body) => {
+                return Err(io::Error::other(format!(
+                    "unexpected command `{}`",
+                    body.escape_ascii()
+                )));
+            }
+        }
+    }
+}
+
+async fn read_message(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<(u8, Vec<u8>)> {
+    Ok((reader.read_u8().await?, read_body(reader).await?))
+}
+
+async fn read_body(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let length = reader.read_u32().await? as usize;
+    if !(4..=MAX_MESSAGE_BYTES).contains(&length) {
+        return Err(io::Error::other(format!(
+            "a message has an invalid length of {length}"
+        )));
+    }
+    let mut body = vec![0; length - 4];
+    reader.read_exact(&mut body).await?;
+    Ok(body)
+}
+
+fn put_message(out: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
+    out.put_u8(kind);
+    out.put_u32(4 + parts.iter().map(|part| part.len() as u32).sum::<u32>());
+    for part in parts {
+        out.put_slice(part);
+    }
+}
+
+/// `RowDescription` and `DataRow` of text columns.
+fn put_row(out: &mut Vec<u8>, columns: &[(&str, String)]) {
+    let count = (columns.len() as u16).to_be_bytes();
+    let (mut description, mut row) = (Vec::new(), Vec::new());
+    for (name, value) in columns {
+        description.put_slice(name.as_bytes());
+        description.put_bytes(0, 7); // terminator, table and column
+        description.put_u32(TEXT_OID);
+        description.put_bytes(0xff, 6); // variable length, no modifier
+        description.put_u16(0);
+        row.put_u32(value.len() as u32);
+        row.put_slice(value.as_bytes());
+    }
+    put_message(out, b'T', &[&count, &description]);
+    put_message(out, b'D', &[&count, &row]);
+}
+
+/// As a `TimestampTz`.
+fn now() -> [u8; 8] {
+    let unix = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    (unix.as_micros().saturating_sub(POSTGRES_EPOCH_MICROS) as u64).to_be_bytes()
+}
