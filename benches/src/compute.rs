@@ -53,9 +53,31 @@ impl Compute {
         settings: &[&str],
         arguments: &[String],
     ) -> anyhow::Result<Compute> {
+        Compute::spawn_as(tier, (branch, branch), settings, arguments)
+    }
+
+    /// Starts a following replica, in a directory beside the primary's.
+    ///
+    /// # Errors
+    /// It cannot be executed.
+    pub fn spawn_replica(tier: &PrivateTier, branch: &str) -> anyhow::Result<Compute> {
+        Compute::spawn_as(
+            tier,
+            (branch, &format!("{branch}-replica")),
+            &[],
+            &["--replica".to_owned()],
+        )
+    }
+
+    fn spawn_as(
+        tier: &PrivateTier,
+        (branch, name): (&str, &str),
+        settings: &[&str],
+        arguments: &[String],
+    ) -> anyhow::Result<Compute> {
         let (port, admin_port) = (free_port()?, free_port()?);
-        let directory = tier.directory.path.join("computes").join(branch);
-        let log = tier.directory.log(&format!("compute-{branch}"));
+        let directory = tier.directory.path.join("computes").join(name);
+        let log = tier.directory.log(&format!("compute-{name}"));
         let errors = File::options().create(true).append(true).open(&log)?;
         let mut command = Command::new(std::env::current_exe().context("finding this program")?);
         command.args([

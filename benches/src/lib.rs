@@ -32,6 +32,7 @@ mod pinned;
 mod proxy;
 mod redo;
 mod replayed;
+mod replica;
 mod space;
 mod spans;
 mod stats;
@@ -64,6 +65,8 @@ pub struct BenchArgs {
 pub enum BenchCommand {
     /// Measure the time from starting a compute to its first query result.
     ColdStart(cold_start::ColdStartArgs),
+    /// Compare a read replica's start with a primary's, and its lag with a stock streaming standby's.
+    Replica(replica::ReplicaArgs),
     /// Compare single-row commits with stock Postgres and three synchronous WAL receivers.
     Commit(commit::CommitArgs),
     /// Compare TPC-B over slow network links with stock Postgres; run it through `benches/links`.
@@ -96,6 +99,7 @@ impl BenchCommand {
     fn tier(&self) -> &TierArgs {
         match self {
             BenchCommand::ColdStart(args) => &args.tier,
+            BenchCommand::Replica(args) => &args.tier,
             BenchCommand::Commit(args) => &args.tier,
             BenchCommand::Links(args) => &args.tier,
             BenchCommand::Getpage(args) => &args.tier,
@@ -176,6 +180,9 @@ pub fn run(args: BenchArgs, as_json: bool) -> LocalBoxFuture<'static, anyhow::Re
             match &args.command {
                 BenchCommand::ColdStart(args) => {
                     cold_start::run(args, &mut tier, &Report::begin("cold-start", as_json)).await
+                }
+                BenchCommand::Replica(args) => {
+                    replica::run(args, &mut tier, &Report::begin("replica", as_json)).await
                 }
                 BenchCommand::Commit(args) => {
                     commit::run(args, &mut tier, &Report::begin("commit", as_json)).await

@@ -83,6 +83,22 @@ impl Stock {
         Ok(stock)
     }
 
+    /// Starts a streaming standby from a base backup. Blocks.
+    ///
+    /// # Errors
+    /// The backup fails, or the standby does not start.
+    pub fn start_standby(&self, tier: &PrivateTier, name: &str) -> anyhow::Result<Stock> {
+        let initial = Initial::make(&tier.pg_bin, tier.home().join(name), tier.owner)?;
+        fs::remove_dir_all(initial.data())?;
+        let mut command = Command::new(self.pg_bin.join("pg_basebackup"));
+        command.args(["--write-recovery-conf", "--checkpoint=fast", "-d"]);
+        command.arg(format!("host=127.0.0.1 port={} user=postgres", self.port));
+        command.arg("-D").arg(initial.data());
+        let ended = spawn(command, initial.home(), self.owner)?.wait()?;
+        ensure!(ended.success(), "pg_basebackup ended with {ended}");
+        Stock::start_on(tier, initial, &[])
+    }
+
     /// Stops it with a checkpoint; returns its data directory. Blocks.
     ///
     /// # Errors
