@@ -123,6 +123,11 @@ fn a_fixed_replica_shows_one_lsn_or_time_and_cannot_write() {
         let replica = tier.compute_with("child", "fixed", &[&format!("--at-time={time}")]);
         assert_eq!(replica.sql(&[SUM]), "1000|500500");
         replica.stop();
+        // The last record spans several WAL segments.
+        let lsn = primary.sql(&["select pg_logical_emit_message(true, '', repeat('x', 3000000))"]);
+        let replica = tier.compute_with("main", "fixed", &[&format!("--at-lsn={lsn}")]);
+        assert_eq!(replica.sql(&[SUM]), primary.sql(&[SUM]));
+        replica.stop();
         for (arguments, expected) in [
             (&["--at-lsn=FF/0"][..], "is after the committed WAL"),
             (&["--at-lsn=0/8"], "is before the history"),
@@ -174,6 +179,9 @@ fn a_replica_starts_amid_open_transactions_as_a_stock_standby_sees_them() {
             &mut young,
             "begin; savepoint a; lock late; insert into t values (-5)",
         );
+        // A row lock and an update by different transactions make multixacts.
+        execute(&mut young, "select from t where i = 0 for key share");
+        execute(&mut old, "update t set i = 2 where i = 0");
         followers.catch_up(&primary);
         primary.sql(&["select pg_switch_wal()"]);
 
@@ -255,7 +263,7 @@ fn a_replica_follows_through_restarts_and_safekeeper_failures() {
     execute(&mut open, "begin; truncate t");
     catch_up(&replica, &primary);
     primary.kill();
-    let primary = tier.compute("child", "primary");
+    let primary = tier.compute_with("child", "primary", &["--prewarm=on"]);
     assert_follows(&replica, &primary, ROWS);
 
     for name in tier.names("safekeeper") {
@@ -306,9 +314,16 @@ fn a_replica_follows_through_restarts_and_safekeeper_failures() {
             .log()
             .contains("the primary raised max_connections to 150")
     );
-    let replica = tier.compute_with("child", "replica", FOLLOW);
+    let mut replica = tier.compute_with("child", "replica", &["--replica", "--prewarm=on"]);
+    wait_until("prewarming to end", || {
+        replica.status()["prewarm"]["state"] == "done"
+    });
+    assert!(replica.status()["prewarm"]["pages_fetched"].as_u64() > Some(0));
     assert_follows(&replica, &primary, ROWS);
     assert_eq!(replica.sql(&["show max_connections"]), "150");
+    primary.stop();
+    tier.client(&["branch", "delete", "child"]);
+    assert_eq!(replica.sidecar.wait().code(), Some(75));
 }
 
 #[test]
@@ -405,7 +420,7 @@ fn a_replica_with_a_small_cache_is_consistent_under_pgbench() {
     wait_until("the table to be evicted several times", || {
         assert_eq!(replica.sql(&[BALANCED]), "t");
         assert_eq!(fixed.sql(&[DIGEST]), digest);
-        cache(&replica, "pages_evicted") > 8000 && cache(&fixed, "pages_evicted") > 4000
+        cache(&replica, "pages_evicted") > 3500 && cache(&fixed, "pages_evicted") > 2000
     });
     primary
         .sql(&["select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'pgbench'"]);

@@ -2,7 +2,7 @@
 //!
 //! `LAKEBED_DIFFERENTIAL_SEED` chooses the history and the moments.
 
-use lakebed_pgtest::Installation;
+use lakebed_pgtest::{Installation, is_full_run};
 use lakebed_tests::followers::Followers;
 use lakebed_tests::{Compute, Tier};
 use postgres::Client;
@@ -18,8 +18,6 @@ use crate::replica::{LOCKS, catch_up};
 const CONFIGURATION: &str =
     "autovacuum = off\nshared_buffers = 3MB\njit = off\nmax_standby_streaming_delay = -1\n";
 const SMALL_CACHE: &str = "--local-cache=4MiB";
-/// Following replicas that run at a time.
-const REPLICAS: usize = 2;
 
 #[test]
 fn replicas_started_at_random_moments_equal_a_stock_standby() {
@@ -126,8 +124,9 @@ impl World {
         )
     }
 
+    /// A full run also keeps the previous replica.
     fn start_replica(&mut self) {
-        if self.replicas.len() == REPLICAS {
+        if self.replicas.len() > usize::from(is_full_run()) {
             self.replicas.remove(0).stop();
         }
         let replica = self.replica("--replica");

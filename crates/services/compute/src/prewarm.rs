@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context;
+use lakebed_shim_abi::region::Region;
 use lakebed_types::{PAGE_SIZE, PgVersion};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -29,7 +30,8 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ComputeConfig;
-use crate::metrics::Metrics;
+use crate::files::Files;
+use crate::local_cache::LocalCache;
 use list::{List, Used};
 
 /// The list, relative to the data directory.
@@ -76,7 +78,9 @@ struct Shared {
     enabled: bool,
     version: PgVersion,
     file: PathBuf,
-    compute: Metrics,
+    region: Region,
+    files: Arc<Files>,
+    local_cache: Arc<LocalCache>,
     progress: Mutex<Progress>,
     inherited: OnceCell<List>,
     /// What this compute stored last. Held during a save.
@@ -89,14 +93,16 @@ impl Prewarm {
     pub(crate) fn start(
         config: &ComputeConfig,
         version: PgVersion,
-        compute: &Metrics,
+        (region, files, local_cache): (Region, &Arc<Files>, &Arc<LocalCache>),
         stop: &CancellationToken,
     ) -> Prewarm {
         let prewarm = Prewarm(Arc::new(Shared {
             enabled: config.prewarm,
             version,
             file: config.data_dir().join(PATH),
-            compute: compute.clone(),
+            region,
+            files: files.clone(),
+            local_cache: local_cache.clone(),
             progress: Mutex::new(Progress {
                 state: if config.prewarm {
                     Phase::Running
@@ -160,6 +166,10 @@ impl Shared {
             Phase::Failed
         });
         self.progress().state = state;
+        // A replica uses the primary's list, and stores none.
+        if self.region.control().replica.load(Ordering::Relaxed) {
+            return;
+        }
         let pause = || self.stopping.run_until_cancelled(tokio::time::sleep(interval));
         while pause().await.is_some() {
             self.save().await;
@@ -187,21 +197,19 @@ impl Shared {
 
     /// Pages that may be local before prewarming ends. The rest of the cache is for pages that the list lacks.
     fn limit(&self) -> usize {
-        match self.compute.local_cache.bound {
+        match self.local_cache.bound {
             0 => usize::MAX,
             bytes => usize::try_from(bytes / 4 * 3 / PAGE_SIZE as u64).unwrap_or(usize::MAX),
         }
     }
 
     fn room(&self) -> usize {
-        let (files, load) = (&self.compute.files, |count: &AtomicU64| {
-            count.load(Ordering::Relaxed)
-        });
+        let (files, load) = (&self.files, |count: &AtomicU64| count.load(Ordering::Relaxed));
         if !files.has_spare_slots() || load(&files.counters().evicted) > 0 {
             return 0;
         }
         // The measured size includes written pages, but is up to a second old.
-        let measured = load(&self.compute.local_cache.bytes) / PAGE_SIZE as u64;
+        let measured = load(&self.local_cache.bytes) / PAGE_SIZE as u64;
         let local = measured.max(load(&files.counters().filled));
         self.limit()
             .saturating_sub(usize::try_from(local).unwrap_or(usize::MAX))
@@ -214,8 +222,7 @@ impl Shared {
             (progress.pages_listed, progress.pages_remaining) = (pages.len() as u64, pages.len() as u64);
         }
         let waited_for = || {
-            self.compute
-                .region
+            self.region
                 .control()
                 .counters
                 .blocks_filled
@@ -228,7 +235,7 @@ impl Shared {
                 return Ok(Phase::CacheFull);
             }
             let began = Instant::now();
-            let fetched = self.compute.files.warm(self.version, batch).await?;
+            let fetched = self.files.warm(self.version, batch).await?;
             rest = later;
             {
                 let mut progress = self.progress();
@@ -254,7 +261,7 @@ impl Shared {
     async fn store(&self) -> anyhow::Result<()> {
         let mut saved = self.saved.lock().await;
         let inherited = self.inherited().await;
-        let (files, old, limit) = (self.compute.files.clone(), inherited.clone(), self.limit());
+        let (files, old, limit) = (self.files.clone(), inherited.clone(), self.limit());
         let hour = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 3600;
         let list = spawn_blocking(move || {
             let mut used = Used::default();
@@ -263,7 +270,7 @@ impl Shared {
         });
         let list = list.await?;
         if list != *saved.as_ref().unwrap_or(inherited) {
-            self.compute.files.put(PATH, Some(list.encode())).await?;
+            self.files.put(PATH, Some(list.encode())).await?;
             *saved = Some(list);
             self.progress().lists_saved += 1;
         }

@@ -422,7 +422,12 @@ async fn boot(
             .run_until_cancelled_owned(page_images.clone().follow_libraries()),
     );
     let inspect = Inspect {
-        prewarm: Prewarm::start(&config, branch.version, &metrics, &stop),
+        prewarm: Prewarm::start(
+            &config,
+            branch.version,
+            (region, &metrics.files, &metrics.local_cache),
+            &stop,
+        ),
         branch,
         config: config.clone(),
         standing: standing.clone(),

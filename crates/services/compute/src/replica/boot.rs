@@ -36,6 +36,7 @@ use crate::local_cache::{Evictor, LocalCache, PageWriter};
 use crate::old_wal::OldWal;
 use crate::pages::PageClient;
 use crate::postgres::{self, Postgres};
+use crate::prewarm::Prewarm;
 use crate::settings::{self, Settings};
 use crate::shared_memory::SharedMemory;
 use crate::sidecar::{FENCED_PATIENCE, lock, memory_name, ready};
@@ -178,6 +179,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
         tokio::spawn(stop.clone().run_until_cancelled_owned(follow));
     }
     let local_cache = Arc::new(LocalCache::new(&config));
+    let prewarm = Prewarm::start(&config, branch.version, (region, &files, &local_cache), &stop);
     if config.local_cache_bytes.is_some() {
         let evictor = Evictor {
             cache: local_cache.clone(),
@@ -204,6 +206,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
             region,
             files,
             local_cache,
+            prewarm,
             settings,
             pid,
             boot,

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use lakebed_shim_abi::region::Region;
+use lakebed_types::Lsn;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -19,6 +20,7 @@ use crate::files::Files;
 use crate::history_lease::HistoryLease;
 use crate::local_cache::LocalCache;
 use crate::metrics::encode_counters;
+use crate::prewarm::Prewarm;
 use crate::settings::Settings;
 
 /// What a running replica can be asked for. It is also the collector of its metrics.
@@ -27,12 +29,13 @@ pub struct ReplicaStatus {
     pub(super) branch: Branch,
     pub(super) config: ComputeConfig,
     pub(super) follows: bool,
-    pub(super) start: lakebed_types::Lsn,
+    pub(super) start: Lsn,
     pub(super) progress: watch::Receiver<Progress>,
     pub(super) history: HistoryLease,
     pub(super) region: Region,
     pub(super) files: Arc<Files>,
     pub(super) local_cache: Arc<LocalCache>,
+    pub(super) prewarm: Prewarm,
     pub(super) settings: Settings,
     pub(super) pid: i32,
     pub(super) boot: Duration,
@@ -45,7 +48,7 @@ impl ReplicaStatus {
     }
 
     /// The replay LSN, and for a following replica its lag in bytes and seconds.
-    fn replay(&self) -> (lakebed_types::Lsn, Option<(u64, f64)>) {
+    fn replay(&self) -> (Lsn, Option<(u64, f64)>) {
         let progress = self.progress.borrow();
         let lag = (progress.lag_bytes(), progress.lag(Instant::now()).as_secs_f64());
         (progress.replayed(), self.follows.then_some(lag))
@@ -69,6 +72,7 @@ impl ReplicaStatus {
             "notices": self.notices(),
             "history_lease": self.history.status_json(),
             "local_cache": self.local_cache.status_json(self.files.counters()),
+            "prewarm": self.prewarm.status_json(),
             "postgres": {
                 "pid": self.pid,
                 "listen": self.config.pg_listen,
@@ -116,6 +120,6 @@ impl Collector for ReplicaStatus {
             let (gauge, name) = (ConstGauge::new(value), format!("lakebed_compute_{name}"));
             gauge.encode(encoder.encode_descriptor(&name, help, None, gauge.metric_type())?)?;
         }
-        Ok(())
+        self.prewarm.encode(encoder)
     }
 }
