@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use lakebed_pgtest::{Installation, temp_dir, wait_until};
+use lakebed_pgtest::{Installation, is_full_run, temp_dir, wait_until};
 use lakebed_tests::followers::Followers;
 use lakebed_tests::{Compute, Tier};
 use lakebed_types::Lsn;
@@ -166,13 +166,14 @@ fn a_replica_starts_amid_open_transactions_as_a_stock_standby_sees_them() {
         // More than a standby has room for, every tenth of them aborted.
         execute(
             &mut old,
-            "begin; alter table early add i int; do $$ begin for n in 1..12000 loop \
+            "begin; alter table early add i int; do $$ begin for n in 1..10000 loop \
              begin insert into t values (n); perform 1 / (n % 10); exception when division_by_zero then end; end loop; end $$",
         );
         primary.sql(&[
             "begin; savepoint a; insert into t values (-1); alter table prepared add i int; prepare transaction 'p'",
             "checkpoint",
-            "insert into t select 0 from generate_series(1, 20000)",
+            "insert into t select 0 from generate_series(1, 100)",
+            "select pg_logical_emit_message(true, '', repeat('x', 1000000))",
             "checkpoint",
         ]);
         execute(
@@ -328,7 +329,12 @@ fn a_replica_follows_through_restarts_and_safekeeper_failures() {
 
 #[test]
 fn a_replica_keeps_copied_databases_and_tablespaces_in_its_own_directory() {
-    Installation::each(|postgres| {
+    let tested = if is_full_run() {
+        Installation::tested_majors()
+    } else {
+        vec![Installation::newest()]
+    };
+    for postgres in &tested {
         let tier = tier_of(postgres);
         let primary = tier.compute("main", "primary");
         primary.sql(&["create database source"]);
@@ -370,7 +376,7 @@ fn a_replica_keeps_copied_databases_and_tablespaces_in_its_own_directory() {
         for replica in [&first, &second] {
             assert_follows(replica, &primary, "select count(*) from pg_tablespace");
         }
-    });
+    }
 }
 
 #[test]

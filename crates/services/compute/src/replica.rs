@@ -23,6 +23,7 @@ mod walsender;
 use std::fs::File;
 
 use lakebed_shim_abi::region::Life;
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -38,7 +39,7 @@ pub struct Replica {
     postgres: Postgres,
     memory: SharedMemory,
     /// Returns when the replica cannot follow any further. A fixed replica has none.
-    walsender: Option<JoinHandle<Option<anyhow::Error>>>,
+    walsender: Option<oneshot::Receiver<anyhow::Error>>,
     /// Returns when the branch's name refers to another timeline.
     follower: JoinHandle<()>,
     status: ReplicaStatus,
@@ -57,15 +58,15 @@ impl Replica {
         let history = &self.status.history;
         let walsender = async {
             match self.walsender {
-                Some(task) => task.await,
+                Some(ended) => ended.await,
                 None => std::future::pending().await,
             }
         };
         let ended = tokio::select! {
             status = self.postgres.exited() => Ended::Postgres(status),
             result = walsender => Ended::Wal(match result {
-                Ok(Some(error)) => format!("{error:#}"),
-                Ok(None) | Err(_) => "the WAL sender stopped unexpectedly".to_owned(),
+                Ok(error) => format!("{error:#}"),
+                Err(_) => "the WAL sender stopped unexpectedly".to_owned(),
             }),
             reason = history.lost() => Ended::History(reason),
             _ = self.follower => Ended::Renamed,

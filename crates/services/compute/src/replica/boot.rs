@@ -147,18 +147,23 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     let (report, progress) = watch::channel(Progress::new(lsn, Instant::now()));
     let walsender = WalSender {
         source: Source {
-            members,
+            members: Members::new(&branch, safekeepers.told()),
             progress: report,
             commits: watch::Sender::new(commits),
         },
         limits,
         window_bytes: config.local_wal_bytes as u64,
     };
-    let listener = follows
-        .then(|| listen(&configuration::wal_socket(&config)))
-        .transpose()?;
-    let walsender = listener
-        .map(|listener| tokio::spawn(stop.clone().run_until_cancelled_owned(walsender.run(listener))));
+    let walsender = if follows {
+        let listener = listen(&configuration::wal_socket(&config))?;
+        Some(
+            walsender
+                .start(listener, stop.clone())
+                .context("starting the WAL sender")?,
+        )
+    } else {
+        None
+    };
 
     let postgres = Postgres::spawn(&config, &settings, memory.path(), owner).await?;
     let started = ready(&postgres, &config, &connected).await;

@@ -8,11 +8,13 @@ use std::io;
 use std::time::Duration;
 
 use bytes::BufMut;
+use lakebed_proto::stream::first::go_first;
 use lakebed_types::Lsn;
 use lakebed_wal::page::WalFormat;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 
 use super::filter::Filter;
 use super::members::RETRY;
@@ -41,8 +43,41 @@ pub(super) struct WalSender {
 }
 
 impl WalSender {
-    /// Serves one walreceiver after the other, until the replica cannot follow any further.
-    pub(super) async fn run(self, listener: UnixListener) -> anyhow::Error {
+    /// Runs until `stop`, or until the replica cannot follow any further; the receiver then gets the reason.
+    ///
+    /// It has a thread and a runtime of its own, so WAL passes from a safekeeper's socket to Postgres's without waking
+    /// another thread or queueing behind page reads. The source must not have connected yet.
+    pub(super) fn start(
+        self,
+        listener: UnixListener,
+        stop: CancellationToken,
+    ) -> io::Result<oneshot::Receiver<anyhow::Error>> {
+        let (listener, (report, ended)) = (listener.into_std()?, oneshot::channel());
+        let serve = async move {
+            let error = match UnixListener::from_std(listener) {
+                Ok(listener) => self.run(listener).await,
+                Err(error) => error.into(),
+            };
+            // The replica may have ended meanwhile.
+            let _ = report.send(error);
+        };
+        std::thread::Builder::new()
+            .name("walsender".to_owned())
+            .spawn(move || {
+                go_first();
+                match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+                    // As a task: waking the future of `block_on` costs a poll for events.
+                    Ok(runtime) => {
+                        drop(runtime.block_on(runtime.spawn(stop.run_until_cancelled_owned(serve))))
+                    }
+                    Err(error) => tracing::error!(%error, "cannot create the WAL sender's runtime"),
+                }
+            })?;
+        Ok(ended)
+    }
+
+    /// Serves one walreceiver after the other.
+    async fn run(self, listener: UnixListener) -> anyhow::Error {
         let serve = async {
             loop {
                 let served = match listener.accept().await {
