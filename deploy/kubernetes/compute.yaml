@@ -1,4 +1,4 @@
-# Postgres on the branch main of tenant acme. For another branch: README.md
+# Postgres on the branch main of tenant acme in a pod of its own, instead of on an agent. See README.md.
 apiVersion: v1
 kind: Service
 metadata:

@@ -9,6 +9,8 @@ resources:
   - controller.yaml
   - safekeeper.yaml
   - pageserver.yaml
+  - agent.yaml
+  - gateway.yaml
   - network-policy.yaml
 images:
   - name: lakebed
@@ -22,6 +24,8 @@ configMapGenerator:
       - controller.toml
       - safekeeper.toml
       - pageserver.toml
+      - agent.toml
+      - gateway.toml
 # patches:
 #   # Require the spread over zones. Every node needs a zone label, and existing volumes must be in different zones.
 #   - target: {kind: StatefulSet}

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Starts a controller, safekeeper or pageserver in its StatefulSet's pod. Usage: start.sh ROLE
+# Starts a role in its StatefulSet's pod. Usage: start.sh ROLE
 set -euo pipefail
 role=$1
 

@@ -1,0 +1,108 @@
+# Agents run the computes as their child processes, because a wake cannot wait for a pod. They keep nothing durable.
+apiVersion: v1
+kind: Service
+metadata:
+  name: agent
+spec:
+  clusterIP: None                         # a name for each pod
+  publishNotReadyAddresses: true
+  selector: {app: agent}
+  ports:
+    - {name: grpc, port: 7005}
+    - {name: admin, port: 7105}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: agent
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow  # a broken pod does not block the drain of its own node
+  selector:
+    matchLabels: {app: agent}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: agent
+  labels: {app: agent}
+spec:
+  serviceName: agent
+  replicas: 2
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {app: agent}
+  template:
+    metadata:
+      labels: {app: agent}
+    spec:
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 630   # for the computes' shutdown checkpoints and unlogged tables
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway    # to require it, see kustomization.yaml
+          labelSelector:
+            matchLabels: {app: agent}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app: agent}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 999
+        runAsGroup: 999
+        fsGroup: 999
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: agent
+          image: lakebed
+          command: [bash, /etc/lakebed/start.sh, agent]
+          env:
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: LAKEBED_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+          ports:
+            - {name: grpc, containerPort: 7005}
+            - {name: admin, containerPort: 7105}
+          livenessProbe:
+            httpGet: {path: /livez, port: admin}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: admin}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          resources:
+            requests: {cpu: "2", memory: 8Gi, ephemeral-storage: 60Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: config, mountPath: /etc/lakebed}
+            - {name: zones, mountPath: /etc/lakebed-zones}
+            - {name: data, mountPath: /var/lib/lakebed}
+            - {name: shm, mountPath: /dev/shm}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - name: config
+          configMap: {name: lakebed}
+        - name: zones
+          configMap: {name: zones, optional: true}
+        - name: tmp
+          emptyDir: {}
+        - name: data
+          emptyDir: {}
+        # Kubernetes gives 64 MiB. A GiB of relations takes 1 MiB, and each file 4 KiB at least.
+        - name: shm
+          emptyDir: {medium: Memory, sizeLimit: 2Gi}
