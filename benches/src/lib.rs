@@ -14,6 +14,7 @@ mod compute;
 mod cpu;
 mod durable;
 mod feeder;
+mod gateway;
 mod getpage;
 mod idle;
 mod idle_branches;
@@ -67,6 +68,8 @@ pub enum BenchCommand {
     ColdStart(cold_start::ColdStartArgs),
     /// Compare a read replica's start with a primary's, and its lag with a stock streaming standby's.
     Replica(replica::ReplicaArgs),
+    /// Compare a wake with a cold start and the gateway with PgBouncer, and measure its memory per connection.
+    Gateway(gateway::GatewayArgs),
     /// Compare single-row commits with stock Postgres and three synchronous WAL receivers.
     Commit(commit::CommitArgs),
     /// Compare TPC-B over slow network links with stock Postgres; run it through `benches/links`.
@@ -100,6 +103,7 @@ impl BenchCommand {
         match self {
             BenchCommand::ColdStart(args) => &args.tier,
             BenchCommand::Replica(args) => &args.tier,
+            BenchCommand::Gateway(args) => &args.tier,
             BenchCommand::Commit(args) => &args.tier,
             BenchCommand::Links(args) => &args.tier,
             BenchCommand::Getpage(args) => &args.tier,
@@ -183,6 +187,9 @@ pub fn run(args: BenchArgs, as_json: bool) -> LocalBoxFuture<'static, anyhow::Re
                 }
                 BenchCommand::Replica(args) => {
                     replica::run(args, &mut tier, &Report::begin("replica", as_json)).await
+                }
+                BenchCommand::Gateway(args) => {
+                    gateway::run(args, &tier, &Report::begin("gateway", as_json)).await
                 }
                 BenchCommand::Commit(args) => {
                     commit::run(args, &mut tier, &Report::begin("commit", as_json)).await

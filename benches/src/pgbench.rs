@@ -105,7 +105,23 @@ impl Pgbench {
         self.ran(clients, &["-t".to_owned(), each.to_string(), script])
     }
 
+    /// Runs the select-only script in a database.
+    ///
+    /// # Errors
+    /// It fails; what it said.
+    pub fn select_only(&self, database: &str, clients: u32, time: Duration) -> anyhow::Result<Ran> {
+        self.ran_in(
+            database,
+            clients,
+            &["-S".to_owned(), format!("-T{}", time.as_secs())],
+        )
+    }
+
     fn ran(&self, clients: u32, arguments: &[String]) -> anyhow::Result<Ran> {
+        self.ran_in("postgres", clients, arguments)
+    }
+
+    fn ran_in(&self, database: &str, clients: u32, arguments: &[String]) -> anyhow::Result<Ran> {
         let logs = self.scratch.join("pgbench-logs");
         std::fs::create_dir_all(&logs)?;
         let mut command = self.command();
@@ -113,7 +129,7 @@ impl Pgbench {
         command.arg(clients.min(2).to_string());
         command.arg("-l");
         command.arg(format!("--log-prefix={}", logs.join("log").display()));
-        command.args(arguments).arg("postgres");
+        command.args(arguments).arg(database);
         let text = output(command)?;
         let number = |name: &str| {
             let line = text.lines().find(|line| line.starts_with(name))?;

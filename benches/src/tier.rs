@@ -9,7 +9,7 @@ use clap::Args;
 use lakebed_fs::owner::{Owner, owner_of};
 use lakebed_proto::v1::{self, create_branch_request::At};
 
-use lakebed_agent::daemons::{Daemons, Told, start_daemons};
+use lakebed_agent::daemons::{Daemons, Told, start_daemons, start_gateway};
 use lakebed_agent::layout::{Needs, UpDirectory};
 use lakebed_agent::{ProgramArgs, tenant};
 use lakebed_control_client::controller::{Client, connect, told};
@@ -89,6 +89,7 @@ impl PrivateTier {
             safekeepers: args.safekeepers,
             shards: args.shards,
             pg_port: 0,
+            gateway_port: None,
             run_as: &run_as,
             owner,
         };
@@ -119,6 +120,14 @@ impl PrivateTier {
         start_daemons(&self.directory, &self.daemons, &self.told).await?;
         eprintln!("importing a fresh initdb");
         tenant::ensure(&self.directory, &self.pg_bin, self.owner).await
+    }
+
+    /// Starts the gateway as well.
+    ///
+    /// # Errors
+    /// It does not start.
+    pub async fn start_gateway(&self) -> anyhow::Result<()> {
+        start_gateway(&self.directory, &self.daemons, &self.told).await
     }
 
     /// Stops the roles.

@@ -114,6 +114,7 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
             Some(command) => client::compute::run(command, cli.json).await,
             None => {
                 tie(args.run.stop_with_parent)?;
+                lakebed_agent::cgroup::enter_inherited()?;
                 roles::compute::run(args.run).await
             }
         },
@@ -121,6 +122,12 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
             tie(args.stop_with_parent)?;
             roles::wal_client::run(args).await
         }
+        Command::Agent(args) => {
+            tie(args.stop_with_parent)?;
+            roles::agent::run(&args.config).await
+        }
+        Command::Endpoint(args) => client::endpoint::run(args.command, cli.json).await,
+        Command::Psql(args) => client::endpoint::psql(args).await,
         Command::Tenant(args) => client::tenant::run(args.command, cli.json).await,
         Command::Branch(args) => client::branch::run(args.command, cli.json).await,
         Command::Restore(args) => client::restore::run(args, cli.json).await,

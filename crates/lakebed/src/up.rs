@@ -1,19 +1,19 @@
 //! `lakebed up`: every role of one machine as a child process, wired together.
 
 use anyhow::Context;
-use lakebed_agent::computes::{Common, Computes, Wanted};
-use lakebed_agent::daemons::{Daemons, Told, start_daemons, wait_for_controllers};
+use lakebed_agent::computes::{Common, Wanted};
+use lakebed_agent::config::default_max_computes;
+use lakebed_agent::daemons::{Daemons, Told, start_daemons, start_gateway, wait_for_controllers};
+use lakebed_agent::endpoints::Agent;
 use lakebed_agent::layout::{self, Needs, UpDirectory};
 use lakebed_agent::progress::Step;
 use lakebed_agent::{misplaced_objects, tenant};
 use lakebed_fs::log_files;
 use lakebed_fs::owner::owner_of;
 use lakebed_pghost::{initdb, installed};
-use lakebed_proto::v1::supervisor_server::SupervisorServer;
-use lakebed_transport::server::GrpcServer;
+use lakebed_proto::v1;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
 
 use crate::cli::{ProgramArgs, ServerArgs, UpArgs};
 use crate::roles::shutdown_on_signals;
@@ -37,6 +37,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         safekeepers: args.safekeepers,
         shards: args.shards,
         pg_port: args.pg_port,
+        gateway_port: args.gateway_port,
         run_as: &run_as,
         owner,
     };
@@ -76,21 +77,39 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         ("pg_bin".to_owned(), json!(std::path::absolute(&for_initdb)?)),
         ("run_as".to_owned(), json!(run_as)),
     ]);
-    let computes = Computes::new(Common {
-        controller: layout.controllers().join(","),
-        directory: directory.path.join("computes"),
-        logs: directory.logs(),
-        pg_bin,
-        run_as,
-        shim,
-        local_cache_bytes: local_cache.some().map(|bytes| bytes.0),
-        settings,
+    let info = v1::AgentInfo {
+        name: "local".to_owned(),
+        address: layout.supervisor(),
+        version: env!("LAKEBED_VERSION").to_owned(),
+        max_computes: default_max_computes().get(),
+        ..Default::default()
+    };
+    let agent = Agent::new(
+        info,
+        Common {
+            controller: layout.controllers().join(","),
+            directory: directory.path.join("computes"),
+            logs: directory.logs(),
+            pg_bin,
+            run_as,
+            shim,
+            local_cache_bytes: local_cache.some().map(|bytes| bytes.0),
+            settings,
+        },
+    )?;
+    let listener = tokio::net::TcpListener::bind(layout.supervisor()).await;
+    let listener = listener.with_context(|| format!("listening on {}", layout.supervisor()))?;
+    let (served, service) = (agent.clone().serve(listener, true), CancellationToken::new());
+    tokio::spawn(async move {
+        if let Err(error) = served.await {
+            eprintln!("the service that starts computes failed: {error:#}");
+        }
     });
-    let service = serve_supervisor(&layout, computes.clone()).await?;
     tokio::spawn(log_files::bound(directory.logs(), service.clone()));
     let started = async {
         start_daemons(&directory, &daemons, &told).await?;
         wait_for_controllers(&layout).await?;
+        start_gateway(&directory, &daemons, &told).await?;
         let step = directory
             .fresh
             .then(|| Step::begin("creating branch main with initdb"));
@@ -105,7 +124,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             port: directory.postgres.port,
             ..Default::default()
         };
-        let compute = computes.start(&tenant::first_branch(), wanted).await;
+        let compute = agent.start_by_hand(tenant::first_branch(), wanted).await;
         match &compute {
             Ok(compute) => crate::client::compute::print_notices(compute),
             // `lakebed config` needs the tier.
@@ -130,10 +149,13 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             let tier = format!("lakebed://{}/{}", layout.controllers().join(","), tenant::TENANT);
             println!(
                 "{}",
-                json!({ "connection": connection, "tier": tier, "dir": directory.path, "api": layout.api() })
+                json!({ "connection": connection, "tier": tier, "dir": directory.path, "api": layout.api(), "gateway": layout.gateway() })
             );
         } else if let Some(connection) = connection {
             println!("connection: {connection}");
+            eprintln!(
+                "`lakebed branch create NAME` prints a connection string for a new branch, and `lakebed psql NAME` opens it"
+            );
         }
         if connection.is_none() {
             eprintln!(
@@ -145,25 +167,8 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         eprintln!("stopping");
     }
     // In order: what writes WAL, then what reads it, then what keeps it.
-    computes.stop_all().await;
+    agent.stop().await;
     daemons.stop().await;
     service.cancel();
     result.map(|_| ())
-}
-
-async fn serve_supervisor(layout: &layout::Layout, computes: Computes) -> anyhow::Result<CancellationToken> {
-    let listener = tokio::net::TcpListener::bind(layout.supervisor()).await;
-    let listener = listener.with_context(|| format!("listening on {}", layout.supervisor()))?;
-    let stop = CancellationToken::new();
-    let stopped = stop.clone();
-    tokio::spawn(async move {
-        let serving = GrpcServer::on(listener).serve(Routes::new(SupervisorServer::new(computes)));
-        tokio::select! {
-            served = serving => if let Err(error) = served {
-                eprintln!("the service for `lakebed compute` commands failed: {error}");
-            },
-            () = stopped.cancelled() => {}
-        }
-    });
-    Ok(stop)
 }

@@ -3,6 +3,7 @@
 //! * [`controller`]: a connection to a controller. Every caller gets its client here. [`hedge`] picks among several.
 //! * [`listing`]: paged lists. [`backups`]: the controllers' state in object storage.
 //! * [`named`], [`branch`]: a branch by name, and what its proposers and readers need to know about it.
+//! * [`endpoint`]: connection strings and passwords.
 //! * [`registration`]: how a safekeeper or pageserver announces itself.
 //! * [`bootstrap`]: imports a Postgres cluster as a tenant.
 #![forbid(unsafe_code)]
@@ -11,6 +12,7 @@ pub mod backups;
 pub mod bootstrap;
 pub mod branch;
 pub mod controller;
+pub mod endpoint;
 pub mod hedge;
 pub mod listing;
 pub mod named;

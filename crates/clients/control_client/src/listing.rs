@@ -53,3 +53,29 @@ pub async fn branches(
         }
     }
 }
+
+/// The endpoints of a tenant's branch by name. An empty name selects all.
+///
+/// # Errors
+/// The controller's.
+pub async fn endpoints(
+    client: &mut Client,
+    tenant: &str,
+    branch: &str,
+) -> Result<Vec<v1::EndpointInfo>, Status> {
+    let (mut all, mut page_token) = (Vec::new(), String::new());
+    loop {
+        let request = v1::ListEndpointsRequest {
+            tenant: tenant.to_owned(),
+            branch: branch.to_owned(),
+            page_size: PAGE_SIZE,
+            page_token,
+        };
+        let page = client.list_endpoints(request).await?.into_inner();
+        all.extend(page.endpoints);
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(all);
+        }
+    }
+}

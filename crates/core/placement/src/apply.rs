@@ -7,6 +7,7 @@
 mod branches;
 mod cluster;
 mod deletion;
+mod endpoints;
 mod history;
 mod leases;
 mod safekeepers;
@@ -94,7 +95,18 @@ impl State {
                 start_last_record,
                 cluster,
                 consistent_lsn,
-            } => self.finish_import(tenant, (start_lsn, start_last_record, consistent_lsn), cluster),
+            } => {
+                let outcome =
+                    self.finish_import(tenant, (start_lsn, start_last_record, consistent_lsn), cluster)?;
+                let first = self
+                    .tenants
+                    .get(&tenant)
+                    .and_then(|found| found.branches.values().next().copied());
+                if let (Outcome::Applied, Some(first)) = (outcome, first) {
+                    self.add_default_endpoints(Some((tenant, first)));
+                }
+                Ok(outcome)
+            }
             Command::CreateBranch {
                 tenant,
                 name,
@@ -340,6 +352,7 @@ impl State {
             deleted: None,
             pinned: false,
             request: None,
+            endpoints: BTreeMap::new(),
         };
         let tenant = Tenant {
             name,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Member;
 use crate::command::Command;
+use crate::endpoint::EndpointChange;
 use crate::name::Name;
 use crate::state::{Evacuation, RequestTag};
 
@@ -134,6 +135,17 @@ pub enum Change {
         timeline: Option<TimelineId>,
         /// The end that the proposer saw, so that a restore and a new deletion in between void this command.
         purge_unix_micros: i64,
+    },
+    /// Changes endpoints.
+    Endpoint(EndpointChange),
+    /// Resets a branch to a position of another.
+    ResetBranch {
+        /// A [`Command::RestoreBranch`].
+        restore: Box<Command>,
+        /// Delete the previous state, unless it is protected or has children.
+        discard: bool,
+        /// End of the grace period of that deletion; none for no grace period.
+        purge_unix_micros: Option<i64>,
     },
     /// A [`Command::CreateBranch`] or [`Command::RestoreBranch`] that takes effect once for its tag.
     Tagged {

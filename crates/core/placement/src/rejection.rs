@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use lakebed_types::{Generation, Lsn, NodeId, ShardIndex, TimelineId};
 
+use crate::endpoint::EndpointName;
 use crate::name::Name;
 use crate::state::{NodeRole, TenantState, TimelineState};
 
@@ -230,6 +231,25 @@ pub enum Rejection {
     /// The parent of a branch is deleted.
     #[error("the parent branch '{0}' is deleted; undelete it first")]
     ParentDeleted(Name),
+    /// There is no such endpoint.
+    #[error("there is no endpoint '{0}'; `lakebed endpoint list` shows the names")]
+    NoEndpoint(EndpointName),
+    /// The name of an endpoint is taken.
+    #[error("endpoint '{0}' already exists")]
+    EndpointExists(EndpointName),
+    /// A branch would get a second primary endpoint.
+    #[error(
+        "branch '{branch}' already has the primary endpoint '{endpoint}'; change or delete that, or add a replica"
+    )]
+    HasPrimary {
+        /// The branch.
+        branch: Name,
+        /// Its primary.
+        endpoint: EndpointName,
+    },
+    /// The options of an endpoint were changed by another request.
+    #[error("endpoint '{0}' was changed by another request; try again")]
+    EndpointChanged(EndpointName),
     /// A value outside its range.
     #[error("{0}")]
     Invalid(&'static str),
@@ -268,13 +288,17 @@ impl Rejection {
             NoTenant(_)
             | NoBranch { .. }
             | NoTimeline(_)
+            | NoEndpoint(_)
             | NoShard(_)
             | UnknownNode(_)
             | NotRestorable { .. } => RejectionKind::NotFound,
-            TenantExists(_) | BranchExists(_) | IdTaken => RejectionKind::AlreadyExists,
+            TenantExists(_) | BranchExists(_) | EndpointExists(_) | HasPrimary { .. } | IdTaken => {
+                RejectionKind::AlreadyExists
+            }
             Invalid(_) | BeforeParent { .. } | NotKept { .. } | NoMultiple { .. } => RejectionKind::Invalid,
             NoNode { .. }
             | Draining(_)
+            | EndpointChanged(_)
             | UpgradeIncomplete
             | DrainingPageserver(_)
             | TenantProtected(_)

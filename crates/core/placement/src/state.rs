@@ -12,13 +12,14 @@ use lakebed_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
+use crate::endpoint::{Endpoint, EndpointName};
 use crate::name::Name;
 use crate::retention::{Horizon, Retention};
 
 /// Version of the stored form of [`State`] and of commands. A member that does not know a new one stops, and does not guess.
 /// 2: [`Command::TimelineReady`](crate::Command::TimelineReady) names safekeepers, and tenants have bounds of images.
 /// 3: safekeepers may be lost, and [`Command::ShardDropped`](crate::Command::ShardDropped) names a generation.
-/// 4: [`State::cluster`] and everything that needs it: zones, members, deletions that can be undone.
+/// 4: [`State::cluster`] and everything that needs it: zones, members, deletions that can be undone, endpoints.
 pub const FORMAT: u32 = 4;
 /// The format that is written until [`Command::Initialize`](crate::Command::Initialize), so that an upgrade can be rolled back.
 pub const BASE_FORMAT: u32 = 3;
@@ -40,7 +41,7 @@ pub struct State {
 }
 
 /// Fields of format 4 are left out while unset, so that a state of [`BASE_FORMAT`] is written as it always was.
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -235,6 +236,9 @@ pub struct Timeline {
     /// Identifies retries of the request that created it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub request: Option<RequestTag>,
+    /// Its endpoints.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub endpoints: BTreeMap<EndpointName, Endpoint>,
 }
 
 /// A branch in its grace period.

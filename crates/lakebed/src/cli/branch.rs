@@ -13,7 +13,7 @@ pub struct BranchArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum BranchCommand {
-    /// Create a copy-on-write branch from the current or an earlier state of another.
+    /// Create a copy-on-write branch from the current or an earlier state of another, and print its connection string.
     #[command(after_help = examples(&[
         "branch create dev",
         "branch create audit --from main --at-time '2 hours ago' --ttl 1d",
@@ -42,6 +42,26 @@ pub enum BranchCommand {
         /// List those that are deleted and can be restored.
         #[arg(long)]
         deleted: bool,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Replace a branch by the current state of its parent, under the same connection strings.
+    ///
+    /// Its sessions end. Its previous state is deleted, and can be restored within the grace period; it stays as a branch
+    /// if it is protected or has children.
+    #[command(after_help = examples(&[
+        "branch reset dev",
+        "branch reset dev --from staging --keep-as dev-old",
+    ]))]
+    Reset {
+        /// Name of the branch.
+        name: String,
+        /// Take the state of this branch instead, which becomes its parent.
+        #[arg(long, value_name = "BRANCH")]
+        from: Option<String>,
+        /// Keep its previous state as a branch of this name.
+        #[arg(long, value_name = "NAME")]
+        keep_as: Option<String>,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -111,7 +131,7 @@ pub enum BranchCommand {
 
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// Branch to restore. Stop its compute first.
+    /// Branch to restore. Its endpoints are suspended; stop a compute that was started by hand first.
     pub branch: String,
     /// Restore to this LSN, or to the last commit at or before this time, such as '2026-11-21 10:30:00+01' or
     /// '5 minutes ago'.

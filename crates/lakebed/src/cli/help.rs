@@ -11,11 +11,21 @@ use super::Cli;
 
 /// Headings of the top-level help. A command that is not listed appears under "Other".
 const GROUPS: [(&str, &[&str]); 4] = [
-    ("Getting started", &["up", "status"]),
-    ("Databases", &["branch", "compute", "restore", "config", "tenant"]),
+    ("Getting started", &["up", "psql", "status"]),
+    (
+        "Databases",
+        &["branch", "endpoint", "compute", "restore", "config", "tenant"],
+    ),
     (
         "Services",
-        &["controller", "safekeeper", "pageserver", "gateway", "wal-client"],
+        &[
+            "controller",
+            "safekeeper",
+            "pageserver",
+            "agent",
+            "gateway",
+            "wal-client",
+        ],
     ),
     (
         "Diagnostics and recovery",
@@ -43,7 +53,7 @@ pub fn command() -> clap::Command {
         }
     }
     template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
-    let examples = examples(&["up", "branch create dev", "compute start dev"]);
+    let examples = examples(&["up", "branch create dev", "psql dev"]);
     command
         .help_template(template)
         .after_help(format!("{examples}\n\nRun `lakebed COMMAND --help` for details."))

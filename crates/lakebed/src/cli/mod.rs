@@ -6,6 +6,7 @@ mod cluster;
 mod common;
 mod compute;
 mod config;
+mod endpoint;
 mod explain;
 mod help;
 mod parse;
@@ -27,6 +28,7 @@ pub use self::cluster::*;
 pub use self::common::*;
 pub use self::compute::*;
 pub use self::config::*;
+pub use self::endpoint::*;
 pub use self::explain::*;
 pub use self::help::{command, examples, print_completions, write_man_pages};
 pub use self::parse::{Given, parse};
@@ -53,8 +55,8 @@ pub struct Cli {
 pub enum Command {
     /// Run a complete tier and Postgres on this machine.
     ///
-    /// Starts a controller, safekeepers, pageservers and a compute on branch `main`, then prints a connection
-    /// string. Ctrl-C stops them. The next start resumes with the same data.
+    /// Starts a controller, safekeepers, pageservers, a gateway and a compute on branch `main`, then prints a
+    /// connection string. Ctrl-C stops them. The next start resumes with the same data.
     #[command(after_help = examples(&[
         "up",
         "up --dir /srv/lakebed --pg-port 5433 --set shared_buffers=1GB",
@@ -86,7 +88,20 @@ pub enum Command {
         "gateway --config /etc/lakebed/gateway.toml",
     ]))]
     Gateway(RoleArgs),
-    /// Start, stop or run Postgres on a branch.
+    /// Run an agent, which starts and suspends the computes of one host.
+    #[command(after_help = examples(&[
+        "agent --config /etc/lakebed/agent.toml",
+    ]))]
+    Agent(RoleArgs),
+    /// Manage endpoints: connection strings, read replicas, scale to zero and pooling.
+    Endpoint(EndpointArgs),
+    /// Open psql on a branch, waking it if necessary.
+    #[command(after_help = examples(&[
+        "psql dev",
+        "psql --endpoint reports -- -c 'select count(*) from orders'",
+    ]))]
+    Psql(PsqlArgs),
+    /// Start, stop or run Postgres on a branch, with a port of its own.
     ///
     /// The subcommands manage the computes of a running `lakebed up`. Without a subcommand, this runs one
     /// compute in the foreground.
@@ -104,7 +119,7 @@ pub enum Command {
     WalClient(WalClientArgs),
     /// Create, import and manage tenants (Postgres clusters).
     Tenant(TenantArgs),
-    /// Create, list, detach and delete branches.
+    /// Create, list, reset, compare and delete branches.
     Branch(BranchArgs),
     /// Restore a branch to an earlier time or LSN.
     ///

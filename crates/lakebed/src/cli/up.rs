@@ -12,8 +12,12 @@ pub struct UpArgs {
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Postgres port for branch `main`.
-    #[arg(long, default_value_t = 55432, value_name = "PORT")]
+    #[arg(long, default_value_t = lakebed_agent::layout::USUAL_PG_PORT, value_name = "PORT")]
     pub pg_port: u16,
+    /// Port of the gateway, which serves all branches. Default: the one that it had; at first 56432, or a free
+    /// one with another --pg-port.
+    #[arg(long, value_name = "PORT")]
+    pub gateway_port: Option<u16>,
     /// Number of controllers: 1, 3 or 5. A higher number at a later start adds controllers.
     #[arg(long, default_value_t = 1, value_parser = odd_up_to_five, value_name = "N")]
     pub controllers: u8,

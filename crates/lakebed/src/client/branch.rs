@@ -12,7 +12,7 @@ use lakebed_types::{Lsn, TimelineId};
 use serde_json::{Value, json};
 
 use super::tenant::window_text;
-use super::{Tier, deletion, in_time, table, tier, tier_of, told};
+use super::{Tier, deletion, endpoint, in_time, table, tier, tier_of, told};
 use crate::cli::BranchCommand;
 use crate::connection::Connection;
 
@@ -73,8 +73,15 @@ pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
             };
             let created = in_time(controller.create_branch(request)).await?;
             let branch = created.map_err(told)?.into_inner();
-            show(&[branch], as_json);
+            let connection = endpoint::connection_of(&mut controller, &branch, &client).await;
+            show_with_connection(&branch, connection, as_json);
         }
+        BranchCommand::Reset {
+            name,
+            from,
+            keep_as,
+            client,
+        } => super::restore::reset(&client, &name, from, keep_as, as_json).await?,
         BranchCommand::List { deleted, client } => {
             let Tier {
                 mut controller,
@@ -254,6 +261,7 @@ pub fn json_of(branch: &v1::BranchInfo) -> Value {
         "restorable_until": deletion::until(branch.purge_unix_micros),
         "parent": (!branch.parent_name.is_empty()).then_some(&branch.parent_name),
         "detaching": branch.detaching,
+        "endpoint": (!branch.endpoint.is_empty()).then_some(&branch.endpoint),
         "start_lsn": Lsn(branch.start_lsn).to_string(),
         "logical_bytes": branch.logical_bytes,
         "created": rfc3339::format(branch.created_unix_micros),
@@ -262,6 +270,20 @@ pub fn json_of(branch: &v1::BranchInfo) -> Value {
         "history_since": rfc3339::format(history_since),
         "expires": (branch.expires_unix_micros != 0).then(|| rfc3339::format(branch.expires_unix_micros)),
     })
+}
+
+/// Prints a branch and its connection string.
+pub fn show_with_connection(branch: &v1::BranchInfo, connection: Option<String>, as_json: bool) {
+    if as_json {
+        let mut row = json_of(branch);
+        row["connection"] = json!(connection);
+        println!("{row}");
+        return;
+    }
+    show(std::slice::from_ref(branch), false);
+    if let Some(connection) = connection {
+        println!("connection: {connection}");
+    }
 }
 
 /// Prints branches.

@@ -1,4 +1,4 @@
-//! `lakebed restore`: a branch as it was.
+//! `lakebed restore` and `lakebed branch reset`: a branch with other contents under the same name.
 
 use anyhow::Context;
 use lakebed_input::unix_micros;
@@ -51,6 +51,56 @@ pub async fn run(args: RestoreArgs, as_json: bool) -> anyhow::Result<()> {
         "both are isolated: `lakebed branch activate` turns on subscriptions, synchronous standbys and job schedulers"
     );
     branch::show(&[branch, before], false);
+    Ok(())
+}
+
+/// Resets it and says what became of the former state.
+pub async fn reset(
+    client: &ClientArgs,
+    name: &str,
+    from: Option<String>,
+    keep_as: Option<String>,
+    as_json: bool,
+) -> anyhow::Result<()> {
+    let (
+        Tier {
+            mut controller,
+            tenant,
+        },
+        name,
+    ) = tier_of(client, name).await?;
+    let from = from.unwrap_or_default();
+    let from = from
+        .strip_prefix(&format!("{tenant}/"))
+        .unwrap_or(&from)
+        .to_owned();
+    let request = v1::ResetBranchRequest {
+        tenant,
+        branch: name,
+        from,
+        keep_as: keep_as.unwrap_or_default(),
+    };
+    let v1::RestoreBranchResponse { branch, before } = in_time(controller.reset_branch(request))
+        .await?
+        .map_err(told)?
+        .into_inner();
+    let branch = branch.unwrap_or_default();
+    let previous = match before {
+        None => "is deleted".to_owned(),
+        Some(before) if before.purge_unix_micros == 0 => format!("is preserved as branch {}", before.name),
+        Some(before) => format!(
+            "is deleted; `lakebed branch undelete {}/{}` restores it",
+            before.tenant_name, before.name
+        ),
+    };
+    eprintln!(
+        "reset branch {} to {} at {}; its previous state {previous}",
+        branch.name,
+        branch.parent_name,
+        Lsn(branch.start_lsn)
+    );
+    let connection = super::endpoint::connection_of(&mut controller, &branch, client).await;
+    branch::show_with_connection(&branch, connection, as_json);
     Ok(())
 }
 

@@ -50,6 +50,8 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
         let member = |member: &v1::ControllerMember| json!({ "node_id": member.node_id, "address": member.address, "zone": text(&member.zone), "voter": member.voter, "liveness": liveness(member.liveness()) });
         let problem =
             |problem: &v1::Problem| json!({ "what": problem.what, "action": text(&problem.action) });
+        let agent = |agent: &v1::AgentInfo| json!({ "name": agent.name, "address": agent.address, "zone": text(&agent.zone), "liveness": if agent.alive { "up" } else { "down" }, "computes": agent.running, "max_computes": agent.max_computes, "version": agent.version });
+        let gateway = |gateway: &v1::GatewayInfo| json!({ "address": gateway.address, "public_address": gateway.public_address, "zone": text(&gateway.zone), "tls": gateway.tls });
         let out = json!({
             "tenant": named,
             "cluster": status.state.as_ref().map(|state| &state.cluster),
@@ -59,6 +61,8 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
             "backup": { "store": text(&status.store), "revision": status.state.as_ref().map(|state| state.revision), "stored_revision": status.stored_revision },
             "api": api,
             "nodes": status.nodes.iter().map(node_json).collect::<Vec<_>>(),
+            "agents": status.agents.iter().map(agent).collect::<Vec<_>>(),
+            "gateways": status.gateways.iter().map(gateway).collect::<Vec<_>>(),
             "problems": status.problems.iter().map(problem).collect::<Vec<_>>(),
             "waiting_for": status.waiting_for,
             "tenants": tenants.iter().map(tenant::json_of).collect::<Vec<_>>(),
@@ -70,6 +74,9 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
     }
     println!("{}\n", controller_table(&status));
     println!("{}\n", node_table(&status.nodes));
+    if !status.agents.is_empty() || !status.gateways.is_empty() {
+        println!("{}\n", host_table(&status));
+    }
     if !tenants.is_empty() {
         println!("{}\n", placement_table(&tenants));
     }
@@ -113,6 +120,33 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+fn host_table(status: &v1::ControllerStatus) -> comfy_table::Table {
+    let mut out = table(&["SERVICE", "ADDRESS", "ZONE", "STATE", "COMPUTES"]);
+    for agent in &status.agents {
+        let (name, computes) = (
+            format!("agent {}", agent.name),
+            format!("{} of {}", agent.running, agent.max_computes),
+        );
+        out.add_row([
+            name.as_str(),
+            &agent.address,
+            text(&agent.zone).unwrap_or("-"),
+            if agent.alive { "up" } else { "down" },
+            &computes,
+        ]);
+    }
+    for gateway in &status.gateways {
+        out.add_row([
+            "gateway",
+            &gateway.address,
+            text(&gateway.zone).unwrap_or("-"),
+            "up",
+            "-",
+        ]);
+    }
+    out
 }
 
 fn text(wire: &str) -> Option<&str> {

@@ -29,6 +29,7 @@ pub fn page() -> String {
         section::<PageserverConfig>("pageserver", "services/pageserver/src/config.rs"),
         section::<GatewayConfig>("gateway", "services/gateway/src/config.rs"),
         compute_section(),
+        section::<lakebed_agent::config::AgentConfig>("agent", "services/agent/src/config.rs"),
     ]
     .concat()
 }

@@ -1,5 +1,6 @@
 //! One daemon a process: configuration, logs, service, admin pages, registration, orderly end.
 
+pub mod agent;
 mod compaction;
 pub mod compute;
 pub mod compute_config;
@@ -34,7 +35,7 @@ use crate::connection::is_host_and_port;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSettings {
-    /// Controllers (`host:port`) that a safekeeper or pageserver registers with.
+    /// Controllers (`host:port`) that this node registers with.
     #[serde(default)]
     pub controllers: Vec<String>,
     /// Address (`host:port`) at which other nodes reach this one. If unset, `listen` is used, or a
@@ -196,6 +197,10 @@ mod tests {
         read_config::<SafekeeperConfig>(&example("safekeeper"), "safekeeper").unwrap();
         read_config::<PageserverConfig>(&example("pageserver"), "pageserver").unwrap();
         read_config::<lakebed_gateway::GatewayConfig>(&example("gateway"), "gateway").unwrap();
+        for path in [example("agent"), example("kubernetes/agent")] {
+            read_config::<lakebed_agent::config::AgentConfig>(&path, "agent").unwrap();
+        }
+        read_config::<lakebed_gateway::GatewayConfig>(&example("kubernetes/gateway"), "gateway").unwrap();
         let (_, mut compute) = read_config::<toml::Table>(&example("compute"), "compute").unwrap();
         assert!(compute.remove("connect").is_some());
         compute.insert("shim".to_owned(), "liblakebed_compute_shim.so".into());
@@ -205,7 +210,7 @@ mod tests {
     #[test]
     fn no_unit_takes_the_directory_of_another() {
         // systemd gives a unit's directory, with everything below, to the unit's user.
-        for role in ["controller", "safekeeper", "pageserver", "compute"] {
+        for role in ["controller", "safekeeper", "pageserver", "compute", "agent"] {
             let unit = example(role).with_file_name(format!("systemd/lakebed-{role}.service"));
             let unit = std::fs::read_to_string(unit).unwrap();
             let own: Vec<&str> = unit

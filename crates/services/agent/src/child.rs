@@ -6,7 +6,6 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use lakebed_admin::telemetry::FILTER_VARIABLE;
 use lakebed_input::rfc3339;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
@@ -44,8 +43,8 @@ pub struct Recipe {
     pub arguments: Vec<String>,
     /// Where its standard error goes.
     pub log: PathBuf,
-    /// What it logs, when not what it does by itself.
-    pub log_filter: Option<String>,
+    /// Added to its environment.
+    pub environment: Vec<(&'static str, String)>,
 }
 
 /// A child that serves.
@@ -67,7 +66,6 @@ impl Recipe {
         let program = std::env::current_exe().context("finding this program")?;
         let log = File::options().create(true).append(true).open(&self.log);
         let log = log.with_context(|| format!("opening {}", self.log.display()))?;
-        let filter = self.log_filter.iter().map(|filter| (FILTER_VARIABLE, filter));
         // After an upgrade the file is gone, and children must be of this release all the same.
         let mut command = Command::new(if program.exists() {
             &program
@@ -76,7 +74,7 @@ impl Recipe {
         });
         command.arg0(&program);
         command
-            .envs(filter)
+            .envs(self.environment.iter().cloned())
             .args(&self.arguments)
             .arg("--stop-with-parent")
             .stdin(Stdio::null())
@@ -171,7 +169,7 @@ impl Running {
 }
 
 /// The error that a log ends with, which may span lines, or else its last line.
-fn last_message(log: &Path) -> String {
+pub fn last_message(log: &Path) -> String {
     let bytes = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();

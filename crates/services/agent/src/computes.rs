@@ -1,24 +1,30 @@
-//! The computes of this machine, each a child process, and the service that starts and stops them.
+//! The computes of this machine, each a child process.
+
+mod files;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::{fs, io};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use lakebed_fs::discard::{self, DISCARDED, discard};
-use lakebed_pghost::directory::wait_for_predecessor;
 use lakebed_pghost::installed;
 use lakebed_pghost::programs::version_of;
-use lakebed_proto::v1::supervisor_server::Supervisor;
-use lakebed_proto::v1::{self, ComputeState};
-use tokio::sync::Mutex;
+use lakebed_proto::v1::{self, ComputeState, EndpointMode};
+use lakebed_types::Lsn;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
-use super::child::Recipe;
-use super::ports::Reservation;
-use super::target::Target;
+use crate::cgroup::{self, Cgroup, Limits};
+use crate::child::{COMPUTE_END, Recipe};
+use crate::lock;
+use crate::ports::Reservation;
+use crate::target::{Target, compute_directory};
+
+/// What makes a compute read-only. Who wants to write may still do so and changes nothing but the compute's own branch.
+const READ_ONLY: [&str; 2] = ["default_transaction_read_only=on", "autovacuum=off"];
+/// The logs of a compute that has not run for this long are removed.
+const KEEP_FILES: Duration = Duration::from_secs(30 * 86_400);
 
 /// What all computes have in common.
 #[derive(Clone, Debug)]
@@ -41,12 +47,28 @@ pub struct Common {
     pub settings: Vec<String>,
 }
 
-#[derive(Debug)]
-struct Compute {
-    info: v1::ComputeInfo,
-    pg_bin: Option<PathBuf>,
-    stop: CancellationToken,
-    ended: TaskTracker,
+/// A branch has at most one compute that writes, and an endpoint at most one compute.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Key {
+    Branch(Target),
+    Replica(String),
+}
+
+impl Key {
+    pub fn of(endpoint: &v1::EndpointInfo) -> Key {
+        match endpoint.mode() {
+            EndpointMode::Replica | EndpointMode::Fixed => Key::Replica(endpoint.name.clone()),
+            _ => Key::Branch(Target::new(&endpoint.tenant_name, &endpoint.branch)),
+        }
+    }
+
+    /// No branch name has a `+`.
+    fn file_name(&self) -> String {
+        match self {
+            Key::Branch(target) => target.file_name(),
+            Key::Replica(name) => format!("+{name}"),
+        }
+    }
 }
 
 /// How a compute is to run.
@@ -60,168 +82,246 @@ pub struct Wanted {
     pub read_only: bool,
 }
 
-/// What makes a compute read-only. Who wants to write may still do so and changes nothing but the compute's own branch.
-const READ_ONLY: [&str; 2] = ["default_transaction_read_only=on", "autovacuum=off"];
+/// One start of a compute.
+#[derive(Debug)]
+pub(crate) struct Process {
+    pub key: Key,
+    pub port: u16,
+    pub directory: PathBuf,
+    pub cgroup: Cgroup,
+    /// Those of its endpoint when it started.
+    pub options: v1::EndpointOptions,
+    /// Cancelled once it has exited.
+    pub ended: CancellationToken,
+    pg_bin: Option<PathBuf>,
+    info: Mutex<v1::ComputeInfo>,
+    pinned: AtomicBool,
+    stop: CancellationToken,
+}
 
-/// All computes; cheap to clone.
-#[derive(Clone, Debug)]
-pub struct Computes {
-    common: Arc<Common>,
-    computes: Arc<Mutex<BTreeMap<String, Compute>>>,
+impl Process {
+    pub fn info(&self) -> v1::ComputeInfo {
+        lock(&self.info).clone()
+    }
+
+    /// Whether it was started by hand, so that it runs until it is stopped by hand.
+    pub fn is_pinned(&self) -> bool {
+        self.pinned.load(Ordering::Relaxed)
+    }
+
+    pub fn pin(&self) {
+        self.pinned.store(true, Ordering::Relaxed);
+    }
+
+    /// What starts its like again.
+    pub fn wanted(&self) -> Wanted {
+        Wanted {
+            port: 0,
+            pg_bin: self.pg_bin.clone(),
+            read_only: self.info().read_only,
+        }
+    }
+
+    /// Refuses a request by hand that this running compute does not satisfy.
+    fn check(&self, wanted: &Wanted) -> Result<(), Status> {
+        let info = self.info();
+        // Binaries that the compute found itself are the installed ones of their version.
+        let running = |wanted: &Path| {
+            self.pg_bin
+                .clone()
+                .or_else(|| installed::of_version(version_of(wanted).ok()?))
+        };
+        let how = if wanted.port != 0 && wanted.port != self.port {
+            format!("on port {}", self.port)
+        } else if let Some(other) = wanted
+            .pg_bin
+            .as_ref()
+            .filter(|wanted| running(wanted).as_ref() != Some(wanted))
+        {
+            format!("with other binaries than those in {}", other.display())
+        } else if wanted.read_only != info.read_only {
+            if info.read_only { "read-only" } else { "read-write" }.to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(Status::failed_precondition(format!(
+            "the compute of branch {} is already running {how}: stop it first",
+            info.branch
+        )))
+    }
+
+    fn finish(&self, failure: Option<String>) {
+        let mut info = lock(&self.info);
+        info.set_state(if failure.is_some() {
+            ComputeState::Failed
+        } else {
+            ComputeState::Stopped
+        });
+        info.message = failure.unwrap_or_default();
+        (info.connection, info.admin, info.notices) = Default::default();
+        self.cgroup.remove();
+        self.ended.cancel();
+    }
+}
+
+#[derive(Debug, Default)]
+struct Entry {
     /// One start or stop at a time, so that two starts of a branch do not fence each other.
-    changing: Arc<Mutex<()>>,
+    changing: Arc<tokio::sync::Mutex<()>>,
+    last: Option<Arc<Process>>,
+}
+
+/// All computes.
+#[derive(Debug)]
+pub(crate) struct Computes {
+    pub common: Common,
+    entries: Mutex<BTreeMap<Key, Entry>>,
 }
 
 impl Computes {
     /// None runs.
     pub fn new(common: Common) -> Computes {
-        if let Err(error) = empty_bins(&common.directory) {
+        if let Err(error) = files::empty_bins(&common.directory) {
             eprintln!("warning: cannot remove the files of earlier computes: {error}");
         }
         Computes {
-            common: Arc::new(common),
-            computes: Arc::default(),
-            changing: Arc::default(),
+            common,
+            entries: Mutex::default(),
         }
     }
 
-    /// Starts a compute, or finds the one that runs.
-    pub async fn start(&self, target: &Target, wanted: Wanted) -> Result<v1::ComputeInfo, Status> {
-        let Wanted {
-            port,
-            pg_bin,
-            read_only,
-        } = wanted;
-        let branch = &target.to_string();
-        let _one = self.changing.lock().await;
-        let known = self
-            .computes
-            .lock()
-            .await
-            .get(branch)
-            .map(|compute| (compute.info.clone(), compute.pg_bin.clone()));
-        let (known, had) = known.unzip();
-        let had = had.flatten();
-        let previous_port = match known {
-            Some(info) if info.state() == ComputeState::Running => {
-                if port != 0 && info.port != u32::from(port) {
-                    return Err(Status::failed_precondition(format!(
-                        "the compute of branch {branch} is already running on port {}: stop it first",
-                        info.port
-                    )));
-                }
-                if let Some(wanted) = &pg_bin {
-                    // Binaries that the compute found itself are the installed ones of their version.
-                    let running = had.or_else(|| installed::of_version(version_of(wanted).ok()?));
-                    if running.as_ref() != Some(wanted) {
-                        return Err(Status::failed_precondition(format!(
-                            "the compute of branch {branch} is already running with other binaries than those in {}: stop \
-                             it first",
-                            wanted.display()
-                        )));
-                    }
-                }
-                if read_only != info.read_only {
-                    let how = if info.read_only { "read-only" } else { "read-write" };
-                    return Err(Status::failed_precondition(format!(
-                        "the compute of branch {branch} is already running {how}: stop it first"
-                    )));
-                }
-                return Ok(info);
+    fn last(&self, key: &Key) -> Option<Arc<Process>> {
+        lock(&self.entries).get(key)?.last.clone()
+    }
+
+    /// Whether the compute is starting or running.
+    pub fn has(&self, key: &Key) -> bool {
+        self.last(key)
+            .is_some_and(|process| !process.ended.is_cancelled())
+    }
+
+    /// Starts a compute, or finds the one that runs. One that is wanted `by_hand` is pinned. Must be polled to its end.
+    pub async fn start(
+        &self,
+        target: &Target,
+        endpoint: Option<&v1::EndpointInfo>,
+        by_hand: Option<Wanted>,
+    ) -> Result<Arc<Process>, Status> {
+        let key = endpoint.map_or_else(|| Key::Branch(target.clone()), Key::of);
+        let changing = lock(&self.entries)
+            .entry(key.clone())
+            .or_default()
+            .changing
+            .clone();
+        let _one = changing.lock().await;
+        let last = self.last(&key);
+        if let Some(running) = last.as_ref().filter(|last| !last.ended.is_cancelled()) {
+            if let Some(wanted) = &by_hand {
+                running.check(wanted)?;
+                running.pin();
             }
-            Some(info) => u16::try_from(info.port).unwrap_or_default(),
-            None => 0,
-        };
-        let reserved = tokio::task::block_in_place(|| match port {
-            0 => Reservation::preferring(previous_port),
+            return Ok(running.clone());
+        }
+        let (pinned, wanted) = (by_hand.is_some(), by_hand.unwrap_or_default());
+        let reserved = tokio::task::block_in_place(|| match wanted.port {
+            0 => Reservation::preferring(last.as_ref().map_or(0, |last| last.port)),
             port => Reservation::exactly(port, "--port"),
         });
         let reserved = reserved.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
-        let port = reserved.port;
         // The branch's previous binaries may have been moved or removed since.
-        let had = had.filter(|directory| directory.exists());
-        let pg_bin = pg_bin.or(had).or_else(|| self.common.pg_bin.clone());
-        let recipe = self.recipe(target, port, pg_bin.as_deref(), read_only);
-        let stop = CancellationToken::new();
-        let ended = TaskTracker::new();
-        let mut info = v1::ComputeInfo {
-            branch: branch.to_owned(),
-            port: u32::from(port),
-            connection: connection(port),
-            read_only,
+        let had = last
+            .and_then(|last| last.pg_bin.clone())
+            .filter(|directory| directory.exists());
+        let options = endpoint
+            .and_then(|endpoint| endpoint.options.clone())
+            .unwrap_or_default();
+        let limits = Limits {
+            memory_bytes: options.memory_bytes,
+            cpu_millis: options.cpu_millis,
+        };
+        let (cgroup, notice) = match Cgroup::create(&key.file_name(), limits) {
+            Ok(cgroup) => (cgroup, None),
+            Err(error) => (
+                Cgroup::default(),
+                Some(format!(
+                    "the memory and processor limits are not applied: {error:#}"
+                )),
+            ),
+        };
+        let info = v1::ComputeInfo {
+            branch: target.to_string(),
+            state: ComputeState::Starting.into(),
+            port: reserved.port.into(),
+            connection: format!("postgresql://postgres@127.0.0.1:{}/postgres", reserved.port),
+            read_only: wanted.read_only,
             ..Default::default()
         };
-        info.set_state(ComputeState::Starting);
-        self.remember(&info, pg_bin.as_deref(), &stop, &ended).await;
-        let running = match recipe.start().await {
+        let process = Arc::new(Process {
+            port: reserved.port,
+            directory: compute_directory(&self.common.directory, key.file_name()),
+            key: key.clone(),
+            cgroup,
+            options,
+            ended: CancellationToken::new(),
+            pg_bin: wanted.pg_bin.or(had).or_else(|| self.common.pg_bin.clone()),
+            info: Mutex::new(info),
+            pinned: pinned.into(),
+            stop: CancellationToken::new(),
+        });
+        lock(&self.entries).entry(key).or_default().last = Some(process.clone());
+        let mut running = match self.recipe(target, &process, endpoint).start().await {
             Ok(running) => running,
             Err(error) => {
-                info.set_state(ComputeState::Failed);
-                info.message = format!("{error:#}");
-                self.remember(&info, pg_bin.as_deref(), &stop, &ended).await;
-                return Err(Status::unavailable(info.message));
+                process.finish(Some(format!("{error:#}")));
+                return Err(Status::unavailable(format!("{error:#}")));
             }
         };
-        info.set_state(ComputeState::Running);
-        info.admin = running.ready.admin.clone();
-        info.notices = running.ready.notices.clone();
-        self.remember(&info, pg_bin.as_deref(), &stop, &ended).await;
-        let (computes, told, mut ending) = (self.computes.clone(), stop.clone(), info.clone());
-        ended.spawn(async move {
-            let mut running = running;
-            let message = tokio::select! {
-                () = told.cancelled() => {
-                    running.stop(super::child::COMPUTE_END).await;
+        {
+            let mut info = lock(&process.info);
+            info.set_state(ComputeState::Running);
+            info.admin.clone_from(&running.ready.admin);
+            info.notices = running.ready.notices.iter().cloned().chain(notice).collect();
+        }
+        let watched = process.clone();
+        tokio::spawn(async move {
+            let failure = tokio::select! {
+                () = watched.stop.cancelled() => {
+                    running.stop(COMPUTE_END).await;
                     None
                 }
                 ended = running.ended() => Some(ended),
             };
-            if let Some(message) = &message {
-                eprintln!("the compute of branch {} exited: {message}", ending.branch);
+            if let Some(failure) = &failure {
+                eprintln!(
+                    "the compute of branch {} exited: {failure}",
+                    watched.info().branch
+                );
             }
-            ending.set_state(if message.is_some() {
-                ComputeState::Failed
-            } else {
-                ComputeState::Stopped
-            });
-            ending.message = message.unwrap_or_default();
-            ending.connection.clear();
-            ending.admin.clear();
-            ending.notices.clear();
-            if let Some(compute) = computes.lock().await.get_mut(&ending.branch) {
-                compute.info = ending;
-            }
+            watched.finish(failure);
         });
-        ended.close();
-        Ok(info)
+        Ok(process)
     }
 
-    async fn remember(
-        &self,
-        info: &v1::ComputeInfo,
-        pg_bin: Option<&Path>,
-        stop: &CancellationToken,
-        ended: &TaskTracker,
-    ) {
-        let compute = Compute {
-            info: info.clone(),
-            pg_bin: pg_bin.map(Path::to_owned),
-            stop: stop.clone(),
-            ended: ended.clone(),
-        };
-        self.computes.lock().await.insert(info.branch.clone(), compute);
-    }
-
-    fn recipe(&self, target: &Target, port: u16, pg_bin: Option<&Path>, read_only: bool) -> Recipe {
+    fn recipe(&self, target: &Target, process: &Process, endpoint: Option<&v1::EndpointInfo>) -> Recipe {
         let common = &self.common;
         let mut arguments = vec![
             "compute".to_owned(),
             format!("--connect=lakebed://{}/{}", common.controller, target.path()),
-            format!("--dir={}", target.directory(&common.directory).display()),
-            format!("--pg-port={port}"),
+            format!("--dir={}", process.directory.display()),
+            format!("--pg-port={}", process.port),
             format!("--run-as={}", common.run_as),
         ];
-        arguments.extend(pg_bin.map(|path| format!("--pg-bin={}", path.display())));
+        arguments.extend(endpoint.and_then(|endpoint| match endpoint.mode() {
+            EndpointMode::Replica => Some("--replica".to_owned()),
+            EndpointMode::Fixed => Some(format!("--at-lsn={}", Lsn(endpoint.lsn))),
+            _ => None,
+        }));
+        arguments.extend(
+            process
+                .pg_bin
+                .iter()
+                .map(|path| format!("--pg-bin={}", path.display())),
+        );
         arguments.extend(
             common
                 .shim
@@ -233,188 +333,89 @@ impl Computes {
                 .local_cache_bytes
                 .map(|bytes| format!("--local-cache={bytes}")),
         );
-        let settings = common.settings.iter().map(String::as_str);
-        let settings = settings.chain(READ_ONLY.into_iter().filter(|_| read_only));
+        // The last value of a setting wins.
+        let own = process
+            .options
+            .settings
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"));
+        let read_only = READ_ONLY
+            .into_iter()
+            .filter(|_| process.info().read_only)
+            .map(str::to_owned);
+        let settings = common.settings.iter().cloned().chain(own).chain(read_only);
         arguments.extend(settings.map(|setting| format!("--set={setting}")));
-        let name = format!("compute-{}", target.file_name());
         Recipe {
-            log: common.logs.join(format!("{name}.log")),
-            log_filter: None,
+            log: self.log(&process.key),
+            environment: vec![(cgroup::VARIABLE, process.cgroup.variable())],
             name: format!("the compute of branch {target}"),
             arguments,
         }
     }
 
+    fn log(&self, key: &Key) -> PathBuf {
+        self.common.logs.join(format!("compute-{}.log", key.file_name()))
+    }
+
     /// Stops a compute in order, and removes its files; none if it is not known. Its port and its programs are those of the next
-    /// compute of the branch.
-    pub async fn stop(&self, branch: &str) -> Option<v1::ComputeInfo> {
-        let _one = self.changing.lock().await;
-        let ended = {
-            let computes = self.computes.lock().await;
-            let compute = computes.get(branch)?;
-            compute.stop.cancel();
-            compute.ended.clone()
-        };
-        ended.close();
-        ended.wait().await;
-        if let Ok(target) = branch.parse::<Target>() {
-            let directory = target.directory(&self.common.directory);
-            if let Err(error) = clear(&directory).await {
-                eprintln!("warning: cannot remove the compute files of branch {branch}: {error:#}");
-            }
+    /// compute of the branch. With `only`, a later compute is left alone.
+    pub async fn stop(&self, key: &Key, only: Option<&Arc<Process>>) -> Option<v1::ComputeInfo> {
+        let changing = lock(&self.entries).get(key)?.changing.clone();
+        let _one = changing.lock().await;
+        let process = self
+            .last(key)
+            .filter(|last| only.is_none_or(|only| Arc::ptr_eq(last, only)))?;
+        process.stop.cancel();
+        process.ended.cancelled().await;
+        process.cgroup.remove();
+        if let Err(error) = files::clear(&process.directory).await {
+            eprintln!(
+                "warning: cannot remove the files in {}: {error:#}",
+                process.directory.display()
+            );
         }
-        self.computes
-            .lock()
-            .await
-            .get(branch)
-            .map(|compute| compute.info.clone())
+        Some(process.info())
     }
 
     /// Stops all.
     pub async fn stop_all(&self) {
-        let branches: Vec<String> = self.computes.lock().await.keys().cloned().collect();
-        for branch in branches {
-            self.stop(&branch).await;
-        }
+        let keys: Vec<Key> = lock(&self.entries).keys().cloned().collect();
+        futures::future::join_all(keys.iter().map(|key| self.stop(key, None))).await;
     }
 
-    /// By branch.
-    pub async fn list(&self) -> Vec<v1::ComputeInfo> {
-        self.computes
-            .lock()
-            .await
-            .values()
-            .map(|compute| compute.info.clone())
-            .collect()
+    /// The computes of branches, without replicas.
+    pub fn list(&self) -> Vec<v1::ComputeInfo> {
+        let entries = lock(&self.entries);
+        let branches = entries.iter().filter(|(key, _)| matches!(key, Key::Branch(_)));
+        let mut all: Vec<_> = branches
+            .filter_map(|(_, entry)| Some(entry.last.as_ref()?.info()))
+            .collect();
+        all.sort_by(|a, b| a.branch.cmp(&b.branch));
+        all
     }
-}
 
-/// Has the rest deleted of what was discarded before this program ended the last time, also of branches that are gone.
-fn empty_bins(directory: &Path) -> io::Result<()> {
-    if !directory.exists() {
-        return Ok(());
-    }
-    let mut bins = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let bin = entry?.path().join(DISCARDED);
-        if bin.exists() {
-            bins.push(bin);
-        }
-    }
-    discard::empty(bins)
-}
-
-/// Removes what a compute that has ended left, but for the log of its Postgres: everything else is in the tier. It is out of the way
-/// when this returns, and deleted soon.
-async fn clear(directory: &Path) -> anyhow::Result<()> {
-    if !directory.exists() {
-        return Ok(());
-    }
-    wait_for_predecessor(&directory.join("data")).await?;
-    let bin = directory.join(DISCARDED);
-    let mut left = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        let is_log = || {
+    /// Forgets computes that have not run for a long time, since their branches may be gone.
+    pub fn sweep(&self) -> std::io::Result<()> {
+        let mut entries = lock(&self.entries);
+        let is_busy = |entry: &Entry| {
+            Arc::strong_count(&entry.changing) > 1
+                || entry.last.as_ref().is_some_and(|last| !last.ended.is_cancelled())
+        };
+        let busy: Vec<&Key> = entries
+            .iter()
+            .filter(|(_, entry)| is_busy(entry))
+            .map(|(key, _)| key)
+            .collect();
+        let directory = |key: &Key| compute_directory(&self.common.directory, key.file_name());
+        files::remove_old(&self.common.directory, KEEP_FILES, |path| {
+            busy.iter().all(|key| directory(key) != path)
+        })?;
+        files::remove_old(&self.common.logs, KEEP_FILES, |path| {
             path.file_name()
-                .is_some_and(|name| name.to_string_lossy().starts_with("postgres.log"))
-        };
-        if path != bin && !is_log() {
-            left.push(path);
-        }
-    }
-    Ok(discard(&left, &bin)?)
-}
-
-fn connection(port: u16) -> String {
-    format!("postgresql://postgres@127.0.0.1:{port}/postgres")
-}
-
-fn target(text: &str) -> Result<Target, Status> {
-    text.parse()
-        .map_err(|error: anyhow::Error| Status::invalid_argument(error.to_string()))
-}
-
-#[tonic::async_trait]
-impl Supervisor for Computes {
-    async fn start_compute(
-        &self,
-        request: Request<v1::StartComputeRequest>,
-    ) -> Result<Response<v1::ComputeInfo>, Status> {
-        let request = request.into_inner();
-        let port = u16::try_from(request.port);
-        let port =
-            port.map_err(|_| Status::invalid_argument(format!("{} is not a valid port", request.port)))?;
-        // Goes on when the client goes away: a half-started compute would be nobody's.
-        let (computes, target) = (self.clone(), target(&request.branch)?);
-        let wanted = Wanted {
-            port,
-            pg_bin: (!request.pg_bin.is_empty()).then(|| PathBuf::from(request.pg_bin)),
-            read_only: request.read_only,
-        };
-        let started = tokio::spawn(async move { computes.start(&target, wanted).await });
-        let started = started
-            .await
-            .map_err(|error| Status::internal(error.to_string()))?;
-        started.map(Response::new)
-    }
-
-    async fn stop_compute(
-        &self,
-        request: Request<v1::StopComputeRequest>,
-    ) -> Result<Response<v1::ComputeInfo>, Status> {
-        let branch = target(&request.into_inner().branch)?.to_string();
-        // To the end, whether the client waits or not.
-        let (computes, stopped) = (self.clone(), branch.clone());
-        let info = tokio::spawn(async move { computes.stop(&stopped).await });
-        let info = info.await.map_err(|error| Status::internal(error.to_string()))?;
-        let stopped = || v1::ComputeInfo {
-            branch,
-            state: ComputeState::Stopped.into(),
-            ..Default::default()
-        };
-        Ok(Response::new(info.unwrap_or_else(stopped)))
-    }
-
-    async fn list_computes(
-        &self,
-        _request: Request<v1::ListComputesRequest>,
-    ) -> Result<Response<v1::ListComputesResponse>, Status> {
-        let computes = self.list().await;
-        Ok(Response::new(v1::ListComputesResponse { computes }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn of_a_compute_that_was_stopped_the_log_of_postgres_stays() {
-        let home = std::env::temp_dir().join(format!("lakebed-stopped-{}", std::process::id()));
-        let (compute, elsewhere) = (home.join("side"), home.join("elsewhere"));
-        for directory in [
-            &compute.join("data/pg_tblspc"),
-            &compute.join("tablespaces/1"),
-            &elsewhere,
-        ] {
-            fs::create_dir_all(directory).unwrap();
-        }
-        std::os::unix::fs::symlink(&elsewhere, compute.join("data/pg_tblspc/1")).unwrap();
-        for file in ["postgres.log", "postgres.log.1", "lock", "data/PG_VERSION"] {
-            fs::write(compute.join(file), "1").unwrap();
-        }
-        for _ in 0..2 {
-            clear(&compute).await.unwrap();
-            let left = fs::read_dir(&compute).unwrap();
-            let mut left: Vec<_> = left.map(|entry| entry.unwrap().file_name()).collect();
-            // Until its thread is through.
-            left.retain(|name| name != DISCARDED);
-            left.sort();
-            assert_eq!(left, ["postgres.log", "postgres.log.1"]);
-        }
-        assert!(elsewhere.exists());
-        clear(&home.join("never-started")).await.unwrap();
-        fs::remove_dir_all(home).unwrap();
+                .is_some_and(|name| name.to_string_lossy().starts_with("compute-"))
+                && busy.iter().all(|key| self.log(key) != path)
+        })?;
+        entries.retain(|key, entry| is_busy(entry) || self.log(key).exists());
+        Ok(())
     }
 }

@@ -1,10 +1,11 @@
-//! The controller, safekeepers and pageservers of a directory.
+//! The controller, safekeepers, pageservers and gateway of a directory.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use lakebed_admin::telemetry::FILTER_VARIABLE;
 use lakebed_control_client::controller::{connect_any, told};
 use lakebed_proto::v1;
 use serde_json::{Map, Value, json};
@@ -21,6 +22,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Children in groups that are stopped one after the other.
 #[derive(Debug, Default)]
 pub struct Daemons {
+    gateway: Group,
     controller: Group,
     pageservers: Group,
     safekeepers: Group,
@@ -61,6 +63,7 @@ impl Group {
 impl Daemons {
     /// Stops all.
     pub async fn stop(&self) {
+        self.gateway.stop().await;
         self.pageservers.stop().await;
         self.safekeepers.stop().await;
         self.controller.stop().await;
@@ -165,6 +168,25 @@ pub async fn start_daemons(directory: &UpDirectory, daemons: &Daemons, told: &To
     daemons.pageservers.start(pageservers).await
 }
 
+/// Starts the gateway of a directory. It listens on loopback, and admits whom the computes' own ports admit.
+///
+/// # Errors
+/// It does not come to serve.
+pub async fn start_gateway(directory: &UpDirectory, daemons: &Daemons, told: &Told) -> anyhow::Result<()> {
+    let [port, admin] = directory
+        .layout
+        .gateway_ports
+        .context("lakebed.json: no gateway ports")?;
+    let config = json!({
+        "node": { "controllers": directory.layout.controllers() },
+        "gateway": { "listen": local(port), "admin_listen": local(admin), "trust_loopback": true },
+    });
+    daemons
+        .gateway
+        .start(vec![recipe((directory, told), "gateway", "gateway", &config)?])
+        .await
+}
+
 /// Waits until the controllers have a leader that manages the cluster and knows all its members.
 ///
 /// # Errors
@@ -221,7 +243,11 @@ fn recipe(
         name: name.to_owned(),
         arguments: vec![role.to_owned(), format!("--config={}", path.display())],
         log: directory.log(name),
-        log_filter: told.log_filter.clone(),
+        environment: told
+            .log_filter
+            .iter()
+            .map(|filter| (FILTER_VARIABLE, filter.clone()))
+            .collect(),
     })
 }
 

@@ -29,6 +29,10 @@ use super::tenant::BRANCH;
 /// Newest format of the directory that this version knows.
 /// 2 has more than one controller; a directory with one stays at 1.
 const FORMAT: u32 = 2;
+/// The default of `--pg-port`.
+pub const USUAL_PG_PORT: u16 = 55432;
+/// Away from the ports that follow [`USUAL_PG_PORT`], which people give to further computes.
+const USUAL_GATEWAY_PORT: u16 = 56432;
 /// Longer than the lease of a compute whose safekeepers have stopped.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -50,6 +54,9 @@ pub struct Layout {
     /// The gRPC and admin port of each controller after the first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_controllers: Vec<[u16; 2]>,
+    /// The gateway's Postgres and admin port. Earlier releases ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway_ports: Option<[u16; 2]>,
 }
 
 /// The directory, held by this process.
@@ -78,6 +85,8 @@ pub struct Needs<'a> {
     pub shards: u8,
     /// Port of Postgres; 0 for any.
     pub pg_port: u16,
+    /// Port of the gateway; none for the one that it had, or else a free one.
+    pub gateway_port: Option<u16>,
     /// Name of the user that Postgres runs as.
     pub run_as: &'a str,
     /// Its IDs, when this process is root.
@@ -165,6 +174,17 @@ impl UpDirectory {
         while layout.controllers().len() < needs.controllers.into() {
             layout.more_controllers.push([0; 2]);
             layout.format = FORMAT;
+        }
+        // Only one tier can have the usual Postgres port, so only that one competes for the usual gateway port.
+        let usual = if needs.pg_port == USUAL_PG_PORT {
+            USUAL_GATEWAY_PORT
+        } else {
+            0
+        };
+        let [gateway, _] = layout.gateway_ports.get_or_insert([usual, 0]);
+        if let Some(port) = needs.gateway_port {
+            anyhow::ensure!(port != postgres.port, "--gateway-port and --pg-port must differ");
+            *gateway = Reservation::exactly(port, "--gateway-port")?.port;
         }
         let ports = reserve_all(layout.ports_mut(), postgres.port)?;
         if stored.as_ref() != Some(&layout) {
@@ -277,7 +297,12 @@ impl Layout {
         local(self.controller_port)
     }
 
-    /// Address of the supervisor.
+    /// Address of the gateway.
+    pub fn gateway(&self) -> Option<String> {
+        self.gateway_ports.map(|[port, _]| local(port))
+    }
+
+    /// Address of the supervisor, which is also the agent.
     pub fn supervisor(&self) -> String {
         local(self.supervisor_port)
     }
@@ -287,6 +312,7 @@ impl Layout {
         Layout {
             format: 1,
             more_controllers: Vec::new(),
+            gateway_ports: None,
             controller_port: 0,
             supervisor_port: 0,
             safekeeper_ports: Vec::new(),
@@ -305,8 +331,10 @@ impl Layout {
     }
 
     fn ports_mut(&mut self) -> Vec<&mut u16> {
-        let single = [&mut self.controller_port, &mut self.supervisor_port].into_iter();
-        single
+        // The gateway first: of two equal ports the first is kept, and its port is in connection strings.
+        let gateway = self.gateway_ports.iter_mut().flatten();
+        gateway
+            .chain([&mut self.controller_port, &mut self.supervisor_port])
             .chain(&mut self.safekeeper_ports)
             .chain(&mut self.pageserver_ports)
             .chain(&mut self.admin_ports)

@@ -60,16 +60,9 @@ impl Target {
         format!("{}/{}", self.tenant, self.branch)
     }
 
-    /// The directory of its compute. A name that would make the socket path too long is replaced by its hash.
+    /// The directory of its compute.
     pub fn directory(&self, parent: &Path) -> PathBuf {
-        let name = self.file_name();
-        let hash = format!("@{:012x}", XxHash3_64::oneshot(name.as_bytes()) >> 16);
-        let fits = check_compute_directory(&parent.join(&name), u16::MAX).is_ok();
-        parent.join(if fits || name.len() <= hash.len() {
-            name
-        } else {
-            hash
-        })
+        compute_directory(parent, self.file_name())
     }
 
     /// A name for files, different for every branch: no name has an `@`.
@@ -80,6 +73,17 @@ impl Target {
             format!("{}@{}", self.tenant, self.branch)
         }
     }
+}
+
+/// A name that would make the socket path too long is replaced by its hash.
+pub(crate) fn compute_directory(parent: &Path, name: String) -> PathBuf {
+    let hash = format!("@{:012x}", XxHash3_64::oneshot(name.as_bytes()) >> 16);
+    let fits = check_compute_directory(&parent.join(&name), u16::MAX).is_ok();
+    parent.join(if fits || name.len() <= hash.len() {
+        name
+    } else {
+        hash
+    })
 }
 
 /// As a user would write it.

@@ -23,7 +23,15 @@ const SERVICE: &str = "/lakebed.v1.Controller/";
 /// Marks a request that is not to be passed on again.
 const FORWARDED: &str = "lakebed-forwarded";
 /// Methods that can be sent again without knowing what became of the first attempt.
-const IDEMPOTENT: [&str; 6] = ["Get", "List", "Resolve", "Register", "Report", "RemoveController"];
+const IDEMPOTENT: [&str; 7] = [
+    "Claim",
+    "Get",
+    "List",
+    "Resolve",
+    "Register",
+    "Report",
+    "RemoveController",
+];
 /// A leader that has handed over gets this long to finish a request.
 const SUCCESSION_GRACE: Duration = Duration::from_millis(300);
 const RETRY: Duration = Duration::from_millis(100);

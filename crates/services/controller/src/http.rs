@@ -5,6 +5,7 @@
 
 mod branches;
 mod cluster;
+mod endpoints;
 mod guard;
 mod operations;
 mod problem;
@@ -60,7 +61,7 @@ impl Api {
     info(
         title = "Lakebed admin API",
         version = "1",
-        description = "Manages tenants, branches, shards and nodes. Any controller accepts any request. Requests that change something are accepted only from the controller's own host. A request body has at most 64 KiB, and 64 requests may be in progress.",
+        description = "Manages tenants, branches, endpoints, shards and nodes. Any controller accepts any request. Requests that change something are accepted only from the controller's own host. A request body has at most 64 KiB, and 64 requests may be in progress.",
         license(name = "Apache-2.0")
     ),
     components(schemas(Problem))
@@ -72,6 +73,7 @@ fn api() -> OpenApiRouter<Api> {
         cluster::routes(),
         tenants::routes(),
         branches::routes(),
+        endpoints::routes(),
         settings::routes(),
         operations::routes(),
     ];

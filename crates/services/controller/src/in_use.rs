@@ -1,6 +1,10 @@
 //! Whether a compute, or another proposer, is connected to the safekeepers of a timeline.
 
+use std::collections::BTreeMap;
+
+use futures::StreamExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use lakebed_placement::{State, Timeline};
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{convert, v1};
@@ -25,6 +29,31 @@ impl Members {
             addresses: set.members().into_iter().filter_map(address).collect(),
             set,
         }
+    }
+
+    /// Whether a quorum has a proposer, as soon as a quorum agrees. None if none does.
+    pub async fn have_writer(&self, nodes: &Nodes) -> Option<bool> {
+        let ask = |(node, address): &(NodeId, String)| {
+            let (node, address, request) = (*node, address.clone(), self.name.clone());
+            async move {
+                let call = async |channel| SafekeeperClient::new(channel).get_timeline_status(request).await;
+                (node, nodes.call(&address, PEER_PATIENCE, call).await)
+            }
+        };
+        let (mut asked, mut said) = (
+            self.addresses.iter().map(ask).collect::<FuturesUnordered<_>>(),
+            BTreeMap::new(),
+        );
+        while let Some((node, answer)) = asked.next().await {
+            said.extend(answer.map(|status| (node, status.proposers > 0)));
+            let agreed = [true, false]
+                .into_iter()
+                .find(|used| self.set.is_quorum(|node| said.get(&node) == Some(used)));
+            if agreed.is_some() {
+                return agreed;
+            }
+        }
+        None
     }
 
     /// True when one of them has a proposer, false when a quorum has none: a compute is connected to more than the others.

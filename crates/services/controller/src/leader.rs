@@ -1,10 +1,11 @@
 //! The background work of the member that leads.
 //!
 //! A new leader first checks that its state is current, against the newest [`backup`] and the nodes' heartbeats. Only then
-//! does it manage the cluster: the reconciler, [`repair`], [`residents`], [`maintenance`] and [`history`] run until it loses
+//! does it manage the cluster: the reconciler, [`repair`], [`residents`], [`maintenance`], [`endpoints`] and [`history`] run until it loses
 //! the leadership or learns that it is outdated.
 
 pub(crate) mod backup;
+pub(crate) mod endpoints;
 mod history;
 pub(crate) mod maintenance;
 mod members;
@@ -54,6 +55,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
         };
         controller.heartbeats.reset();
         controller.writers.reset();
+        controller.endpoints.reset();
         controller.standing.send_replace(Standing::Checking);
         controller.metrics.in_charge.set(1);
         checks.spawn(backup::run(controller.clone()));
@@ -108,6 +110,7 @@ async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
                 work.spawn(repair::run(controller.clone()));
                 work.spawn(residents::run(controller.clone()));
                 work.spawn(maintenance::run(controller.clone()));
+                work.spawn(endpoints::run(controller.clone()));
                 work.spawn(history::run(controller.clone()));
             }
         }

@@ -24,6 +24,7 @@ mod branch_point;
 pub mod config;
 mod forward;
 mod heartbeats;
+mod hosts;
 pub mod http;
 mod in_use;
 mod join;

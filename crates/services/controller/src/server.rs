@@ -26,6 +26,7 @@ use tonic::service::Routes;
 use crate::config::{ControllerConfig, Identity};
 use crate::heartbeats::Heartbeats;
 use crate::leader::backup::BackupStatus;
+use crate::leader::endpoints::Endpoints;
 use crate::leader::{self, Standing};
 use crate::metrics::Metrics;
 use crate::nodes::Nodes;
@@ -74,6 +75,7 @@ pub struct Controller {
     /// Follows `heartbeats` for the background work.
     pub(crate) conditions: watch::Sender<Conditions>,
     pub(crate) writers: Writers,
+    pub(crate) endpoints: Endpoints,
     pub(crate) backup: watch::Sender<BackupStatus>,
     /// Held across the steps of a change of the Raft group.
     pub(crate) changing_members: tokio::sync::Mutex<()>,
@@ -118,6 +120,7 @@ impl Controller {
             .with_context(|| format!("opening the controller in {}", config.data_dir.display()))?;
         Ok(Arc::new(Controller {
             heartbeats: Heartbeats::new(config.timeouts()),
+            endpoints: Endpoints::new(config.timeouts().down),
             config,
             raft,
             nodes: Nodes::default(),

@@ -1,7 +1,9 @@
 //! The gRPC service: each call checks its message, proposes or looks, and waits for the effect where it promises one.
 
+mod agents;
 mod branches;
 mod deletion;
+mod endpoints;
 mod lists;
 mod members;
 mod nodes;
@@ -303,18 +305,64 @@ impl v1::controller_server::Controller for Service {
         Ok(Response::new(self.recover(request.into_inner()).await?))
     }
 
-    async fn resolve_endpoint(
+    async fn reset_branch(
         &self,
-        _: Request<v1::EndpointRef>,
-    ) -> Result<Response<v1::EndpointInfo>, Status> {
-        Err(Status::unimplemented("endpoints"))
+        request: Request<v1::ResetBranchRequest>,
+    ) -> Answer<v1::RestoreBranchResponse> {
+        Ok(Response::new(self.reset_branch(request.into_inner()).await?))
+    }
+
+    async fn create_endpoint(&self, request: Request<v1::CreateEndpointRequest>) -> Answer<v1::EndpointInfo> {
+        Ok(Response::new(self.create_endpoint(request.into_inner()).await?))
+    }
+
+    async fn get_endpoint(&self, request: Request<v1::EndpointRef>) -> Answer<v1::EndpointInfo> {
+        Ok(Response::new(self.get_endpoint(&request.get_ref().name).await?))
+    }
+
+    async fn list_endpoints(
+        &self,
+        request: Request<v1::ListEndpointsRequest>,
+    ) -> Answer<v1::ListEndpointsResponse> {
+        Ok(Response::new(self.list_endpoints(request.into_inner()).await?))
+    }
+
+    async fn update_endpoint(&self, request: Request<v1::UpdateEndpointRequest>) -> Answer<v1::EndpointInfo> {
+        Ok(Response::new(self.update_endpoint(request.into_inner()).await?))
+    }
+
+    async fn delete_endpoint(&self, request: Request<v1::EndpointRef>) -> Answer<v1::DeleteEndpointResponse> {
+        self.delete_endpoint(&request.get_ref().name).await?;
+        Ok(Response::new(v1::DeleteEndpointResponse {}))
+    }
+
+    async fn control_endpoint(&self, request: Request<v1::ControlRequest>) -> Answer<v1::EndpointInfo> {
+        Ok(Response::new(self.control_endpoint(request.into_inner()).await?))
+    }
+
+    async fn register_agent(
+        &self,
+        request: Request<v1::RegisterAgentRequest>,
+    ) -> Answer<v1::RegisterAgentResponse> {
+        Ok(Response::new(self.register_agent(request.into_inner()).await?))
+    }
+
+    async fn claim_endpoint(&self, request: Request<v1::ClaimEndpointRequest>) -> Answer<v1::EndpointInfo> {
+        Ok(Response::new(self.claim_endpoint(request.into_inner()).await?))
+    }
+
+    async fn resolve_endpoint(&self, request: Request<v1::EndpointRef>) -> Answer<v1::EndpointInfo> {
+        self.0.read_barrier().await?;
+        Ok(Response::new(
+            self.0.place_endpoint(&request.get_ref().name).await?,
+        ))
     }
 
     async fn register_gateway(
         &self,
-        _: Request<v1::GatewayInfo>,
-    ) -> Result<Response<v1::RegisterGatewayResponse>, Status> {
-        Err(Status::unimplemented("endpoints"))
+        request: Request<v1::GatewayInfo>,
+    ) -> Answer<v1::RegisterGatewayResponse> {
+        Ok(Response::new(self.register_gateway(request.into_inner()).await?))
     }
 
     async fn get_member(&self, _: Request<v1::GetMemberRequest>) -> Answer<v1::MemberInfo> {

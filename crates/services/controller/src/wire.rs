@@ -1,5 +1,7 @@
 //! Between the schema and the domain: checked on the way in, plain on the way out.
 
+pub(crate) mod endpoints;
+
 use lakebed_control_client::controller::DELETED;
 pub use lakebed_control_client::controller::retention_to_wire;
 use lakebed_placement::choose::CannotPlace;
@@ -317,6 +319,7 @@ pub fn named_branch_info<'a>(
         expires_unix_micros: timeline.expires_unix_micros.unwrap_or_default(),
         retention: Some(retention_to_wire(tenant.retention)),
         detaching: timeline.detaching,
+        endpoint: timeline.primary().map(ToString::to_string).unwrap_or_default(),
         logical_bytes: None,
         protected: timeline.protected,
         purge_unix_micros: timeline

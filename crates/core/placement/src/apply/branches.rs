@@ -1,6 +1,6 @@
 //! Branches and their timelines: creation, progress, deletion.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_types::{Generation, Lsn, NodeId, TenantId, TimelineId};
 
@@ -27,6 +27,7 @@ impl State {
         let tenant = self.tenant_mut(id)?;
         tenant.timelines.insert(timeline, child);
         tenant.branches.insert(name, timeline);
+        self.add_default_endpoints(Some((id, timeline)));
         Ok(Outcome::Applied)
     }
 
@@ -52,7 +53,7 @@ impl State {
         tenant.timelines.insert(timeline, child);
         tenant.branches.insert(name, timeline);
         tenant.branches.insert(keep_as, of);
-        Ok(Outcome::Applied)
+        self.move_endpoints(id, of, timeline)
     }
 
     /// A timeline that branches from another, which is checked to be possible.
@@ -143,6 +144,7 @@ impl State {
             deleted: None,
             pinned: false,
             request: None,
+            endpoints: BTreeMap::new(),
         })
     }
 

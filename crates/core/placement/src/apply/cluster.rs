@@ -35,6 +35,7 @@ impl State {
             controllers: BTreeMap::new(),
             rebalancing: false,
         });
+        self.add_default_endpoints(None);
         Ok(Outcome::Applied)
     }
 
@@ -116,6 +117,12 @@ impl State {
                 timeline,
                 purge_unix_micros,
             } => self.purge(tenant, timeline, purge_unix_micros),
+            Change::Endpoint(change) => self.change_endpoint(change),
+            Change::ResetBranch {
+                restore,
+                discard,
+                purge_unix_micros,
+            } => self.reset_branch(*restore, discard.then_some(purge_unix_micros)),
             Change::Tagged { tag, command } => self.tagged(tag, *command),
         }
     }

@@ -58,6 +58,7 @@ impl State {
         }
         let tenant = self.tenant_mut(id)?;
         (tenant.name, tenant.purge_unix_micros) = (name, None);
+        self.rename_displaced_endpoints(id, None);
         Ok(Outcome::Applied)
     }
 
@@ -85,6 +86,7 @@ impl State {
         restored.deleted = None;
         // It would otherwise expire at once, and for good.
         restored.expires_unix_micros.take_if(|expires| *expires <= now);
+        self.rename_displaced_endpoints(id, Some(timeline));
         Ok(Outcome::Applied)
     }
 

@@ -24,6 +24,7 @@ pub(super) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(get_branch, update_branch, delete_branch))
         .routes(routes!(undelete_branch))
         .routes(routes!(restore_branch))
+        .routes(routes!(reset_branch))
         .routes(routes!(detach_branch))
         .routes(routes!(get_safekeepers, change_safekeepers))
         .routes(routes!(abort_safekeeper_change))
@@ -39,6 +40,8 @@ struct Branch {
     /// `importing`, `creating`, `active` or `deleted` (it can be restored).
     state: String,
     parent: Option<String>,
+    /// Name of its primary endpoint, which has its connection string.
+    endpoint: Option<String>,
     detaching: bool,
     start_lsn: String,
     /// The oldest LSN of its own history that is retained.
@@ -81,6 +84,7 @@ impl From<v1::BranchInfo> for Branch {
             restorable_until: values::time(info.purge_unix_micros),
             safekeepers: info.membership.unwrap_or_default().current,
             parent: values::text(info.parent_name),
+            endpoint: values::text(info.endpoint),
             tenant: info.tenant_name,
             name: info.name,
         }
@@ -287,7 +291,7 @@ struct Restored {
 
 /// Restore a branch to an earlier time or LSN.
 ///
-/// Refused while a compute runs on it. Its previous state is preserved as another branch.
+/// Its endpoints are suspended first; refused while any other compute runs on it. Its previous state is preserved as another branch.
 #[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/restore", tag = "branches",
     params(BranchPath, ("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255, description = "A retry with the same key returns the result of the first request.")),
     responses((status = 200, description = "Restored", body = Restored)),
@@ -311,6 +315,47 @@ async fn restore_branch(
     Ok(Json(Restored {
         branch: restored.branch.unwrap_or_default().into(),
         before: restored.before.unwrap_or_default().into(),
+    }))
+}
+
+/// How to reset a branch.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Reset {
+    /// The branch whose state it takes. Default: its parent.
+    from: Option<NewName>,
+    /// Keep the previous state as a branch of this name. Default: delete it, unless it is protected or has children.
+    keep_as: Option<NewName>,
+}
+
+/// The result of a reset.
+#[derive(Serialize, ToSchema)]
+struct ResetResult {
+    branch: Branch,
+    /// Its previous state; null if that was deleted without a grace period.
+    before: Option<Branch>,
+}
+
+/// Replace a branch by the current state of its parent.
+///
+/// Its endpoints keep their connection strings, and its sessions end.
+#[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/reset", request_body = Option<Reset>, tag = "branches", params(BranchPath), responses((status = 200, description = "Reset", body = ResetResult)))]
+async fn reset_branch(
+    State(api): State<Api>,
+    Path(path): Path<BranchPath>,
+    body: Option<Json<Reset>>,
+) -> Answer<ResetResult> {
+    let ((tenant, branch), Json(reset)) = (path.names()?, body.unwrap_or_default());
+    let request = v1::ResetBranchRequest {
+        tenant,
+        branch,
+        from: NewName::or_default(reset.from),
+        keep_as: NewName::or_default(reset.keep_as),
+    };
+    let done = api.client().await?.reset_branch(request).await?.into_inner();
+    Ok(Json(ResetResult {
+        branch: done.branch.unwrap_or_default().into(),
+        before: done.before.map(Branch::from),
     }))
 }
 

@@ -42,6 +42,9 @@ struct Cluster {
     /// ID of the controller that leads.
     leader: Option<u64>,
     controllers: Vec<Controller>,
+    agents: Vec<Agent>,
+    /// Addresses of the running gateways.
+    gateways: Vec<String>,
     /// Where the controllers' state is backed up.
     store: Option<String>,
     /// Empty in a healthy cluster.
@@ -59,6 +62,18 @@ struct Controller {
     voter: bool,
     /// `up`, `down` or `unknown`.
     liveness: &'static str,
+}
+
+/// A host that runs computes.
+#[derive(Serialize, ToSchema)]
+struct Agent {
+    name: String,
+    address: String,
+    zone: Option<String>,
+    /// `up` or `down`.
+    liveness: &'static str,
+    computes: u32,
+    max_computes: u32,
 }
 
 /// Something that is wrong.
@@ -88,7 +103,21 @@ async fn get_cluster(State(api): State<Api>) -> Answer<Cluster> {
         address: member.address,
         zone: values::text(member.zone),
     };
+    let agent = |agent: v1::AgentInfo| Agent {
+        name: agent.name,
+        address: agent.address,
+        zone: values::text(agent.zone),
+        liveness: if agent.alive { "up" } else { "down" },
+        computes: agent.running,
+        max_computes: agent.max_computes,
+    };
     Ok(Json(Cluster {
+        agents: status.agents.into_iter().map(agent).collect(),
+        gateways: status
+            .gateways
+            .into_iter()
+            .map(|gateway| gateway.address)
+            .collect(),
         id: status.state.map(|state| state.cluster),
         leader: (status.leader_id != 0).then_some(status.leader_id),
         controllers: status.controllers.into_iter().map(controller).collect(),

@@ -11,7 +11,7 @@ use crate::wire;
 
 impl Service {
     /// When the grace period of a deletion ends; none if it is immediate.
-    fn purge_time(&self, state: &State, purge: bool) -> Option<i64> {
+    pub(super) fn purge_time(&self, state: &State, purge: bool) -> Option<i64> {
         let grace = self.0.config.delete_grace_s;
         (!purge && grace > 0 && state.cluster.is_some())
             .then(|| unix_micros().saturating_add(grace as i64 * 1_000_000))

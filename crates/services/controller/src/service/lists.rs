@@ -15,7 +15,7 @@ use crate::wire;
 const MAX_PAGE_BYTES: usize = 2 << 20;
 
 /// One page of `items`, which are sorted by their keys, and the token of the next.
-fn page<I, T: prost::Message>(
+pub(super) fn page<I, T: prost::Message>(
     mut items: Vec<(String, I)>,
     size: u32,
     token: &str,

@@ -1,11 +1,11 @@
-//! A branch goes on from an earlier position, in place.
+//! A branch goes on from an earlier position, or from the head of another branch, in place.
 //!
 //! The position becomes a branch point like any other; then, in one command, the branch's name moves to the new timeline and
 //! the timeline until now gets another name. So nothing is lost, and restoring again undoes it.
 
 use std::time::Duration;
 
-use lakebed_placement::{Command, Name, Rejection, RequestTag, TimelineState};
+use lakebed_placement::{Change, Command, Name, Rejection, RequestTag, TimelineState};
 use lakebed_proto::v1;
 use lakebed_proto::v1::restore_branch_request::At as WireAt;
 use lakebed_types::{Lsn, TenantId, TimelineId};
@@ -16,6 +16,7 @@ use super::branches::request_tag;
 use super::tenants::random_id;
 use crate::branch_point::At;
 use crate::in_use::Members;
+use crate::leader::endpoints::Hold;
 use crate::raft_node::unix_micros;
 use crate::writers::QUIET;
 use crate::{rfc3339, wire};
@@ -67,12 +68,10 @@ impl Service {
                 Ok((state.lineage(id, of), id, of))
             })
             .await?;
-        self.check_unused((id, &name), of).await?;
         let point = self.branch_point(&state, id, of, at).await?;
         let safekeepers = self.branch_safekeepers(id, point.parent).await?;
         let timeline = TimelineId(random_id()?);
-        // Finding the position may have taken long. A compute that starts after this look asks for the name once more.
-        self.check_unused((id, &name), of).await?;
+        let _hold = self.vacate((id, &name), of).await?;
         let command = Command::RestoreBranch {
             tenant: id,
             name: name.clone(),
@@ -91,6 +90,97 @@ impl Service {
         let timeline = self.propose_once(command, (id, timeline), tag).await?;
         tracing::info!(tenant = %id, branch = %name, %timeline, lsn = %point.lsn, %keep_as, "branch restored");
         self.restored(id, timeline, of).await
+    }
+
+    pub(super) async fn reset_branch(
+        &self,
+        request: v1::ResetBranchRequest,
+    ) -> Result<v1::RestoreBranchResponse, Status> {
+        let name = wire::name(&request.branch)?;
+        let kept = (!request.keep_as.is_empty())
+            .then(|| wire::name(&request.keep_as))
+            .transpose()?;
+        let found = self.look(|state| {
+            let (id, tenant) = wire::tenant(state, &request.tenant)?;
+            let (of, timeline) = wire::branch(tenant, &name)?;
+            let source = match request.from.as_str() {
+                "" => timeline.parent.ok_or_else(|| {
+                    Status::failed_precondition(format!(
+                        "branch '{name}' has no parent; name the branch to reset it from"
+                    ))
+                })?,
+                from => wire::branch(tenant, &wire::name(from)?)?.0,
+            };
+            if source == of {
+                return Err(Status::invalid_argument(format!(
+                    "branch '{name}' cannot be reset from itself"
+                )));
+            }
+            // Scripts may reset a branch twice in one second.
+            let mut generated = (0..).map(|seconds| before(&name, unix_micros() + seconds * 1_000_000));
+            let free =
+                generated.find(|name| !name.as_ref().is_ok_and(|name| tenant.branches.contains_key(name)));
+            let keep_as = kept
+                .clone()
+                .map(Ok)
+                .or(free)
+                .ok_or_else(|| Status::internal("no name is free"))??;
+            if tenant.branches.contains_key(&keep_as) {
+                return Err(wire::rejected(&Rejection::BranchExists(keep_as)));
+            }
+            Ok((
+                state.lineage(id, source),
+                id,
+                (of, source),
+                keep_as,
+                self.purge_time(state, false),
+            ))
+        });
+        let (lineage, id, (of, source), keep_as, purge_unix_micros) = found.await?;
+        let point = self.branch_point(&lineage, id, source, At::Head).await?;
+        let safekeepers = self.branch_safekeepers(id, point.parent).await?;
+        let timeline = TimelineId(random_id()?);
+        let _hold = self.vacate((id, &name), of).await?;
+        let restore = Box::new(Command::RestoreBranch {
+            tenant: id,
+            name: name.clone(),
+            of,
+            keep_as,
+            timeline,
+            parent: point.parent,
+            lsn: point.lsn,
+            last_record: point.last_record,
+            safekeepers: Some(safekeepers),
+        });
+        self.propose(Change::ResetBranch {
+            restore,
+            discard: kept.is_none(),
+            purge_unix_micros,
+        })
+        .await?;
+        tracing::info!(tenant = %id, branch = %name, %timeline, lsn = %point.lsn, "branch reset");
+        Ok(v1::RestoreBranchResponse {
+            branch: Some(self.active_branch(id, timeline).await?),
+            // Without a grace period it may be gone already.
+            before: self
+                .timeline_info(id, of)
+                .await
+                .ok()
+                .filter(|before| !before.name.is_empty()),
+        })
+    }
+
+    /// Stops a branch's endpoints and keeps them from waking. Refuses while any other compute runs on it; one that starts after
+    /// this asks for the name once more.
+    async fn vacate(
+        &self,
+        (tenant, name): (TenantId, &Name),
+        timeline: TimelineId,
+    ) -> Result<Hold<'_>, Status> {
+        let hold = self.0.endpoints.hold(timeline);
+        self.release_endpoints(tenant, timeline).await?;
+        self.check_unused((tenant, name), timeline).await?;
+        Ok(hold)
     }
 
     async fn restored(

@@ -109,6 +109,15 @@ impl Service {
             }
             Standing::Checking => {}
             Standing::Active(_) => {
+                let (hosts, now) = controller.endpoints.hosts();
+                (status.agents, status.gateways) = (hosts.agents(now), hosts.gateways());
+                drop(hosts);
+                problems.extend(status.agents.iter().filter(|agent| !agent.alive).map(|agent| {
+                    problem(
+                        format!("agent {} is down", agent.name),
+                        "start it; other agents take over its endpoints, and it is forgotten after an hour",
+                    )
+                }));
                 for member in status
                     .controllers
                     .iter()

@@ -1,0 +1,172 @@
+//! Arguments of `lakebed endpoint` and `lakebed psql`.
+
+use std::ffi::OsString;
+
+use clap::{Args, Subcommand, ValueEnum};
+use lakebed_input::{Bound, Bytes, Seconds};
+
+use super::{ClientArgs, examples};
+
+#[derive(Debug, Args)]
+pub struct EndpointArgs {
+    #[command(subcommand)]
+    pub command: EndpointCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum EndpointCommand {
+    /// Add a read replica to a branch, or a primary endpoint if it has none.
+    #[command(after_help = examples(&[
+        "endpoint create reports --branch main --replica",
+        "endpoint create before-deploy --branch main --at-time '1 hour ago'",
+    ]))]
+    Create {
+        /// Name of the endpoint: up to 56 lowercase letters, digits and hyphens, unique in the cluster.
+        name: String,
+        /// Its branch: BRANCH or TENANT/BRANCH.
+        #[arg(long, default_value = "main")]
+        branch: String,
+        /// Make it a hot standby that follows the branch.
+        #[arg(long, conflicts_with_all = ["at_lsn", "at_time"])]
+        replica: bool,
+        /// Make it read-only at this LSN, rounded down to the end of a WAL record.
+        #[arg(long, conflicts_with = "at_time", value_name = "LSN")]
+        at_lsn: Option<String>,
+        /// Make it read-only at the last commit at or before this time, such as '5 minutes ago'.
+        #[arg(long, value_name = "TIME")]
+        at_time: Option<String>,
+        #[command(flatten)]
+        options: EndpointOptions,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// List the endpoints of all tenants, or of the one in --connect.
+    List {
+        /// Only those of this branch: BRANCH or TENANT/BRANCH.
+        #[arg(long)]
+        branch: Option<String>,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Show an endpoint's connection strings, its options and why it is awake.
+    #[command(alias = "status")]
+    Show(EndpointTarget),
+    /// Change an endpoint's options.
+    ///
+    /// Postgres settings and limits apply at the next start, the others at once.
+    #[command(after_help = examples(&[
+        "endpoint update dev --idle-timeout 1m --idle-policy park",
+        "endpoint update acme-main --idle-timeout none --memory 8GiB --set shared_buffers=2GB --pool-size 20",
+    ]))]
+    Update {
+        #[command(flatten)]
+        target: EndpointTarget,
+        #[command(flatten)]
+        options: EndpointOptions,
+        /// Remove a Postgres setting; repeatable.
+        #[arg(long, value_name = "NAME")]
+        unset: Vec<String>,
+    },
+    /// Start an endpoint's compute without connecting to it.
+    Start(EndpointTarget),
+    /// Stop an endpoint's compute until the next connection.
+    Suspend {
+        #[command(flatten)]
+        target: EndpointTarget,
+        /// Also end sessions that are active or hold state.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Restart an endpoint's compute, ending all its sessions.
+    Restart(EndpointTarget),
+    /// Give a role a password, and print a connection string that contains it.
+    ///
+    /// Remote clients of the gateway always need one. This is ALTER ROLE, so it replaces the role's password on the
+    /// endpoint's branch, and new branches inherit it.
+    #[command(after_help = examples(&[
+        "endpoint password acme-main",
+        "endpoint password dev --role app --stdin",
+    ]))]
+    Password {
+        #[command(flatten)]
+        target: EndpointTarget,
+        /// An existing role. Default: the endpoint's admin role.
+        #[arg(long)]
+        role: Option<String>,
+        /// Read the password from the first line of standard input, instead of generating one.
+        #[arg(long)]
+        stdin: bool,
+    },
+    /// Delete an endpoint and stop its compute. The branch and its data stay.
+    Delete(EndpointTarget),
+}
+
+#[derive(Debug, Args)]
+pub struct EndpointTarget {
+    /// Name of the endpoint.
+    pub name: String,
+    #[command(flatten)]
+    pub client: ClientArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct EndpointOptions {
+    /// Suspend it after this long without activity, or `none` to keep it running. Initially 5m.
+    #[arg(long, value_name = "DURATION")]
+    pub idle_timeout: Option<Bound<Seconds>>,
+    /// What a suspension does to idle connections without session state. Initially `close`.
+    #[arg(long, value_name = "POLICY")]
+    pub idle_policy: Option<IdlePolicy>,
+    /// Postgres setting; repeatable.
+    #[arg(long = "set", value_name = "NAME=VALUE")]
+    pub settings: Vec<String>,
+    /// Memory limit of its compute, such as 4GiB, or `none`.
+    #[arg(long, value_name = "SIZE")]
+    pub memory: Option<Bound<Bytes>>,
+    /// Processor limit of its compute, such as 0.5 or 4, or `none`.
+    #[arg(long, value_name = "N")]
+    pub cpus: Option<Bound<f64>>,
+    /// Run PgBouncer with this many server connections for each role and database, or `none`.
+    #[arg(long, value_name = "N")]
+    pub pool_size: Option<Bound<std::num::NonZeroU32>>,
+    /// Networks that clients may come from, such as 10.0.0.0/8, or `all`. Replaces the list.
+    #[arg(long, value_delimiter = ',', value_name = "CIDR,...")]
+    pub allow: Option<Vec<String>>,
+    /// Custom settings that parking restores, such as app.tenant, or `none`. Replaces the list.
+    #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
+    pub custom_settings: Option<Vec<String>>,
+    /// Superuser as which the agent checks sessions and passwords. Initially `postgres`.
+    #[arg(long, value_name = "ROLE")]
+    pub admin_role: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum IdlePolicy {
+    /// Close them with an error.
+    Close,
+    /// Stay awake while any connection is open.
+    Keep,
+    /// Keep them open at the gateway, and wake at their next message.
+    Park,
+}
+
+#[derive(Debug, Args)]
+pub struct PsqlArgs {
+    /// Branch name, or TENANT/BRANCH.
+    #[arg(default_value = "main")]
+    pub branch: String,
+    /// Connect to this endpoint, such as a replica, instead of a branch's primary.
+    #[arg(long, conflicts_with = "branch", value_name = "NAME")]
+    pub endpoint: Option<String>,
+    /// Role to connect as. Default: the endpoint's admin role.
+    #[arg(long, short = 'U')]
+    pub role: Option<String>,
+    /// Database to connect to.
+    #[arg(long, short, default_value = "postgres")]
+    pub database: String,
+    #[command(flatten)]
+    pub client: ClientArgs,
+    /// Arguments for psql, after `--`.
+    #[arg(last = true, value_name = "ARGUMENTS")]
+    pub arguments: Vec<OsString>,
+}

@@ -1,0 +1,508 @@
+//! `lakebed endpoint …` and `lakebed psql`.
+
+use std::os::unix::process::CommandExt;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use indicatif::HumanBytes;
+use lakebed_agent::layout;
+use lakebed_control_client::controller::Client;
+use lakebed_control_client::endpoint::{self as endpoints, Login};
+use lakebed_control_client::listing;
+use lakebed_input::{retention_text, rfc3339};
+use lakebed_pghost::installed;
+use lakebed_proto::v1::create_branch_request::At as BranchAt;
+use lakebed_proto::v1::create_endpoint_request::At;
+use lakebed_proto::v1::endpoint_change::List;
+use lakebed_proto::v1::{self, EndpointAction, EndpointMode, EndpointState};
+use lakebed_types::Lsn;
+use serde_json::{Value, json};
+
+use super::branch::position;
+use super::{Tier, addresses, controller, table, tier_of, told};
+use crate::cli::{ClientArgs, EndpointCommand, EndpointOptions, EndpointTarget, IdlePolicy, PsqlArgs};
+
+const NO_GATEWAY: &str =
+    "no gateway is running, so there is no connection string; start one with `lakebed gateway`";
+const MAX_PASSWORD_BYTES: u64 = 1024;
+
+/// Runs one of them.
+pub async fn run(command: EndpointCommand, as_json: bool) -> anyhow::Result<()> {
+    let act = async |target: EndpointTarget, action| {
+        let request = endpoints::control(&target.name, action);
+        let done = controller(&target.client)
+            .await?
+            .1
+            .control_endpoint(request)
+            .await;
+        anyhow::Ok((done, target.client))
+    };
+    let (answer, client) = match command {
+        EndpointCommand::Create {
+            name,
+            branch,
+            replica,
+            at_lsn,
+            at_time,
+            options,
+            client,
+        } => {
+            ensure!(!name.is_empty(), "the name of the endpoint is empty");
+            let at = match position(at_lsn, at_time)? {
+                Some(BranchAt::AtLsn(lsn)) => Some(At::AtLsn(lsn)),
+                Some(BranchAt::AtUnixMicros(micros)) => Some(At::AtUnixMicros(micros)),
+                _ => None,
+            };
+            let options = Some(change(options, Vec::new())?);
+            let (
+                Tier {
+                    mut controller,
+                    tenant,
+                },
+                branch,
+            ) = tier_of(&client, &branch).await?;
+            let mode = if replica {
+                EndpointMode::Replica
+            } else {
+                EndpointMode::Unspecified
+            }
+            .into();
+            (
+                controller
+                    .create_endpoint(v1::CreateEndpointRequest {
+                        tenant,
+                        branch,
+                        name,
+                        mode,
+                        at,
+                        options,
+                    })
+                    .await,
+                client,
+            )
+        }
+        EndpointCommand::List { branch, client } => return list(&client, branch, as_json).await,
+        EndpointCommand::Show(EndpointTarget { name, client }) => (
+            controller(&client)
+                .await?
+                .1
+                .get_endpoint(v1::EndpointRef { name })
+                .await,
+            client,
+        ),
+        EndpointCommand::Update {
+            target: EndpointTarget { name, client },
+            options,
+            unset,
+        } => {
+            let change = change(options, unset)?;
+            ensure!(
+                change != v1::EndpointChange::default(),
+                "nothing to change: see `lakebed endpoint update --help`"
+            );
+            (
+                controller(&client)
+                    .await?
+                    .1
+                    .update_endpoint(v1::UpdateEndpointRequest {
+                        name,
+                        change: Some(change),
+                    })
+                    .await,
+                client,
+            )
+        }
+        EndpointCommand::Start(target) => act(target, EndpointAction::Start).await?,
+        EndpointCommand::Suspend { target, force: false } => act(target, EndpointAction::Suspend).await?,
+        EndpointCommand::Suspend { target, force: true } => act(target, EndpointAction::ForceSuspend).await?,
+        EndpointCommand::Restart(target) => act(target, EndpointAction::Restart).await?,
+        EndpointCommand::Password { target, role, stdin } => {
+            return set_password(target, role, stdin, as_json).await;
+        }
+        EndpointCommand::Delete(EndpointTarget { name, client }) => {
+            controller(&client)
+                .await?
+                .1
+                .delete_endpoint(v1::EndpointRef { name: name.clone() })
+                .await
+                .map_err(told)?;
+            match as_json {
+                true => println!("{}", json!({ "deleted": name })),
+                false => eprintln!("endpoint {name} is deleted"),
+            }
+            return Ok(());
+        }
+    };
+    show(
+        &with_gateway(answer.map_err(told)?.into_inner(), &client),
+        as_json,
+    );
+    Ok(())
+}
+
+fn change(options: EndpointOptions, unset: Vec<String>) -> anyhow::Result<v1::EndpointChange> {
+    let pair = |setting: &String| {
+        let (name, value) = setting
+            .split_once('=')
+            .with_context(|| format!("--set {setting}: expected NAME=VALUE"))?;
+        anyhow::Ok((name.trim().to_owned(), value.trim().to_owned()))
+    };
+    let list = |items: Vec<String>, empty: &str| List {
+        items: if items == [empty] {
+            Vec::new()
+        } else {
+            items.iter().map(|item| item.trim().to_owned()).collect()
+        },
+    };
+    let cpus = options.cpus.map(|cpus| cpus.some());
+    ensure!(
+        cpus.flatten().is_none_or(|cpus| cpus >= 0.01),
+        "--cpus must be at least 0.01, or `none`"
+    );
+    let idle_policy = match options.idle_policy {
+        None => v1::IdlePolicy::Unspecified,
+        Some(IdlePolicy::Close) => v1::IdlePolicy::Close,
+        Some(IdlePolicy::Keep) => v1::IdlePolicy::Keep,
+        Some(IdlePolicy::Park) => v1::IdlePolicy::Park,
+    };
+    Ok(v1::EndpointChange {
+        idle_timeout_ms: options
+            .idle_timeout
+            .map(|timeout| timeout.some().map_or(0, |seconds| seconds.0.saturating_mul(1000))),
+        idle_policy: idle_policy.into(),
+        set: options.settings.iter().map(pair).collect::<Result<_, _>>()?,
+        unset,
+        memory_bytes: options
+            .memory
+            .map(|memory| memory.some().map_or(0, |bytes| bytes.0)),
+        cpu_millis: cpus.map(|cpus| cpus.map_or(0, |cpus| (cpus * 1000.0).round() as u32)),
+        pool_size: options.pool_size.map(|size| size.some().map_or(0, u32::from)),
+        allowed_networks: options.allow.map(|items| list(items, "all")),
+        custom_settings: options.custom_settings.map(|items| list(items, "none")),
+        admin_role: options.admin_role,
+    })
+}
+
+/// The gateway of a local tier is known even while a new leader has not heard from it.
+fn with_gateway(mut endpoint: v1::EndpointInfo, client: &ClientArgs) -> v1::EndpointInfo {
+    if endpoint.gateway.is_none() && client.connect.is_none() {
+        let layout = layout::directory(client.dir.as_deref()).and_then(|directory| layout::read(&directory));
+        let address = layout.ok().and_then(|layout| layout.gateway());
+        endpoint.gateway = address.map(|public_address| v1::GatewayInfo {
+            public_address,
+            ..Default::default()
+        });
+    }
+    endpoint
+}
+
+async fn get(controller: &mut Client, name: &str, client: &ClientArgs) -> anyhow::Result<v1::EndpointInfo> {
+    let found = controller
+        .get_endpoint(v1::EndpointRef {
+            name: name.to_owned(),
+        })
+        .await;
+    Ok(with_gateway(found.map_err(told)?.into_inner(), client))
+}
+
+async fn primary(client: &ClientArgs, branch: &str) -> anyhow::Result<v1::EndpointInfo> {
+    let (
+        Tier {
+            mut controller,
+            tenant,
+        },
+        name,
+    ) = tier_of(client, branch).await?;
+    let all = listing::endpoints(&mut controller, &tenant, &name)
+        .await
+        .map_err(told)?;
+    let primary = all
+        .into_iter()
+        .find(|endpoint| endpoint.mode() == EndpointMode::Primary);
+    let primary = primary.with_context(|| format!("branch {branch} has no primary endpoint: add one with `lakebed endpoint create NAME --branch {branch}`"))?;
+    Ok(with_gateway(primary, client))
+}
+
+/// The connection string of the primary endpoint of `BRANCH` or `TENANT/BRANCH`.
+#[allow(dead_code)]
+pub async fn connection_string(client: &ClientArgs, branch: &str) -> anyhow::Result<String> {
+    let endpoint = primary(client, branch).await?;
+    endpoints::connection_string(&endpoint, Login::admin(&endpoint)).context(NO_GATEWAY)
+}
+
+/// The connection string of a branch that was just created or changed, if it has one. That change has succeeded anyway.
+pub async fn connection_of(
+    controller: &mut Client,
+    branch: &v1::BranchInfo,
+    client: &ClientArgs,
+) -> Option<String> {
+    let endpoint = tokio::time::timeout(Duration::from_secs(5), get(controller, &branch.endpoint, client))
+        .await
+        .ok()?
+        .ok()?;
+    endpoints::connection_string(&endpoint, Login::admin(&endpoint))
+}
+
+/// Replaces this process by psql.
+pub async fn psql(args: PsqlArgs) -> anyhow::Result<()> {
+    let endpoint = match &args.endpoint {
+        Some(name) => get(&mut controller(&args.client).await?.1, name, &args.client).await?,
+        None => primary(&args.client, &args.branch).await?,
+    };
+    let admin = Login::admin(&endpoint);
+    let login = Login {
+        role: args.role.as_deref().unwrap_or(admin.role),
+        database: &args.database,
+        ..admin
+    };
+    let connection = endpoints::connection_string(&endpoint, login).context(NO_GATEWAY)?;
+    let run = |program: &std::path::Path| {
+        std::process::Command::new(program)
+            .arg("--dbname")
+            .arg(&connection)
+            .args(&args.arguments)
+            .exec()
+    };
+    let mut error = run("psql".as_ref());
+    if error.kind() == std::io::ErrorKind::NotFound {
+        error = run(&installed::default().join("psql"));
+    }
+    bail!("cannot run psql ({error}); install it, or connect to {connection}")
+}
+
+async fn set_password(
+    target: EndpointTarget,
+    role: Option<String>,
+    from_stdin: bool,
+    as_json: bool,
+) -> anyhow::Result<()> {
+    let password = if from_stdin {
+        read_password()?
+    } else {
+        endpoints::random_password()?
+    };
+    let (_, mut controller) = controller(&target.client).await?;
+    let endpoint = get(&mut controller, &target.name, &target.client).await?;
+    let admin = Login::admin(&endpoint);
+    let role = role.as_deref().unwrap_or(admin.role);
+    controller
+        .control_endpoint(endpoints::set_password(&target.name, role, &password))
+        .await
+        .map_err(told)?;
+    // One that the user chose is not echoed.
+    let shown = (!from_stdin).then_some(password.as_str());
+    let connection = endpoints::connection_string(
+        &endpoint,
+        Login {
+            role,
+            password: shown,
+            ..admin
+        },
+    );
+    match (as_json, &connection, shown) {
+        (true, ..) => println!(
+            "{}",
+            json!({ "role": role, "password": shown, "connection": connection })
+        ),
+        (false, Some(connection), _) => println!("connection: {connection}"),
+        (false, None, Some(password)) => println!("password: {password}"),
+        (false, None, None) => eprintln!("the password of {role} is set"),
+    }
+    Ok(())
+}
+
+fn read_password() -> anyhow::Result<String> {
+    use std::io::{BufRead, Read};
+    let mut line = String::new();
+    std::io::stdin()
+        .lock()
+        .take(MAX_PASSWORD_BYTES + 2)
+        .read_line(&mut line)
+        .context("cannot read the password")?;
+    let password = line.trim_end_matches(['\r', '\n']);
+    ensure!(
+        (1..=MAX_PASSWORD_BYTES as usize).contains(&password.len()),
+        "the password must have 1 to {MAX_PASSWORD_BYTES} bytes"
+    );
+    Ok(password.to_owned())
+}
+
+async fn list(client: &ClientArgs, branch: Option<String>, as_json: bool) -> anyhow::Result<()> {
+    let (mut controller, tenant, branch) = match branch {
+        Some(branch) => {
+            let (Tier { controller, tenant }, branch) = tier_of(client, &branch).await?;
+            (controller, tenant, branch)
+        }
+        None => {
+            let tenant = addresses(client)?.1.filter(|_| client.connect.is_some());
+            (
+                controller(client).await?.1,
+                tenant.unwrap_or_default(),
+                String::new(),
+            )
+        }
+    };
+    let all = listing::endpoints(&mut controller, &tenant, &branch)
+        .await
+        .map_err(told)?;
+    let mut out = table(&[
+        "NAME",
+        "BRANCH",
+        "MODE",
+        "STATE",
+        "AGENT",
+        "IDLE TIMEOUT",
+        "DETAIL",
+    ]);
+    for endpoint in all {
+        let endpoint = with_gateway(endpoint, client);
+        let row = json_of(&endpoint);
+        if as_json {
+            println!("{row}");
+            continue;
+        }
+        let status = endpoint.status.clone().unwrap_or_default();
+        let detail = status
+            .awake_because
+            .first()
+            .map_or(status.message.lines().next().unwrap_or("-"), String::as_str);
+        let text = |column: &str| row[column].as_str().unwrap_or("-").to_owned();
+        let branch = format!("{}/{}", endpoint.tenant_name, endpoint.branch);
+        out.add_row([
+            text("name"),
+            branch,
+            text("mode"),
+            text("state"),
+            text("agent"),
+            idle_timeout(&endpoint),
+            detail.to_owned(),
+        ]);
+    }
+    if !as_json {
+        println!("{out}");
+    }
+    Ok(())
+}
+
+fn idle_timeout(endpoint: &v1::EndpointInfo) -> String {
+    match endpoint
+        .options
+        .as_ref()
+        .map_or(0, |options| options.idle_timeout_ms)
+    {
+        0 => "none".to_owned(),
+        milliseconds => retention_text(Some(milliseconds.div_ceil(1000)), None),
+    }
+}
+
+/// `running` for `ENDPOINT_STATE_RUNNING`.
+fn word(constant: &str) -> String {
+    constant.rsplit('_').next().unwrap_or_default().to_lowercase()
+}
+
+/// One endpoint as JSON, with the field names of the HTTP API.
+fn json_of(endpoint: &v1::EndpointInfo) -> Value {
+    let (options, status) = (
+        endpoint.options.clone().unwrap_or_default(),
+        endpoint.status.clone().unwrap_or_default(),
+    );
+    let text = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let lsn = |lsn: u64| (lsn != 0).then(|| Lsn(lsn).to_string());
+    let admin = Login::admin(endpoint);
+    json!({
+        "name": endpoint.name,
+        "tenant": endpoint.tenant_name,
+        "branch": endpoint.branch,
+        "mode": word(endpoint.mode().as_str_name()),
+        "lsn": lsn(endpoint.lsn),
+        "connection": endpoints::connection_string(endpoint, admin),
+        "pooled_connection": endpoints::connection_string(endpoint, Login { pooled: true, ..admin }),
+        "idle_timeout_seconds": (options.idle_timeout_ms != 0).then_some(options.idle_timeout_ms.div_ceil(1000)),
+        "idle_policy": word(options.idle_policy().as_str_name()),
+        "settings": options.settings,
+        "memory_bytes": (options.memory_bytes != 0).then_some(options.memory_bytes),
+        "cpus": (options.cpu_millis != 0).then_some(f64::from(options.cpu_millis) / 1000.0),
+        "pool_size": (options.pool_size != 0).then_some(options.pool_size),
+        "allowed_networks": options.allowed_networks,
+        "custom_settings": options.custom_settings,
+        "admin_role": options.admin_role,
+        "agent": text(&endpoint.agent),
+        "state": if status.state() == EndpointState::Unspecified { "unknown".to_owned() } else { word(status.state().as_str_name()) },
+        "awake_because": status.awake_because,
+        "message": text(&status.message),
+        "notices": status.notices,
+        "connections": status.connections,
+        "starts": status.starts,
+        "started": (status.started_unix_micros != 0).then(|| rfc3339::format(status.started_unix_micros)),
+        "admin": text(&status.admin),
+        "replay_lsn": lsn(status.replay_lsn),
+        "lag_bytes": status.lag_bytes,
+        "lag_seconds": status.lag_seconds,
+    })
+}
+
+fn show(endpoint: &v1::EndpointInfo, as_json: bool) {
+    let row = json_of(endpoint);
+    if as_json {
+        println!("{row}");
+        return;
+    }
+    let (options, status) = (
+        endpoint.options.clone().unwrap_or_default(),
+        endpoint.status.clone().unwrap_or_default(),
+    );
+    let field = |key: &str| match &row[key] {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    };
+    let mut settings: Vec<String> = options
+        .settings
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    settings.sort();
+    let lag = status
+        .lag_bytes
+        .zip(status.lag_seconds)
+        .map(|(bytes, seconds)| format!("{}, {seconds:.3} s", HumanBytes(bytes)));
+    let lines = [
+        ("endpoint", field("name")),
+        ("branch", format!("{}/{}", endpoint.tenant_name, endpoint.branch)),
+        ("mode", format!("{} {}", field("mode"), field("lsn"))),
+        ("state", field("state")),
+        ("message", field("message")),
+        ("awake because", status.awake_because.join("; ")),
+        ("lag", lag.unwrap_or_default()),
+        ("agent", field("agent")),
+        (
+            "idle timeout",
+            format!("{}, policy {}", idle_timeout(endpoint), field("idle_policy")),
+        ),
+        ("settings", settings.join(", ")),
+        (
+            "memory",
+            row["memory_bytes"]
+                .as_u64()
+                .map(|bytes| HumanBytes(bytes).to_string())
+                .unwrap_or_default(),
+        ),
+        ("cpus", field("cpus")),
+        ("pool size", field("pool_size")),
+        ("allowed networks", options.allowed_networks.join(", ")),
+        ("custom settings", options.custom_settings.join(", ")),
+        ("connection", field("connection")),
+        ("pooled connection", field("pooled_connection")),
+    ];
+    for (label, value) in lines.iter().filter(|(_, value)| !value.is_empty()) {
+        println!("{label}: {}", value.trim_end());
+    }
+    for notice in status
+        .notices
+        .iter()
+        .map(String::as_str)
+        .chain(endpoint.gateway.is_none().then_some(NO_GATEWAY))
+    {
+        eprintln!("notice: {notice}");
+    }
+}

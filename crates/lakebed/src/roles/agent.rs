@@ -1,0 +1,113 @@
+//! `lakebed agent`.
+
+use std::fs::File;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use lakebed_admin::axum::Router;
+use lakebed_admin::{Health, telemetry};
+use lakebed_agent::computes::Common;
+use lakebed_agent::config::AgentConfig;
+use lakebed_agent::endpoints::Agent;
+use lakebed_fs::owner::owner_of;
+use lakebed_fs::{log_files, permissions};
+use lakebed_pghost::directory::check_compute_directory;
+use lakebed_placement::Name;
+use lakebed_proto::v1;
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use super::{any_local_port, read_config, say_ready, serve_admin, shutdown_on_signals};
+
+/// Runs until a signal.
+pub async fn run(path: &Path) -> anyhow::Result<()> {
+    let (node, config) = read_config::<AgentConfig>(path, "agent")?;
+    telemetry::init(node.log_format, "info")?;
+    ensure!(
+        !node.controllers.is_empty(),
+        "{}: set `controllers` in [node]",
+        path.display()
+    );
+    ensure!(
+        node.advertise.is_some() || !config.listen.ip().is_unspecified(),
+        "{}: `listen` is a wildcard address, so set `advertise` in [node]",
+        path.display()
+    );
+    let name = match &config.name {
+        Some(name) => name
+            .parse::<Name>()
+            .with_context(|| format!("{}: `name`", path.display()))?,
+        None => Name::similar_to(
+            &std::fs::read_to_string("/proc/sys/kernel/hostname")
+                .context("cannot read the host name; set `name`")?,
+        ),
+    };
+    let shutdown = shutdown_on_signals()?;
+    let home = std::path::absolute(&config.data_dir)?;
+    let _lock = take_directory(&home, &config.run_as)?;
+    let listener = TcpListener::bind(config.listen).await;
+    let listener = listener.with_context(|| {
+        format!(
+            "cannot listen on {}: choose another address for `listen`",
+            config.listen
+        )
+    })?;
+    let address = listener.local_addr()?;
+    let info = v1::AgentInfo {
+        name: name.into(),
+        address: node.advertise.clone().unwrap_or_else(|| address.to_string()),
+        zone: node.zone()?,
+        version: env!("LAKEBED_VERSION").to_owned(),
+        max_computes: config.max_computes.get(),
+        ..Default::default()
+    };
+    let common = Common {
+        controller: node.controllers.join(","),
+        directory: home.join("computes"),
+        logs: home.join("log"),
+        pg_bin: config.pg_bin,
+        run_as: config.run_as,
+        shim: None,
+        local_cache_bytes: config.local_cache_bytes.map(u64::from),
+        settings: config.settings,
+    };
+    let (agent, serving) = (Agent::new(info, common)?, CancellationToken::new());
+    tokio::spawn(log_files::bound(home.join("log"), serving.clone()));
+    let mut registry = Registry::default();
+    agent.register_metrics(&mut registry);
+    let (health, status) = (agent.clone(), agent.clone());
+    let source = (
+        move || Health::from(health.trouble()),
+        move || status.status_json(),
+    );
+    let admin = config.admin_listen.unwrap_or_else(any_local_port);
+    let admin = serve_admin(admin, source, registry, Router::new(), serving.clone()).await?;
+    let mut served = tokio::spawn(agent.clone().serve(listener, false));
+    say_ready(address, admin);
+    let result = tokio::select! {
+        result = &mut served => result?,
+        () = shutdown.cancelled() => Ok(()),
+    };
+    agent.stop().await;
+    serving.cancel();
+    result
+}
+
+fn take_directory(home: &Path, run_as: &str) -> anyhow::Result<File> {
+    let (computes, owner) = (home.join("computes"), owner_of(run_as)?);
+    // As long as the hash that stands for a long name.
+    check_compute_directory(&computes.join("@123456789abc"), u16::MAX)?;
+    permissions::create_traversable(&computes)?;
+    permissions::check_reachable(&computes, run_as, owner)?;
+    std::fs::create_dir_all(home.join("log"))
+        .with_context(|| format!("cannot write to {}", home.display()))?;
+    let lock =
+        File::create(home.join("lock")).with_context(|| format!("cannot write to {}", home.display()))?;
+    ensure!(
+        lock.try_lock().is_ok(),
+        "{} is in use by another agent",
+        home.display()
+    );
+    Ok(lock)
+}

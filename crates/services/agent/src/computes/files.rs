@@ -1,0 +1,103 @@
+//! What computes leave on the disk.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use lakebed_fs::discard::{self, DISCARDED, discard};
+use lakebed_pghost::directory::wait_for_predecessor;
+
+/// Has the rest deleted of what was discarded before this program ended the last time, also of branches that are gone.
+pub(super) fn empty_bins(directory: &Path) -> io::Result<()> {
+    if !directory.exists() {
+        return Ok(());
+    }
+    let mut bins = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let bin = entry?.path().join(DISCARDED);
+        if bin.exists() {
+            bins.push(bin);
+        }
+    }
+    discard::empty(bins)
+}
+
+/// Removes what a compute that has ended left, but for the log of its Postgres: everything else is in the tier. It is out of the way
+/// when this returns, and deleted soon.
+pub(super) async fn clear(directory: &Path) -> anyhow::Result<()> {
+    if !directory.exists() {
+        return Ok(());
+    }
+    wait_for_predecessor(&directory.join("data")).await?;
+    let bin = directory.join(DISCARDED);
+    let mut left = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        let is_log = || {
+            path.file_name()
+                .is_some_and(|name| name.to_string_lossy().starts_with("postgres.log"))
+        };
+        if path != bin && !is_log() {
+            left.push(path);
+        }
+    }
+    Ok(discard(&left, &bin)?)
+}
+
+/// Removes the entries of `directory` that `is_unused` and have not changed for `age`.
+pub(super) fn remove_old(
+    directory: &Path,
+    age: Duration,
+    is_unused: impl Fn(&Path) -> bool,
+) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let (path, metadata) = entry.and_then(|entry| Ok((entry.path(), entry.metadata()?)))?;
+        if metadata
+            .modified()?
+            .elapsed()
+            .is_ok_and(|unchanged| unchanged > age)
+            && is_unused(&path)
+        {
+            if metadata.is_dir() {
+                fs::remove_dir_all(&path)?
+            } else {
+                fs::remove_file(&path)?
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn of_a_compute_that_was_stopped_the_log_of_postgres_stays() {
+        let home = std::env::temp_dir().join(format!("lakebed-stopped-{}", std::process::id()));
+        let (compute, elsewhere) = (home.join("side"), home.join("elsewhere"));
+        for directory in [
+            &compute.join("data/pg_tblspc"),
+            &compute.join("tablespaces/1"),
+            &elsewhere,
+        ] {
+            fs::create_dir_all(directory).unwrap();
+        }
+        std::os::unix::fs::symlink(&elsewhere, compute.join("data/pg_tblspc/1")).unwrap();
+        for file in ["postgres.log", "postgres.log.1", "lock", "data/PG_VERSION"] {
+            fs::write(compute.join(file), "1").unwrap();
+        }
+        for _ in 0..2 {
+            clear(&compute).await.unwrap();
+            let left = fs::read_dir(&compute).unwrap();
+            let mut left: Vec<_> = left.map(|entry| entry.unwrap().file_name()).collect();
+            // Until its thread is through.
+            left.retain(|name| name != DISCARDED);
+            left.sort();
+            assert_eq!(left, ["postgres.log", "postgres.log.1"]);
+        }
+        assert!(elsewhere.exists());
+        clear(&home.join("never-started")).await.unwrap();
+        fs::remove_dir_all(home).unwrap();
+    }
+}

@@ -1,0 +1,406 @@
+//! The agent: it runs the endpoints that the controllers assign to it.
+//!
+//! A gateway's first connection wakes an endpoint, after the controllers have confirmed that it is this agent's. From then on
+//! a task watches it (`run`), and suspends it with the consent of the gateways (`suspend`).
+
+mod controllers;
+mod heartbeat;
+mod idle;
+mod monitor;
+mod pooler;
+mod run;
+mod service;
+mod supervisor;
+mod suspend;
+mod tunnel;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use lakebed_fs::owner::{Owner, owner_of};
+use lakebed_proto::v1::{self, ComputeState, EndpointState};
+use lakebed_transport::Backoff;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+use crate::computes::{Common, Computes, Key, Process, Wanted};
+use crate::lock;
+use crate::target::Target;
+use controllers::Controllers;
+use monitor::Roles;
+use run::Run;
+
+/// How long a wake waits for another writer of the branch to go, such as a compute that is still stopping.
+const IN_USE_TIME: Duration = Duration::from_secs(5);
+/// A compute that fails sooner after its start counts as failing repeatedly.
+const STEADY: Duration = Duration::from_secs(60);
+/// After this many such failures, only a connection starts the compute again.
+const MAX_QUICK_FAILURES: u32 = 3;
+/// Pause before an endpoint that is always on is started again after a failure.
+const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+/// A suspended endpoint is forgotten after this long, and a failed one is no longer reported as failed.
+const SLOT_MEMORY: Duration = Duration::from_secs(7 * 86_400);
+
+/// One endpoint on this agent.
+#[derive(Default)]
+struct Slot {
+    /// Held to start, suspend or attach to the compute.
+    changing: tokio::sync::Mutex<()>,
+    state: Mutex<SlotState>,
+}
+
+#[derive(Default)]
+struct SlotState {
+    run: Option<Arc<Run>>,
+    starting: bool,
+    failure: Option<(Instant, Status)>,
+    quick_failures: u32,
+    starts: u64,
+    /// The verifiers at the last suspension, with the endpoint's ID and generation then.
+    snapshot: Option<((u64, u64), Roles)>,
+    changed: Option<Instant>,
+}
+
+impl Slot {
+    /// Its compute, unless that has exited.
+    fn run(&self) -> Option<Arc<Run>> {
+        lock(&self.state)
+            .run
+            .clone()
+            .filter(|run| !run.process.ended.is_cancelled())
+    }
+
+    fn status(&self) -> v1::EndpointStatus {
+        let (run, state) = (self.run(), lock(&self.state));
+        let of = |state: EndpointState| v1::EndpointStatus {
+            state: state.into(),
+            ..Default::default()
+        };
+        let status = match (run, &state.failure) {
+            (Some(run), _) => run.status(),
+            _ if state.starting => of(EndpointState::Starting),
+            (None, Some((_, failure))) => v1::EndpointStatus {
+                message: failure.message().to_owned(),
+                ..of(EndpointState::Failed)
+            },
+            (None, None) => of(EndpointState::Suspended),
+        };
+        v1::EndpointStatus {
+            starts: state.starts,
+            ..status
+        }
+    }
+}
+
+#[derive(Default)]
+struct Metrics {
+    starts: Counter,
+    failures: Counter,
+    suspensions: Counter,
+    running: Gauge,
+}
+
+/// See the module header.
+pub struct Agent {
+    info: v1::AgentInfo,
+    owner: Owner,
+    computes: Computes,
+    controllers: Controllers,
+    slots: Mutex<BTreeMap<String, Arc<Slot>>>,
+    metrics: Metrics,
+    /// Why the last heartbeat failed.
+    trouble: Mutex<Option<String>>,
+    /// Random; tells this process from another of the same name.
+    process: u64,
+    /// No compute is started any more.
+    stopping: CancellationToken,
+    /// All computes have stopped.
+    stopped: CancellationToken,
+}
+
+impl Agent {
+    /// An agent that runs nothing and has not registered yet.
+    ///
+    /// # Errors
+    /// The user of Postgres does not exist.
+    pub fn new(info: v1::AgentInfo, common: Common) -> anyhow::Result<Arc<Agent>> {
+        Ok(Arc::new(Agent {
+            info,
+            owner: owner_of(&common.run_as)?,
+            controllers: Controllers::new(common.controller.split(',').map(str::to_owned).collect()),
+            computes: Computes::new(common),
+            slots: Mutex::default(),
+            metrics: Metrics::default(),
+            trouble: Mutex::new(Some("it has not registered with the controllers yet".to_owned())),
+            process: lakebed_control_client::random::number()?,
+            stopping: CancellationToken::new(),
+            stopped: CancellationToken::new(),
+        }))
+    }
+
+    /// Adds its counters to a registry.
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        let (metrics, registry) = (&self.metrics, registry.sub_registry_with_prefix("lakebed_agent"));
+        registry.register("starts", "Computes started for endpoints", metrics.starts.clone());
+        registry.register(
+            "failures",
+            "Computes of endpoints that failed to start or exited by themselves",
+            metrics.failures.clone(),
+        );
+        registry.register("suspensions", "Endpoints suspended", metrics.suspensions.clone());
+        registry.register(
+            "running_endpoints",
+            "Endpoints whose computes are running",
+            metrics.running.clone(),
+        );
+    }
+
+    /// Why it cannot start computes; none while it can.
+    pub fn trouble(&self) -> Option<String> {
+        lock(&self.trouble).clone()
+    }
+
+    /// What `/v1/status` shows.
+    pub fn status_json(&self) -> serde_json::Value {
+        let describe = |(name, slot): (String, Arc<Slot>)| {
+            let status = slot.status();
+            let state = status
+                .state()
+                .as_str_name()
+                .trim_start_matches("ENDPOINT_STATE_")
+                .to_lowercase();
+            serde_json::json!({ "name": name, "state": state, "starts": status.starts, "awake_because": status.awake_because, "message": status.message })
+        };
+        let endpoints: Vec<_> = self.slots().into_iter().map(describe).collect();
+        serde_json::json!({ "role": "agent", "name": self.info.name, "problem": self.trouble(), "endpoints": endpoints })
+    }
+
+    /// Stops all computes, then tells the controllers, which start the endpoints that were running on other agents.
+    pub async fn stop(&self) {
+        self.stopping.cancel();
+        let running = self.reports();
+        let stop = async |(_, slot): (String, Arc<Slot>)| {
+            let _changing = slot.changing.lock().await;
+            self.stop_run(&slot).await;
+        };
+        futures::future::join_all(self.slots().into_iter().map(stop)).await;
+        self.computes.stop_all().await;
+        self.stopped.cancel();
+        self.say_goodbye(running).await;
+    }
+
+    fn slots(&self) -> Vec<(String, Arc<Slot>)> {
+        lock(&self.slots)
+            .iter()
+            .map(|(name, slot)| (name.clone(), slot.clone()))
+            .collect()
+    }
+
+    fn known(&self, name: &str) -> Option<Arc<Slot>> {
+        lock(&self.slots).get(name).cloned()
+    }
+
+    fn slot(&self, name: &str) -> Arc<Slot> {
+        lock(&self.slots).entry(name.to_owned()).or_default().clone()
+    }
+
+    /// Drops the slots that nobody uses and that hold nothing worth keeping.
+    fn forget_slots(&self) {
+        lock(&self.slots).retain(|_, slot| {
+            let state = lock(&slot.state);
+            Arc::strong_count(slot) > 1
+                || state.run.is_some()
+                || state.changed.is_some_and(|at| at.elapsed() < SLOT_MEMORY)
+        });
+    }
+
+    /// Wakes an endpoint if necessary, and calls `then` while it cannot be suspended. Concurrent wakes share one start.
+    async fn wake<T: Send + 'static>(
+        self: &Arc<Self>,
+        name: &str,
+        then: impl FnOnce(Arc<Run>) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let (agent, name, asked) = (self.clone(), name.to_owned(), Instant::now());
+        detached(async move {
+            let slot = agent.slot(&name);
+            let _changing = slot.changing.lock().await;
+            if let Some((_, failure)) = lock(&slot.state).failure.clone().filter(|(at, _)| *at > asked) {
+                return Err(failure);
+            }
+            Ok(then(agent.ensure_running(&name, &slot, None).await?))
+        })
+        .await
+    }
+
+    /// The caller holds `slot.changing`.
+    async fn ensure_running(
+        self: &Arc<Self>,
+        name: &str,
+        slot: &Arc<Slot>,
+        by_hand: Option<Wanted>,
+    ) -> Result<Arc<Run>, Status> {
+        if self.stopping.is_cancelled() {
+            return Err(Status::failed_precondition(format!(
+                "agent {} is stopping",
+                self.info.name
+            )));
+        }
+        if let Some(run) = slot.run() {
+            return Ok(run);
+        }
+        self.stop_run(slot).await;
+        let started = async {
+            let endpoint = self.claim(name).await?;
+            lock(&slot.state).starting = true;
+            let target = Target::new(&endpoint.tenant_name, &endpoint.branch);
+            let process = self.computes.start(&target, Some(&endpoint), by_hand).await;
+            let process = process.map_err(|status| Status::aborted(status.message()))?;
+            Ok::<_, Status>(self.watch(slot, endpoint, process).await)
+        };
+        let started = started.await;
+        let mut state = lock(&slot.state);
+        state.starting = false;
+        if let Some(status) = started
+            .as_ref()
+            .err()
+            .filter(|status| status.code() == Code::Aborted)
+        {
+            tracing::warn!(
+                endpoint = name,
+                error = status.message(),
+                "cannot start the endpoint"
+            );
+            self.metrics.failures.inc();
+            (state.failure, state.changed) = (Some((Instant::now(), status.clone())), Some(Instant::now()));
+        }
+        started
+    }
+
+    async fn claim(&self, name: &str) -> Result<v1::EndpointInfo, Status> {
+        let (deadline, mut backoff) = (
+            Instant::now() + IN_USE_TIME,
+            Backoff::new(Duration::from_millis(10), Duration::from_millis(250)),
+        );
+        loop {
+            let status = match self.controllers.claim(name, &self.info.name, false).await {
+                Err(status) if status.code() == Code::Aborted => status,
+                claimed => return claimed,
+            };
+            // The writer may be a compute of this agent that was started by hand while no controller answered.
+            let endpoint = self.controllers.resolve(name).await?;
+            if self.computes.has(&Key::of(&endpoint)) {
+                return Ok(endpoint);
+            }
+            if Instant::now() > deadline {
+                return Err(status);
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Makes a compute that runs the endpoint's. The caller holds `slot.changing`.
+    async fn watch(
+        self: &Arc<Self>,
+        slot: &Arc<Slot>,
+        endpoint: v1::EndpointInfo,
+        process: Arc<Process>,
+    ) -> Arc<Run> {
+        tracing::info!(endpoint = endpoint.name, port = process.port, "endpoint started");
+        let run = Run::start(endpoint, process, self.owner).await;
+        self.metrics.starts.inc();
+        self.metrics.running.inc();
+        let mut state = lock(&slot.state);
+        (state.run, state.failure, state.snapshot) = (Some(run.clone()), None, None);
+        state.starts += 1;
+        self.spawn_watcher(slot.clone(), run.clone());
+        run
+    }
+
+    /// Not `async`, because the task may start the next compute, which leads back here.
+    fn spawn_watcher(self: &Arc<Self>, slot: Arc<Slot>, run: Arc<Run>) {
+        let agent = self.clone();
+        tokio::spawn(async move {
+            while run.wait_until_idle().await {
+                let _changing = slot.changing.lock().await;
+                if run.is_idle() {
+                    let _ = agent.suspend(&slot, &run).await;
+                }
+            }
+            agent.after_exit(&slot, &run).await;
+        });
+    }
+
+    /// Cleans up after a compute that the agent did not stop, and starts the next if it crashed.
+    async fn after_exit(self: &Arc<Self>, slot: &Arc<Slot>, run: &Arc<Run>) {
+        let _changing = slot.changing.lock().await;
+        if !lock(&slot.state)
+            .run
+            .as_ref()
+            .is_some_and(|current| Arc::ptr_eq(current, run))
+        {
+            return;
+        }
+        self.detach_run(slot).await;
+        let (info, name) = (run.process.info(), run.endpoint().name);
+        if info.state() != ComputeState::Failed {
+            return;
+        }
+        tracing::warn!(
+            endpoint = name,
+            error = info.message,
+            "the endpoint's compute exited"
+        );
+        self.metrics.failures.inc();
+        let quick_failures = {
+            let mut state = lock(&slot.state);
+            state.failure = Some((run.started, Status::aborted(info.message)));
+            state.quick_failures = if run.started.elapsed() < STEADY {
+                state.quick_failures + 1
+            } else {
+                0
+            };
+            state.quick_failures
+        };
+        if quick_failures <= MAX_QUICK_FAILURES && !run.process.is_pinned() {
+            let restarted = self.ensure_running(&name, slot, None).await;
+            if restarted.is_err_and(|status| status.code() == Code::NotFound) {
+                lock(&slot.state).failure = None;
+                self.computes.stop(&run.process.key, Some(&run.process)).await;
+            }
+        }
+    }
+
+    /// Ends the gateways' streams and the pooler, and leaves the compute as it is. The caller holds `slot.changing`.
+    async fn detach_run(&self, slot: &Slot) -> Option<Arc<Run>> {
+        let run = lock(&slot.state).run.take()?;
+        lock(&slot.state).changed = Some(Instant::now());
+        self.metrics.running.dec();
+        run.end().await;
+        Some(run)
+    }
+
+    /// Stops the compute, whatever its sessions do. The caller holds `slot.changing`.
+    async fn stop_run(&self, slot: &Slot) {
+        let Some(run) = lock(&slot.state).run.clone() else {
+            return;
+        };
+        // Postgres goes first, so that clients get its own message.
+        if !run.process.ended.is_cancelled() {
+            self.computes.stop(&run.process.key, Some(&run.process)).await;
+        }
+        self.detach_run(slot).await;
+    }
+}
+
+/// Runs to its end even if the caller goes away: a half-started compute would be nobody's.
+async fn detached<T: Send + 'static>(
+    work: impl Future<Output = Result<T, Status>> + Send + 'static,
+) -> Result<T, Status> {
+    tokio::spawn(work)
+        .await
+        .map_err(|error| Status::internal(error.to_string()))?
+}

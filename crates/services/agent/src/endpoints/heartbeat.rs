@@ -1,0 +1,147 @@
+//! Heartbeats. They report the endpoints' status, and their answers say what to start, change and give up.
+//!
+//! An agent that reaches no controller keeps its computes. If they were moved meanwhile, their successors fence them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lakebed_proto::v1::{self, EndpointState};
+use tonic::Status;
+
+use super::{Agent, FAILURE_PAUSE, Slot};
+use crate::endpoints::run::Run;
+use crate::lock;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const RETRY: Duration = Duration::from_millis(200);
+const SWEEP: Duration = Duration::from_secs(3600);
+
+impl Agent {
+    pub(super) fn reports(&self) -> Vec<v1::EndpointReport> {
+        let all = self.slots().into_iter().map(|(name, slot)| (name, slot.status()));
+        let active = all.filter(|(_, status)| status.state() != EndpointState::Suspended);
+        active
+            .map(|(name, status)| v1::EndpointReport {
+                name,
+                status: Some(status),
+            })
+            .collect()
+    }
+
+    async fn register(
+        &self,
+        endpoints: Vec<v1::EndpointReport>,
+        stopping: bool,
+    ) -> Result<v1::RegisterAgentResponse, Status> {
+        let request = v1::RegisterAgentRequest {
+            agent: Some(self.info.clone()),
+            process: self.process,
+            endpoints,
+            stopping,
+        };
+        self.controllers
+            .call(async |mut client| client.register_agent(request).await)
+            .await
+    }
+
+    pub(super) async fn say_goodbye(&self, running: Vec<v1::EndpointReport>) {
+        // Without it, the controllers notice the silence.
+        let _ = self.register(running, true).await;
+    }
+
+    /// Sends heartbeats until the agent has stopped.
+    pub(super) async fn send_heartbeats(self: Arc<Self>) {
+        let (mut cluster, mut swept) = (String::new(), Instant::now());
+        loop {
+            // Only these may be given up: a compute that starts later is not covered by the answer.
+            let before: Vec<_> = self
+                .slots()
+                .into_iter()
+                .map(|(name, slot)| (name, slot.run(), slot))
+                .collect();
+            let reports = self.reports();
+            let reported: Vec<String> = reports.iter().map(|report| report.name.clone()).collect();
+            let answer = self.register(reports, false).await.and_then(|answer| {
+                match cluster.is_empty() || answer.cluster == cluster || before.iter().all(|(_, run, _)| run.is_none()) {
+                    true => Ok(answer),
+                    false => Err(Status::failed_precondition("the controllers are not those of this agent's running computes; see `lakebed status`")),
+                }
+            });
+            let trouble = answer.as_ref().err().map(|status| status.message().to_owned());
+            if std::mem::replace(&mut *lock(&self.trouble), trouble.clone()) != trouble {
+                match &trouble {
+                    Some(error) => tracing::warn!(error, "cannot register with the controllers; retrying"),
+                    None => tracing::info!("registered with the controllers"),
+                }
+            }
+            if let Ok(answer) = answer {
+                cluster.clone_from(&answer.cluster);
+                for (name, run, slot) in before.into_iter().filter(|(name, ..)| reported.contains(name)) {
+                    self.reconcile(
+                        slot,
+                        run,
+                        answer.endpoints.iter().find(|endpoint| endpoint.name == name),
+                    );
+                }
+                answer.start.into_iter().for_each(|name| self.start_due(name));
+            }
+            self.forget_slots();
+            if swept.elapsed() > SWEEP {
+                swept = Instant::now();
+                if let Err(error) = tokio::task::block_in_place(|| self.computes.sweep()) {
+                    tracing::warn!(%error, "cannot remove the files of old computes");
+                }
+            }
+            tokio::time::sleep(if trouble.is_some() { RETRY } else { INTERVAL }).await;
+        }
+    }
+
+    /// Follows what the controllers say of a reported endpoint; none if it is no longer this agent's.
+    fn reconcile(
+        self: &Arc<Self>,
+        slot: Arc<Slot>,
+        run: Option<Arc<Run>>,
+        endpoint: Option<&v1::EndpointInfo>,
+    ) {
+        let Some(run) = run else {
+            lock(&slot.state).failure.take_if(|_| endpoint.is_none());
+            return;
+        };
+        if let Some(endpoint) = endpoint.filter(|endpoint| run.serves(endpoint)) {
+            return run.update(endpoint);
+        }
+        let agent = self.clone();
+        tokio::spawn(async move {
+            // Whoever holds the lock is followed by the next heartbeat.
+            let Ok(_changing) = slot.changing.try_lock() else {
+                return;
+            };
+            if slot.run().is_some_and(|current| Arc::ptr_eq(&current, &run)) {
+                tracing::info!(
+                    endpoint = run.endpoint().name,
+                    "the endpoint was deleted or moved"
+                );
+                match run.process.is_pinned() {
+                    true => drop(agent.detach_run(&slot).await),
+                    false => agent.stop_run(&slot).await,
+                }
+            }
+        });
+    }
+
+    fn start_due(self: &Arc<Self>, name: String) {
+        let (agent, slot) = (self.clone(), self.slot(&name));
+        let state = lock(&slot.state);
+        if state.run.is_some()
+            || state.failure.is_some() && state.changed.is_some_and(|at| at.elapsed() < FAILURE_PAUSE)
+        {
+            return;
+        }
+        drop(state);
+        tokio::spawn(async move {
+            if let Ok(_changing) = slot.changing.try_lock() {
+                let _ = agent.ensure_running(&name, &slot, None).await;
+            }
+        });
+    }
+}

@@ -1,0 +1,213 @@
+//! The agent's own session in a compute.
+//!
+//! It lasts only moments, because a permanent one would block `DROP DATABASE` and `CREATE DATABASE ... TEMPLATE`.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, anyhow, ensure};
+use lakebed_fs::owner::Owner;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use rustix::process::Uid;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Config, NoTls};
+
+use super::idle::{Backend, Observation};
+
+/// Limit on logging in and one request.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Limit on a password change, whose commit may wait for storage.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A session serves the requests of this long, so that a burst of logins needs only one.
+const LIFETIME: Duration = Duration::from_secs(1);
+/// The most roles that are read at once.
+const MAX_ROLES: i64 = 10_000;
+/// Role and database settings must not change what the agent's queries do.
+const OPTIONS: &str = "-c search_path=pg_catalog -c statement_timeout=30s -c default_transaction_read_only=off \
+                       -c default_transaction_isolation=read\\ committed -c log_statement=none";
+
+const BACKENDS: &str = "
+    select pid, coalesce(backend_type, ''), coalesce(state, ''), coalesce(usename::text, ''),
+           coalesce(extract(epoch from clock_timestamp() - coalesce(state_change, backend_start)), 0)::float8,
+           pid in (select pid from pg_locks where locktype = 'advisory' and pid is not null)
+    from pg_stat_activity
+    where pid <> pg_backend_pid() and (application_name = 'lakebed' and client_port = -1) is not true";
+const TOTALS: &str = "
+    select (select coalesce(sum(sessions), 0) from pg_stat_database)::int8,
+           not pg_is_in_recovery() and current_setting('max_logical_replication_workers')::int > 0
+               and exists (select from pg_subscription where subenabled),
+           coalesce(current_setting('cron.launch_active_jobs', true), 'on') <> 'off'";
+const ROLES: &str = "
+    select rolname::text, rolpassword, nullif(rolvaliduntil, 'infinity')
+    from pg_authid
+    where rolcanlogin and rolpassword is not null and coalesce(rolvaliduntil > now(), true) and ($1 = '' or rolname = $1::name)
+    limit $2";
+
+/// The stored passwords of roles that may log in, with their expiry.
+pub(super) type Roles = BTreeMap<String, (String, Option<SystemTime>)>;
+
+pub(super) struct Monitor {
+    directory: PathBuf,
+    port: u16,
+    owner: Owner,
+    session: Arc<tokio::sync::Mutex<Option<Arc<Client>>>>,
+    logins: AtomicI64,
+}
+
+impl Monitor {
+    pub fn new(directory: PathBuf, port: u16, owner: Owner) -> Monitor {
+        Monitor {
+            directory,
+            port,
+            owner,
+            session: Arc::default(),
+            logins: AtomicI64::new(0),
+        }
+    }
+
+    async fn session(&self, role: &str) -> anyhow::Result<Arc<Client>> {
+        let mut session = self.session.lock().await;
+        if let Some(client) = session.as_ref().filter(|client| !client.is_closed()) {
+            return Ok(client.clone());
+        }
+        let client = match self.log_in(role, "postgres").await {
+            Err(error) if code(&error) == Some(&SqlState::INVALID_CATALOG_NAME) => {
+                self.log_in(role, "template1").await
+            }
+            result => result,
+        };
+        let client = client.with_context(|| format!("the agent cannot log in as {role}"))?;
+        self.logins.fetch_add(1, Ordering::Relaxed);
+        let (client, shared) = (session.insert(Arc::new(client)).clone(), self.session.clone());
+        tokio::spawn(async move {
+            tokio::time::sleep(LIFETIME).await;
+            shared.lock().await.take();
+        });
+        Ok(client)
+    }
+
+    async fn log_in(&self, role: &str, database: &str) -> anyhow::Result<Client> {
+        let mut config = Config::new();
+        config
+            .user(role)
+            .dbname(database)
+            .application_name("lakebed")
+            .options(OPTIONS);
+        let (socket, owner) = (self.directory.join(format!(".s.PGSQL.{}", self.port)), self.owner);
+        let refusal = match start(&config, UnixStream::connect(&socket).await?).await {
+            Ok(client) => return Ok(client),
+            Err(error) => error,
+        };
+        // `peer` authentication looks at the user who connected.
+        if let Some((uid, _)) = owner {
+            let stream = tokio::task::spawn_blocking(move || connect_as(uid, socket)).await??;
+            stream.set_nonblocking(true)?;
+            return start(&config, UnixStream::from_std(stream)?).await;
+        }
+        Err(refusal)
+    }
+
+    async fn request<T>(
+        &self,
+        role: &str,
+        timeout: Duration,
+        request: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let answer = async { request(&*self.session(role).await?).await };
+        tokio::time::timeout(timeout, answer)
+            .await
+            .map_err(|_| anyhow!("Postgres did not answer the agent within {timeout:?}"))?
+    }
+
+    pub async fn observe(&self, role: &str) -> anyhow::Result<Observation> {
+        self.request(role, TIMEOUT, async |client| {
+            let (backends, totals) =
+                tokio::try_join!(client.query_typed(BACKENDS, &[]), client.query_typed(TOTALS, &[]))?;
+            let totals = totals.first().context("no statistics")?;
+            let backend = |row: &tokio_postgres::Row| {
+                anyhow::Ok(Backend {
+                    pid: row.try_get::<_, i32>(0)?.try_into()?,
+                    kind: row.try_get(1)?,
+                    state: row.try_get(2)?,
+                    role: row.try_get(3)?,
+                    quiet: Duration::try_from_secs_f64(row.try_get(4)?).unwrap_or_default(),
+                    has_advisory_lock: row.try_get(5)?,
+                })
+            };
+            Ok(Observation {
+                backends: backends.iter().map(backend).collect::<Result<_, _>>()?,
+                sessions: totals.try_get::<_, i64>(0)? - self.logins.load(Ordering::Relaxed),
+                subscribes: totals.try_get(1)?,
+                schedules: totals.try_get(2)?,
+            })
+        })
+        .await
+    }
+
+    /// The password of one role, or of all if `wanted` is empty.
+    pub async fn roles(&self, role: &str, wanted: &str) -> anyhow::Result<Roles> {
+        self.request(role, TIMEOUT, async |client| {
+            let rows = client
+                .query_typed(ROLES, &[(&wanted, Type::TEXT), (&(MAX_ROLES + 1), Type::INT8)])
+                .await?;
+            ensure!(
+                rows.len() as i64 <= MAX_ROLES,
+                "more than {MAX_ROLES} roles have passwords"
+            );
+            rows.iter()
+                .map(|row| Ok((row.try_get(0)?, (row.try_get(1)?, row.try_get(2)?))))
+                .collect()
+        })
+        .await
+    }
+
+    pub async fn set_password(&self, role: &str, of: &str, verifier: &str) -> anyhow::Result<()> {
+        let statement = format!(
+            "alter role {} password {}",
+            escape_identifier(of),
+            escape_literal(verifier)
+        );
+        self.request(role, WRITE_TIMEOUT, async |client| {
+            Ok(client.batch_execute(&statement).await?)
+        })
+        .await
+    }
+}
+
+fn code(error: &anyhow::Error) -> Option<&SqlState> {
+    error.downcast_ref::<tokio_postgres::Error>()?.code()
+}
+
+/// Logs in at a loopback port.
+pub(super) async fn log_in_at(config: &Config, port: u16) -> anyhow::Result<Client> {
+    start(config, TcpStream::connect(("127.0.0.1", port)).await?).await
+}
+
+/// The connection ends when the client is dropped.
+async fn start(
+    config: &Config,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> anyhow::Result<Client> {
+    let (client, connection) = config.connect_raw(stream, NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
+}
+
+/// Linux keeps credentials for each thread, so a thread of its own can take those of another user.
+fn connect_as(uid: u32, socket: PathBuf) -> io::Result<std::os::unix::net::UnixStream> {
+    let connect = move || {
+        rustix::thread::set_thread_uid(Uid::from_raw(uid))?;
+        std::os::unix::net::UnixStream::connect(socket)
+    };
+    let thread = std::thread::Builder::new().spawn(connect)?;
+    thread
+        .join()
+        .map_err(|_| io::Error::other("the connecting thread panicked"))?
+}

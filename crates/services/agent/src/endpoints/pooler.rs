@@ -1,0 +1,259 @@
+//! PgBouncer beside a compute, in transaction mode.
+//!
+//! Its password file is a copy of `pg_authid`, brought up to date before each login. `auth_query` would need a role that may
+//! log in over TCP without a password.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use lakebed_control_client::endpoint::random_password;
+use lakebed_fs::atomic;
+use lakebed_fs::owner::{Owner, give};
+use tokio::process::{Child, Command};
+use tokio_postgres::{Client, Config, SimpleQueryMessage};
+
+use super::monitor::{Roles, log_in_at};
+use crate::child::last_message;
+use crate::computes::Process;
+use crate::ports::Reservation;
+use crate::spawner::spawn;
+
+/// Limit on its start, and on one command.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Postgres reserves role names that begin with `pg_`, so this is nobody else's.
+const ADMIN: &str = "pg_lakebed_agent";
+const MAX_CLIENTS: u32 = 10_000;
+
+pub(super) struct Pooler {
+    pub port: u16,
+    size: u32,
+    roles: Roles,
+    files: Files,
+    child: Child,
+}
+
+struct Files {
+    directory: PathBuf,
+    owner: Owner,
+    server_port: u16,
+    password: String,
+    /// PgBouncer 1.21 and later keep track of prepared statements.
+    prepares: bool,
+}
+
+fn program() -> anyhow::Result<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut candidates = std::env::split_paths(&path)
+        .chain(["/usr/sbin".into()])
+        .map(|directory| directory.join("pgbouncer"));
+    candidates
+        .find(|program| program.is_file())
+        .context("PgBouncer is not installed on the agent's host (package pgbouncer)")
+}
+
+async fn tracks_prepared_statements(program: &Path) -> anyhow::Result<bool> {
+    let output = Command::new(program).arg("--version").output().await?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let mut numbers = text
+        .split_whitespace()
+        .nth(1)
+        .unwrap_or_default()
+        .split('.')
+        .map(|number| number.parse::<u32>().ok());
+    let version = numbers.next().flatten().zip(numbers.next().flatten());
+    Ok(version.with_context(|| format!("{} does not print its version", program.display()))? >= (1, 21))
+}
+
+impl Files {
+    /// Names are relative to the working directory, so that no path needs quoting.
+    fn write(&self, port: u16, size: u32, roles: &Roles) -> anyhow::Result<()> {
+        let prepared = if self.prepares {
+            "max_prepared_statements = 200\n"
+        } else {
+            ""
+        };
+        let settings = format!(
+            "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n\
+             auth_type = scram-sha-256\nauth_file = pgbouncer.users\nadmin_users = {ADMIN}\npool_mode = transaction\n\
+             default_pool_size = {size}\nmax_client_conn = {MAX_CLIENTS}\nignore_startup_parameters = extra_float_digits\n\
+             server_login_retry = 1\nlog_connections = 0\nlog_disconnections = 0\nlog_stats = 0\n{prepared}",
+            self.server_port
+        );
+        for (name, text) in [
+            ("pgbouncer.ini", settings),
+            ("pgbouncer.users", users(roles, &self.password)),
+        ] {
+            let path = self.directory.join(name);
+            let written = atomic::replace_with_mode(&path, text.as_bytes(), 0o600)
+                .and_then(|_| give(&path, self.owner));
+            written.with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        Ok(())
+    }
+}
+
+fn users(roles: &Roles, admin_password: &str) -> String {
+    // The file has no way to write a control character.
+    let usable = roles.iter().filter(|(name, (secret, _))| {
+        secret.starts_with("SCRAM-SHA-256$")
+            && !name.contains(char::is_control)
+            && !secret.contains(char::is_control)
+    });
+    let entries = usable
+        .map(|(name, (secret, _))| (name.as_str(), secret.as_str()))
+        .chain([(ADMIN, admin_password)]);
+    entries
+        .map(|(name, secret)| {
+            format!(
+                "\"{}\" \"{}\"\n",
+                name.replace('"', "\"\""),
+                secret.replace('"', "\"\"")
+            )
+        })
+        .collect()
+}
+
+impl Pooler {
+    pub async fn start(compute: &Process, owner: Owner, size: u32, roles: Roles) -> anyhow::Result<Pooler> {
+        let (program, reserved) = (program()?, Reservation::preferring(0)?);
+        let files = Files {
+            directory: compute.directory.clone(),
+            owner,
+            server_port: compute.port,
+            password: random_password()?,
+            prepares: tracks_prepared_statements(&program).await?,
+        };
+        files.write(reserved.port, size, &roles)?;
+        let log = files.directory.join("pgbouncer.log");
+        // Without the signal it would outlive an agent that is killed.
+        let mut command = Command::new("setpriv");
+        command
+            .args(["--pdeathsig", "KILL", "--"])
+            .arg(program)
+            .arg("pgbouncer.ini");
+        command
+            .current_dir(&files.directory)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
+        command
+            .stderr(File::options().create(true).append(true).open(&log)?)
+            .process_group(0)
+            .kill_on_drop(true);
+        if let Some((uid, gid)) = owner {
+            command.uid(uid).gid(gid);
+        }
+        let child = spawn(command)
+            .await
+            .context("cannot run setpriv (package util-linux)")?;
+        compute.cgroup.add(child.id().context("PgBouncer has exited")?)?;
+        let (mut pooler, deadline) = (
+            Pooler {
+                port: reserved.port,
+                size,
+                roles,
+                files,
+                child,
+            },
+            Instant::now() + TIMEOUT,
+        );
+        while tokio::net::TcpStream::connect(("127.0.0.1", pooler.port))
+            .await
+            .is_err()
+        {
+            if !pooler.is_running() {
+                bail!("PgBouncer failed to start: {}", last_message(&log));
+            }
+            ensure!(
+                Instant::now() < deadline,
+                "PgBouncer was not ready after {TIMEOUT:?}; see {}",
+                log.display()
+            );
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        Ok(pooler)
+    }
+
+    pub fn is_running(&mut self) -> bool {
+        matches!(self.child.try_wait(), Ok(None))
+    }
+
+    async fn command(&self, command: &str) -> anyhow::Result<Vec<SimpleQueryMessage>> {
+        let mut config = Config::new();
+        config
+            .user(ADMIN)
+            .password(&self.files.password)
+            .dbname("pgbouncer");
+        let answer = async {
+            let client: Client = log_in_at(&config, self.port).await?;
+            anyhow::Ok(client.simple_query(command).await?)
+        };
+        tokio::time::timeout(TIMEOUT, answer)
+            .await
+            .map_err(|_| anyhow!("PgBouncer does not respond"))?
+    }
+
+    async fn reload(&mut self, size: u32, roles: Roles) -> anyhow::Result<()> {
+        if (size, &roles) != (self.size, &self.roles) {
+            self.files.write(self.port, size, &roles)?;
+            self.command("RELOAD").await?;
+            (self.size, self.roles) = (size, roles);
+        }
+        Ok(())
+    }
+
+    pub async fn resize(&mut self, size: u32) -> anyhow::Result<()> {
+        self.reload(size, self.roles.clone()).await
+    }
+
+    /// Makes its password of `role` that in `current`.
+    pub async fn refresh(&mut self, role: &str, current: &Roles) -> anyhow::Result<()> {
+        if self.roles.get(role) == current.get(role) {
+            return Ok(());
+        }
+        let mut roles = self.roles.clone();
+        roles.remove(role);
+        roles.extend(current.clone());
+        self.reload(self.size, roles).await
+    }
+
+    /// The processes of Postgres that serve it.
+    pub async fn backends(&self) -> anyhow::Result<BTreeSet<u32>> {
+        let pid = |message: &SimpleQueryMessage| match message {
+            SimpleQueryMessage::Row(row) => row.try_get("remote_pid").ok()??.parse().ok(),
+            _ => None,
+        };
+        Ok(self
+            .command("SHOW SERVERS")
+            .await?
+            .iter()
+            .filter_map(pid)
+            .collect())
+    }
+
+    pub async fn stop(mut self) {
+        let _ = self.child.kill().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_role_name_cannot_add_an_entry() {
+        let role = |name: &str, secret: &str| (name.to_owned(), (secret.to_owned(), None));
+        let roles = Roles::from([
+            role("a\" \"b", "SCRAM-SHA-256$1"),
+            role("c\n\"d", "SCRAM-SHA-256$2"),
+            role("old", "md5abc"),
+        ]);
+        assert_eq!(
+            users(&roles, "p"),
+            "\"a\"\" \"\"b\" \"SCRAM-SHA-256$1\"\n\"pg_lakebed_agent\" \"p\"\n"
+        );
+    }
+}

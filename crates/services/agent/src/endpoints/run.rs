@@ -1,0 +1,313 @@
+//! An endpoint while its compute runs: its pooler, its activity and its status.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+
+use lakebed_fs::owner::Owner;
+use lakebed_proto::v1::{self, EndpointMode, EndpointState};
+use lakebed_transport::stream::network_id;
+use lakebed_types::Lsn;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::idle::Observation;
+use super::monitor::{Monitor, Roles};
+use super::pooler::Pooler;
+use super::suspend::Gateways;
+use crate::computes::Process;
+use crate::lock;
+
+/// Activity is checked this many times in an idle timeout, within these bounds.
+const CHECKS: u32 = 10;
+const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+/// How often the pooler and a replica's lag are looked after.
+const UPKEEP: Duration = Duration::from_secs(1);
+
+/// What the agent last saw.
+struct Activity {
+    last: Instant,
+    sessions: Option<i64>,
+    connections: u32,
+    /// Seen from outside the sessions.
+    blockers: Vec<String>,
+    /// Why the last attempt to suspend failed, and when that ended.
+    refusal: Option<(Instant, Vec<String>)>,
+    /// The `replica` object in the compute's status.
+    replica: serde_json::Value,
+}
+
+pub(super) struct Run {
+    pub process: Arc<Process>,
+    pub started: Instant,
+    /// What gateways are told.
+    pub awake: watch::Sender<v1::Awake>,
+    pub gateways: Gateways,
+    /// Cancelled when the compute is no longer the endpoint's.
+    pub over: CancellationToken,
+    pub pooler: tokio::sync::Mutex<Option<Pooler>>,
+    monitor: Monitor,
+    owner: Owner,
+    activity: Mutex<Activity>,
+}
+
+impl Run {
+    pub async fn start(mut endpoint: v1::EndpointInfo, process: Arc<Process>, owner: Owner) -> Arc<Run> {
+        (endpoint.status, endpoint.gateway) = (None, None);
+        let awake = v1::Awake {
+            endpoint: Some(endpoint),
+            // It only tells one start from another.
+            ticket: lakebed_control_client::random::number().unwrap_or_default(),
+            port: process.port.into(),
+            network: network_id().unwrap_or_default(),
+            ..Default::default()
+        };
+        let started = Instant::now();
+        let run = Arc::new(Run {
+            monitor: Monitor::new(process.directory.clone(), process.port, owner),
+            process,
+            started,
+            awake: watch::Sender::new(awake),
+            gateways: Gateways::default(),
+            over: CancellationToken::new(),
+            pooler: tokio::sync::Mutex::default(),
+            owner,
+            activity: Mutex::new(Activity {
+                last: started,
+                sessions: None,
+                connections: 0,
+                blockers: Vec::new(),
+                refusal: None,
+                replica: serde_json::Value::Null,
+            }),
+        });
+        run.tend_pooler().await;
+        let kept = run.clone();
+        tokio::spawn(run.over.clone().run_until_cancelled_owned(async move {
+            loop {
+                kept.read_lag().await;
+                tokio::time::sleep(UPKEEP).await;
+                kept.tend_pooler().await;
+            }
+        }));
+        run
+    }
+
+    /// Ends the gateways' streams and the pooler.
+    pub async fn end(&self) {
+        self.over.cancel();
+        if let Some(pooler) = self.pooler.lock().await.take() {
+            pooler.stop().await;
+        }
+        if self.process.ended.is_cancelled() {
+            self.process.cgroup.remove();
+        }
+    }
+
+    pub fn endpoint(&self) -> v1::EndpointInfo {
+        self.awake.borrow().endpoint.clone().unwrap_or_default()
+    }
+
+    fn options(&self) -> v1::EndpointOptions {
+        self.endpoint().options.unwrap_or_default()
+    }
+
+    /// Whether this compute is of the endpoint as it is now, and not of a namesake or an earlier timeline.
+    pub fn serves(&self, endpoint: &v1::EndpointInfo) -> bool {
+        let own = self.endpoint();
+        (own.id, &own.timeline) == (endpoint.id, &endpoint.timeline)
+    }
+
+    pub fn update(&self, endpoint: &v1::EndpointInfo) {
+        let endpoint = Some(v1::EndpointInfo {
+            status: None,
+            gateway: None,
+            ..endpoint.clone()
+        });
+        self.awake
+            .send_if_modified(|awake| std::mem::replace(&mut awake.endpoint, endpoint) != awake.endpoint);
+    }
+
+    /// Starts, resizes or stops the pooler as the options say, and restarts one that has died.
+    pub async fn tend_pooler(&self) {
+        let (size, mut pooler) = (self.options().pool_size, self.pooler.lock().await);
+        if let Some(old) = pooler.take_if(|pooler| size == 0 || !pooler.is_running()) {
+            old.stop().await;
+        }
+        let tended = async {
+            match &mut *pooler {
+                _ if size == 0 || self.over.is_cancelled() => {}
+                Some(pooler) => pooler.resize(size).await?,
+                None => {
+                    *pooler =
+                        Some(Pooler::start(&self.process, self.owner, size, self.roles("").await?).await?)
+                }
+            }
+            anyhow::Ok(())
+        };
+        let error = tended
+            .await
+            .err()
+            .map(|error| format!("{error:#}"))
+            .unwrap_or_default();
+        let port = pooler.as_ref().map_or(0, |pooler| pooler.port.into());
+        self.awake.send_if_modified(|awake| {
+            let differs = (awake.pooler_port, &awake.pooler_error) != (port, &error);
+            (awake.pooler_port, awake.pooler_error) = (port, error);
+            differs
+        });
+    }
+
+    /// The password of one role, or of all if `role` is empty.
+    pub async fn roles(&self, role: &str) -> anyhow::Result<Roles> {
+        self.monitor.roles(&self.options().admin_role, role).await
+    }
+
+    pub async fn set_password(&self, role: &str, verifier: &str) -> anyhow::Result<()> {
+        self.touch();
+        self.monitor
+            .set_password(&self.options().admin_role, role, verifier)
+            .await
+    }
+
+    /// Notes activity that Postgres does not show yet.
+    pub fn touch(&self) {
+        lock(&self.activity).last = Instant::now();
+    }
+
+    /// Looks at the compute and records what it shows. An error is itself a reason to stay awake.
+    pub async fn observe(&self) -> Result<Observation, String> {
+        let seen = self.monitor.observe(&self.options().admin_role).await;
+        let (mut activity, now) = (lock(&self.activity), Instant::now());
+        let seen = seen.map_err(|error| format!("its sessions cannot be checked: {error:#}"));
+        activity.blockers = seen
+            .as_ref()
+            .map_or_else(|reason| vec![reason.clone()], Observation::blockers);
+        let seen = seen?;
+        // Sessions before the first look came through a gateway, which counts as activity, or came at the start.
+        let has_new_sessions = activity
+            .sessions
+            .replace(seen.sessions)
+            .is_some_and(|before| before != seen.sessions);
+        let quiet = if has_new_sessions {
+            Some(Duration::ZERO)
+        } else {
+            seen.quiet()
+        };
+        if let Some(at) = quiet.and_then(|quiet| now.checked_sub(quiet)) {
+            // What a refused attempt's own probes did is no activity.
+            let slack = Duration::from_millis(50);
+            if activity
+                .refusal
+                .as_ref()
+                .is_none_or(|(ended, _)| at > *ended + slack)
+            {
+                (activity.last, activity.refusal) = (activity.last.max(at), None);
+            }
+        }
+        activity.connections = seen.clients().count() as u32;
+        Ok(seen)
+    }
+
+    pub fn refused(&self, reasons: Vec<String>) {
+        lock(&self.activity).refusal = Some((Instant::now(), reasons));
+    }
+
+    /// None if it is never suspended.
+    fn idle_timeout(&self) -> Option<Duration> {
+        let timeout = self.options().idle_timeout_ms;
+        (timeout != 0 && !self.process.is_pinned()).then(|| Duration::from_millis(timeout))
+    }
+
+    /// Whether the last look showed nothing against a suspension.
+    pub fn is_idle(&self) -> bool {
+        let (timeout, activity) = (self.idle_timeout(), lock(&self.activity));
+        !self.over.is_cancelled()
+            && activity.blockers.is_empty()
+            && timeout.is_some_and(|timeout| activity.last.elapsed() >= timeout)
+    }
+
+    /// Returns false once the compute has exited or is no longer the endpoint's.
+    pub async fn wait_until_idle(&self) -> bool {
+        let idle = async {
+            let mut changes = self.awake.subscribe();
+            loop {
+                let Some(timeout) = self.idle_timeout() else {
+                    let _ = changes.changed().await;
+                    continue;
+                };
+                let interval = (timeout / CHECKS).clamp(CHECK_INTERVAL.0, CHECK_INTERVAL.1);
+                let _ = tokio::time::timeout(interval, changes.changed()).await;
+                if self.idle_timeout().is_some() && self.observe().await.is_ok() && self.is_idle() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.process.ended.cancelled() => false,
+            () = self.over.cancelled() => false,
+            () = idle => true,
+        }
+    }
+
+    pub async fn read_lag(&self) {
+        if self.endpoint().mode() == EndpointMode::Primary {
+            return;
+        }
+        let read = async {
+            let client = reqwest::Client::builder()
+                .no_proxy()
+                .tls_certs_only([])
+                .timeout(UPKEEP)
+                .build()?;
+            let url = format!("http://{}/v1/status", self.process.info().admin);
+            let mut status: serde_json::Value =
+                serde_json::from_slice(&client.get(url).send().await?.bytes().await?)?;
+            anyhow::Ok(status["replica"].take())
+        };
+        let replica = read.await.unwrap_or_default();
+        lock(&self.activity).replica = replica;
+    }
+
+    pub fn status(&self) -> v1::EndpointStatus {
+        let (info, options, started) = (self.process.info(), self.options(), &self.process.options);
+        let mut notices = info.notices;
+        if (&options.settings, options.memory_bytes, options.cpu_millis)
+            != (&started.settings, started.memory_bytes, started.cpu_millis)
+        {
+            notices.push(format!(
+                "changed settings and limits apply at the next start: `lakebed endpoint restart {}`",
+                self.endpoint().name
+            ));
+        }
+        let pooler_error = self.awake.borrow().pooler_error.clone();
+        notices
+            .extend((!pooler_error.is_empty()).then(|| format!("the pooler is not running: {pooler_error}")));
+        let activity = lock(&self.activity);
+        let awake_because = match &activity.refusal {
+            _ if self.process.is_pinned() => {
+                vec!["it was started by `lakebed up` or `lakebed compute start`".to_owned()]
+            }
+            _ if options.idle_timeout_ms == 0 => vec!["it is always on".to_owned()],
+            _ if !activity.blockers.is_empty() => activity.blockers.clone(),
+            Some((_, reasons)) => reasons.clone(),
+            None => vec![format!("activity {} s ago", activity.last.elapsed().as_secs())],
+        };
+        let since_1970 = (SystemTime::now() - self.started.elapsed()).duration_since(SystemTime::UNIX_EPOCH);
+        v1::EndpointStatus {
+            state: EndpointState::Running.into(),
+            awake_because,
+            notices,
+            connections: activity.connections,
+            started_unix_micros: since_1970.map_or(0, |since| since.as_micros() as i64),
+            admin: info.admin,
+            replay_lsn: activity.replica["replay_lsn"]
+                .as_str()
+                .and_then(|lsn| lsn.parse::<Lsn>().ok())
+                .map_or(0, |lsn| lsn.0),
+            lag_bytes: activity.replica["lag_bytes"].as_u64(),
+            lag_seconds: activity.replica["lag_seconds"].as_f64(),
+            ..Default::default()
+        }
+    }
+}

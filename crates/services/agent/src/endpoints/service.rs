@@ -1,0 +1,227 @@
+//! The gRPC service for gateways and controllers.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use lakebed_proto::v1::agent_server::AgentServer;
+use lakebed_proto::v1::control_request::Action;
+use lakebed_proto::v1::gateway_message::Message;
+use lakebed_proto::v1::supervisor_server::SupervisorServer;
+use lakebed_proto::v1::verifier::Source;
+use lakebed_proto::v1::{self, EndpointAction};
+use lakebed_transport::server::GrpcServer;
+use lakebed_transport::stream::TUNNEL;
+use lakebed_transport::stream::door::{Door, PATIENCE};
+use tokio::net::TcpListener;
+use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::monitor::Roles;
+use super::suspend::{self, Orders};
+use super::{Agent, detached, tunnel};
+use crate::lock;
+
+pub(super) struct Service(pub Arc<Agent>);
+
+impl Agent {
+    /// Serves gateways and controllers, and sends heartbeats, until [`stop`](Agent::stop) has stopped the computes. `by_hand`
+    /// adds the service behind `lakebed compute start`, which runs any program that its caller names.
+    ///
+    /// # Errors
+    /// The transport failed.
+    pub async fn serve(self: Arc<Self>, listener: TcpListener, by_hand: bool) -> anyhow::Result<()> {
+        let (door, agent) = (
+            Door {
+                stream: TUNNEL,
+                ending: self.stopped.clone(),
+                tasks: TaskTracker::new(),
+            },
+            self.clone(),
+        );
+        let connections = door.open(listener, move |socket| tunnel::serve(agent.clone(), socket));
+        let mut routes = Routes::new(AgentServer::new(Service(self.clone())));
+        if by_hand {
+            routes = routes.add_service(SupervisorServer::new(Service(self.clone())));
+        }
+        tokio::select! {
+            biased;
+            () = self.stopped.cancelled() => Ok(()),
+            served = GrpcServer::with_connections(connections).serve(routes) => Ok(served?),
+            () = self.clone().send_heartbeats() => Ok(()),
+        }
+    }
+
+    async fn verifier(&self, name: &str, role: &str) -> v1::Verifier {
+        let Some(slot) = self.known(name).filter(|_| !role.is_empty()) else {
+            return v1::Verifier::default();
+        };
+        if let Some(run) = slot.run() {
+            let Ok(roles) = run.roles(role).await else {
+                return v1::Verifier::default();
+            };
+            if let Some(pooler) = &mut *run.pooler.lock().await
+                && let Err(error) = pooler.refresh(role, &roles).await
+            {
+                tracing::warn!(
+                    endpoint = name,
+                    error = format!("{error:#}"),
+                    "cannot update the pooler's passwords"
+                );
+            }
+            return verifier(Source::Live, &roles, role);
+        }
+        let known = lock(&slot.state)
+            .snapshot
+            .as_ref()
+            .map(|(of, roles)| (*of, verifier(Source::Snapshot, roles, role)));
+        match known {
+            // The branch may have been restored or re-created, or have run elsewhere.
+            Some((of, verifier))
+                if self
+                    .controllers
+                    .resolve(name)
+                    .await
+                    .is_ok_and(|now| (now.id, now.generation) == of) =>
+            {
+                verifier
+            }
+            _ => v1::Verifier::default(),
+        }
+    }
+
+    async fn act(self: Arc<Self>, name: String, action: EndpointAction) -> Result<(), Status> {
+        let slot = self.slot(&name);
+        let _changing = slot.changing.lock().await;
+        let run = slot.run();
+        let pinned = run.as_ref().filter(|run| run.process.is_pinned());
+        match (action, &run) {
+            (EndpointAction::Unspecified, _) => {}
+            (EndpointAction::Start, _) => self.ensure_running(&name, &slot, None).await?.touch(),
+            (EndpointAction::Restart, _) => {
+                let by_hand = pinned.map(|run| run.process.wanted());
+                self.stop_run(&slot).await;
+                self.ensure_running(&name, &slot, by_hand).await?;
+            }
+            (EndpointAction::Suspend, Some(run)) => self.suspend(&slot, run).await.map_err(|blockers| {
+                Status::failed_precondition(format!(
+                    "endpoint {name} is kept awake by {}; --force stops it regardless",
+                    blockers.join(", ")
+                ))
+            })?,
+            (EndpointAction::Release, Some(run)) if pinned.is_some() => {
+                return Err(Status::failed_precondition(format!(
+                    "a compute or a wal-client runs on branch '{}': stop it first",
+                    run.endpoint().branch
+                )));
+            }
+            _ => {
+                self.stop_run(&slot).await;
+                let mut state = lock(&slot.state);
+                (state.failure, state.snapshot) = (None, None);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn verifier(source: Source, roles: &Roles, role: &str) -> v1::Verifier {
+    let valid = roles
+        .get(role)
+        .filter(|(_, until)| until.is_none_or(|until| until > SystemTime::now()));
+    let secret = valid.map_or("", |(secret, _)| secret);
+    v1::Verifier {
+        source: source.into(),
+        scram: if secret.starts_with("SCRAM-SHA-256$") {
+            secret.to_owned()
+        } else {
+            String::new()
+        },
+        md5: secret.starts_with("md5"),
+    }
+}
+
+#[tonic::async_trait]
+impl v1::agent_server::Agent for Service {
+    type AttachStream = Orders;
+
+    async fn attach(
+        &self,
+        request: Request<Streaming<v1::GatewayMessage>>,
+    ) -> Result<Response<Orders>, Status> {
+        let mut inbound = request.into_inner();
+        let first = tokio::time::timeout(PATIENCE, inbound.message())
+            .await
+            .unwrap_or(Ok(None))?;
+        let Some(Message::Open(name)) = first.and_then(|first| first.message) else {
+            return Err(Status::invalid_argument(
+                "the first message must name an endpoint",
+            ));
+        };
+        self.0
+            .wake(&name, |run| suspend::attach(run, inbound))
+            .await
+            .map(Response::new)
+    }
+
+    async fn get_verifier(
+        &self,
+        request: Request<v1::GetVerifierRequest>,
+    ) -> Result<Response<v1::Verifier>, Status> {
+        let request = request.into_inner();
+        Ok(Response::new(
+            self.0.verifier(&request.endpoint, &request.role).await,
+        ))
+    }
+
+    async fn control(
+        &self,
+        request: Request<v1::ControlRequest>,
+    ) -> Result<Response<v1::EndpointStatus>, Status> {
+        let v1::ControlRequest {
+            endpoint: name,
+            action,
+            info,
+        } = request.into_inner();
+        let slot = self.0.slot(&name);
+        if let Some((run, info)) = slot.run().zip(info).filter(|(run, info)| run.serves(info)) {
+            run.update(&info);
+            run.tend_pooler().await;
+        }
+        match action {
+            Some(Action::Password(v1::RolePassword { role, scram })) => {
+                // Postgres would take any other text for a password, and cut a long name short.
+                if !scram.starts_with("SCRAM-SHA-256$")
+                    || !(1..=63).contains(&role.len())
+                    || role.contains('\0')
+                {
+                    return Err(Status::invalid_argument(
+                        "a password needs a SCRAM verifier and a role name of 1 to 63 bytes",
+                    ));
+                }
+                let run = self
+                    .0
+                    .wake(&name, |run| {
+                        run.touch();
+                        run
+                    })
+                    .await?;
+                let set = run.set_password(&role, &scram).await;
+                set.map_err(|error| {
+                    Status::failed_precondition(format!("cannot set the password: {error:#}"))
+                })?;
+            }
+            Some(Action::Run(action)) => match EndpointAction::try_from(action) {
+                Ok(EndpointAction::Unspecified) => {
+                    if let Some(run) = slot.run() {
+                        let _ = tokio::join!(run.observe(), run.read_lag());
+                    }
+                }
+                Ok(action) => detached(self.0.clone().act(name, action)).await?,
+                Err(_) => return Err(Status::invalid_argument("this agent does not know the action")),
+            },
+            None => return Err(Status::invalid_argument("the request has no action")),
+        }
+        Ok(Response::new(slot.status()))
+    }
+}

@@ -1,0 +1,464 @@
+//! Endpoints.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use lakebed_control_client::endpoint::{Login, connection_string, control, random_password, set_password};
+use lakebed_placement::endpoint::EndpointName;
+use lakebed_proto::v1::create_endpoint_request::At;
+use lakebed_proto::v1::endpoint_change::List;
+use lakebed_proto::v1::{self, EndpointAction, EndpointState};
+use lakebed_types::Lsn;
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::problem::Problem;
+use super::values::{self, NewName, Page, Point};
+use super::{Answer, Api};
+
+pub(super) fn routes() -> OpenApiRouter<Api> {
+    OpenApiRouter::new()
+        .routes(routes!(list_endpoints, create_endpoint))
+        .routes(routes!(get_endpoint, update_endpoint, delete_endpoint))
+        .routes(routes!(start_endpoint))
+        .routes(routes!(suspend_endpoint))
+        .routes(routes!(restart_endpoint))
+        .routes(routes!(set_role_password))
+}
+
+/// A name under which clients reach a branch through the gateways.
+#[derive(Serialize, ToSchema)]
+struct Endpoint {
+    name: String,
+    tenant: String,
+    branch: String,
+    /// `primary`, `replica` or `fixed`.
+    mode: String,
+    /// The position of a fixed endpoint.
+    lsn: Option<String>,
+    /// Null while no gateway is running.
+    connection: Option<String>,
+    /// Null without a pooler.
+    pooled_connection: Option<String>,
+    /// Null if it is always on.
+    idle_timeout_seconds: Option<u64>,
+    /// `close`, `keep` or `park`.
+    idle_policy: String,
+    settings: BTreeMap<String, String>,
+    memory_bytes: Option<u64>,
+    cpus: Option<f64>,
+    pool_size: Option<u32>,
+    allowed_networks: Vec<String>,
+    custom_settings: Vec<String>,
+    admin_role: String,
+    agent: Option<String>,
+    /// `suspended`, `starting`, `running`, `failed`, or `unknown` if its agent does not respond.
+    state: String,
+    awake_because: Vec<String>,
+    /// Why it failed.
+    message: Option<String>,
+    notices: Vec<String>,
+    /// Sessions in Postgres when the agent last looked.
+    connections: u32,
+    /// Starts on its present agent; in lists, only while it runs.
+    starts: u64,
+    #[schema(format = DateTime)]
+    started: Option<String>,
+    /// Address of the compute's admin service on the agent's host.
+    admin: Option<String>,
+    replay_lsn: Option<String>,
+    lag_bytes: Option<u64>,
+    lag_seconds: Option<f64>,
+}
+
+impl From<v1::EndpointInfo> for Endpoint {
+    fn from(info: v1::EndpointInfo) -> Endpoint {
+        let (options, status) = (
+            info.options.clone().unwrap_or_default(),
+            info.status.clone().unwrap_or_default(),
+        );
+        let (lsn, admin) = (
+            |lsn: u64| (lsn != 0).then(|| Lsn(lsn).to_string()),
+            Login::admin(&info),
+        );
+        Endpoint {
+            connection: connection_string(&info, admin),
+            pooled_connection: connection_string(
+                &info,
+                Login {
+                    pooled: true,
+                    ..admin
+                },
+            ),
+            mode: values::word(info.mode().as_str_name()),
+            lsn: lsn(info.lsn),
+            name: info.name,
+            tenant: info.tenant_name,
+            branch: info.branch,
+            idle_timeout_seconds: (options.idle_timeout_ms != 0)
+                .then_some(options.idle_timeout_ms.div_ceil(1000)),
+            idle_policy: values::word(options.idle_policy().as_str_name()),
+            settings: options.settings.into_iter().collect(),
+            memory_bytes: (options.memory_bytes != 0).then_some(options.memory_bytes),
+            cpus: (options.cpu_millis != 0).then_some(f64::from(options.cpu_millis) / 1000.0),
+            pool_size: (options.pool_size != 0).then_some(options.pool_size),
+            allowed_networks: options.allowed_networks,
+            custom_settings: options.custom_settings,
+            admin_role: options.admin_role,
+            agent: values::text(info.agent),
+            state: match status.state() {
+                EndpointState::Unspecified => "unknown".to_owned(),
+                state => values::word(state.as_str_name()),
+            },
+            awake_because: status.awake_because,
+            message: values::text(status.message),
+            notices: status.notices,
+            connections: status.connections,
+            starts: status.starts,
+            started: values::time(status.started_unix_micros),
+            admin: values::text(status.admin),
+            replay_lsn: lsn(status.replay_lsn),
+            lag_bytes: status.lag_bytes,
+            lag_seconds: status.lag_seconds,
+        }
+    }
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+struct EndpointPath {
+    /// Name of the endpoint.
+    #[param(min_length = 1, example = "acme-dev")]
+    endpoint: String,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+struct Selection {
+    /// Only those of this tenant.
+    tenant: Option<String>,
+    /// Only those of this branch of the tenant.
+    branch: Option<String>,
+    /// The most items in the response.
+    #[param(minimum = 1, maximum = 1000, default = 100)]
+    page_size: Option<u32>,
+    /// `next_page_token` of the previous response.
+    page_token: Option<String>,
+}
+
+/// List endpoints by name.
+#[utoipa::path(get, path = "/v1/endpoints", tag = "endpoints", params(Selection), responses((status = 200, description = "One page", body = Page<Endpoint>)))]
+async fn list_endpoints(State(api): State<Api>, Query(query): Query<Selection>) -> Answer<Page<Endpoint>> {
+    let request = v1::ListEndpointsRequest {
+        tenant: query.tenant.unwrap_or_default(),
+        branch: query.branch.unwrap_or_default(),
+        page_size: values::page_size(query.page_size)?,
+        page_token: query.page_token.unwrap_or_default(),
+    };
+    let page = api.client().await?.list_endpoints(request).await?.into_inner();
+    Ok(Json(Page::of(page.endpoints, page.next_page_token)))
+}
+
+/// What a suspension does to idle connections without session state.
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum IdlePolicy {
+    Close,
+    Keep,
+    Park,
+}
+
+/// Options of an endpoint. Those that are left out stay as they are; null removes a timeout, limit, pooler or setting.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct EndpointOptions {
+    #[serde(default, deserialize_with = "values::present")]
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    idle_timeout_seconds: Option<Option<u64>>,
+    idle_policy: Option<IdlePolicy>,
+    /// Postgres settings, applied at the next start.
+    #[serde(default)]
+    settings: BTreeMap<String, Option<String>>,
+    /// Applied at the next start.
+    #[serde(default, deserialize_with = "values::present")]
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    memory_bytes: Option<Option<u64>>,
+    /// Applied at the next start.
+    #[serde(default, deserialize_with = "values::present")]
+    #[schema(value_type = Option<f64>, minimum = 0.01)]
+    cpus: Option<Option<f64>>,
+    /// PgBouncer's server connections for each role and database.
+    #[serde(default, deserialize_with = "values::present")]
+    #[schema(value_type = Option<u32>, minimum = 1)]
+    pool_size: Option<Option<u32>>,
+    /// CIDR blocks that clients may come from; empty for all.
+    allowed_networks: Option<Vec<String>>,
+    /// Custom settings that parking restores.
+    custom_settings: Option<Vec<String>>,
+    /// The superuser as which the agent logs in.
+    admin_role: Option<String>,
+}
+
+impl EndpointOptions {
+    fn into_change(self) -> Result<v1::EndpointChange, Problem> {
+        if self.cpus.flatten().is_some_and(|cpus| cpus < 0.01) {
+            return Err(Problem::invalid("`cpus` must be at least 0.01"));
+        }
+        let seconds = self
+            .idle_timeout_seconds
+            .map(|given| values::positive("idle_timeout_seconds", given))
+            .transpose()?;
+        let idle_policy = match self.idle_policy {
+            None => v1::IdlePolicy::Unspecified,
+            Some(IdlePolicy::Close) => v1::IdlePolicy::Close,
+            Some(IdlePolicy::Keep) => v1::IdlePolicy::Keep,
+            Some(IdlePolicy::Park) => v1::IdlePolicy::Park,
+        };
+        Ok(v1::EndpointChange {
+            idle_timeout_ms: seconds.map(|seconds| seconds.saturating_mul(1000)),
+            idle_policy: idle_policy.into(),
+            unset: self
+                .settings
+                .iter()
+                .filter(|(_, value)| value.is_none())
+                .map(|(name, _)| name.clone())
+                .collect(),
+            set: self
+                .settings
+                .into_iter()
+                .filter_map(|(name, value)| Some((name, value?)))
+                .collect(),
+            memory_bytes: self
+                .memory_bytes
+                .map(|given| values::positive("memory_bytes", given))
+                .transpose()?,
+            cpu_millis: self
+                .cpus
+                .map(|cpus| cpus.map_or(0, |cpus| (cpus * 1000.0).round() as u32)),
+            pool_size: self
+                .pool_size
+                .map(|given| values::positive("pool_size", given))
+                .transpose()?,
+            allowed_networks: self.allowed_networks.map(|items| List { items }),
+            custom_settings: self.custom_settings.map(|items| List { items }),
+            admin_role: self.admin_role,
+        })
+    }
+}
+
+/// What an endpoint's compute does.
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum EndpointMode {
+    Primary,
+    Replica,
+    Fixed,
+}
+
+/// An endpoint to create.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewEndpoint {
+    /// Unique in the cluster.
+    #[schema(value_type = String, pattern = "^[a-z0-9]([a-z0-9-]{0,54}[a-z0-9])?$", example = "reports")]
+    name: EndpointName,
+    /// Name or ID of the tenant.
+    #[schema(example = "acme")]
+    tenant: String,
+    /// Default: main.
+    branch: Option<NewName>,
+    /// Default: `fixed` with `at`, otherwise `primary`.
+    mode: Option<EndpointMode>,
+    /// The position of a fixed endpoint. Default: everything that is committed now.
+    at: Option<Point>,
+    options: Option<EndpointOptions>,
+}
+
+/// Add a read replica to a branch, or a primary endpoint if it has none.
+#[utoipa::path(post, path = "/v1/endpoints", tag = "endpoints", responses((status = 201, description = "Created", body = Endpoint)))]
+async fn create_endpoint(
+    State(api): State<Api>,
+    Json(new): Json<NewEndpoint>,
+) -> Result<(StatusCode, Json<Endpoint>), Problem> {
+    let mode = match new.mode {
+        None => v1::EndpointMode::Unspecified,
+        Some(EndpointMode::Primary) => v1::EndpointMode::Primary,
+        Some(EndpointMode::Replica) => v1::EndpointMode::Replica,
+        Some(EndpointMode::Fixed) => v1::EndpointMode::Fixed,
+    };
+    let request = v1::CreateEndpointRequest {
+        tenant: new.tenant,
+        branch: NewName::or_default(new.branch),
+        name: new.name.into(),
+        mode: mode.into(),
+        at: new.at.map(|at| at.to(At::AtLsn, At::AtUnixMicros)).transpose()?,
+        options: Some(new.options.unwrap_or_default().into_change()?),
+    };
+    let created = api.client().await?.create_endpoint(request).await?;
+    Ok((StatusCode::CREATED, Json(created.into_inner().into())))
+}
+
+/// Show an endpoint and why it is awake.
+#[utoipa::path(get, path = "/v1/endpoints/{endpoint}", tag = "endpoints", params(EndpointPath), responses((status = 200, description = "The endpoint", body = Endpoint)))]
+async fn get_endpoint(State(api): State<Api>, Path(path): Path<EndpointPath>) -> Answer<Endpoint> {
+    let found = api
+        .client()
+        .await?
+        .get_endpoint(v1::EndpointRef { name: path.endpoint })
+        .await?;
+    Ok(Json(found.into_inner().into()))
+}
+
+/// Change an endpoint's options.
+#[utoipa::path(patch, path = "/v1/endpoints/{endpoint}", tag = "endpoints", params(EndpointPath), responses((status = 200, description = "The endpoint", body = Endpoint)))]
+async fn update_endpoint(
+    State(api): State<Api>,
+    Path(path): Path<EndpointPath>,
+    Json(options): Json<EndpointOptions>,
+) -> Answer<Endpoint> {
+    let request = v1::UpdateEndpointRequest {
+        name: path.endpoint,
+        change: Some(options.into_change()?),
+    };
+    Ok(Json(
+        api.client()
+            .await?
+            .update_endpoint(request)
+            .await?
+            .into_inner()
+            .into(),
+    ))
+}
+
+/// Delete an endpoint and stop its compute.
+///
+/// The branch and its data stay.
+#[utoipa::path(delete, path = "/v1/endpoints/{endpoint}", tag = "endpoints", params(EndpointPath), responses((status = 204, description = "Deleted")))]
+async fn delete_endpoint(
+    State(api): State<Api>,
+    Path(path): Path<EndpointPath>,
+) -> Result<StatusCode, Problem> {
+    api.client()
+        .await?
+        .delete_endpoint(v1::EndpointRef { name: path.endpoint })
+        .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn act(api: &Api, path: EndpointPath, action: EndpointAction) -> Answer<Endpoint> {
+    let done = api
+        .client()
+        .await?
+        .control_endpoint(control(&path.endpoint, action))
+        .await?;
+    Ok(Json(done.into_inner().into()))
+}
+
+/// Start an endpoint's compute.
+#[utoipa::path(post, path = "/v1/endpoints/{endpoint}/start", tag = "endpoints", params(EndpointPath), responses((status = 200, description = "The endpoint", body = Endpoint)))]
+async fn start_endpoint(State(api): State<Api>, Path(path): Path<EndpointPath>) -> Answer<Endpoint> {
+    act(&api, path, EndpointAction::Start).await
+}
+
+/// Restart an endpoint's compute, ending all its sessions.
+#[utoipa::path(post, path = "/v1/endpoints/{endpoint}/restart", tag = "endpoints", params(EndpointPath), responses((status = 200, description = "The endpoint", body = Endpoint)))]
+async fn restart_endpoint(State(api): State<Api>, Path(path): Path<EndpointPath>) -> Answer<Endpoint> {
+    act(&api, path, EndpointAction::Restart).await
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+struct Suspension {
+    /// Also end sessions that are active or hold state.
+    force: Option<bool>,
+}
+
+/// Stop an endpoint's compute until the next connection.
+#[utoipa::path(post, path = "/v1/endpoints/{endpoint}/suspend", tag = "endpoints", params(EndpointPath, Suspension), responses((status = 200, description = "The endpoint", body = Endpoint)))]
+async fn suspend_endpoint(
+    State(api): State<Api>,
+    Path(path): Path<EndpointPath>,
+    Query(query): Query<Suspension>,
+) -> Answer<Endpoint> {
+    act(
+        &api,
+        path,
+        if query.force == Some(true) {
+            EndpointAction::ForceSuspend
+        } else {
+            EndpointAction::Suspend
+        },
+    )
+    .await
+}
+
+/// A password to set.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewPassword {
+    /// An existing role. Default: the endpoint's admin role.
+    role: Option<String>,
+    /// Default: a generated one.
+    #[schema(min_length = 1)]
+    password: Option<String>,
+}
+
+/// A role's new password.
+#[derive(Serialize, ToSchema)]
+struct Password {
+    role: String,
+    /// Only if it was generated. It is not stored, and cannot be shown again.
+    password: Option<String>,
+    connection: Option<String>,
+}
+
+/// Give a role a password.
+///
+/// This is ALTER ROLE on the endpoint's branch; it wakes the endpoint.
+#[utoipa::path(post, path = "/v1/endpoints/{endpoint}/password", tag = "endpoints", params(EndpointPath), responses((status = 200, description = "Set", body = Password)))]
+async fn set_role_password(
+    State(api): State<Api>,
+    Path(path): Path<EndpointPath>,
+    Json(new): Json<NewPassword>,
+) -> Answer<Password> {
+    if new.password.as_ref().is_some_and(String::is_empty) {
+        return Err(Problem::invalid("`password` must not be empty"));
+    }
+    let mut client = api.client().await?;
+    let endpoint = client
+        .get_endpoint(v1::EndpointRef { name: path.endpoint })
+        .await?
+        .into_inner();
+    let admin = Login::admin(&endpoint);
+    let role = new.role.unwrap_or_else(|| admin.role.to_owned());
+    let generated = new
+        .password
+        .is_none()
+        .then(random_password)
+        .transpose()
+        .map_err(Status::from)?;
+    let password = new.password.or(generated.clone()).unwrap_or_default();
+    client
+        .control_endpoint(set_password(&endpoint.name, &role, &password))
+        .await?;
+    let connection = connection_string(
+        &endpoint,
+        Login {
+            role: &role,
+            password: generated.as_deref(),
+            ..admin
+        },
+    );
+    Ok(Json(Password {
+        role,
+        password: generated,
+        connection,
+    }))
+}
