@@ -1,6 +1,6 @@
 //! A cluster as an operator deploys it: several controllers, three zones, and the default timeouts.
 //!
-//! A node is named by its role's initial and its ID: `c1`, `s2`, `p101`. IDs that end in 1, 2 and 3 are in zones a, b and c, and
+//! A node is named by its role's initial and its ID: `c1`, `s2`, `p101`, `a1`, `g1`. IDs that end in 1, 2 and 3 are in zones a, b and c, and
 //! so on in turn.
 
 use std::collections::BTreeMap;
@@ -26,6 +26,10 @@ pub struct Settings {
     pub controllers: usize,
     /// More lines for `[controller]`.
     pub controller: String,
+    /// More lines for `[agent]`; without any, its computes run Postgres 15.
+    pub agent: String,
+    /// More lines for `[gateway]`.
+    pub gateway: String,
     /// Object storage; a directory if unset.
     pub store: Option<String>,
     /// WAL is uploaded this often.
@@ -41,6 +45,8 @@ impl Default for Settings {
         Settings {
             controllers: 3,
             controller: String::new(),
+            agent: String::new(),
+            gateway: String::new(),
             store: None,
             upload_interval_ms: 200,
             faults: false,
@@ -93,11 +99,19 @@ impl Deployment {
         {
             cluster.up(name);
         }
+        let count = |initials: &[char]| nodes.iter().filter(|name| name.starts_with(initials)).count();
         wait_until("all nodes to register", || {
             cluster.process("c1").status()["state"]["nodes"]
                 .as_object()
-                .is_some_and(|known| known.len() == nodes.len())
+                .is_some_and(|known| known.len() == count(&['s', 'p']))
         });
+        if count(&['a', 'g']) > 0 {
+            cluster.wait_for("agents and gateways to register", |status| {
+                [("agents", 'a'), ("gateways", 'g')]
+                    .iter()
+                    .all(|(list, initial)| status[list].as_array().map(Vec::len) == Some(count(&[*initial])))
+            });
+        }
         if cluster.settings.released.is_none() {
             cluster.wait_until_healthy();
         }
@@ -160,16 +174,25 @@ impl Deployment {
         } else {
             format!("zone = '{zone}'\n")
         };
-        let common = format!(
-            "node_id = {id}\ndata_dir = '{}'\nlisten = '127.0.0.1:{port}'\nadmin_listen = '127.0.0.1:0'\n",
-            self.path(name).display()
-        );
+        let data_dir = format!("data_dir = '{}'\n", self.path(name).display());
+        let identity = match initial {
+            "a" => format!("name = '{name}'\n{data_dir}"),
+            "g" => String::new(),
+            _ => format!("node_id = {id}\n{data_dir}"),
+        };
+        let common = format!("{identity}listen = '127.0.0.1:{port}'\nadmin_listen = '127.0.0.1:0'\n");
         let (role, own) = match initial {
             "c" if controllers.len() > 1 => (
                 "controller",
                 format!("peers = {controllers:?}\n{}", settings.controller),
             ),
             "c" => ("controller", settings.controller.clone()),
+            "a" if settings.agent.is_empty() => (
+                "agent",
+                format!("pg_bin = '{}'", Installation::default_15().bin_dir.display()),
+            ),
+            "a" => ("agent", settings.agent.clone()),
+            "g" => ("gateway", settings.gateway.clone()),
             "s" => (
                 "safekeeper",
                 format!(

@@ -118,6 +118,31 @@ impl Process {
         self.signal(Signal::CONT);
     }
 
+    /// Sends a signal to it and all its descendants, as if their host had failed or come back.
+    pub fn signal_host(&self, signal: Signal) {
+        // Each is stopped before its children are listed, so that none escapes or sees another die.
+        let (mut all, mut next) = (vec![Pid::from_child(&self.child)], 0);
+        while let Some(&pid) = all.get(next) {
+            let _ = kill_process(pid, Signal::STOP);
+            let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero()))
+                .into_iter()
+                .flatten()
+                .flatten();
+            let children: String = threads
+                .map(|thread| fs::read_to_string(thread.path().join("children")).unwrap_or_default())
+                .collect();
+            all.extend(
+                children
+                    .split_whitespace()
+                    .filter_map(|child| Pid::from_raw(child.parse().ok()?)),
+            );
+            next += 1;
+        }
+        for pid in all.into_iter().rev() {
+            let _ = kill_process(pid, signal);
+        }
+    }
+
     /// Waits for its end.
     pub fn wait(&mut self) -> ExitStatus {
         let what = format!("{} to end\n{}", self.name, tail(&self.log));

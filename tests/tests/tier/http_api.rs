@@ -8,7 +8,7 @@ use lakebed_s3test::http::request_with;
 use lakebed_tests::deployment::{Deployment, Settings};
 use serde_json::{Value, json};
 
-struct Api(String);
+pub struct Api(pub String);
 
 impl Api {
     /// Sends `METHOD PATH`, and returns the status and the body. Every error must be a problem.
@@ -36,7 +36,7 @@ impl Api {
     }
 
     #[track_caller]
-    fn expect(&self, status: u16, line: &str, body: Value) -> Value {
+    pub fn expect(&self, status: u16, line: &str, body: Value) -> Value {
         let answer = self.send(
             line,
             &[],
@@ -51,7 +51,7 @@ impl Api {
     }
 
     #[track_caller]
-    fn get(&self, path: &str) -> Value {
+    pub fn get(&self, path: &str) -> Value {
         self.expect(200, &format!("GET {path}"), Value::Null)
     }
 
@@ -65,7 +65,7 @@ impl Api {
         assert_eq!(self.get(&path)["state"], "done", "{line}");
     }
 
-    fn names(&self, path: &str, key: &str) -> Vec<Value> {
+    pub fn names(&self, path: &str, key: &str) -> Vec<Value> {
         let (mut all, mut token) = (Vec::new(), json!(""));
         while let Some(next) = token.as_str() {
             let page = self.get(&format!("{path}?page_size=2&page_token={next}"));

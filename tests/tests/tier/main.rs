@@ -16,6 +16,8 @@ mod disaster;
 mod disk_faults;
 mod dormant;
 mod durability;
+mod endpoint_campaign;
+mod endpoints;
 mod explain;
 mod extensions;
 mod failover;

@@ -1,0 +1,138 @@
+//! Wakes, suspensions and what branches do to their endpoints.
+
+use std::sync::Barrier;
+
+use lakebed_pgtest::wait_until;
+use lakebed_tests::http_get;
+use postgres::{Client, NoTls};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use super::{Hosted, PASSWORD, value};
+
+fn compute_status(cluster: &Hosted, endpoint: &str) -> Value {
+    serde_json::from_str(&http_get(
+        cluster.show(endpoint)["admin"].as_str().unwrap(),
+        "/v1/status",
+    ))
+    .unwrap()
+}
+
+#[test]
+fn a_hundred_connections_share_one_start_and_an_idle_endpoint_stops() {
+    let cluster = Hosted::start(&["a1"]);
+    cluster.sql(
+        "acme-main",
+        "create table t as select 1 n; create unlogged table u as select 2 n",
+    );
+    let created = cluster.json(&["branch", "create", "acme/Dev.1"]).remove(0);
+    assert_eq!(created["endpoint"], "acme-dev-1");
+    assert_eq!(
+        cluster.update("acme-dev-1", &["--set=max_connections=120"])["state"],
+        "suspended"
+    );
+    let url = created["connection"]
+        .as_str()
+        .unwrap()
+        .replace("postgres@", &format!("postgres:{PASSWORD}@"));
+    let together = Barrier::new(100);
+    std::thread::scope(|scope| {
+        for _ in 0..100 {
+            scope.spawn(|| {
+                together.wait();
+                assert_eq!(value(&mut Client::connect(&url, NoTls).unwrap(), "table t"), "1");
+            });
+        }
+    });
+    assert_eq!(cluster.show("acme-dev-1")["starts"], 1);
+
+    // A connection past the gateway may hold any state.
+    let port = &compute_status(&cluster, "acme-main")["postgres"]["port"];
+    let direct = Client::connect(&format!("host=127.0.0.1 port={port} user=postgres"), NoTls).unwrap();
+    cluster.update("acme-main", &["--idle-timeout=1s"]);
+    cluster.wait_for_endpoint("acme-main", "a reason", |row| {
+        row["awake_because"].to_string().contains("a direct connection")
+    });
+    cluster.refuses(
+        &["endpoint", "suspend", "acme-main"],
+        "kept awake by a direct connection",
+    );
+    drop(direct);
+    cluster.wait_until_suspended("acme-main");
+    assert_eq!(cluster.sql("acme-main", "table u"), "2");
+    assert_eq!(cluster.show("acme-dev-1")["state"], "running");
+}
+
+#[test]
+fn a_crashed_compute_is_restarted_and_one_started_by_hand_is_never_fenced() {
+    let cluster = Hosted::start(&["a1"]);
+    cluster.sql("acme-main", "create table t as select 1 n");
+    let pid = compute_status(&cluster, "acme-main")["postgres"]["pid"]
+        .as_i64()
+        .unwrap();
+    kill_process(Pid::from_raw(pid as i32).unwrap(), Signal::KILL).unwrap();
+    cluster.wait_for_endpoint("acme-main", "a restart", |row| {
+        row["starts"] == 2 && row["state"] == "running"
+    });
+    assert_eq!(cluster.sql("acme-main", "table t"), "1");
+
+    let by_hand = cluster.compute("acme/main");
+    cluster.wait_for_endpoint("acme-main", "the fence", |row| row["state"] == "failed");
+    let refused = cluster.try_client("acme-main").err().unwrap();
+    assert!(refused.contains("in use by a compute or wal-client"), "{refused}");
+    by_hand.sql(&["update t set n = 2"]);
+    by_hand.kill();
+    assert_eq!(cluster.sql("acme-main", "table t"), "2");
+}
+
+#[test]
+fn reset_restore_and_undelete_keep_the_connection_string() {
+    let cluster = Hosted::start(&["a1"]);
+    cluster.sql("acme-main", "create table t as select 'old' v");
+    let created = cluster
+        .json(&["branch", "create", "acme/ci", "--ttl=1d"])
+        .remove(0);
+    cluster.update("acme-ci", &["--set=work_mem=7MB"]);
+    let mut open = cluster.client("acme-ci");
+    open.batch_execute("update t set v = 'mine'; begin; delete from t")
+        .unwrap();
+    cluster.sql("acme-main", "update t set v = 'new'");
+    // A request that cannot succeed ends no session.
+    cluster.refuses(&["branch", "reset", "acme/ci", "--keep-as=main"], "already");
+    assert_eq!(value(&mut open, "select count(*) from t"), "0");
+    for _ in 0..2 {
+        let reset = cluster.json(&["branch", "reset", "acme/ci"]).remove(0);
+        assert_eq!(
+            (&reset["connection"], &reset["expires"]),
+            (&created["connection"], &created["expires"])
+        );
+        assert_eq!(
+            cluster.sql("acme-ci", "select v || current_setting('work_mem') from t"),
+            "new7MB"
+        );
+    }
+    assert!(open.simple_query("commit").is_err());
+    assert_eq!(cluster.json(&["endpoint", "list"]).len(), 2);
+    cluster.refuses(&["branch", "reset", "acme/main"], "has no parent");
+
+    let before = cluster.sql("acme-ci", "select pg_current_wal_flush_lsn()");
+    cluster.sql("acme-ci", "update t set v = 'mistake'");
+    cluster.run(&["restore", "acme/ci", &format!("--at={before}"), "--keep-as=oops"]);
+    assert_eq!(
+        (
+            cluster.sql("acme-ci", "table t"),
+            cluster.sql("acme-oops", "table t")
+        ),
+        ("new".to_owned(), "mistake".to_owned())
+    );
+
+    cluster.run(&["branch", "delete", "acme/ci"]);
+    wait_until("the endpoint to be gone", || {
+        cluster.try_client("acme-ci").is_err()
+    });
+    cluster.run(&["branch", "undelete", "acme/ci"]);
+    wait_until("the endpoint to be back", || {
+        cluster.try_client("acme-ci").is_ok()
+    });
+    assert_eq!(cluster.sql("acme-ci", "show work_mem"), "7MB");
+}
