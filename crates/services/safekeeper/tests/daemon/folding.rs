@@ -109,7 +109,7 @@ async fn a_full_history_of_the_first_release_is_folded_once_the_tier_is_upgraded
     let mut state = control_file::load(&directory).unwrap();
     let terms = (0..MAX_HISTORY_ENTRIES as u64 - 1).map(|term| (Term(term), start));
     state.term_history = TermHistory::new(terms.collect()).unwrap();
-    state.term = state.term_history.last().0;
+    (state.term, state.commit) = (state.term_history.last().0, end);
     ControlFile::open(&directory).unwrap().store(&state).unwrap();
 
     nodes.up(1).await;
