@@ -10,9 +10,21 @@ use crate::roles::compute_replica::RestartReplica;
 /// `sysexits.h`).
 const TRY_AGAIN: u8 = 75;
 
+/// `branch diff --exit-code` found differences. It has printed them, so this is not shown as an error.
+#[derive(Debug, thiserror::Error)]
+#[error("the schemas differ")]
+pub struct Differs;
+
+/// `branch diff --exit-code` failed, which a script must be able to tell from [`Differs`].
+#[derive(Debug, thiserror::Error)]
+#[error("cannot compare the schemas")]
+pub struct NotCompared;
+
 /// Of a command that failed.
 pub fn of(error: &anyhow::Error) -> ExitCode {
-    if error.is::<Unanswered>() || error.is::<RestartReplica>() {
+    if error.is::<NotCompared>() {
+        ExitCode::from(2)
+    } else if error.is::<Unanswered>() || error.is::<RestartReplica>() {
         ExitCode::from(TRY_AGAIN)
     } else {
         ExitCode::FAILURE

@@ -73,6 +73,7 @@ pub fn run(managers: Managers) -> ExitCode {
     };
     match runtime.block_on(command(cli, managers)) {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if error.is::<exit_code::Differs>() => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("error: {error:#}");
             exit_code::of(&error)

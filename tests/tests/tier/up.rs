@@ -1,6 +1,7 @@
 //! `lakebed up` and `./run`, as a person uses them.
 
 mod controllers;
+mod diff;
 mod input;
 mod repair;
 

@@ -1,5 +1,7 @@
 //! Arguments of `lakebed branch` and `lakebed restore`.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 use lakebed_input::Seconds;
 
@@ -65,6 +67,15 @@ pub enum BranchCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Show how a branch's schema differs from its parent's or another branch's.
+    ///
+    /// Prints a unified diff of `pg_dump --schema-only` for each database, and wakes both branches. Passwords come from
+    /// libpq's environment, such as PGPASSWORD or ~/.pgpass.
+    #[command(after_help = examples(&[
+        "branch diff dev",
+        "branch diff dev staging --database shop --exit-code",
+    ]))]
+    Diff(DiffArgs),
     /// Make a branch independent of its parent.
     ///
     /// Inherited data is copied in the background while the branch stays in use, even if this command is
@@ -127,6 +138,25 @@ pub enum BranchCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct DiffArgs {
+    /// Branch whose changes are shown.
+    pub branch: String,
+    /// Branch to compare it with. Default: its parent.
+    pub other: Option<String>,
+    /// Compare this database; repeatable. Default: all that allow connections.
+    #[arg(long = "database", value_name = "NAME")]
+    pub databases: Vec<String>,
+    /// Exit with status 1 if the schemas differ, and with 2 on an error.
+    #[arg(long)]
+    pub exit_code: bool,
+    /// Directory of pg_dump and psql. Default: the installed version of the branches.
+    #[arg(long, value_name = "DIR")]
+    pub pg_bin: Option<PathBuf>,
+    #[command(flatten)]
+    pub client: ClientArgs,
 }
 
 #[derive(Debug, Args)]

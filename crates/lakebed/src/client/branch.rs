@@ -105,6 +105,7 @@ pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
                 println!("{}", json_of(&branch));
             }
         }
+        BranchCommand::Diff(args) => super::diff::run(args, as_json).await?,
         BranchCommand::Activate(target) => super::config::set_isolated(target, false, as_json).await?,
         BranchCommand::Isolate(target) => super::config::set_isolated(target, true, as_json).await?,
         BranchCommand::Delete { name, how, client } => {

@@ -224,7 +224,6 @@ async fn primary(client: &ClientArgs, branch: &str) -> anyhow::Result<v1::Endpoi
 }
 
 /// The connection string of the primary endpoint of `BRANCH` or `TENANT/BRANCH`.
-#[allow(dead_code)]
 pub async fn connection_string(client: &ClientArgs, branch: &str) -> anyhow::Result<String> {
     let endpoint = primary(client, branch).await?;
     endpoints::connection_string(&endpoint, Login::admin(&endpoint)).context(NO_GATEWAY)

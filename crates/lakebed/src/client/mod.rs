@@ -4,6 +4,7 @@ pub mod branch;
 pub mod compute;
 pub mod config;
 pub mod deletion;
+pub mod diff;
 pub mod endpoint;
 pub mod explain;
 pub mod import;

@@ -1,0 +1,155 @@
+//! Runs `psql` and `pg_dump`, so that passwords and TLS settings come from libpq's environment and files.
+
+use std::collections::BTreeSet;
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use lakebed_pghost::installed;
+use lakebed_types::PgVersion;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::process::Command;
+
+/// Limits on one run of a program.
+const MAX_OUTPUT_BYTES: u64 = 1 << 30;
+const TIMEOUT: Duration = Duration::from_secs(3600);
+/// A connection limit of -2 marks a database whose drop was interrupted.
+const DATABASES: &str =
+    "select datname from pg_catalog.pg_database where datallowconn and datconnlimit <> -2";
+
+/// The directory of Postgres's client programs.
+pub struct Programs(PathBuf);
+
+impl Programs {
+    /// The programs in `given`, or else installed ones of this version, or else of the next newer one.
+    pub async fn find(version: PgVersion, given: Option<PathBuf>) -> anyhow::Result<Programs> {
+        let wanted = version.major();
+        if let Some(directory) = given {
+            let found = major_of(&directory).await?;
+            ensure!(
+                found >= wanted,
+                "{} has pg_dump {found}, which cannot dump Postgres {wanted}: pass another --pg-bin",
+                directory.display()
+            );
+            return Ok(Programs(directory));
+        }
+        // A host with the client package alone has no server for `installed` to find.
+        let packaged = [
+            format!("/usr/lib/postgresql/{wanted}/bin"),
+            format!("/usr/pgsql-{wanted}/bin"),
+        ];
+        let path = env::var_os("PATH").unwrap_or_default();
+        let on_path = env::split_paths(&path).filter(|directory| directory.is_absolute());
+        let candidates: Vec<_> = packaged
+            .map(PathBuf::from)
+            .into_iter()
+            .chain(installed::of_version(version))
+            .chain(on_path)
+            .collect();
+        let mut newer = Vec::new();
+        for directory in candidates {
+            match major_of(&directory).await {
+                Ok(found) if found == wanted => return Ok(Programs(directory)),
+                Ok(found) if found > wanted => newer.push((found, directory)),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        let (_, directory) = newer.into_iter().min().with_context(|| {
+            format!("pg_dump {wanted} is not installed: install the client programs of Postgres {wanted}, or pass --pg-bin")
+        })?;
+        Ok(Programs(directory))
+    }
+
+    /// The databases that allow connections.
+    pub async fn databases(&self, url: &str) -> anyhow::Result<BTreeSet<String>> {
+        let mut psql = self.client("psql", url);
+        psql.args([
+            "--no-psqlrc",
+            "--no-align",
+            "--tuples-only",
+            "--record-separator-zero",
+            "--command",
+            DATABASES,
+        ]);
+        Ok(output(psql)
+            .await?
+            .split_terminator('\0')
+            .map(str::to_owned)
+            .collect())
+    }
+
+    /// The schema of one database.
+    pub async fn dump(&self, url: &str, database: &str) -> anyhow::Result<String> {
+        // The parameter overrides the URL's path.
+        let separator = if url.contains('?') { '&' } else { '?' };
+        let url = format!(
+            "{url}{separator}dbname={}",
+            utf8_percent_encode(database, NON_ALPHANUMERIC)
+        );
+        let mut pg_dump = self.client("pg_dump", &url);
+        pg_dump.args(["--schema-only", "--encoding=UTF8", "--lock-wait-timeout=60s"]);
+        output(pg_dump).await
+    }
+
+    fn client(&self, name: &str, url: &str) -> Command {
+        let mut command = Command::new(self.0.join(name));
+        // Two programs run at a time, and their prompts would mix.
+        command
+            .args(["--no-password", "--dbname", url])
+            .env("PGCLIENTENCODING", "UTF8");
+        if env::var_os("PGCONNECT_TIMEOUT").is_none() {
+            command.env("PGCONNECT_TIMEOUT", "120");
+        }
+        command
+    }
+}
+
+async fn major_of(directory: &Path) -> anyhow::Result<u32> {
+    let mut pg_dump = Command::new(directory.join("pg_dump"));
+    pg_dump.arg("--version");
+    // As in `pg_dump (PostgreSQL) 18.1 (Debian 18.1-1)`, or `18beta1`.
+    let text = output(pg_dump).await?;
+    let version = text.split_whitespace().nth(2).unwrap_or_default();
+    let major = version
+        .split(|c: char| !c.is_ascii_digit())
+        .next()
+        .unwrap_or_default();
+    major
+        .parse()
+        .with_context(|| format!("pg_dump in {} reports no version: {text:?}", directory.display()))
+}
+
+/// Runs a program and returns its standard output. Its warnings go to standard error.
+async fn output(mut command: Command) -> anyhow::Result<String> {
+    let program = command.as_std().get_program().display().to_string();
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
+    let mut child = command.spawn().with_context(|| format!("cannot run {program}"))?;
+    let (stdout, stderr) = child.stdout.take().zip(child.stderr.take()).context("no pipes")?;
+    let ended = async { tokio::try_join!(read(stdout), read(stderr), async { Ok(child.wait().await?) }) };
+    let ended = tokio::time::timeout(TIMEOUT, ended).await;
+    let ended = ended.with_context(|| format!("{program} did not finish within {TIMEOUT:?}"))?;
+    let (text, messages, status) = ended.with_context(|| format!("reading the output of {program}"))?;
+    let messages = String::from_utf8_lossy(&messages);
+    if !status.success() {
+        bail!("{program} failed ({status}): {}", messages.trim_end());
+    }
+    eprint!("{messages}");
+    String::from_utf8(text).with_context(|| format!("the output of {program} is not UTF-8"))
+}
+
+async fn read(pipe: impl AsyncRead + Unpin) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    pipe.take(MAX_OUTPUT_BYTES + 1).read_to_end(&mut bytes).await?;
+    ensure!(
+        bytes.len() as u64 <= MAX_OUTPUT_BYTES,
+        "it exceeds {MAX_OUTPUT_BYTES} bytes"
+    );
+    Ok(bytes)
+}
