@@ -27,6 +27,7 @@ mod followers;
 mod frequent_starts;
 mod full_page_writes;
 mod gateway;
+mod gateway_tier;
 mod getting_started;
 mod group_commit;
 mod health;

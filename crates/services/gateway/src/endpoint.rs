@@ -258,6 +258,10 @@ impl Endpoint {
                     metrics.wake_seconds.observe(began.elapsed().as_secs_f64());
                 }
                 let mut state = lock(&endpoint.state);
+                // The limit must not hide the cause of a start that keeps failing.
+                if woken.is_err() {
+                    state.unverified_wakes.refill();
+                }
                 (state.link, state.wake, state.wake_problem) = (woken.clone().ok(), None, None);
                 woken
             });

@@ -36,7 +36,10 @@ fn routes_by_host_name_options_or_database_with_and_without_tls() {
         assert_eq!(gateway.psql(more, query), expected, "{more}");
     }
     for (more, expected) in [
-        ("host=other.db.test hostaddr=127.0.0.1", "names two endpoints"),
+        (
+            "host=other.db.test hostaddr=127.0.0.1 sslmode=require",
+            "names two endpoints",
+        ),
         ("dbname=postgres", "the host name NAME.db.test"),
         ("dbname=postgres@nope", "endpoint \"nope\" does not exist"),
         ("dbname=postgres@dev-pooler", "has no pooler"),
@@ -242,6 +245,7 @@ fn serves_without_a_controller_and_follows_an_endpoint_that_moves() {
             .refusal("")
             .contains("failed to start: invalid shared_buffers")
     });
+    (0..10).for_each(|_| assert_has(&impatient.refusal(""), "invalid shared_buffers"));
 
     // The first agent accepts connections and never answers. The second does not have the endpoint yet.
     let gateway = rig.gateway(json!({}));
