@@ -233,6 +233,10 @@ impl Login<'_> {
 
     /// For a client that could as well connect to the compute's own port.
     async fn follow_backend(&mut self, link: &Link) -> Result<BackendWire, Failure> {
+        // Asking for the verifier also makes the agent refresh the pooler's password file.
+        if self.account.pooler {
+            self.password(&link.route()).await?;
+        }
         let (wire, request) = self.dial(link, Startup::encode).await?;
         if let Authentication::Sasl(_) = request.kind
             && self.account.key.is_none()

@@ -41,6 +41,7 @@ pub struct State {
     pub snapshot: Option<HashMap<String, String>>,
     pub attaches: usize,
     pub tunnels: usize,
+    pub verifier_requests: usize,
     pub stream: Option<mpsc::Sender<Result<v1::AgentMessage, Status>>>,
     pub received: Vec<ToAgent>,
     pub round: u64,
@@ -217,6 +218,7 @@ impl Agent for Script {
         &self,
         request: Request<v1::GetVerifierRequest>,
     ) -> Result<Response<v1::Verifier>, Status> {
+        self.state().verifier_requests += 1;
         let script = self.clone();
         let reading = tokio::task::spawn_blocking(move || {
             let state = script.state();

@@ -110,6 +110,11 @@ fn idle_sessions_are_closed_or_keep_the_endpoint_awake() {
     // The script's pooler is Postgres itself, so a probe would find this lock.
     let mut pooled = Raw::open(gateway.port, &Raw::startup(0, "app", "postgres@dev-pooler"));
     pooled.responses();
+    assert_eq!(
+        script.state().verifier_requests,
+        1,
+        "it refreshes the pooler's passwords"
+    );
     pooled.query("select pg_advisory_lock(1)");
     script.configure(|options| options.set_idle_policy(IdlePolicy::Keep));
     let blockers = script.quiesce().blockers;
