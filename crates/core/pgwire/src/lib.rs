@@ -21,6 +21,7 @@ pub mod backup;
 pub mod channel_binding;
 mod conninfo;
 pub mod frontend;
+pub mod mentions;
 pub mod message;
 pub mod passfile;
 pub mod probe;

@@ -3,6 +3,7 @@
 //! Each step is a [`Script`]: messages to send, and a reader of the responses. Scripts use a named statement, which leaves
 //! the client's unnamed one alone, and qualify every name, because the client controls `search_path`.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -35,9 +36,18 @@ UNION ALL SELECT 'setting', name, setting, '' FROM pg_catalog.pg_settings
  ('{transaction_isolation,transaction_read_only,transaction_deferrable}'::pg_catalog.text[])
 UNION ALL SELECT 'setting', name, pg_catalog.current_setting(name, true), ''
  FROM pg_catalog.unnest(pg_catalog.string_to_array($2, ',')) AS name WHERE $1
+UNION ALL SELECT 'origin', name, setting, '' FROM pg_catalog.pg_settings
+ WHERE $1 AND source OPERATOR(pg_catalog.=) ANY ('{global,database,user,database user}'::pg_catalog.text[])
+UNION ALL SELECT 'origin', '', oid::pg_catalog.text, '' FROM pg_catalog.pg_database
+ WHERE $1 AND datname OPERATOR(pg_catalog.=) pg_catalog.current_database()
 UNION ALL SELECT 'statement', name, statement, pg_catalog.array_to_string(parameter_types::pg_catalog.oid[], ',')
  FROM pg_catalog.pg_prepared_statements WHERE $1 AND NOT from_sql AND name OPERATOR(pg_catalog.<>) $4
 ) AS state (kind, name, value, types)";
+
+/// Lifts the client's statement timeout until the Sync, and returns it in a row like those of [`QUERY`].
+const LIFT_TIMEOUT: &[u8] = b"SELECT 'timeout', '', pg_catalog.current_setting('statement_timeout'), \
+pg_catalog.set_config('statement_timeout', '0', true)";
+const SET: &[u8] = b"SELECT pg_catalog.set_config($1, $2, false) IS NULL";
 
 /// Messages for an idle session, and what came back.
 #[derive(Debug)]
@@ -57,6 +67,9 @@ pub struct Script {
 impl Script {
     fn new(write: impl FnOnce(&mut BytesMut)) -> Script {
         let mut request = BytesMut::new();
+        close(&mut request);
+        parse(&mut request, STATEMENT, LIFT_TIMEOUT, &[]);
+        execute(&mut request, &[]);
         close(&mut request);
         write(&mut request);
         sync(&mut request);
@@ -116,12 +129,7 @@ impl Script {
     /// the result types of a statement, and would misread others.
     pub fn restore(state: &SessionState) -> Script {
         Script::new(|out| {
-            parse(
-                out,
-                STATEMENT,
-                b"SELECT pg_catalog.set_config($1, $2, false) IS NULL",
-                &[],
-            );
+            parse(out, STATEMENT, SET, &[]);
             for (name, value) in &state.settings {
                 execute(out, &[name, value]);
             }
@@ -129,6 +137,7 @@ impl Script {
                 parse(out, &statement.name, &statement.text, &statement.types);
                 describe(out, &statement.name);
             }
+            execute(out, &[b"statement_timeout", &state.timeout]);
         })
     }
 
@@ -195,6 +204,12 @@ impl Script {
             };
             match (&kind[..], &name[..]) {
                 (b"held", _) => state.held.push(String::from_utf8_lossy(name).into_owned()),
+                (b"timeout", _) => state.timeout = value.to_vec(),
+                (b"setting" | b"origin", b"statement_timeout") => {}
+                (b"origin", _) if state.settings.iter().any(|(set, _)| set[..] == name[..]) => {}
+                (b"origin", _) => {
+                    state.origin.insert(name.to_vec(), value.to_vec());
+                }
                 (b"setting", b"session_authorization") if value == user => {}
                 // The other values are in this encoding.
                 (b"setting", b"client_encoding") => state.settings.insert(0, (name.to_vec(), value.to_vec())),
@@ -225,6 +240,9 @@ pub struct SessionState {
     pub held: Vec<String>,
     settings: Vec<(Vec<u8>, Vec<u8>)>,
     statements: Vec<Statement>,
+    timeout: Vec<u8>,
+    /// The database's OID, and the defaults from `ALTER ROLE` and `ALTER DATABASE`. A new session may get others.
+    pub origin: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 #[derive(Debug)]

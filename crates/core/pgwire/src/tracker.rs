@@ -3,6 +3,8 @@
 //! Each Query, FunctionCall and Sync is answered by one ReadyForQuery, except that Postgres ignores Sync during
 //! `COPY FROM STDIN`. Where the count is uncertain it errs towards busy.
 
+use crate::mentions::Mentions;
+
 /// An unnamed Parse with a longer body is not recorded.
 pub const MAX_UNNAMED_BYTES: usize = 8 << 10;
 
@@ -103,6 +105,7 @@ pub struct Tracker {
     /// The body of the Parse that defined the unnamed statement.
     unnamed: Vec<u8>,
     recording: bool,
+    mentions: Mentions,
 }
 
 impl Tracker {
@@ -111,6 +114,9 @@ impl Tracker {
         while let Some(piece) = self.client.next(&mut bytes) {
             if piece.is_first {
                 self.client_message(&piece);
+            }
+            if matches!(piece.kind, b'Q' | b'P') {
+                self.mentions.scan(piece.bytes);
             }
             if self.recording {
                 self.unnamed.extend_from_slice(piece.bytes);
@@ -192,6 +198,11 @@ impl Tracker {
             (true, true) => Activity::InTransaction,
             (true, false) => Activity::Idle,
         }
+    }
+
+    /// The custom settings that the client's statements have named; `None` if not all are known.
+    pub fn custom_settings(&self) -> Option<&[String]> {
+        self.mentions.names()
     }
 
     /// Whether the client has sent Terminate.

@@ -8,7 +8,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use lakebed_proto::v1;
 use lakebed_transport::Backoff;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::{Code, Status};
 
 use crate::directory::{cause, is_unknown_name};
@@ -18,7 +18,9 @@ use crate::link::{Link, Member};
 use crate::lock;
 use crate::refusal::{Failure, Reason, Refusal};
 
-/// How long an answer of the controllers, also a negative one, is reused.
+/// The least time between two requests about one name.
+const RESOLVE_GAP: Duration = Duration::from_millis(50);
+/// How long an answer of the controllers is reused, unless it leads to a refusal.
 const FRESH: Duration = Duration::from_millis(250);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the controllers may take before a cached route is used.
@@ -95,13 +97,40 @@ impl Endpoint {
         }
     }
 
-    async fn resolve(&self) -> Result<Route, Failure> {
-        let _resolving = self.resolving.lock().await;
-        if let Some((at, answer)) = &lock(&self.state).answer
-            && at.elapsed() < FRESH
-        {
-            return answer.clone();
+    /// The controllers' answer to a request that is sent after this call, unless they are slow or down.
+    pub async fn current_route(&self) -> Option<Route> {
+        if !self.environment.controllers_answer.load(Ordering::Relaxed) {
+            return None;
         }
+        timeout(CACHED_AFTER, self.resolve_within(Duration::ZERO))
+            .await
+            .ok()?
+            .ok()
+    }
+
+    async fn resolve(&self) -> Result<Route, Failure> {
+        self.resolve_within(FRESH).await
+    }
+
+    /// Reuses an answer that is at most `age` old. "No such endpoint" is shared only by callers that were already waiting.
+    async fn resolve_within(&self, age: Duration) -> Result<Route, Failure> {
+        let called = Instant::now();
+        let _resolving = self.resolving.lock().await;
+        let last = lock(&self.state).answer.clone();
+        if let Some((sent, answer)) = last {
+            let age = if matches!(answer, Err(Failure::Refused(_))) {
+                Duration::ZERO
+            } else {
+                age
+            };
+            if sent + age > called {
+                return answer;
+            }
+            if sent.elapsed() < RESOLVE_GAP {
+                sleep_until(sent + RESOLVE_GAP).await;
+            }
+        }
+        let sent = Instant::now();
         let answer = match timeout(RESOLVE_TIMEOUT, self.environment.directory.resolve(&self.name)).await {
             Ok(Ok(route)) => Ok(Arc::new(route)),
             Ok(Err(status)) if is_unknown_name(&status) => Err(self.unknown().into()),
@@ -129,7 +158,7 @@ impl Endpoint {
             Err(Failure::Refused(_)) => state.route = None,
             Err(_) => {}
         }
-        state.answer = Some((Instant::now(), answer.clone()));
+        state.answer = Some((sent, answer.clone()));
         answer
     }
 

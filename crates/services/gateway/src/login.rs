@@ -152,8 +152,12 @@ impl Login<'_> {
     async fn before_wake(&mut self) -> Result<(), Failure> {
         let endpoint = self.account.endpoint.clone();
         let link = endpoint.link();
-        let route = endpoint.route().await?;
-        self.check(&route)?;
+        let mut route = endpoint.route().await?;
+        if let Err(refusal) = self.check(&route) {
+            // The options may have just changed.
+            route = endpoint.current_route().await.ok_or(refusal)?;
+            self.check(&route)?;
+        }
         if self.is_resuming || self.may_be_local() {
             return Ok(());
         }

@@ -235,7 +235,11 @@ impl Session {
             return Ok(probe.state.held.clone());
         }
         self.shared.environment.metrics.probes.inc();
-        let examined = self.relay.run(wire, Script::examine(custom_settings)).await?;
+        if custom_settings.is_some() && self.relay.tracker.custom_settings().is_none() {
+            return Ok(vec!["more custom settings than the gateway can track".to_owned()]);
+        }
+        let script = self.examination(custom_settings);
+        let examined = self.relay.run(wire, script).await?;
         if let Some(error) = examined.error() {
             return Ok(vec![format!(
                 "a session that cannot be examined: {}",
@@ -255,6 +259,12 @@ impl Session {
             shapes,
         }));
         Ok(held)
+    }
+
+    /// Covers the declared custom settings, and those that the client has named.
+    fn examination(&self, declared: Option<&[String]>) -> Script {
+        let mentioned = self.relay.tracker.custom_settings().unwrap_or_default();
+        Script::examine(declared.map(|declared| [declared, mentioned].concat()).as_deref())
     }
 
     /// Waits for the client's next message, and returns a backend with the session's state.
@@ -314,6 +324,16 @@ impl Session {
             if Some(restored.shapes()) != probe.shapes {
                 return Err(io::Error::other(
                     "the result type of a prepared statement has changed",
+                ));
+            }
+            let script = self.examination(probe.custom_settings.as_deref());
+            let examined = self.relay.run(&mut backend.wire, script).await?;
+            if let Some(error) = examined.error() {
+                return Err(io::Error::other(error.message.clone()));
+            }
+            if examined.state(self.account.startup.user()).origin != probe.state.origin {
+                return Err(io::Error::other(
+                    "the database, or a default of the database or role, has changed",
                 ));
             }
             // It may be long obsolete, so its error is ignored. A client that still uses it gets one of its own.

@@ -161,7 +161,7 @@ fn parked_sessions_resume_with_their_settings_and_statements() {
         let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
         script.configure(|options| {
             options.set_idle_policy(IdlePolicy::Park);
-            options.custom_settings = vec!["app.tenant".to_owned(), "app.unset".to_owned()];
+            options.custom_settings = vec!["app.hidden".to_owned(), "app.unset".to_owned()];
         });
         let mut client = gateway.connect("").unwrap();
         client
@@ -171,6 +171,7 @@ fn parked_sessions_resume_with_their_settings_and_statements() {
             "select concat_ws(' ', $1::int8 + 1, current_setting('app.tenant'), current_setting('work_mem'))";
         let statement = client.prepare(query).unwrap();
         let mut raw = Raw::log_in(&gateway, "postgres");
+        raw.query("select set_config('app' || '.hidden', 'h', false); set statement_timeout = '1min'");
         raw.query(
             "set application_name = 'x'; set app.tenant = 'é'; set client_encoding = latin1; set role app",
         );
@@ -191,6 +192,9 @@ fn parked_sessions_resume_with_their_settings_and_statements() {
             assert_eq!(raw.execute("named"), r"2 (app,postgres,\xe9) C Z");
             assert_eq!(raw.execute(""), "2 (42) C Z");
         }
+
+        let kept = raw.query("select current_setting('app.hidden'), current_setting('statement_timeout')");
+        assert_eq!(kept, "T (h,1min) C Z");
 
         // A statement that loses the race with a suspension runs once, after the wake.
         let round = script.quiesce().round;
@@ -218,7 +222,16 @@ fn a_parked_session_that_cannot_be_restored_is_closed() {
     let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
     script.configure(|options| options.set_idle_policy(IdlePolicy::Park));
     rig.cluster.sql("create table t (a int)");
-    let changes: [(&dyn Fn(), &str); 3] = [
+    let changes: [(&dyn Fn(), &str); 4] = [
+        (
+            &|| {
+                drop(
+                    rig.cluster
+                        .sql("alter database postgres set timezone = 'Asia/Tokyo'"),
+                )
+            },
+            "a default of the database",
+        ),
         (&|| script.state().info.id += 1, "the endpoint was replaced"),
         (
             &|| drop(rig.cluster.sql("alter table t alter a type float4")),

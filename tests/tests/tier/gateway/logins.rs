@@ -1,6 +1,6 @@
 //! Who is admitted, and who may wake an endpoint.
 
-use lakebed_pgtest::{Installation, wait_until};
+use lakebed_pgtest::Installation;
 use serde_json::json;
 
 use super::rig::{Rig, assert_has};
@@ -88,7 +88,7 @@ fn clients_are_checked_before_a_wake_and_again_after_it() {
     );
     assert_eq!(attaches(), 0);
     script.configure(|options| options.allowed_networks.push("127.0.0.0/8".to_owned()));
-    wait_until("the new networks", || gateway.connect("").is_ok());
+    gateway.connect("").unwrap();
     script.suspend();
 
     // The snapshot is stale: the old password passes it, and fails after the wake.
