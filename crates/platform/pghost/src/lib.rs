@@ -5,6 +5,7 @@ pub mod directory;
 pub mod initdb;
 pub mod installed;
 pub mod programs;
+pub mod settings;
 
 /// Part of the error of a start that a change of the stored configuration may repair.
 pub const REPAIR_HINT: &str = "To correct a setting, use `lakebed config`";

@@ -93,6 +93,7 @@ pub(crate) struct Process {
     pub options: v1::EndpointOptions,
     /// Cancelled once it has exited.
     pub ended: CancellationToken,
+    timeline: Option<v1::TimelineRef>,
     pg_bin: Option<PathBuf>,
     info: Mutex<v1::ComputeInfo>,
     pinned: AtomicBool,
@@ -214,7 +215,13 @@ impl Computes {
             .changing
             .clone();
         let _one = changing.lock().await;
-        let last = self.last(&key);
+        let (last, timeline) = (self.last(&key), endpoint.and_then(|endpoint| endpoint.timeline.clone()));
+        // That of a deleted branch takes a moment to notice, and must not serve a new branch of the same name.
+        let is_of_namesake = |last: &&Arc<Process>| last.timeline.is_some() && timeline.is_some() && last.timeline != timeline;
+        if let Some(old) = last.as_ref().filter(is_of_namesake) {
+            old.stop.cancel();
+            old.ended.cancelled().await;
+        }
         if let Some(running) = last.as_ref().filter(|last| !last.ended.is_cancelled()) {
             if let Some(wanted) = &by_hand {
                 running.check(wanted)?;
@@ -263,6 +270,7 @@ impl Computes {
             cgroup,
             options,
             ended: CancellationToken::new(),
+            timeline,
             pg_bin: wanted.pg_bin.or(had).or_else(|| self.common.pg_bin.clone()),
             info: Mutex::new(info),
             pinned: pinned.into(),

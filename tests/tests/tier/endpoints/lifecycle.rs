@@ -127,9 +127,10 @@ fn reset_restore_and_undelete_keep_the_connection_string() {
     );
 
     cluster.run(&["branch", "delete", "acme/ci"]);
-    wait_until("the endpoint to be gone", || {
-        cluster.try_client("acme-ci").is_err()
-    });
+    cluster.run(&["branch", "create", "acme/ci", "--from=oops"]);
+    assert_eq!(cluster.sql("acme-ci", "table t"), "mistake");
+    cluster.run(&["branch", "delete", "acme/ci", "--purge"]);
+    assert!(cluster.try_client("acme-ci").is_err());
     cluster.run(&["branch", "undelete", "acme/ci"]);
     wait_until("the endpoint to be back", || {
         cluster.try_client("acme-ci").is_ok()

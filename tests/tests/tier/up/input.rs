@@ -68,7 +68,7 @@ fn up_keeps_data_private_replaces_busy_ports_and_takes_any_name() {
         .split(|c: char| !c.is_ascii_digit())
         .filter_map(|number| number.parse::<u16>().ok());
     let ports: Vec<u16> = ports.filter(|port| *port > 1024).collect();
-    assert_eq!(ports.len(), 13, "{layout}");
+    assert_eq!(ports.len(), 15, "{layout}");
     // A port that cannot be bound is busy anyway.
     let _busy: Vec<_> = ports
         .iter()

@@ -109,6 +109,7 @@ impl Agent {
                     blockers.join(", ")
                 ))
             })?,
+            (EndpointAction::Forget, _) if pinned.is_some() => drop(self.detach_run(&slot).await),
             (EndpointAction::Release, Some(run)) if pinned.is_some() => {
                 return Err(Status::failed_precondition(format!(
                     "a compute or a wal-client runs on branch '{}': stop it first",

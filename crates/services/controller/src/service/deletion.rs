@@ -62,7 +62,9 @@ impl Service {
         });
         let (tenant, command, until) = decided.await?;
         if let Some(command) = command {
+            let endpoints = self.hosted_endpoints(&self.0.raft.state(), tenant, None);
             self.commit(command).await?;
+            self.forget_endpoints(endpoints).await;
             tracing::info!(%tenant, restorable = until.is_some(), "tenant deleted");
         }
         Ok(v1::DeleteTenantResponse {
@@ -114,10 +116,11 @@ impl Service {
                     name: wire::name(&request.name)?,
                 },
             };
-            Ok((command, until))
+            Ok((command, until, self.hosted_endpoints(state, tenant, Some(timeline))))
         });
-        let (command, until) = decided.await?;
+        let (command, until, endpoints) = decided.await?;
         self.commit(command).await?;
+        self.forget_endpoints(endpoints).await;
         tracing::info!(
             tenant = request.tenant,
             branch = request.name,

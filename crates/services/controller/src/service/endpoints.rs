@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lakebed_pghost::installed;
+use lakebed_pghost::programs::version_of;
 use lakebed_placement::endpoint::{EndpointChange, Mode, Options};
-use lakebed_placement::{Rejection, TimelineState};
+use lakebed_placement::{Rejection, State, TimelineState};
 use lakebed_proto::v1::agent_client::AgentClient;
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::create_endpoint_request::At as WireAt;
@@ -20,6 +22,8 @@ use crate::wire::{self, endpoints};
 
 /// How long an agent may take to start or stop a compute.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(80);
+/// How long a deletion waits for computes to stop.
+const FORGET_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this long, the status of the last heartbeat is shown instead.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -46,6 +50,7 @@ impl Service {
             }
         });
         let (lineage, tenant, timeline) = found.await?;
+        self.check_settings(tenant, &options.settings).await?;
         let mode = match (v1::EndpointMode::try_from(request.mode), request.at) {
             (Ok(v1::EndpointMode::Unspecified | v1::EndpointMode::Primary), None) => Mode::Primary,
             (Ok(v1::EndpointMode::Replica), None) => Mode::Replica,
@@ -90,6 +95,22 @@ impl Service {
         let created = created.await?;
         tracing::info!(endpoint = created.name, %tenant, %branch, "endpoint created");
         Ok(created)
+    }
+
+    /// A setting that Postgres refuses would fail the next wake or failover. Without the tenant's version of Postgres on this
+    /// host, only that start can tell.
+    async fn check_settings(&self, tenant: TenantId, settings: &BTreeMap<String, String>) -> Result<(), Status> {
+        let version = self.0.raft.state().tenants.get(&tenant).and_then(|found| found.cluster).map(|cluster| cluster.postgres_major);
+        let (Some(version), false) = (version, settings.is_empty()) else { return Ok(()) };
+        let (configured, settings) = (self.0.config.pg_bin.clone(), settings.clone());
+        let refusal = tokio::task::spawn_blocking(move || {
+            let configured = configured.filter(|pg_bin| version_of(pg_bin).is_ok_and(|found| found == version));
+            lakebed_pghost::settings::refusal(&configured.or_else(|| installed::of_version(version))?, &settings)
+        });
+        match refusal.await {
+            Ok(Some(refusal)) => Err(Status::invalid_argument(format!("Postgres would not start: {refusal}"))),
+            _ => Ok(()),
+        }
     }
 
     async fn endpoint_info(&self, name: &str) -> Result<v1::EndpointInfo, Status> {
@@ -147,10 +168,14 @@ impl Service {
         request: v1::UpdateEndpointRequest,
     ) -> Result<v1::EndpointInfo, Status> {
         let found = self.look(|state| {
-            endpoints::find(state, &request.name).map(|found| (found.name.clone(), found.endpoint.options()))
+            let found = endpoints::find(state, &request.name)?;
+            Ok((found.name.clone(), found.tenant.0, found.endpoint.options()))
         });
-        let (name, before) = found.await?;
+        let (name, tenant, before) = found.await?;
         let options = endpoints::changed(before.clone(), request.change.unwrap_or_default())?;
+        let mut new = options.settings.clone();
+        new.retain(|name, value| before.settings.get(name) != Some(value));
+        self.check_settings(tenant, &new).await?;
         self.commit(EndpointChange::Configure {
             name,
             before: Box::new(before),
@@ -167,17 +192,23 @@ impl Service {
         })
         .await?;
         tracing::info!(endpoint = name, "endpoint deleted");
-        // An agent that misses this stops the compute after its next heartbeat.
-        if has_agent(&info) {
-            let _ = self
-                .tell_agent(
-                    &info,
-                    Action::Run(EndpointAction::Release.into()),
-                    CONTROL_TIMEOUT,
-                )
-                .await;
-        }
+        self.forget_endpoints(vec![info]).await;
         Ok(())
+    }
+
+    /// The endpoints of a tenant or one of its timelines that agents may be running.
+    pub(super) fn hosted_endpoints(&self, state: &State, tenant: TenantId, timeline: Option<TimelineId>) -> Vec<v1::EndpointInfo> {
+        let own = state.endpoints().filter(|found| {
+            found.tenant.0 == tenant && timeline.is_none_or(|id| id == found.timeline.0) && found.endpoint.agent.is_some()
+        });
+        own.map(|found| self.0.endpoints.describe(found)).collect()
+    }
+
+    /// Stops deleted endpoints, so that a namesake's clients cannot reach them. An agent that misses this acts on its next
+    /// heartbeat.
+    pub(super) async fn forget_endpoints(&self, deleted: Vec<v1::EndpointInfo>) {
+        let forget = |info| self.tell_agent(info, Action::Run(EndpointAction::Forget.into()), FORGET_TIMEOUT);
+        futures::future::join_all(deleted.iter().filter(|info| has_agent(info)).map(forget)).await;
     }
 
     pub(super) async fn control_endpoint(

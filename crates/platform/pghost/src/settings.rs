@@ -1,0 +1,20 @@
+//! Asks Postgres about settings, without a data directory.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// Why Postgres would refuse to start with these settings on any host; none if it would not, or cannot be asked.
+pub fn refusal(pg_bin: &Path, settings: &BTreeMap<String, String>) -> Option<String> {
+    // With `-C` first, Postgres runs as root too. It checks its options before it fails to find the directory.
+    let mut command = Command::new(pg_bin.join("postgres"));
+    command.args(["-C", "port", "-D", "/nonexistent"]).env("LC_ALL", "C").stdin(Stdio::null());
+    // Locales and the stack limit are those of the compute's host.
+    for (name, value) in settings.iter().filter(|(name, _)| !name.starts_with("lc_") && *name != "max_stack_depth") {
+        command.arg("-c").arg(format!("{name}={value}"));
+    }
+    let output = command.output().ok()?;
+    let text = String::from_utf8_lossy(&output.stderr);
+    let (_, message) = text.lines().find_map(|line| line.split_once("FATAL:"))?;
+    message.contains("parameter").then(|| message.trim().to_owned())
+}
