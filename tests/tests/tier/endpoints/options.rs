@@ -50,6 +50,8 @@ fn settings_and_limits_apply_at_the_next_start_or_say_why_not() {
         &["endpoint", "update", "acme-main", "--set=fsync=off"],
         "is refused",
     );
+    cluster.refuses(&["endpoint", "update", "acme-main", "--set=shared_bufers=1GB"], "unrecognized");
+    cluster.refuses(&["endpoint", "update", "acme-main", "--set=work_mem=many"], "invalid value");
     let updated = cluster.update(
         "acme-main",
         &["--memory=512MiB", "--cpus=1.5", "--set=shared_preload_libraries=absent"],
