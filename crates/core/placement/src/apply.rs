@@ -103,7 +103,7 @@ impl State {
                     .get(&tenant)
                     .and_then(|found| found.branches.values().next().copied());
                 if let (Outcome::Applied, Some(first)) = (outcome, first) {
-                    self.add_default_endpoints(Some((tenant, first)));
+                    self.add_default_endpoints(Some((tenant, first)), None);
                 }
                 Ok(outcome)
             }

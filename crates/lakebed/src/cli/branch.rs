@@ -50,7 +50,7 @@ pub enum BranchCommand {
     /// Replace a branch by the current state of its parent, under the same connection strings.
     ///
     /// Its sessions end. Its previous state is deleted, and can be restored within the grace period; it stays as a branch
-    /// if it is protected or has children.
+    /// if it is protected, or has children or an endpoint at a fixed time.
     #[command(after_help = examples(&[
         "branch reset dev",
         "branch reset dev --from staging --keep-as dev-old",

@@ -249,18 +249,20 @@ pub async fn psql(args: PsqlArgs) -> anyhow::Result<()> {
         None => primary(&args.client, &args.branch).await?,
     };
     let admin = Login::admin(&endpoint);
-    let login = Login {
-        role: args.role.as_deref().unwrap_or(admin.role),
-        database: &args.database,
-        ..admin
-    };
-    let connection = endpoints::connection_string(&endpoint, login).context(NO_GATEWAY)?;
+    let connection = endpoints::connection_string(&endpoint, admin).context(NO_GATEWAY)?;
+    let gateway = endpoint.gateway.as_ref().context(NO_GATEWAY)?;
+    let (host, port) = gateway.public_address.rsplit_once(':').context("the gateway's address has no port")?;
+    let options = format!("{} -c lakebed.endpoint={}", std::env::var("PGOPTIONS").unwrap_or_default(), endpoint.name);
+    // In the environment, so that psql's own -d and -U override them and still reach the endpoint.
     let run = |program: &std::path::Path| {
-        std::process::Command::new(program)
-            .arg("--dbname")
-            .arg(&connection)
-            .args(&args.arguments)
-            .exec()
+        let mut psql = std::process::Command::new(program);
+        psql.env_remove("PGHOSTADDR").env_remove("PGSERVICE").env("PGHOST", host.trim_matches(['[', ']']));
+        if gateway.tls && !gateway.domain.is_empty() {
+            psql.env("PGHOST", format!("{}.{}", endpoint.name, gateway.domain));
+            psql.env("PGSSLMODE", std::env::var_os("PGSSLMODE").unwrap_or("require".into()));
+        }
+        psql.env("PGPORT", port).env("PGOPTIONS", &options).env("PGDATABASE", &args.database);
+        psql.env("PGUSER", args.role.as_deref().unwrap_or(admin.role)).args(&args.arguments).exec()
     };
     let mut error = run("psql".as_ref());
     if error.kind() == std::io::ErrorKind::NotFound {

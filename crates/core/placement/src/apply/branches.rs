@@ -27,7 +27,7 @@ impl State {
         let tenant = self.tenant_mut(id)?;
         tenant.timelines.insert(timeline, child);
         tenant.branches.insert(name, timeline);
-        self.add_default_endpoints(Some((id, timeline)));
+        self.add_default_endpoints(Some((id, timeline)), Some(from.0));
         Ok(Outcome::Applied)
     }
 

@@ -35,7 +35,7 @@ impl State {
             controllers: BTreeMap::new(),
             rebalancing: false,
         });
-        self.add_default_endpoints(None);
+        self.add_default_endpoints(None, None);
         Ok(Outcome::Applied)
     }
 

@@ -130,11 +130,11 @@ impl State {
         Ok(Outcome::Applied)
     }
 
-    /// Gives a primary endpoint to one branch, or to all. Format 3 has no endpoints.
+    /// Gives a primary endpoint to one branch, or to all. It inherits from the timeline `heir_of`. Format 3 has no endpoints.
     ///
     /// A branch that was imported from a running server gets none: it follows that server, and a stray connection must not
     /// start a compute that writes to it.
-    pub(super) fn add_default_endpoints(&mut self, only: Option<(TenantId, TimelineId)>) {
+    pub(super) fn add_default_endpoints(&mut self, only: Option<(TenantId, TimelineId)>, heir_of: Option<TimelineId>) {
         if self.cluster.is_none() {
             return;
         }
@@ -160,6 +160,7 @@ impl State {
             }
             let endpoint = Endpoint {
                 id: (u128::from_be_bytes(timeline.0) >> 64) as u64,
+                options: heir_of.and_then(|source| stored(tenant.timelines.get(&source)?.inherited_options())),
                 ..Endpoint::default()
             };
             let name = EndpointName::for_branch(&tenant.name, branch, endpoint.id, |name| match only {
@@ -183,7 +184,7 @@ impl State {
             endpoint.generation = endpoint.generation.saturating_add(1);
         }
         self.timeline_mut(tenant, to)?.endpoints.extend(moving);
-        self.add_default_endpoints(Some((tenant, from)));
+        self.add_default_endpoints(Some((tenant, from)), Some(to));
         Ok(Outcome::Applied)
     }
 
@@ -225,8 +226,9 @@ impl State {
         self.execute(restore)?;
         self.timeline_mut(tenant, timeline)?.expires_unix_micros =
             self.timeline_mut(tenant, of)?.expires_unix_micros;
-        // Refused if it is protected or has children, and then it stays.
-        let _ = match discard {
+        // It stays if it is protected, or has children or an endpoint at a fixed LSN.
+        let is_read = self.timeline_mut(tenant, of)?.endpoints.values().any(|endpoint| endpoint.mode != Mode::Primary);
+        let _ = match discard.filter(|_| !is_read) {
             Some(Some(purge_unix_micros)) => self.soft_delete_branch(tenant, of, purge_unix_micros),
             Some(None) => self.delete_branch(tenant, &keep_as),
             None => Ok(Outcome::Unchanged),
@@ -346,8 +348,9 @@ mod tests {
     fn endpoints_follow_a_restore_and_a_reset() {
         let mut state = with_dev();
         apply(&mut state, create("follows", 2, Mode::Replica)).unwrap();
-        apply(&mut state, create("fixed", 2, Mode::Fixed(Lsn(1500)))).unwrap();
         let mut reset = state.clone();
+        apply(&mut state, create("fixed", 2, Mode::Fixed(Lsn(1500)))).unwrap();
+        let mut still_read = state.clone();
         apply(&mut state, restore()).unwrap();
         let expected = [
             ("acme-dev", 3),
@@ -362,6 +365,8 @@ mod tests {
             discard: true,
             purge_unix_micros: Some(50),
         };
+        apply(&mut still_read, change.clone().into()).unwrap();
+        assert_eq!(listed(&still_read), named(&expected));
         apply(&mut reset, change.into()).unwrap();
         assert_eq!(
             listed(&reset),
@@ -371,6 +376,21 @@ mod tests {
             reset.tenants[&tenant_id(1)].find_deleted_branch("old"),
             Some(timeline_id(2))
         );
+    }
+
+    #[test]
+    fn copies_of_a_branch_admit_no_more_networks_than_it() {
+        let mut state = with_dev();
+        let options = Box::new(Options { allowed_networks: vec!["10.0.0.0/8".to_owned()], idle_timeout_ms: 0, ..Options::default() });
+        let (name, before) = ("acme-dev".parse().unwrap(), Box::default());
+        apply(&mut state, EndpointChange::Configure { name, before, options }.into()).unwrap();
+        apply(&mut state, branch("child", 4, 2, 1500)).unwrap();
+        apply(&mut state, restore()).unwrap();
+        for name in ["acme-child", "acme-old"] {
+            let endpoint = state.find_endpoint(name).unwrap().endpoint;
+            assert_eq!(endpoint.options().allowed_networks, ["10.0.0.0/8"], "{name}");
+            assert!(!endpoint.is_always_on(), "{name}");
+        }
     }
 
     #[test]

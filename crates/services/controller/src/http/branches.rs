@@ -324,7 +324,7 @@ async fn restore_branch(
 struct Reset {
     /// The branch whose state it takes. Default: its parent.
     from: Option<NewName>,
-    /// Keep the previous state as a branch of this name. Default: delete it, unless it is protected or has children.
+    /// Keep the previous state as a branch of this name. Default: delete it, unless it is protected, or has children or a fixed endpoint.
     keep_as: Option<NewName>,
 }
 

@@ -57,15 +57,17 @@ pub(super) async fn admit(
     Ok(next.run(Request::from_parts(parts, body.into())).await)
 }
 
+/// The fields of requests that are lists.
+const LISTS: [&str; 3] = ["nodes", "allowed_networks", "custom_settings"];
+
 /// Refuses what Serde accepts and the schema does not: an array in place of an object, and integers beyond `int64`.
 fn check_values(value: &Value) -> Result<(), &'static str> {
     match value {
         Value::Object(fields) => fields.iter().try_for_each(|(name, field)| match field {
-            // The only list in any request.
-            Value::Array(nodes) if name == "nodes" => nodes.iter().try_for_each(check_values),
+            Value::Array(items) if LISTS.contains(&name.as_str()) => items.iter().try_for_each(check_values),
             _ => check_values(field),
         }),
-        Value::Array(_) => Err("only `nodes` takes an array"),
+        Value::Array(_) => Err("the body has an array where none is expected"),
         Value::Number(number) if number.is_u64() && !number.is_i64() => Err("an integer is at most 2^63 - 1"),
         _ => Ok(()),
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lakebed_pghost::installed;
 use lakebed_pghost::programs::version_of;
-use lakebed_placement::endpoint::{EndpointChange, Mode, Options};
+use lakebed_placement::endpoint::{EndpointChange, Mode};
 use lakebed_placement::{Rejection, State, TimelineState};
 use lakebed_proto::v1::agent_client::AgentClient;
 use lakebed_proto::v1::control_request::Action;
@@ -36,12 +36,11 @@ impl Service {
             .then(|| endpoints::name(&request.name))
             .transpose()?;
         let branch = wire::branch_name(&request.branch)?;
-        let options = endpoints::changed(Options::default(), request.options.clone().unwrap_or_default())?;
         let found = self.look(|state| {
             let (tenant, found) = wire::tenant(state, &request.tenant)?;
             match wire::branch(found, &branch)? {
                 (timeline, known) if known.state == TimelineState::Active => {
-                    Ok((state.lineage(tenant, timeline), tenant, timeline))
+                    Ok((state.lineage(tenant, timeline), tenant, timeline, known.inherited_options()))
                 }
                 (timeline, known) => Err(wire::rejected(&Rejection::TimelineIs {
                     timeline,
@@ -49,7 +48,8 @@ impl Service {
                 })),
             }
         });
-        let (lineage, tenant, timeline) = found.await?;
+        let (lineage, tenant, timeline, inherited) = found.await?;
+        let options = endpoints::changed(inherited, request.options.clone().unwrap_or_default())?;
         self.check_settings(tenant, &options.settings).await?;
         let mode = match (v1::EndpointMode::try_from(request.mode), request.at) {
             (Ok(v1::EndpointMode::Unspecified | v1::EndpointMode::Primary), None) => Mode::Primary,
