@@ -233,8 +233,15 @@ impl Timeline {
 
     /// The options with which another endpoint for its data starts: the defaults, but no wider access than its primary gives.
     pub fn inherited_options(&self) -> Options {
-        let primary = self.primary().map(|name| self.endpoints[name].options()).unwrap_or_default();
-        Options { allowed_networks: primary.allowed_networks, admin_role: primary.admin_role, ..Options::default() }
+        let primary = self
+            .primary()
+            .map(|name| self.endpoints[name].options())
+            .unwrap_or_default();
+        Options {
+            allowed_networks: primary.allowed_networks,
+            admin_role: primary.admin_role,
+            ..Options::default()
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use lakebed_control_client::endpoint::{self as endpoints, Login};
 use lakebed_control_client::listing;
 use lakebed_input::{retention_text, rfc3339};
 use lakebed_pghost::installed;
+use lakebed_placement::endpoint::POOLER_SUFFIX;
 use lakebed_proto::v1::create_branch_request::At as BranchAt;
 use lakebed_proto::v1::create_endpoint_request::At;
 use lakebed_proto::v1::endpoint_change::List;
@@ -245,24 +246,47 @@ pub async fn connection_of(
 /// Replaces this process by psql.
 pub async fn psql(args: PsqlArgs) -> anyhow::Result<()> {
     let endpoint = match &args.endpoint {
-        Some(name) => get(&mut controller(&args.client).await?.1, name, &args.client).await?,
+        Some(name) => {
+            let plain = name.strip_suffix(POOLER_SUFFIX).unwrap_or(name);
+            let found = get(&mut controller(&args.client).await?.1, plain, &args.client).await?;
+            v1::EndpointInfo {
+                name: name.clone(),
+                ..found
+            }
+        }
         None => primary(&args.client, &args.branch).await?,
     };
     let admin = Login::admin(&endpoint);
     let connection = endpoints::connection_string(&endpoint, admin).context(NO_GATEWAY)?;
     let gateway = endpoint.gateway.as_ref().context(NO_GATEWAY)?;
-    let (host, port) = gateway.public_address.rsplit_once(':').context("the gateway's address has no port")?;
-    let options = format!("{} -c lakebed.endpoint={}", std::env::var("PGOPTIONS").unwrap_or_default(), endpoint.name);
+    let (host, port) = gateway
+        .public_address
+        .rsplit_once(':')
+        .context("the gateway's address has no port")?;
+    let options = format!(
+        "{} -c lakebed.endpoint={}",
+        std::env::var("PGOPTIONS").unwrap_or_default(),
+        endpoint.name
+    );
     // In the environment, so that psql's own -d and -U override them and still reach the endpoint.
     let run = |program: &std::path::Path| {
         let mut psql = std::process::Command::new(program);
-        psql.env_remove("PGHOSTADDR").env_remove("PGSERVICE").env("PGHOST", host.trim_matches(['[', ']']));
+        psql.env_remove("PGHOSTADDR")
+            .env_remove("PGSERVICE")
+            .env("PGHOST", host.trim_matches(['[', ']']));
         if gateway.tls && !gateway.domain.is_empty() {
             psql.env("PGHOST", format!("{}.{}", endpoint.name, gateway.domain));
-            psql.env("PGSSLMODE", std::env::var_os("PGSSLMODE").unwrap_or("require".into()));
+            psql.env(
+                "PGSSLMODE",
+                std::env::var_os("PGSSLMODE").unwrap_or("require".into()),
+            );
         }
-        psql.env("PGPORT", port).env("PGOPTIONS", &options).env("PGDATABASE", &args.database);
-        psql.env("PGUSER", args.role.as_deref().unwrap_or(admin.role)).args(&args.arguments).exec()
+        psql.env("PGPORT", port)
+            .env("PGOPTIONS", &options)
+            .env("PGDATABASE", &args.database);
+        psql.env("PGUSER", args.role.as_deref().unwrap_or(admin.role))
+            .args(&args.arguments)
+            .exec()
     };
     let mut error = run("psql".as_ref());
     if error.kind() == std::io::ErrorKind::NotFound {

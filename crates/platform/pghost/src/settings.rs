@@ -8,9 +8,15 @@ use std::process::{Command, Stdio};
 pub fn refusal(pg_bin: &Path, settings: &BTreeMap<String, String>) -> Option<String> {
     // With `-C` first, Postgres runs as root too. It checks its options before it fails to find the directory.
     let mut command = Command::new(pg_bin.join("postgres"));
-    command.args(["-C", "port", "-D", "/nonexistent"]).env("LC_ALL", "C").stdin(Stdio::null());
+    command
+        .args(["-C", "port", "-D", "/nonexistent"])
+        .env("LC_ALL", "C")
+        .stdin(Stdio::null());
     // Locales and the stack limit are those of the compute's host.
-    for (name, value) in settings.iter().filter(|(name, _)| !name.starts_with("lc_") && *name != "max_stack_depth") {
+    for (name, value) in settings
+        .iter()
+        .filter(|(name, _)| !name.starts_with("lc_") && *name != "max_stack_depth")
+    {
         command.arg("-c").arg(format!("{name}={value}"));
     }
     let output = command.output().ok()?;

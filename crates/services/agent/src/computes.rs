@@ -215,9 +215,13 @@ impl Computes {
             .changing
             .clone();
         let _one = changing.lock().await;
-        let (last, timeline) = (self.last(&key), endpoint.and_then(|endpoint| endpoint.timeline.clone()));
+        let (last, timeline) = (
+            self.last(&key),
+            endpoint.and_then(|endpoint| endpoint.timeline.clone()),
+        );
         // That of a deleted branch takes a moment to notice, and must not serve a new branch of the same name.
-        let is_of_namesake = |last: &&Arc<Process>| last.timeline.is_some() && timeline.is_some() && last.timeline != timeline;
+        let is_of_namesake =
+            |last: &&Arc<Process>| last.timeline.is_some() && timeline.is_some() && last.timeline != timeline;
         if let Some(old) = last.as_ref().filter(is_of_namesake) {
             old.stop.cancel();
             old.ended.cancelled().await;

@@ -40,7 +40,10 @@ fn endpoints_are_managed_over_http() {
         (&json!({}), &json!("keep"))
     );
     let lists = json!({ "allowed_networks": ["127.0.0.0/8"], "custom_settings": ["app.tenant"] });
-    assert_eq!(api.expect(200, &format!("PATCH {path}"), lists)["allowed_networks"][0], "127.0.0.0/8");
+    assert_eq!(
+        api.expect(200, &format!("PATCH {path}"), lists)["allowed_networks"][0],
+        "127.0.0.0/8"
+    );
     api.expect(
         422,
         &format!("PATCH {path}"),

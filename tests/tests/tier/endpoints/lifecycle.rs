@@ -46,8 +46,20 @@ fn a_hundred_connections_share_one_start_and_an_idle_endpoint_stops() {
     });
     assert_eq!(cluster.show("acme-dev-1")["starts"], 1);
 
-    let mut psql = cluster.command(&["psql", "acme/Dev.1", "--", "-XAt", "-d", "template1", "-c", "select current_database()"]);
-    assert_eq!(lakebed_pgtest::run(psql.env("PGPASSWORD", PASSWORD)), "template1\n");
+    let mut psql = cluster.command(&[
+        "psql",
+        "acme/Dev.1",
+        "--",
+        "-XAt",
+        "-d",
+        "template1",
+        "-c",
+        "select current_database()",
+    ]);
+    assert_eq!(
+        lakebed_pgtest::run(psql.env("PGPASSWORD", PASSWORD)),
+        "template1\n"
+    );
 
     // A connection past the gateway may hold any state.
     let port = &compute_status(&cluster, "acme-main")["postgres"]["port"];

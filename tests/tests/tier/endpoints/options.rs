@@ -50,26 +50,33 @@ fn settings_and_limits_apply_at_the_next_start_or_say_why_not() {
         &["endpoint", "update", "acme-main", "--set=fsync=off"],
         "is refused",
     );
-    cluster.refuses(&["endpoint", "update", "acme-main", "--set=shared_bufers=1GB"], "unrecognized");
-    cluster.refuses(&["endpoint", "update", "acme-main", "--set=work_mem=many"], "invalid value");
+    cluster.refuses(
+        &["endpoint", "update", "acme-main", "--set=shared_bufers=1GB"],
+        "unrecognized",
+    );
+    cluster.refuses(
+        &["endpoint", "update", "acme-main", "--set=work_mem=many"],
+        "invalid value",
+    );
     let updated = cluster.update(
         "acme-main",
-        &["--memory=512MiB", "--cpus=1.5", "--set=shared_preload_libraries=absent"],
+        &[
+            "--memory=512MiB",
+            "--cpus=1.5",
+            "--set=shared_preload_libraries=absent",
+        ],
     );
     assert!(
         updated["notices"].to_string().contains("apply at the next start"),
         "{updated}"
     );
     cluster.refuses(&["endpoint", "restart", "acme-main"], "absent");
-    assert!(
-        cluster
-            .try_client("acme-main")
-            .err()
-            .unwrap()
-            .contains("absent")
-    );
+    assert!(cluster.try_client("acme-main").err().unwrap().contains("absent"));
     // An endpoint that is always on starts by itself.
-    cluster.update("acme-main", &["--unset=shared_preload_libraries", "--idle-timeout=none"]);
+    cluster.update(
+        "acme-main",
+        &["--unset=shared_preload_libraries", "--idle-timeout=none"],
+    );
     cluster.wait_for_endpoint("acme-main", "a start", |row| row["state"] == "running");
     cluster.refuses(&["endpoint", "suspend", "acme-main"], "always on");
 

@@ -134,7 +134,11 @@ impl State {
     ///
     /// A branch that was imported from a running server gets none: it follows that server, and a stray connection must not
     /// start a compute that writes to it.
-    pub(super) fn add_default_endpoints(&mut self, only: Option<(TenantId, TimelineId)>, heir_of: Option<TimelineId>) {
+    pub(super) fn add_default_endpoints(
+        &mut self,
+        only: Option<(TenantId, TimelineId)>,
+        heir_of: Option<TimelineId>,
+    ) {
         if self.cluster.is_none() {
             return;
         }
@@ -160,7 +164,8 @@ impl State {
             }
             let endpoint = Endpoint {
                 id: (u128::from_be_bytes(timeline.0) >> 64) as u64,
-                options: heir_of.and_then(|source| stored(tenant.timelines.get(&source)?.inherited_options())),
+                options: heir_of
+                    .and_then(|source| stored(tenant.timelines.get(&source)?.inherited_options())),
                 ..Endpoint::default()
             };
             let name = EndpointName::for_branch(&tenant.name, branch, endpoint.id, |name| match only {
@@ -227,7 +232,11 @@ impl State {
         self.timeline_mut(tenant, timeline)?.expires_unix_micros =
             self.timeline_mut(tenant, of)?.expires_unix_micros;
         // It stays if it is protected, or has children or an endpoint at a fixed LSN.
-        let is_read = self.timeline_mut(tenant, of)?.endpoints.values().any(|endpoint| endpoint.mode != Mode::Primary);
+        let is_read = self
+            .timeline_mut(tenant, of)?
+            .endpoints
+            .values()
+            .any(|endpoint| endpoint.mode != Mode::Primary);
         let _ = match discard.filter(|_| !is_read) {
             Some(Some(purge_unix_micros)) => self.soft_delete_branch(tenant, of, purge_unix_micros),
             Some(None) => self.delete_branch(tenant, &keep_as),
@@ -381,9 +390,22 @@ mod tests {
     #[test]
     fn copies_of_a_branch_admit_no_more_networks_than_it() {
         let mut state = with_dev();
-        let options = Box::new(Options { allowed_networks: vec!["10.0.0.0/8".to_owned()], idle_timeout_ms: 0, ..Options::default() });
+        let options = Box::new(Options {
+            allowed_networks: vec!["10.0.0.0/8".to_owned()],
+            idle_timeout_ms: 0,
+            ..Options::default()
+        });
         let (name, before) = ("acme-dev".parse().unwrap(), Box::default());
-        apply(&mut state, EndpointChange::Configure { name, before, options }.into()).unwrap();
+        apply(
+            &mut state,
+            EndpointChange::Configure {
+                name,
+                before,
+                options,
+            }
+            .into(),
+        )
+        .unwrap();
         apply(&mut state, branch("child", 4, 2, 1500)).unwrap();
         apply(&mut state, restore()).unwrap();
         for name in ["acme-child", "acme-old"] {

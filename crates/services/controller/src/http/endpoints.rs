@@ -400,7 +400,7 @@ async fn suspend_endpoint(
 }
 
 /// A password to set.
-#[derive(Deserialize, ToSchema)]
+#[derive(Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewPassword {
     /// An existing role. Default: the endpoint's admin role.
@@ -422,12 +422,13 @@ struct Password {
 /// Give a role a password.
 ///
 /// This is ALTER ROLE on the endpoint's branch; it wakes the endpoint.
-#[utoipa::path(post, path = "/v1/endpoints/{endpoint}/password", tag = "endpoints", params(EndpointPath), responses((status = 200, description = "Set", body = Password)))]
+#[utoipa::path(post, path = "/v1/endpoints/{endpoint}/password", request_body = Option<NewPassword>, tag = "endpoints", params(EndpointPath), responses((status = 200, description = "Set", body = Password)))]
 async fn set_role_password(
     State(api): State<Api>,
     Path(path): Path<EndpointPath>,
-    Json(new): Json<NewPassword>,
+    body: Option<Json<NewPassword>>,
 ) -> Answer<Password> {
+    let Json(new) = body.unwrap_or_default();
     if new.password.as_ref().is_some_and(String::is_empty) {
         return Err(Problem::invalid("`password` must not be empty"));
     }

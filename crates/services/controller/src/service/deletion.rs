@@ -116,7 +116,11 @@ impl Service {
                     name: wire::name(&request.name)?,
                 },
             };
-            Ok((command, until, self.hosted_endpoints(state, tenant, Some(timeline))))
+            Ok((
+                command,
+                until,
+                self.hosted_endpoints(state, tenant, Some(timeline)),
+            ))
         });
         let (command, until, endpoints) = decided.await?;
         self.commit(command).await?;

@@ -39,9 +39,12 @@ impl Service {
         let found = self.look(|state| {
             let (tenant, found) = wire::tenant(state, &request.tenant)?;
             match wire::branch(found, &branch)? {
-                (timeline, known) if known.state == TimelineState::Active => {
-                    Ok((state.lineage(tenant, timeline), tenant, timeline, known.inherited_options()))
-                }
+                (timeline, known) if known.state == TimelineState::Active => Ok((
+                    state.lineage(tenant, timeline),
+                    tenant,
+                    timeline,
+                    known.inherited_options(),
+                )),
                 (timeline, known) => Err(wire::rejected(&Rejection::TimelineIs {
                     timeline,
                     state: known.state,
@@ -99,16 +102,35 @@ impl Service {
 
     /// A setting that Postgres refuses would fail the next wake or failover. Without the tenant's version of Postgres on this
     /// host, only that start can tell.
-    async fn check_settings(&self, tenant: TenantId, settings: &BTreeMap<String, String>) -> Result<(), Status> {
-        let version = self.0.raft.state().tenants.get(&tenant).and_then(|found| found.cluster).map(|cluster| cluster.postgres_major);
-        let (Some(version), false) = (version, settings.is_empty()) else { return Ok(()) };
+    async fn check_settings(
+        &self,
+        tenant: TenantId,
+        settings: &BTreeMap<String, String>,
+    ) -> Result<(), Status> {
+        let version = self
+            .0
+            .raft
+            .state()
+            .tenants
+            .get(&tenant)
+            .and_then(|found| found.cluster)
+            .map(|cluster| cluster.postgres_major);
+        let (Some(version), false) = (version, settings.is_empty()) else {
+            return Ok(());
+        };
         let (configured, settings) = (self.0.config.pg_bin.clone(), settings.clone());
         let refusal = tokio::task::spawn_blocking(move || {
-            let configured = configured.filter(|pg_bin| version_of(pg_bin).is_ok_and(|found| found == version));
-            lakebed_pghost::settings::refusal(&configured.or_else(|| installed::of_version(version))?, &settings)
+            let configured =
+                configured.filter(|pg_bin| version_of(pg_bin).is_ok_and(|found| found == version));
+            lakebed_pghost::settings::refusal(
+                &configured.or_else(|| installed::of_version(version))?,
+                &settings,
+            )
         });
         match refusal.await {
-            Ok(Some(refusal)) => Err(Status::invalid_argument(format!("Postgres would not start: {refusal}"))),
+            Ok(Some(refusal)) => Err(Status::invalid_argument(format!(
+                "Postgres would not start: {refusal}"
+            ))),
             _ => Ok(()),
         }
     }
@@ -197,9 +219,16 @@ impl Service {
     }
 
     /// The endpoints of a tenant or one of its timelines that agents may be running.
-    pub(super) fn hosted_endpoints(&self, state: &State, tenant: TenantId, timeline: Option<TimelineId>) -> Vec<v1::EndpointInfo> {
+    pub(super) fn hosted_endpoints(
+        &self,
+        state: &State,
+        tenant: TenantId,
+        timeline: Option<TimelineId>,
+    ) -> Vec<v1::EndpointInfo> {
         let own = state.endpoints().filter(|found| {
-            found.tenant.0 == tenant && timeline.is_none_or(|id| id == found.timeline.0) && found.endpoint.agent.is_some()
+            found.tenant.0 == tenant
+                && timeline.is_none_or(|id| id == found.timeline.0)
+                && found.endpoint.agent.is_some()
         });
         own.map(|found| self.0.endpoints.describe(found)).collect()
     }
