@@ -188,3 +188,26 @@ fn jdbc_works_across_suspensions() {
         java
     });
 }
+
+#[test]
+#[ignore = "pauses for 20 seconds: run ./test --full"]
+fn a_tunnel_outlasts_a_client_that_stops_reading() {
+    use lakebed_tests::deployment::{Deployment, Settings};
+    let settings = Settings {
+        controllers: 1,
+        controller: "default_safekeepers = 1".to_owned(),
+        gateway: "direct = false".to_owned(),
+        ..Settings::default()
+    };
+    let cluster = Hosted::on(Deployment::start(settings, &["s1", "p101", "g1", "a1"]));
+    let mut client = cluster.client(ENDPOINT);
+    let mut rows = client
+        .copy_out("copy (select repeat('x', 999) from generate_series(1, 100000)) to stdout")
+        .unwrap();
+    // Longer than the timeout for unacknowledged data that other streams have.
+    std::thread::sleep(std::time::Duration::from_secs(20));
+    assert_eq!(
+        std::io::copy(&mut rows, &mut std::io::sink()).unwrap(),
+        100_000_000
+    );
+}

@@ -7,6 +7,7 @@ use lakebed_proto::v1;
 use lakebed_transport::frame::{self, Frame, Inbound};
 use lakebed_transport::stream::door::PATIENCE;
 use lakebed_transport::stream::{connect, part};
+use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::TcpStream;
 use tonic::Status;
@@ -19,7 +20,11 @@ pub(super) async fn serve(agent: Arc<Agent>, mut socket: TcpStream) {
     let opened = tokio::time::timeout(PATIENCE, open(&agent, &mut socket)).await;
     match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("the tunnel was not opened in time"))) {
         Ok(mut compute) => {
-            if socket.write_all(&[0]).await.is_ok() {
+            // A client or backend may stop reading for any length of time. Keepalives still find a dead peer.
+            let is_patient = [&socket, &compute]
+                .into_iter()
+                .all(|side| set_tcp_user_timeout(side, 0).is_ok());
+            if is_patient && socket.write_all(&[0]).await.is_ok() {
                 let _ = copy_bidirectional(&mut socket, &mut compute).await;
             }
         }

@@ -130,12 +130,12 @@ impl Endpoints {
             Some(agent) => {
                 hosts.expect(&agent, name, now);
                 let (name, generation) = (found.name.clone(), found.endpoint.generation);
-                Ok(Step::Assign(EndpointChange::Assign {
+                Ok(Step::Assign(Box::new(EndpointChange::Assign {
                     name,
                     generation,
                     agent,
                     take_over: may_run,
-                }))
+                })))
             }
             None if hosts.is_new(now) => Ok(Step::Wait),
             None => Err(Status::unavailable(
@@ -157,7 +157,7 @@ enum Step {
     Done,
     /// For the first heartbeats, which takes at most the node timeout.
     Wait,
-    Assign(EndpointChange),
+    Assign(Box<EndpointChange>),
 }
 
 impl Controller {
@@ -173,7 +173,7 @@ impl Controller {
                 }
             };
             match step {
-                Step::Assign(change) => self.assign_endpoint(change).await?,
+                Step::Assign(change) => self.assign_endpoint(*change).await?,
                 _ => tokio::time::sleep(POLL).await,
             }
             self.active().await?;
@@ -232,7 +232,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
                     (Ok(Step::Done), Some(agent)) => {
                         due.entry(agent.clone()).or_default().push(found.name.to_string())
                     }
-                    (Ok(Step::Assign(change)), _) => changes.push(change),
+                    (Ok(Step::Assign(change)), _) => changes.push(*change),
                     _ => {}
                 }
             }
