@@ -290,7 +290,7 @@ fn flush_mark_1() {
 #[test]
 fn controller_commands_4() {
     let lines = String::from_utf8(read("controller-commands-4.jsonl")).unwrap();
-    assert_eq!(lines.lines().count(), 20);
+    assert_eq!(lines.lines().count(), 26);
     for line in lines.lines().map(str::as_bytes) {
         assert_eq!(Stamped::decode(line).unwrap().encode().unwrap(), line);
     }
@@ -305,6 +305,15 @@ fn controller_state_4_and_its_backup() {
     );
     let backup = golden("control-backup-1", &control::seal(&stored));
     assert_eq!(control::open(&backup), Ok(&stored[..]));
+}
+
+#[test]
+fn controller_endpoints_4() {
+    use lakebed_placement::endpoint::{Endpoint, EndpointName};
+    let stored = read("controller-endpoints-4.json");
+    let endpoints: std::collections::BTreeMap<EndpointName, Endpoint> =
+        serde_json::from_slice(&stored).unwrap();
+    assert_eq!(serde_json::to_vec(&endpoints).unwrap(), stored);
 }
 
 #[test]

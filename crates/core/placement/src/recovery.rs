@@ -301,7 +301,7 @@ mod tests {
     #[test]
     fn a_surviving_quorum_is_kept_and_an_emptied_member_stays_out() {
         let (state, restored) = recover(&[(1, 1), (2, 1), (3, 9)], &[]).unwrap();
-        assert_eq!((restored, main(&state)), (0, main(&active())));
+        assert_eq!((restored, main(&state)), (0, main(&initialized(active()))));
         assert_eq!(
             (state.address(NodeId(1)), state.nodes[&NodeId(3)].incarnation),
             (Some("new1:1"), 1)
