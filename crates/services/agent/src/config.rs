@@ -15,7 +15,7 @@ pub struct AgentConfig {
     pub name: Option<String>,
     /// Directory for the files and logs of computes. Nothing in it needs to survive.
     pub data_dir: PathBuf,
-    /// IP address and port for controllers and gateways. Whoever reaches it reaches the computes from loopback.
+    /// IP address and port for controllers and gateways. Keep it private: it gives access to the computes as a local client.
     pub listen: SocketAddr,
     /// IP address and port of the admin HTTP service. If unset, a free loopback port is used.
     #[serde(default)]

@@ -112,7 +112,7 @@ impl Agent {
         }
         let agent = self.clone();
         tokio::spawn(async move {
-            // Whoever holds the lock is followed by the next heartbeat.
+            // If the lock is taken, the next heartbeat tries again.
             let Ok(_changing) = slot.changing.try_lock() else {
                 return;
             };

@@ -12,7 +12,7 @@ use crate::in_use::Members;
 use crate::raft_node::unix_micros;
 use crate::wire::{self, endpoints};
 
-/// For this long after a takeover, a start fences whoever writes to the branch.
+/// For this long after a takeover, a start fences any other writer of the branch.
 const FENCE_MICROS: i64 = 60_000_000;
 
 impl Service {
