@@ -75,6 +75,7 @@ pub async fn run(args: &GatewayArgs, tier: &PrivateTier, report: &Report) -> any
         run_as: tier.run_as.clone(),
         shim: None,
         local_cache_bytes: None,
+        encrypt_scratch: false,
         settings: Vec::new(),
     };
     let agent = Agent::new(info, common)?;
@@ -133,8 +134,6 @@ async fn wakes(runs: u32, port: u16, tier: &PrivateTier, report: &Report) -> any
             let mut compute = Compute::spawn(tier, BRANCH, &[])?;
             let cold = compute.first_answer()?.1;
             compute.stop()?;
-            // As after a suspension, which removes the files and leaves their deletion behind.
-            std::fs::remove_dir_all(tier.directory.path.join("computes").join(BRANCH).join("data"))?;
             let began = Instant::now();
             let mut client = Client::connect(&url, NoTls)?;
             client.simple_query("select 1")?;
@@ -316,6 +315,7 @@ async fn idle_connections(
         for _ in 0..BATCH.min(count - sockets.len()) {
             sockets.push(block_in_place(|| log_in(port))?);
         }
+        eprintln!("{} of {count} are open", sockets.len());
     }
     let growth = gateway_memory(tier)?.saturating_sub(before);
     for socket in &sockets {

@@ -24,6 +24,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         programs: ProgramArgs { pg_bin, run_as },
         settings,
         local_cache,
+        encrypt_scratch,
         shim,
     } = args.server;
     let for_initdb = pg_bin.clone().unwrap_or_else(installed::default);
@@ -94,6 +95,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             run_as,
             shim,
             local_cache_bytes: local_cache.some().map(|bytes| bytes.0),
+            encrypt_scratch,
             settings,
         },
     )?;

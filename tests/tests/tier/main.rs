@@ -48,6 +48,7 @@ mod regression_suite;
 mod released_data;
 mod replica;
 mod replica_differential;
+mod scratch;
 mod settings;
 mod split;
 mod state;

@@ -30,7 +30,7 @@ fn attempt(arguments: &[&str]) -> (bool, String) {
 #[test]
 fn the_data_directory_of_a_compute_is_neither_started_nor_imported() {
     let tier = small();
-    let mut compute = tier.compute("main", "first");
+    let mut compute = tier.compute_with("main", "first", &["--keep-scratch"]);
     compute.sql(&["create table t as select generate_series(1, 1000) n"]);
     let (data, log) = (compute.data_dir(), tier.home().join("restart.log"));
     let mut restart = program("pg_ctl");

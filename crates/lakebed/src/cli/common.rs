@@ -18,6 +18,9 @@ pub struct ServerArgs {
     /// Limit on pages cached on a compute's local disk, such as 50GiB, or `none` for no limit.
     #[arg(long, default_value = "none", value_name = "SIZE")]
     pub local_cache: Bound<Bytes>,
+    /// Encrypt a compute's local files under a random key that only the kernel keeps. Needs fscrypt.
+    #[arg(long)]
+    pub encrypt_scratch: bool,
     /// Library to preload into Postgres. Default: the one inside this program.
     #[arg(long, value_name = "FILE")]
     pub shim: Option<PathBuf>,

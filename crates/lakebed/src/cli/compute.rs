@@ -28,6 +28,9 @@ pub struct ComputeRunArgs {
     /// Working directory, rebuilt at each start. Default: ./lakebed-compute-PORT.
     #[arg(long)]
     pub dir: Option<PathBuf>,
+    /// Leave the data directory in place when the compute stops, instead of deleting it.
+    #[arg(long)]
+    pub keep_scratch: bool,
     /// Addresses for Postgres to listen on (`listen_addresses`).
     #[arg(long, default_value = "127.0.0.1", value_name = "HOSTS")]
     pub pg_listen: String,

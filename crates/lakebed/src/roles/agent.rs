@@ -70,6 +70,7 @@ pub async fn run(path: &Path) -> anyhow::Result<()> {
         run_as: config.run_as,
         shim: None,
         local_cache_bytes: config.local_cache_bytes.map(u64::from),
+        encrypt_scratch: config.encrypt_scratch,
         settings: config.settings,
     };
     let (agent, serving) = (Agent::new(info, common)?, CancellationToken::new());

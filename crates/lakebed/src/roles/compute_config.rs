@@ -45,6 +45,12 @@ pub fn resolve(args: ComputeRunArgs) -> anyhow::Result<Resolved> {
     let options = [
         ("connect", "connect", args.connect.map(Value::from)),
         ("dir", "dir", args.dir.map(path).transpose()?),
+        (
+            "encrypt_scratch",
+            "encrypt_scratch",
+            Some(server.encrypt_scratch.into()),
+        ),
+        ("keep_scratch", "keep_scratch", Some(args.keep_scratch.into())),
         ("pg_bin", "pg_bin", server.programs.pg_bin.map(path).transpose()?),
         ("shim", "shim", server.shim.map(path).transpose()?),
         ("pg_listen", "pg_listen", Some(args.pg_listen.into())),
@@ -126,7 +132,7 @@ mod tests {
         let options = "--connect c --dir /d --pg-bin /b --shim /s --pg-listen 127.0.0.1 --pg-port 1 --run-as u \
                        --admin-listen 127.0.0.1:0 --lease-ms 3s --if-unused --pageserver-lag none --wire-wal plain \
                        --spare-safekeeper off --prewarm off --local-cache none --set a=b --stop-with-parent \
-                       --replica --at-lsn 0/8 --at-time now";
+                       --replica --at-lsn 0/8 --at-time now --encrypt-scratch --keep-scratch";
         let both = format!("{file} {options}");
         for arg in cli::command().find_subcommand("compute").unwrap().get_arguments() {
             assert!(

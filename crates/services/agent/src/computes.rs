@@ -43,6 +43,8 @@ pub struct Common {
     pub shim: Option<PathBuf>,
     /// Most bytes of pages in local files.
     pub local_cache_bytes: Option<u64>,
+    /// Whether scratch files are encrypted.
+    pub encrypt_scratch: bool,
     /// More settings of Postgres.
     pub settings: Vec<String>,
 }
@@ -182,7 +184,7 @@ pub(crate) struct Computes {
 impl Computes {
     /// None runs.
     pub fn new(common: Common) -> Computes {
-        if let Err(error) = files::empty_bins(&common.directory) {
+        if let Err(error) = files::remove_leftovers(&common.directory) {
             eprintln!("warning: cannot remove the files of earlier computes: {error}");
         }
         Computes {
@@ -285,6 +287,7 @@ impl Computes {
             Ok(running) => running,
             Err(error) => {
                 process.finish(Some(format!("{error:#}")));
+                files::discard_after_exit(&process.directory).await;
                 return Err(Status::unavailable(format!("{error:#}")));
             }
         };
@@ -294,7 +297,7 @@ impl Computes {
             info.admin.clone_from(&running.ready.admin);
             info.notices = running.ready.notices.iter().cloned().chain(notice).collect();
         }
-        let watched = process.clone();
+        let (watched, changing) = (process.clone(), changing.clone());
         tokio::spawn(async move {
             let failure = tokio::select! {
                 () = watched.stop.cancelled() => {
@@ -309,7 +312,12 @@ impl Computes {
                     watched.info().branch
                 );
             }
+            let has_failed = failure.is_some();
             watched.finish(failure);
+            if has_failed {
+                let _one = changing.lock().await;
+                files::discard_after_exit(&watched.directory).await;
+            }
         });
         Ok(process)
     }
@@ -322,7 +330,10 @@ impl Computes {
             format!("--dir={}", process.directory.display()),
             format!("--pg-port={}", process.port),
             format!("--run-as={}", common.run_as),
+            // The agent deletes them in the background, so that a large cache does not delay the next start.
+            "--keep-scratch".to_owned(),
         ];
+        arguments.extend(common.encrypt_scratch.then(|| "--encrypt-scratch".to_owned()));
         arguments.extend(endpoint.and_then(|endpoint| match endpoint.mode() {
             EndpointMode::Replica => Some("--replica".to_owned()),
             EndpointMode::Fixed => Some(format!("--at-lsn={}", Lsn(endpoint.lsn))),
@@ -389,10 +400,11 @@ impl Computes {
         Some(process.info())
     }
 
-    /// Stops all.
+    /// Stops all, and waits until their files are deleted.
     pub async fn stop_all(&self) {
         let keys: Vec<Key> = lock(&self.entries).keys().cloned().collect();
         futures::future::join_all(keys.iter().map(|key| self.stop(key, None))).await;
+        files::finish_deleting(self.common.directory.clone()).await;
     }
 
     /// The computes of branches, without replicas.
@@ -419,9 +431,15 @@ impl Computes {
             .map(|(key, _)| key)
             .collect();
         let directory = |key: &Key| compute_directory(&self.common.directory, key.file_name());
-        files::remove_old(&self.common.directory, KEEP_FILES, |path| {
-            busy.iter().all(|key| directory(key) != path)
-        })?;
+        let is_unused = |path: &Path| busy.iter().all(|key| directory(key) != path);
+        // A compute of the previous agent may still have been stopping when this one started.
+        for home in files::homes(&self.common.directory)?
+            .iter()
+            .filter(|home| is_unused(home))
+        {
+            files::discard_abandoned(home);
+        }
+        files::remove_old(&self.common.directory, KEEP_FILES, is_unused)?;
         files::remove_old(&self.common.logs, KEEP_FILES, |path| {
             path.file_name()
                 .is_some_and(|name| name.to_string_lossy().starts_with("compute-"))

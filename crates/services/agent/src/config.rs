@@ -32,6 +32,9 @@ pub struct AgentConfig {
     /// Limit on the pages that each compute caches on local disk. If unset or `"none"`, there is no limit.
     #[serde(default)]
     pub local_cache_bytes: Option<NonZeroU64>,
+    /// Encrypt each compute's local files under a random key that only the kernel keeps. Needs fscrypt.
+    #[serde(default)]
+    pub encrypt_scratch: bool,
     /// Postgres settings for every compute, such as `["shared_buffers=1GB"]`. Those of an endpoint override them.
     #[serde(default)]
     pub settings: Vec<String>,

@@ -126,8 +126,11 @@ impl Agent {
     /// An agent that runs nothing and has not registered yet.
     ///
     /// # Errors
-    /// The user of Postgres does not exist.
+    /// The user of Postgres does not exist, or scratch files cannot be encrypted as requested.
     pub fn new(info: v1::AgentInfo, common: Common) -> anyhow::Result<Arc<Agent>> {
+        if common.encrypt_scratch {
+            lakebed_scratch::check_encryption(&common.directory)?;
+        }
         Ok(Arc::new(Agent {
             info,
             owner: owner_of(&common.run_as)?,

@@ -16,6 +16,12 @@ use serde::{Deserialize, Serialize};
 pub struct ComputeConfig {
     /// Working directory for the data directory, sockets and Postgres log. The data is rebuilt at each start.
     pub dir: PathBuf,
+    /// Encrypt the data directory and tablespaces under a random key that only the kernel keeps. Needs fscrypt.
+    #[serde(default)]
+    pub encrypt_scratch: bool,
+    /// Leave the data directory and tablespaces in place when the compute stops, instead of deleting them.
+    #[serde(default)]
+    pub keep_scratch: bool,
     /// Directory of the Postgres binaries. The major version must match the branch.
     #[serde(default = "default_pg_bin")]
     pub pg_bin: PathBuf,

@@ -34,7 +34,7 @@ pub use lakebed_fs::{discard, log_files};
 pub use lakebed_page_client::{catalogue, history_lease, pages};
 use lakebed_proposer::election;
 pub use lakebed_proposer::{caretaker, local_wal, quorum, spans};
-use lifecycle::clean_stop;
+use lifecycle::{clean_stop, directory};
 pub use lifecycle::{data_dir, failed_start, postgres, programs, unused};
 pub use sidecar::{Ended, Sidecar};
 pub use unanswered::Unanswered;

@@ -2,6 +2,7 @@
 
 pub(crate) mod clean_stop;
 pub mod data_dir;
+pub(crate) mod directory;
 pub mod failed_start;
 pub mod postgres;
 pub mod programs;

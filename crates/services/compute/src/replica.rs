@@ -20,13 +20,12 @@ mod source;
 mod status;
 mod walsender;
 
-use std::fs::File;
-
 use lakebed_shim_abi::region::Life;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::directory::Directory;
 use crate::postgres::Postgres;
 use crate::shared_memory::SharedMemory;
 use crate::sidecar::{Ended, FENCED_PATIENCE, STOP_PATIENCE};
@@ -44,7 +43,7 @@ pub struct Replica {
     follower: JoinHandle<()>,
     status: ReplicaStatus,
     stop: DropGuard,
-    _lock: File,
+    _directory: Directory,
 }
 
 impl Replica {

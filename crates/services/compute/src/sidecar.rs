@@ -1,11 +1,10 @@
 //! The stages of a compute: from nothing to a Postgres that accepts connections, and to its end.
 
-use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow};
 use lakebed_proto::stream::first::go_first;
 use lakebed_shim_abi::region::Life;
 use prometheus_client::registry::Registry;
@@ -20,7 +19,7 @@ use crate::clean_stop::{self, StartKind};
 use crate::config::ComputeConfig;
 use crate::config_files::ConfigFiles;
 use crate::data_dir;
-use crate::discard::{DISCARDED, discard};
+use crate::directory::Directory;
 use crate::election::{PROPOSER_STOPPED, lost};
 pub use crate::election::{last_record_start, start_driver, win};
 use crate::failed_start::FailedStart;
@@ -37,11 +36,10 @@ use crate::old_wal::OldWal;
 use crate::own_config::OwnConfig;
 use crate::pace::Pace;
 use crate::pages::{PageClient, Placement};
-use crate::postgres::{self, Postgres};
+use crate::postgres::Postgres;
 use crate::prewarm::Prewarm;
-use crate::programs;
 use crate::quorum::{Driver, Lost, Members, Standing, written};
-use crate::settings::{self, Settings};
+use crate::settings::Settings;
 use crate::shared_memory::SharedMemory;
 use crate::spans::Spans;
 use crate::unused;
@@ -117,7 +115,7 @@ pub struct Sidecar {
     history: HistoryLease,
     stop: CancellationToken,
     inspect: Inspect,
-    _lock: File,
+    _directory: Directory,
 }
 
 impl Sidecar {
@@ -133,7 +131,6 @@ impl Sidecar {
         (placement, members): (Placement, Members),
         still_named: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<Sidecar> {
-        config.check_directory()?;
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
         let sidecar = boot(config, branch, (placement, members), still_named, stop).await?;
@@ -223,28 +220,12 @@ async fn boot(
     stop: CancellationToken,
 ) -> anyhow::Result<Sidecar> {
     let began = Instant::now();
-    programs::check(&config.pg_bin, &branch)?;
-    settings::options(&config.settings)?;
     let own_connection = config.own_connection()?;
-    let owner = data_dir::owner_of(&config.run_as)?;
-    data_dir::make_directories(&config.dir, owner)
-        .with_context(|| format!("creating {}", config.dir.display()))?;
-    let lock = lock(&config)?;
-    let data = config.data_dir();
-    postgres::wait_for_predecessor(&data).await?;
-    postgres::check_port(&config)?;
-    postgres::install_shim(&config, owner)?;
+    let mut directory = Directory::take(&config, &branch).await?;
+    let (data, owner) = (config.data_dir(), directory.owner);
     let failed_start = FailedStart::find(&config, branch.timeline)
         .with_context(|| format!("reading the configuration left in {}", config.dir.display()))?;
-    let left = [data.clone(), config.dir.join("tablespaces")];
-    discard(&left, &config.dir.join(DISCARDED)).with_context(|| {
-        format!(
-            "removing what an earlier compute left in {}",
-            config.dir.display()
-        )
-    })?;
-    let memory =
-        SharedMemory::create(&memory_name(&config), owner).context("making the shared memory in /dev/shm")?;
+    let memory = directory.begin()?;
     let region = memory.region();
     let local = Arc::new(LocalWal::new(config.local_wal_bytes));
     let pace = Arc::new(Pace::new(config.pageserver_lag_bytes));
@@ -284,13 +265,7 @@ async fn boot(
         history = history => history?,
     };
     let catalogue = CatalogueClient::new(&branch, won.start, &placement);
-    let on_demand = catalogue.receive_basebackup(won.term, previous, |chunks| async {
-        let [data, tablespaces] = &left;
-        if data.exists() {
-            discard(&left, &config.dir.join(DISCARDED)).context("removing an incomplete base backup")?;
-        }
-        data_dir::receive(chunks, data, tablespaces, owner).await
-    });
+    let on_demand = catalogue.receive_basebackup(won.term, previous, |chunks| directory.receive(chunks));
     let on_demand = on_demand.await?;
     let mut config_files =
         ConfigFiles::new(&data, catalogue.clone(), won.term).context("reading the configuration")?;
@@ -370,6 +345,7 @@ async fn boot(
         region.set_life(Life::Stopped);
         source_stop.store(true, Ordering::Release);
         postgres.stop_now(FENCED_PATIENCE).await;
+        directory.keep();
         return Err(error);
     }
     if settings.is_on("full_page_writes") {
@@ -451,7 +427,7 @@ async fn boot(
         history,
         stop,
         inspect,
-        _lock: lock,
+        _directory: directory,
     })
 }
 
@@ -498,31 +474,6 @@ async fn store_last_edits(files: &mut ConfigFiles) {
             "timed out storing the configuration files, so the latest edits may be lost; check the pageserver and object storage"
         );
     }
-}
-
-/// Keeps a second compute out of the directory.
-pub(crate) fn lock(config: &ComputeConfig) -> anyhow::Result<File> {
-    let path = config.dir.join("lock");
-    let lock = File::create(&path).with_context(|| format!("creating {}", path.display()))?;
-    if rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive).is_err() {
-        bail!(
-            "{} is in use by another compute: stop it, or choose another directory",
-            config.dir.display()
-        );
-    }
-    Ok(lock)
-}
-
-/// A name of its own for each directory, the same at each start.
-pub(crate) fn memory_name(config: &ComputeConfig) -> String {
-    use std::hash::{DefaultHasher, Hash, Hasher};
-    let mut hasher = DefaultHasher::new();
-    config
-        .dir
-        .canonicalize()
-        .unwrap_or_else(|_| config.dir.clone())
-        .hash(&mut hasher);
-    format!("lakebed-{:016x}", hasher.finish())
 }
 
 impl Inspect {

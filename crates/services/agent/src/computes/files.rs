@@ -1,25 +1,67 @@
 //! What computes leave on the disk.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use lakebed_fs::discard::{self, DISCARDED, discard};
 use lakebed_pghost::directory::wait_for_predecessor;
+use lakebed_scratch::Scratch;
 
-/// Has the rest deleted of what was discarded before this program ended the last time, also of branches that are gone.
-pub(super) fn empty_bins(directory: &Path) -> io::Result<()> {
+/// The directories of all computes, including those of deleted branches.
+pub(super) fn homes(directory: &Path) -> io::Result<Vec<PathBuf>> {
     if !directory.exists() {
-        return Ok(());
+        return Ok(Vec::new());
     }
-    let mut bins = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let bin = entry?.path().join(DISCARDED);
-        if bin.exists() {
-            bins.push(bin);
+    fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
+}
+
+/// Starts deleting the scratch files that an earlier agent left.
+pub(super) fn remove_leftovers(directory: &Path) -> io::Result<()> {
+    let homes = homes(directory)?;
+    let bins = homes.iter().map(|home| home.join(DISCARDED));
+    discard::empty(bins.filter(|bin| bin.exists()).collect())?;
+    homes.iter().for_each(|home| discard_abandoned(home));
+    Ok(())
+}
+
+pub(super) fn discard_abandoned(home: &Path) {
+    if let Err(error) = lakebed_scratch::discard_abandoned(home) {
+        eprintln!("warning: {error:#}");
+    }
+}
+
+/// Discards the scratch files of a compute that failed or was killed.
+pub(super) async fn discard_after_exit(home: &Path) {
+    // A successor's Postgres would not exit.
+    if !matches!(Scratch::lock(home), Ok(Some(_))) {
+        return;
+    }
+    match wait_for_predecessor(&home.join("data")).await {
+        Ok(()) => tokio::task::block_in_place(|| discard_abandoned(home)),
+        Err(error) => eprintln!(
+            "warning: cannot remove the files in {}: {error:#}",
+            home.display()
+        ),
+    }
+}
+
+/// Deletes what was discarded, because the threads that do so end with the process.
+pub(super) async fn finish_deleting(directory: PathBuf) {
+    let delete = move || {
+        for bin in homes(&directory)
+            .unwrap_or_default()
+            .iter()
+            .map(|home| home.join(DISCARDED))
+        {
+            if let Err(error) = fs::remove_dir_all(&bin)
+                && bin.exists()
+            {
+                eprintln!("warning: cannot remove {}: {error}", bin.display());
+            }
         }
-    }
-    discard::empty(bins)
+    };
+    let _ = tokio::task::spawn_blocking(delete).await;
 }
 
 /// Removes what a compute that has ended left, but for the log of its Postgres: everything else is in the tier. It is out of the way
@@ -29,6 +71,10 @@ pub(super) async fn clear(directory: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     wait_for_predecessor(&directory.join("data")).await?;
+    let home = directory.to_owned();
+    // Destroying a key waits for the disk.
+    let discard_scratch = move || Scratch::lock(&home)?.map_or(Ok(()), |scratch| scratch.discard());
+    tokio::task::spawn_blocking(discard_scratch).await??;
     let bin = directory.join(DISCARDED);
     let mut left = Vec::new();
     for entry in fs::read_dir(directory)? {

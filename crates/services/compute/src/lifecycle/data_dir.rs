@@ -23,7 +23,7 @@ pub const OWN_CONFIG: &str = "lakebed.conf";
 /// Earlier versions kept that file in the data directory, and appended this line to `postgresql.conf`.
 const FORMER_INCLUDE: &[u8] = b"include_if_exists = 'lakebed.conf'";
 
-/// Receives a basebackup into `data`, which must not exist. Tablespaces become directories below `tablespaces`. Returns the
+/// Receives a basebackup into `data`, which must be empty or missing. Tablespaces become directories below `tablespaces`. Returns the
 /// files that came without their pages, with their sizes in bytes; they are not made.
 ///
 /// # Errors

@@ -10,6 +10,7 @@ use std::path::Path;
 
 use anyhow::Context;
 pub use lakebed_pghost::REPAIR_HINT;
+use lakebed_scratch::FAILED_START as RECORD;
 use lakebed_types::TimelineId;
 use lakebed_types::data_directory::is_inside;
 use serde::{Deserialize, Serialize};
@@ -19,8 +20,6 @@ use crate::config_files::{self, ConfigFiles, Snapshot};
 use crate::data_dir::{Owner, configure, write_file};
 use crate::settings;
 
-/// In the compute's directory.
-const RECORD: &str = "failed-start.json";
 const MAX_LOG_BYTES: u64 = 64 << 10;
 const MAX_LOG_LINES: usize = 12;
 

@@ -28,19 +28,18 @@ use super::{Position, Replica, ReplicaStatus, configuration};
 use crate::catalogue::CatalogueClient;
 use crate::config::ComputeConfig;
 use crate::data_dir::{self, Owner, give, write_file};
-use crate::discard::{DISCARDED, discard};
+use crate::directory::Directory;
 use crate::files::{Files, server};
 use crate::history_lease::HistoryLease;
 use crate::isolation::Isolation;
 use crate::local_cache::{Evictor, LocalCache, PageWriter};
+use crate::log_files;
 use crate::old_wal::OldWal;
 use crate::pages::PageClient;
-use crate::postgres::{self, Postgres};
+use crate::postgres::Postgres;
 use crate::prewarm::Prewarm;
-use crate::settings::{self, Settings};
-use crate::shared_memory::SharedMemory;
-use crate::sidecar::{FENCED_PATIENCE, lock, memory_name, ready};
-use crate::{log_files, programs};
+use crate::settings::Settings;
+use crate::sidecar::{FENCED_PATIENCE, ready};
 
 const CONTROL_FILE: &str = "global/pg_control";
 
@@ -67,19 +66,9 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     } = position;
     let stop = CancellationToken::new();
     let guard = stop.clone().drop_guard();
-    config.check_directory()?;
-    programs::check(&config.pg_bin, &branch)?;
-    settings::options(&config.settings)?;
-    let owner = data_dir::owner_of(&config.run_as)?;
-    data_dir::make_directories(&config.dir, owner)
-        .with_context(|| format!("creating {}", config.dir.display()))?;
-    let lock = lock(&config)?;
-    let data = config.data_dir();
-    postgres::wait_for_predecessor(&data).await?;
-    postgres::check_port(&config)?;
-    postgres::install_shim(&config, owner)?;
-    let memory =
-        SharedMemory::create(&memory_name(&config), owner).context("making the shared memory in /dev/shm")?;
+    let mut directory = Directory::take(&config, &branch).await?;
+    let (data, owner) = (config.data_dir(), directory.owner);
+    let memory = directory.begin()?;
     let region = memory.region();
     region.control().replica.store(true, Ordering::SeqCst);
 
@@ -89,11 +78,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     let history = HistoryLease::take(&branch, (Term(0), lsn), &config, &placement, &stop).await?;
     let catalogue = CatalogueClient::new(&branch, lsn, &placement);
     let pages = PageClient::start(&branch, lsn, &placement, &stop).context("the branch has no shards")?;
-    let directories = [data.clone(), config.dir.join("tablespaces")];
-    let on_demand = catalogue.receive_basebackup(Term(0), previous, |chunks| async {
-        discard(&directories, &config.dir.join(DISCARDED)).context("removing an earlier data directory")?;
-        data_dir::receive(chunks, &data, &directories[1], owner).await
-    });
+    let on_demand = catalogue.receive_basebackup(Term(0), previous, |chunks| directory.receive(chunks));
     let on_demand = on_demand.await?;
     let after_clean_stop = fs::remove_file(data.join(MARKER_FILE)).is_ok();
     let control = fs::read(data.join(CONTROL_FILE)).context("reading pg_control")?;
@@ -217,7 +202,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
             boot,
         },
         stop: guard,
-        _lock: lock,
+        _directory: directory,
     })
 }
 

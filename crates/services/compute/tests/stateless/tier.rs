@@ -258,6 +258,8 @@ impl Tier {
     ) -> anyhow::Result<Sidecar> {
         let config = ComputeConfig {
             dir: self.home.path().join(name),
+            encrypt_scratch: false,
+            keep_scratch: false,
             pg_bin: lakebed_pgtest::bin_dir(),
             shim: shim(),
             pg_listen: "127.0.0.1".to_owned(),

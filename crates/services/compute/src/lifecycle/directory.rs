@@ -1,0 +1,94 @@
+//! The directory of a primary or replica, from the lock at its start to the deletion of its scratch files.
+
+use std::collections::HashMap;
+use std::fs;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use anyhow::Context;
+use lakebed_proto::v1;
+use lakebed_scratch::Scratch;
+use tonic::Streaming;
+
+use crate::branch::Branch;
+use crate::config::ComputeConfig;
+use crate::data_dir::{self, Owner};
+use crate::shared_memory::SharedMemory;
+use crate::{postgres, programs, settings};
+
+/// Keeps other computes out. Dropping it deletes this compute's scratch files, which blocks.
+#[derive(Debug)]
+pub(crate) struct Directory {
+    pub(crate) owner: Owner,
+    config: ComputeConfig,
+    scratch: Scratch,
+    deletes: bool,
+}
+
+impl Directory {
+    /// Checks everything that can be checked before another compute is fenced. Earlier scratch files stay in place.
+    pub(crate) async fn take(config: &ComputeConfig, branch: &Branch) -> anyhow::Result<Directory> {
+        config.check_directory()?;
+        programs::check(&config.pg_bin, branch)?;
+        settings::options(&config.settings)?;
+        let (path, owner) = (config.dir.display(), data_dir::owner_of(&config.run_as)?);
+        data_dir::make_directories(&config.dir, owner).with_context(|| format!("creating {path}"))?;
+        let scratch = Scratch::lock(&config.dir)?.with_context(|| {
+            format!("{path} is in use by another compute: stop it, or choose another directory")
+        })?;
+        postgres::wait_for_predecessor(&config.data_dir()).await?;
+        postgres::check_port(config)?;
+        postgres::install_shim(config, owner)?;
+        Ok(Directory {
+            owner,
+            config: config.clone(),
+            scratch,
+            deletes: false,
+        })
+    }
+
+    /// Replaces the scratch files and the shared memory of an earlier compute.
+    pub(crate) fn begin(&mut self) -> anyhow::Result<SharedMemory> {
+        self.deletes = !self.config.keep_scratch;
+        self.reset()?;
+        // The same name at each start in this directory.
+        let (mut hasher, path) = (DefaultHasher::new(), &self.config.dir);
+        path.canonicalize()
+            .unwrap_or_else(|_| path.clone())
+            .hash(&mut hasher);
+        SharedMemory::create(&format!("lakebed-{:016x}", hasher.finish()), self.owner)
+            .context("making the shared memory in /dev/shm")
+    }
+
+    fn reset(&self) -> anyhow::Result<()> {
+        self.scratch.discard()?;
+        if self.config.encrypt_scratch {
+            self.scratch.create_encrypted(self.owner)?;
+        }
+        Ok(())
+    }
+
+    /// As [`data_dir::receive`], after removing the remains of an earlier attempt.
+    pub(crate) async fn receive(
+        &self,
+        chunks: Streaming<v1::FileChunk>,
+    ) -> anyhow::Result<HashMap<String, u64>> {
+        let [data, tablespaces] = self.scratch.directories();
+        if fs::read_dir(&data).is_ok_and(|mut entries| entries.next().is_some()) {
+            self.reset()?;
+        }
+        data_dir::receive(chunks, &data, &tablespaces, self.owner).await
+    }
+
+    /// Leaves the files for the operator to repair a [failed start](crate::failed_start).
+    pub(crate) fn keep(mut self) {
+        self.deletes = false;
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        if self.deletes {
+            self.scratch.delete();
+        }
+    }
+}
