@@ -30,7 +30,8 @@ use crate::spans::Spans;
 
 /// WAL in one message.
 pub(super) const CHUNK_BYTES: u64 = 1 << 20;
-/// A safekeeper is told the commit position with the next WAL, or after this time when there is none.
+/// A safekeeper is told the commit position with the next WAL, or after this time when there is none. If WAL usually
+/// takes longer to come, it is told at once: read replicas wait for it, and timers add up to a millisecond.
 const COMMIT_NOTICE: Duration = Duration::from_millis(1);
 /// Who has the core for longer than this sends the rest of the WAL in later turns. To code what may be on its way to three
 /// safekeepers can take seconds, and meanwhile nobody would hear that they answer.
@@ -95,6 +96,10 @@ pub(super) struct Core {
     notices: BTreeMap<NodeId, Request>,
     /// When they no longer wait.
     pub(super) notices_due: Option<Instant>,
+    /// When the commit LSN last advanced, until more WAL is written.
+    committed_at: Option<Instant>,
+    /// Moving average of the time from a commit to the next WAL.
+    pause: Duration,
     /// Who gets WAL later than the others.
     pub(super) spare: Spare,
     may_spare: bool,
@@ -132,6 +137,8 @@ impl Core {
             told: BTreeMap::new(),
             notices: BTreeMap::new(),
             notices_due: None,
+            committed_at: None,
+            pause: Duration::ZERO,
             spare: Spare::new(Instant::now()),
             may_spare,
             settling: None,
@@ -168,6 +175,12 @@ impl Executor {
     /// Gives the core what happened, and does all that it says.
     pub(super) fn input(&self, core: &mut Core, input: Input) {
         let known = core.proposer.commit().is_valid();
+        if matches!(input, Input::LocalWal { .. })
+            && let Some(committed) = core.committed_at.take()
+        {
+            // Capped, so that one idle period does not outweigh the load after it.
+            core.pause = (core.pause * 7 + committed.elapsed().min(10 * COMMIT_NOTICE)) / 8;
+        }
         self.handle(core, input);
         if core.proposer.commit().is_valid() != known {
             // The boot goes on from here, and asks those that count: not only at the next tick.
@@ -379,7 +392,11 @@ impl Executor {
                 if is_notice(&msg) {
                     // Under load the next append follows at once, and says all that this one says.
                     core.notices.insert(to, msg);
-                    core.notices_due = Some(Instant::now() + COMMIT_NOTICE);
+                    let wait = match core.pause < COMMIT_NOTICE {
+                        true => COMMIT_NOTICE,
+                        false => Duration::ZERO,
+                    };
+                    core.notices_due = Some(Instant::now() + wait);
                     return None;
                 }
                 // Whatever goes out now says more, or begins anew.
@@ -402,6 +419,7 @@ impl Executor {
             }
             Command::CommitAdvanced(commit) => {
                 let since = self.spans.committed(commit);
+                core.committed_at = Some(since);
                 self.acks.committed(commit);
                 self.spans.released_since(since, commit);
                 let members = core.proposer.membership().old.iter().copied();
