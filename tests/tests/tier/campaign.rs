@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use lakebed_pgtest::{Installation, wait_until};
+use lakebed_pgtest::{Installation, is_full_run, wait_until};
 use lakebed_tests::recorder::{Record, Recorder, TABLE};
 use lakebed_tests::{Compute, Shape, Tier};
 
@@ -361,13 +361,13 @@ pub fn number(name: &str, default: u64) -> u64 {
 #[test]
 fn nothing_acknowledged_is_lost_under_random_faults() {
     let seed = number("LAKEBED_CAMPAIGN_SEED", 1);
-    let seconds = number("LAKEBED_CAMPAIGN_SECONDS", 60);
-    println!("seed {seed}, {seconds} s");
+    let seconds = number("LAKEBED_CAMPAIGN_SECONDS", if is_full_run() { 60 } else { 0 });
+    println!("seed {seed}, at least {seconds} s");
     let mut campaign = Campaign::start(seed);
     let begin = Instant::now();
     // Each kind comes once before chance decides, so that a short campaign has them all.
     let mut first = FAULTS.to_vec();
-    while begin.elapsed() < Duration::from_secs(seconds) {
+    while !first.is_empty() || begin.elapsed() < Duration::from_secs(seconds) {
         campaign.advance();
         let fault = match first.len() as u64 {
             0 => FAULTS[campaign.choices.below(FAULTS.len() as u64) as usize],

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use lakebed_pgtest::wait_until;
+use lakebed_pgtest::{is_full_run, wait_until};
 use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::recorder::{Recorder, TABLE};
 use rand::rngs::StdRng;
@@ -76,6 +76,12 @@ fn the_cluster_survives_random_faults_without_an_operator() {
         let mut round: Vec<_> = [Victim::Leader, Victim::Pageserver, Victim::Zone]
             .into_iter()
             .flat_map(|victim| faults.map(|fault| (victim, fault)))
+            // A short run has each victim and each fault once, instead of every pair.
+            .step_by(if is_full_run() || seconds > 0 {
+                1
+            } else {
+                faults.len() + 1
+            })
             .collect();
         round.shuffle(&mut random);
         for (turn, (victim, fault)) in round.into_iter().enumerate() {

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Stdio;
 
-use lakebed_pgtest::{Cluster, temp_dir, wait_until};
+use lakebed_pgtest::{Cluster, is_full_run, temp_dir, wait_until};
 use lakebed_tests::comparison::{Comparison, Writer, compare};
 use lakebed_tests::pages::Pages;
 use lakebed_tests::recovery::{recover, wal_directory};
@@ -52,7 +52,8 @@ fn a_branch_under_load_equals_stock_recovery_to_its_lsn() {
     let mut base = Cluster::init();
     let mut tier = Tier::start_from(&Shape::default(), Some(&base.data_dir()));
     let compute = tier.compute_with("main", "main", &workload::SETTINGS);
-    compute.run("pgbench", &["-i", "-q", "-s", "5"]);
+    let scale = if is_full_run() { 5 } else { 1 };
+    compute.run("pgbench", &["-i", "-q", "-s", &scale.to_string()]);
     compute.sql(&["vacuum"]);
     workload::ddl(&compute);
     workload::multixacts(&compute);
@@ -100,7 +101,7 @@ fn a_branch_under_load_equals_stock_recovery_to_its_lsn() {
     recover(&mut base, main.start(), &wal, at);
     let result = compare(&branch, at, &base.data_dir(), &Writer::Recovery);
     result.assert_equal();
-    assert!(result.relation_pages() > 12_000, "{result}");
+    assert!(result.relation_pages() > 2_400 + 1_920 * scale, "{result}");
     one_flipped_byte_is_found(&branch, at, &base.data_dir(), "base/1/1259", &Writer::Recovery);
 
     // The branch is consistent for its own Postgres too, and the parent's LSN serves the same pages.
@@ -246,10 +247,11 @@ fn every_page_equals_the_primary_after_load_and_ddl() {
     let tablespace = temp_dir();
     let location = format!("create tablespace ts location '{}'", tablespace.path().display());
     compute.sql(&[&location]);
-    everything(&compute, 12);
+    let (scale, pages) = if is_full_run() { (12, 100_000) } else { (2, 23_000) };
+    everything(&compute, scale);
     let expected = answers(&compute);
     let result = compare_with_primary(&tier, &compute);
-    assert!(result.relation_pages() > 100_000, "{result}");
+    assert!(result.relation_pages() > pages, "{result}");
     compute.stop();
 
     let compute = tier.compute_with("main", "second", &settings);

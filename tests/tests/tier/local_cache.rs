@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use lakebed_pgtest::{Installation, temp_dir, wait_until};
+use lakebed_pgtest::{Installation, is_full_run, temp_dir, wait_until};
 use lakebed_tests::{Compute, Shape, Tier};
 
 /// Much less than what is worked on, and than Postgres would like to have in memory.
@@ -62,7 +62,9 @@ fn come_back(shape: Shape, more: &[&str]) {
     let tier = Tier::start(&shape);
     let settings = [&SETTINGS, more].concat();
     let compute = tier.compute_with("main", "first", &settings);
-    compute.run("pgbench", &["-i", "-q", "-s", "4"]);
+    // Either way the table is larger than the cache, and is evicted several times.
+    let (scale, pages) = if is_full_run() { (4, 30_000) } else { (2, 10_000) };
+    compute.run("pgbench", &["-i", "-q", "-s", &scale.to_string()]);
     compute.sql(&[
         "create unlogged table unlogged as select n, md5(n::text) t from generate_series(1, 20000) n",
         "create index on unlogged using gist (int4range(n, n + 1))",
@@ -82,16 +84,18 @@ fn come_back(shape: Shape, more: &[&str]) {
         .spawn()
         .expect("pgbench");
     let (before, mut session) = (evicted(&compute), compute.connection());
-    let sums = "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history), \
-                (select count(abalance) from pgbench_accounts) = 400000, nextval('numbers')";
+    let sums = format!(
+        "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history), \
+                (select count(abalance) from pgbench_accounts) = {scale} * 100000, nextval('numbers')"
+    );
     let mut number = 0;
-    wait_until("30,000 pages to be taken out beside writers", || {
+    wait_until("pages to be evicted beside writers", || {
         number += 1;
-        let row = session.query_one(sums, &[]).expect("sums");
+        let row = session.query_one(&sums, &[]).expect("sums");
         let is_right = row.get::<_, Option<bool>>(0) != Some(false) && row.get(1);
         assert!(is_right, "pgbench's sums differ in look {number}");
         assert_eq!(row.get::<_, i64>(2), number, "a sequence skips numbers");
-        evicted(&compute) >= before + 30_000
+        evicted(&compute) >= before + pages
     });
     load.kill().expect("pgbench");
     load.wait().expect("pgbench");

@@ -21,7 +21,11 @@ const SMALL_CACHE: &str = "--local-cache=4MiB";
 
 #[test]
 fn replicas_started_at_random_moments_equal_a_stock_standby() {
-    Installation::each(|postgres| run(postgres, variable("SEED", 1) + u64::from(postgres.major), 1));
+    let once = |postgres: &Installation| run(postgres, variable("SEED", 1) + u64::from(postgres.major), 1);
+    match is_full_run() {
+        true => Installation::each(once),
+        false => once(&Installation::newest()),
+    }
 }
 
 #[test]

@@ -10,7 +10,7 @@ mod world;
 use std::ops::Range;
 use std::path::Path;
 
-use lakebed_pgtest::Cluster;
+use lakebed_pgtest::{Cluster, is_full_run};
 
 use sabotage::Sabotage;
 use world::{Violation, World};
@@ -141,7 +141,7 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 async fn pages_are_what_they_must_be_whatever_happens() {
     let cluster = Cluster::init();
     let initdb = cluster.data_dir();
-    let (seeds, mut count) = (seeds(0..40), Count::default());
+    let (seeds, mut count) = (seeds(0..if is_full_run() { 40 } else { 16 }), Count::default());
     for seed in seeds.clone() {
         if let Err(violation) = run(&initdb, seed, None, &mut count).await {
             panic!("{violation}");
