@@ -15,7 +15,7 @@
 //! never overwrites what a newer one wrote. The highest manifest (by generation, then sequence) is the current one. Sequence 0
 //! ([`FENCE`]) is no manifest: a new owner stores it first, and owners of lower generations that find it stop.
 
-use lakebed_types::{Generation, ShardIdentity, TenantId, TimelineId};
+use lakebed_types::{Generation, ShardCount, ShardIdentity, TenantId, TimelineId};
 
 /// Of layers, inside a timeline's directory.
 pub const LAYERS: &str = "layers";
@@ -48,6 +48,27 @@ pub fn timeline_in(path: &str) -> Option<TimelineId> {
     rest.split('/').next()?.parse().ok()
 }
 
+/// The tenant in whose directory an object is, if it is in one.
+pub fn tenant_in(path: &str) -> Option<TenantId> {
+    path.strip_prefix("tenants/")?.split('/').next()?.parse().ok()
+}
+
+/// Where an object of a shard may have been written: at `path`, or under the same name in a shard that a split copied it from.
+pub fn origins(path: &str) -> Vec<String> {
+    let in_former_shards = || {
+        let (tenant, rest) = path.split_once("/shards/")?;
+        let (own, name) = rest.split_once('/')?;
+        let (index, count) = own.split_once('-')?;
+        let (index, count): (u8, u8) = (index.parse().ok()?, count.parse().ok()?);
+        let former = (1..ShardCount::new(count)?.get())
+            .rev()
+            .filter(move |former| count % former == 0);
+        Some(former.map(move |former| format!("{tenant}/shards/{}-{former}/{name}", index % former)))
+    };
+    let former = in_former_shards().into_iter().flatten();
+    std::iter::once(path.to_owned()).chain(former).collect()
+}
+
 /// Name of a manifest inside its timeline's `manifests/`.
 pub fn manifest_name(generation: Generation, sequence: u64) -> String {
     format!("{:016x}-{sequence:016x}", generation.0)
@@ -72,6 +93,13 @@ pub fn parse_version(path: &str) -> Option<(Generation, u64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_object_comes_from_its_own_shard_or_one_that_was_split() {
+        let at = |shard: &str| format!("tenants/t/shards/{shard}/timelines/l/layers/1-2");
+        assert_eq!(origins(&at("0-1")), [at("0-1")]);
+        assert_eq!(origins(&at("5-6")), ["5-6", "2-3", "1-2", "0-1"].map(at));
+    }
 
     #[test]
     fn manifest_names_sort_and_parse() {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use futures::future::BoxFuture;
 use lakebed_blobstore::BlobStore;
+use lakebed_crypto::Keyring;
 use lakebed_fs::atomic;
 use lakebed_proto::stream::{self, door::Door};
 use lakebed_proto::v1::pageserver_server::PageserverServer;
@@ -27,7 +28,7 @@ use crate::catalogue::Catalogue;
 use crate::config::PageserverConfig;
 use crate::hot::{Heat, Order, PageName};
 use crate::metrics::Metrics;
-use crate::node::Node;
+use crate::node::{DISCARDED, Node};
 use crate::readers::Readers;
 use crate::receive::remove_spools;
 use crate::service::PageService;
@@ -60,6 +61,20 @@ impl Pageserver {
         registry: &mut Registry,
         shutdown: CancellationToken,
     ) -> anyhow::Result<Pageserver> {
+        Pageserver::start_with_keyring(config, managers, Keyring::default(), registry, shutdown).await
+    }
+
+    /// As [`Pageserver::start`]. The tenants that `keyring` has keys for are encrypted.
+    ///
+    /// # Errors
+    /// As [`Pageserver::start`].
+    pub async fn start_with_keyring(
+        config: PageserverConfig,
+        managers: Managers,
+        keyring: Keyring,
+        registry: &mut Registry,
+        shutdown: CancellationToken,
+    ) -> anyhow::Result<Pageserver> {
         let lock = open_directory(&config.data_dir)?;
         let store = BlobStore::open(&config.store)?;
         store.probe_at_startup().await?;
@@ -67,7 +82,8 @@ impl Pageserver {
         let listener = listener.with_context(|| format!("listening on {}", config.listen))?;
         let metrics = Metrics::register(registry);
         store.metrics().register(registry);
-        let node = Node::new(config, managers, store, metrics, shutdown.clone());
+        let node = Node::with_keyring(config, managers, store, metrics, shutdown.clone(), keyring);
+        node.keep_encrypted();
         node.make_images();
         node.keep_disk_within_bounds();
         node.keep_secondaries_warm();
@@ -99,6 +115,14 @@ impl Pageserver {
     /// # Errors
     /// The transport failed.
     pub fn serve(self) -> BoxFuture<'static, anyhow::Result<()>> {
+        self.serve_with(Routes::default())
+    }
+
+    /// As [`Pageserver::serve`], with more gRPC services.
+    ///
+    /// # Errors
+    /// The transport failed.
+    pub fn serve_with(self, more: Routes) -> BoxFuture<'static, anyhow::Result<()>> {
         // Boxed here, so that it is compiled with this crate's optimisation level and not with the caller's.
         Box::pin(async move {
             let service = PageserverServer::new(PageService::new(self.node.clone()))
@@ -112,7 +136,7 @@ impl Pageserver {
                 tasks: TaskTracker::new(),
             };
             let connections = door.open(self.listener, move |socket| readers.clone().take(socket));
-            let served = GrpcServer::with_connections(connections).serve(Routes::new(service));
+            let served = GrpcServer::with_connections(connections).serve(more.add_service(service));
             // Calls of others may have no end, so there is nothing to wait for.
             tokio::select! {
                 served = served => served.context("serving gRPC")?,
@@ -159,6 +183,8 @@ fn open_directory(directory: &Path) -> anyhow::Result<File> {
         ),
     }
     remove_spools(directory).with_context(|| format!("removing old imports from {}", directory.display()))?;
+    // A crash may have left layers there, and they may be plaintext of a tenant that is encrypted by now.
+    let _ = fs::remove_dir_all(directory.join(DISCARDED));
     Ok(lock)
 }
 
@@ -282,6 +308,7 @@ pub fn status_json(node: &Node) -> serde_json::Value {
                 "catalogue_versions": timeline.catalogue(Catalogue::versions),
                 "dormant": timeline.is_dormant(),
                 "stopped": timeline.stopped(),
+                "key_error": timeline.check_key().err().map(|error| error.to_string()),
             })
         })
         .collect();

@@ -38,4 +38,4 @@ pub use read::{block_cache, hot, page_cache, reconstruct};
 pub use split::{fill, former_files};
 pub use storage::{deletion, layer_disk, layer_handle, layer_store, local_file, manifest};
 pub use write::{data_directory, import, ingest};
-use write::{feed, receive};
+use write::{feed, receive, spool_cipher};

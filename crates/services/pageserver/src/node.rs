@@ -7,6 +7,7 @@
 //! * `attach`: shards are taken over, timelines opened and branches made. `open_queue`: in which order.
 //! * `split`: a tenant gets more shards. `turns`: who of several timelines works next.
 //! * `release`: a shard has moved to another node. `secondary`: copies of other owners' hot layers.
+//! * `encryption`: plaintext is replaced when a tenant becomes encrypted.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use lakebed_blobstore::BlobStore;
+use lakebed_crypto::Keyring;
 use lakebed_layer::{ImagePolicy, PlanPolicy};
 use lakebed_redo::Managers;
 use lakebed_types::{Generation, ImageBounds, Lsn, ShardIdentity, TenantId, TimelineId};
@@ -33,11 +35,13 @@ use crate::layer_disk::{DiskPolicy, LayerDisk};
 use crate::manifest::{Cluster, Place};
 use crate::metrics::Metrics;
 use crate::page_cache::PageCache;
+use crate::spool_cipher::SpoolCipher;
 use crate::timeline::detach::Detached;
 use crate::timeline::{Identity, Storage, Thresholds, Timeline, TimelineError};
 
 mod attach;
 mod attachments;
+mod encryption;
 mod error;
 mod open_queue;
 mod release;
@@ -48,6 +52,7 @@ mod turns;
 
 pub use attachments::{Attachment, TimelineSpec};
 pub use error::NodeError;
+pub(crate) use release::DISCARDED;
 pub use secondary::SecondaryStatus;
 pub use turns::Turns;
 
@@ -154,6 +159,18 @@ impl Node {
         metrics: Metrics,
         shutdown: CancellationToken,
     ) -> Arc<Node> {
+        Node::with_keyring(config, managers, store, metrics, shutdown, Keyring::default())
+    }
+
+    /// As [`Node::new`]. The tenants that `keyring` has keys for are encrypted.
+    pub fn with_keyring(
+        config: PageserverConfig,
+        managers: Managers,
+        store: BlobStore,
+        metrics: Metrics,
+        shutdown: CancellationToken,
+        keyring: Keyring,
+    ) -> Arc<Node> {
         let disk = LayerDisk::new(DiskPolicy {
             directory: config.data_dir.clone(),
             budget_bytes: config.disk_budget_bytes,
@@ -161,7 +178,7 @@ impl Node {
             block_cache_bytes: config.block_cache_bytes,
         });
         Arc::new(Node {
-            disk: Arc::new(disk),
+            disk: Arc::new(disk.with_keyring(keyring)),
             pages: PageCache::new(config.page_cache_bytes),
             hot: HotPages::default(),
             images: ImageQueue::default(),
@@ -343,13 +360,27 @@ impl Node {
         directory: &Path,
         circumstances: Circumstances,
     ) -> Result<Taken, NodeError> {
+        let files = (directory, Arc::default());
+        self.import_spool(key, generation, timeline, files, circumstances)
+            .await
+    }
+
+    /// As [`Node::import`], for files that were written through `cipher`.
+    pub(crate) async fn import_spool(
+        self: &Arc<Self>,
+        key: ShardKey,
+        generation: Generation,
+        timeline: TimelineId,
+        (directory, cipher): (&Path, Arc<SpoolCipher>),
+        circumstances: Circumstances,
+    ) -> Result<Taken, NodeError> {
         {
             // Only for this: an import may take hours, in which other shards come and go.
             let _one = self.change(key).await;
             self.claim(key, generation).await?;
         }
         let (root, shard) = (directory.to_owned(), key.1);
-        let import = blocking(move || Import::open(&root, shard, circumstances)).await??;
+        let import = blocking(move || Import::open_spool(&root, cipher, shard, circumstances)).await??;
         let taken = Taken {
             cluster: import.cluster,
             start: import.start,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
+use lakebed_crypto::Access;
 use lakebed_proto::convert::{self, InvalidMessage};
 use lakebed_proto::v1::pageserver_server::Pageserver;
 use lakebed_proto::v1::{self, import_message};
@@ -19,6 +20,7 @@ use crate::fill::FillError;
 use crate::manifest::{Cluster, Parent};
 use crate::node::{Attachment, Node, NodeError, Taken, TimelineSpec, wait_for};
 use crate::receive::{Spool, outside, receive_directory};
+use crate::spool_cipher::SpoolCipher;
 use crate::timeline::history::Kept;
 use crate::timeline::{Identity, NotTaken, Timeline, TimelineError};
 
@@ -235,11 +237,24 @@ impl Pageserver for PageService {
         let key = convert::shard(start.shard.as_ref()).map_err(invalid)?;
         let timeline = timeline_id(&start.timeline)?;
         let spool = Spool::new(&self.node.config.data_dir, &format!("{}-{timeline}", key.1))?;
-        let circumstances = receive_directory(&spool, messages).await?;
-        let generation = Generation(start.generation);
-        let imported = self
+        let mut cipher = match self
             .node
-            .import(key, generation, timeline, spool.path(), circumstances);
+            .keyring()
+            .get(key.0)
+            .map_err(|error| status(error.into()))?
+        {
+            Access::Plain => SpoolCipher::default(),
+            Access::Encrypted { .. } => SpoolCipher::ephemeral(),
+        };
+        let circumstances = receive_directory(&spool, &mut cipher, messages).await?;
+        let generation = Generation(start.generation);
+        let imported = self.node.import_spool(
+            key,
+            generation,
+            timeline,
+            (spool.path(), Arc::new(cipher)),
+            circumstances,
+        );
         let Taken {
             cluster,
             start,
@@ -558,6 +573,7 @@ fn compute_term(timeline: &Timeline, term: u64) -> Result<(), Status> {
 /// The LSN at which a read is served: min(lsn, last record), once the last record is at or past what it depends on.
 async fn read_point(timeline: &Timeline, at: Option<v1::ReadPoint>) -> Result<Lsn, Status> {
     let at = at.ok_or_else(|| missing("at"))?;
+    timeline.check_key().map_err(|error| status(error.into()))?;
     let segment_bytes = timeline.identity.cluster.wal_segment_bytes;
     // Somebody may ask with what Postgres says that it will write at next.
     let [wanted, needed] =

@@ -3,6 +3,7 @@
 pub mod deletion;
 pub mod layer_disk;
 pub mod layer_handle;
+mod layer_sink;
 pub mod layer_store;
 pub mod local_file;
 pub mod manifest;

@@ -11,6 +11,7 @@
 //! * `history`: what is kept of what was, for whom.
 //! * `compaction`: layers are merged; [`crate::compaction`] is the task. `replayed`: what is read often is merged for that.
 //! * `changes`: what ingest publishes of a record, and how it gets into memory.
+//! * `encryption`: the tenant's key, and layers that are still plaintext.
 //! * `obtain`: layers that are not on local disk, or damaged there, are fetched. `warm_up`: before they are missed.
 //!
 //! One task ingests; any number read. Positions: `remote_consistent == disk_consistent <= last_record`: a layer counts
@@ -22,6 +23,7 @@ mod commit;
 pub mod compaction;
 mod configuration;
 pub mod detach;
+mod encryption;
 mod error;
 pub mod explain;
 mod flush;
@@ -35,7 +37,7 @@ pub(crate) mod warm_up;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 
@@ -217,6 +219,8 @@ pub struct Timeline {
     /// What compaction found of pages that are gone.
     dead: Mutex<DeadBytes>,
     replays: Replays,
+    /// See [`Timeline::plaintext_objects`].
+    plaintext_objects: AtomicU64,
 }
 
 /// Where a timeline is to be kept, and how.
@@ -319,6 +323,7 @@ impl Timeline {
             detaching: detach::Progress::default(),
             dead: Mutex::default(),
             replays: Replays::default(),
+            plaintext_objects: AtomicU64::new(1),
         }
     }
 

@@ -5,3 +5,4 @@ pub(crate) mod feed;
 pub mod import;
 pub mod ingest;
 pub(crate) mod receive;
+pub(crate) mod spool_cipher;

@@ -57,3 +57,19 @@ pub enum ReadError {
         source: std::io::Error,
     },
 }
+
+impl ReadError {
+    /// Classifies the failure of a [`super::ReadAt`] at `offset`.
+    pub(super) fn of_source(layer: LayerId, offset: u64, source: std::io::Error) -> ReadError {
+        match source.kind() {
+            std::io::ErrorKind::InvalidData => ReadError::Damaged(Damage {
+                layer,
+                offset,
+                part: "encrypted data",
+                page: None,
+                what: "it failed authentication",
+            }),
+            _ => ReadError::Io { layer, source },
+        }
+    }
+}

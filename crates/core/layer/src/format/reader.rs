@@ -20,7 +20,8 @@ pub trait ReadAt {
     /// Exactly `length` bytes from `offset` on.
     ///
     /// # Errors
-    /// What the operating system said; `UnexpectedEof` when there are fewer bytes.
+    /// What the operating system said; `UnexpectedEof` when there are fewer bytes; `InvalidData` when the source
+    /// decrypts them and they are not authentic.
     fn read_at(&self, offset: u64, length: usize) -> io::Result<Bytes>;
 
     /// Has `look` see these bytes, which saves an allocation where they are not in memory.
@@ -85,7 +86,7 @@ impl<R: ReadAt> LayerReader<R> {
         let read = |offset, length| {
             source
                 .read_at(offset, length)
-                .map_err(|source| ReadError::Io { layer: id, source })
+                .map_err(|source| ReadError::of_source(id, offset, source))
         };
         let Some(end) = bytes.checked_sub((HEADER_BYTES + FOOTER_BYTES) as u64) else {
             return Err(damaged(0, "file", "it is shorter than a layer can be").into());
@@ -299,7 +300,7 @@ impl<R: ReadAt> LayerReader<R> {
         count.bytes += u64::from(place.length);
         let look = |bytes: &[u8]| block::decode(kind, (layer, place.offset), bytes).and_then(&take);
         let taken = self.source.with_bytes(place.offset, place.length as usize, look);
-        let taken = taken.map_err(|source| ReadError::Io { layer, source })?;
+        let taken = taken.map_err(|source| ReadError::of_source(layer, place.offset, source))?;
         Ok(taken.map_err(damaged)?)
     }
 
@@ -329,7 +330,7 @@ impl<R: ReadAt> LayerReader<R> {
     fn section_place(&self, header: BlockPlace) -> Result<BlockPlace, ReadError> {
         let layer = self.desc().id;
         let bytes = self.source.read_at(header.offset, header.length as usize);
-        let bytes = bytes.map_err(|source| ReadError::Io { layer, source })?;
+        let bytes = bytes.map_err(|source| ReadError::of_source(layer, header.offset, source))?;
         let stored = bytes.get(4..8).and_then(|bytes| bytes.try_into().ok());
         let length = stored.and_then(|stored| header.length.checked_add(u32::from_le_bytes(stored)));
         let place = length.map(|length| BlockPlace { length, ..header });

@@ -64,6 +64,10 @@ async fn work(node: &Node, timeline: &Arc<Timeline>) {
                 tracing::warn!(%error, "compaction ends");
                 return;
             }
+            Err(_) if timeline.check_key().is_err() => {
+                timeline.key_available().await;
+                continue;
+            }
             Err(error) => {
                 node.metrics.compaction_failures.inc();
                 tracing::warn!(%error, "compaction failed; trying again");

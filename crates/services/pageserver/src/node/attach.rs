@@ -198,6 +198,7 @@ impl Node {
         mut turn: Option<SemaphorePermit<'_>>,
     ) -> Result<(), NodeError> {
         let (tenant, shard) = key;
+        self.keyring().check(tenant)?;
         let place = Place::new(&self.store, tenant, shard, spec.timeline);
         let current = manifest::claim(&place, generation).await;
         let current = current.map_err(TimelineError::from)?;

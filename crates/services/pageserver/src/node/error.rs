@@ -4,8 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use lakebed_blobstore::BlobError;
+use lakebed_crypto::KeyError;
 use lakebed_types::{Generation, Lsn, ShardIdentity, TenantId, TimelineId};
 
+use crate::layer_store::LayerStoreError;
 use crate::manifest::ManifestError;
 use crate::timeline::{NotTaken, TimelineError};
 
@@ -95,6 +97,12 @@ pub enum NodeError {
     },
 }
 
+impl From<KeyError> for NodeError {
+    fn from(error: KeyError) -> NodeError {
+        NodeError::Timeline(error.into())
+    }
+}
+
 fn each(errors: &[(TimelineId, NodeError)]) -> String {
     let each = errors
         .iter()
@@ -103,6 +111,18 @@ fn each(errors: &[(TimelineId, NodeError)]) -> String {
 }
 
 impl NodeError {
+    /// Whether the tenant's key was missing.
+    pub(super) fn is_of_key(&self) -> bool {
+        match self {
+            NodeError::NotOpened(errors) => errors.iter().any(|(_, error)| error.is_of_key()),
+            NodeError::Timeline(TimelineError::Key(_)) => true,
+            NodeError::Timeline(TimelineError::Unobtainable(error)) => {
+                matches!(**error, LayerStoreError::Key(_))
+            }
+            _ => false,
+        }
+    }
+
     /// Whether object storage is away, so that what else is tried now would fail as well.
     pub(super) fn is_of_storage(&self) -> bool {
         if let NodeError::NotOpened(errors) = self {

@@ -8,7 +8,7 @@ use lakebed_types::Generation;
 use super::{Node, NodeError, Shard, ShardKey, blocking};
 
 /// Directory of files that are being deleted.
-const DISCARDED: &str = "discarded";
+pub(crate) const DISCARDED: &str = "discarded";
 
 impl Node {
     /// Every shard that is attached or about to be resumed, with its generation.

@@ -15,8 +15,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
+use lakebed_crypto::Access;
 use lakebed_transport::Backoff;
 use lakebed_types::{Generation, ShardIdentity, TenantId, TimelineId};
+use tokio::sync::watch;
 
 use super::attach::Begin;
 use super::{Attachment, Node, NodeError, ShardKey};
@@ -138,6 +141,7 @@ impl Node {
         let _expected = Expected { node: self, key };
         let mut backoff = Backoff::new(RETRY.0, RETRY.1);
         loop {
+            let keys = self.keyring().changes();
             let turn = self.change(key).await;
             // A controller was here first, and knows better.
             let released = self.with_shards(|shards| shards.get(&key).is_some_and(|shard| shard.released));
@@ -147,6 +151,13 @@ impl Node {
             let Err(error) = self.attach_now(attachment.clone(), Begin::WhatIsStored).await else {
                 return;
             };
+            if error.is_of_key() {
+                tracing::warn!(%tenant, %shard, %error, "cannot open the shard again until its key is there");
+                drop(turn);
+                // Another task waits, so that the shards of other tenants get their turn.
+                self.open_with_key(attachment, keys);
+                return;
+            }
             if !error.is_of_storage() {
                 tracing::warn!(%tenant, %shard, %error, "could not reopen every attached shard; waiting for the controller");
                 return;
@@ -156,6 +167,27 @@ impl Node {
             drop(turn);
             tokio::time::sleep(pause).await;
         }
+    }
+
+    /// Tries [`Node::open_again`] once more when the keyring has changed and has the tenant's key.
+    fn open_with_key(self: &Arc<Self>, attachment: Attachment, mut changes: watch::Receiver<u64>) {
+        let node = self.clone();
+        let open: BoxFuture<'static, ()> = Box::pin(async move {
+            while changes.changed().await.is_ok() {
+                if matches!(
+                    node.keyring().get(attachment.tenant),
+                    Ok(Access::Encrypted { .. })
+                ) {
+                    if node.held_at((attachment.tenant, attachment.shard)) != Some(attachment.generation) {
+                        return;
+                    }
+                    node.expect(&attachment);
+                    return node.open_again(attachment).await;
+                }
+            }
+        });
+        self.tasks
+            .spawn(self.shutdown.clone().run_until_cancelled_owned(open));
     }
 
     /// A timeline runs, so nobody has to wait for it any more. `shards` is locked, see [`Node::write_attachments`].
@@ -203,6 +235,7 @@ impl Node {
         (tenant, id): (TenantId, TimelineId),
         shards: impl Fn(ShardIdentity) -> bool,
     ) -> Result<(), NodeError> {
+        self.keyring().check(tenant)?;
         let is_through = |resuming: &HashMap<ShardKey, Attachment>| {
             let mut own = resuming
                 .iter()

@@ -133,7 +133,7 @@ impl Node {
         copies.unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn copied_handles(&self, key: ShardKey) -> Vec<Arc<LayerHandle>> {
+    pub(super) fn copied_handles(&self, key: ShardKey) -> Vec<Arc<LayerHandle>> {
         let copies = self.copies();
         let timelines = copies.get(&key).into_iter().flat_map(BTreeMap::values);
         timelines.flat_map(|hot| &hot.handles).cloned().collect()
@@ -193,7 +193,8 @@ impl Node {
                 handle.close();
                 continue;
             }
-            if self.held_at(key).is_some() || !self.disk.has_room(handle.desc.bytes) {
+            let no_key = self.keyring().check(key.0).is_err();
+            if self.held_at(key).is_some() || no_key || !self.disk.has_room(handle.desc.bytes) {
                 return;
             }
             let (miss, deadline) = (
@@ -352,7 +353,7 @@ fn names_in(directory: &Path) -> Vec<String> {
 }
 
 /// The inverse of the name in [`Node::shard_directory`].
-fn parse_key(name: &str) -> Option<ShardKey> {
+pub(super) fn parse_key(name: &str) -> Option<ShardKey> {
     let (tenant, shard) = name.rsplit_once('-')?;
     let (index, count) = shard.split_once("of")?;
     let shard = ShardIdentity::new(index.parse().ok()?, ShardCount::new(count.parse().ok()?)?)?;

@@ -176,11 +176,11 @@ impl Node {
         if before {
             return Ok(());
         }
-        let has_files = key.1.keeps_catalogue();
+        let (has_files, access) = (key.1.keeps_catalogue(), self.keyring().get(key.0)?);
         let read = timelines.iter().map(async |(timeline, spec)| {
             let place = Place::new(&self.store, from.0, from.1, spec.timeline);
             let named = (spec.timeline, spec.parent);
-            let stored = Stored::read(&self.store, &place, named, has_files).await?;
+            let stored = Stored::decrypt(&self.store, &access, &place, named, has_files).await?;
             Ok::<_, NodeError>((spec.timeline, (timeline, stored)))
         });
         let read: Vec<_> = read.collect();

@@ -23,6 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::StreamExt;
 use lakebed_blobstore::{BlobError, BlobStore, paths};
+use lakebed_crypto::container::sealed_len;
 use lakebed_layer::{LayerDesc, LayerId};
 use lakebed_types::{Generation, TimelineId};
 use prometheus_client::metrics::counter::Counter;
@@ -96,6 +97,12 @@ async fn copied(store: &BlobStore, to: &Place) -> Result<BTreeMap<LayerId, u64>,
         .collect())
 }
 
+/// Whether there is a copy of the right size, encrypted or not.
+fn is_copied(have: &BTreeMap<LayerId, u64>, desc: &LayerDesc) -> bool {
+    let sizes = [desc.bytes, sealed_len(desc.bytes)];
+    have.get(&desc.id).is_some_and(|bytes| sizes.contains(bytes))
+}
+
 /// Gives a timeline of a new shard what `from` has of it, unless it has a manifest already. False when there is nothing. To be
 /// ended by `stop`, and not by dropping it: a copy that is under way takes effect, whoever waits for it.
 ///
@@ -130,7 +137,7 @@ pub async fn fill(
             return Err(FillError::Lost { timeline, layer });
         }
         let have = copied(store, to).await?;
-        let is_there = |desc: &&LayerDesc| have.get(&desc.id) == Some(&desc.bytes);
+        let is_there = |desc: &&LayerDesc| is_copied(&have, desc);
         let missing: Vec<LayerDesc> = named.iter().filter(|desc| !is_there(desc)).copied().collect();
         let there = (named.len() - missing.len()) as u64;
         progress
@@ -160,7 +167,7 @@ pub async fn fill(
             continue;
         }
         let have = copied(store, to).await?;
-        if let Some(desc) = named.iter().find(|desc| have.get(&desc.id) != Some(&desc.bytes)) {
+        if let Some(desc) = named.iter().find(|desc| !is_copied(&have, desc)) {
             let layer = desc.id;
             return Err(FillError::Lost { timeline, layer });
         }

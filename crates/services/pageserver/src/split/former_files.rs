@@ -9,12 +9,14 @@ use std::collections::HashMap;
 
 use futures::{StreamExt, TryStreamExt};
 use lakebed_blobstore::BlobStore;
+use lakebed_crypto::Access;
 use lakebed_layer::format::LayerReader;
 use lakebed_types::{Generation, Lsn, TimelineId};
 
 use crate::catalogue::below::Shared;
 use crate::catalogue::{self, Catalogue, Entry};
 use crate::fill::layers;
+use crate::layer_store::{LayerStoreError, open_container};
 use crate::manifest::{Parent, Place};
 use crate::node::NodeError;
 use crate::timeline::TimelineError;
@@ -39,6 +41,17 @@ impl Stored {
     pub async fn read(
         store: &BlobStore,
         place: &Place,
+        timeline: (TimelineId, Option<Parent>),
+        with_files: bool,
+    ) -> Result<Stored, NodeError> {
+        Stored::decrypt(store, &Access::Plain, place, timeline, with_files).await
+    }
+
+    /// As [`Stored::read`], for a tenant that may be encrypted.
+    pub(crate) async fn decrypt(
+        store: &BlobStore,
+        access: &Access,
+        place: &Place,
         (timeline, parent): (TimelineId, Option<Parent>),
         with_files: bool,
     ) -> Result<Stored, NodeError> {
@@ -59,7 +72,14 @@ impl Stored {
             .filter(|_| with_files)
             .collect();
         let read = ids.into_iter().map(async |id| {
-            let bytes = store.get(&format!("{}/{id}", layers(place))).await?;
+            let object = format!("{}/{id}", layers(place));
+            let mut bytes = store.get(&object).await?;
+            if let Some(container) = open_container(access, (id, &object), &bytes, bytes.len() as u64)? {
+                let content = container.decrypt_all(&bytes);
+                bytes = content
+                    .map_err(|error| LayerStoreError::of_crypto(id, error))?
+                    .into();
+            }
             let length = bytes.len() as u64;
             let mut files = Vec::new();
             catalogue::read(LayerReader::open(bytes, id, length)?.sections()?, |lsn, entry| {

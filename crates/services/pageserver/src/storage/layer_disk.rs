@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use lakebed_crypto::Keyring;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -167,6 +168,7 @@ pub struct LayerDisk {
     /// Counters.
     pub metrics: DiskMetrics,
     blocks: Arc<BlockCache>,
+    keyring: Keyring,
     tick: AtomicU64,
     next_download: AtomicU64,
     used_bytes: AtomicU64,
@@ -203,6 +205,7 @@ impl LayerDisk {
         LayerDisk {
             policy,
             blocks: Arc::new(BlockCache::new(block_cache_bytes)),
+            keyring: Keyring::default(),
             metrics: DiskMetrics::default(),
             tick: AtomicU64::new(FIRST_TICK),
             next_download: AtomicU64::new(0),
@@ -218,6 +221,16 @@ impl LayerDisk {
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
         }
+    }
+
+    /// Encrypts the layers of the tenants that `keyring` has keys for.
+    #[must_use]
+    pub fn with_keyring(self, keyring: Keyring) -> LayerDisk {
+        LayerDisk { keyring, ..self }
+    }
+
+    pub(crate) fn keyring(&self) -> &Keyring {
+        &self.keyring
     }
 
     /// What is kept in memory of a file that is opened now.

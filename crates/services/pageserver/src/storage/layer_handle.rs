@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use lakebed_crypto::KeyError;
 use lakebed_layer::LayerDesc;
 use lakebed_layer::format::ReadError;
 use tokio::sync::{Notify, watch};
@@ -35,6 +36,8 @@ use crate::layer_store::{Layer, LayerStore, LayerStoreError};
 
 /// For so long it is not tried again to repair what could not be.
 const REMEMBERED: Duration = Duration::from_secs(60);
+/// How long the replacement of a plaintext file is waited for.
+const REPLACEMENT: Duration = Duration::from_secs(600);
 
 /// See the module header.
 pub struct LayerHandle {
@@ -84,6 +87,8 @@ pub struct Miss {
     version: u64,
     /// What is wrong with the file that is there.
     damage: Option<Arc<LayerStoreError>>,
+    /// The file is intact, and is to be replaced by an encrypted one.
+    plaintext: bool,
 }
 
 impl fmt::Debug for LayerHandle {
@@ -184,6 +189,7 @@ impl LayerHandle {
             handle: self.clone(),
             version,
             damage,
+            plaintext: false,
         };
         match found {
             Ok(layer) => Ok(layer),
@@ -208,6 +214,7 @@ impl LayerHandle {
             handle: self.clone(),
             version: self.look(|state| state.version),
             damage: Some(Arc::new(error.into())),
+            plaintext: false,
         }
     }
 
@@ -278,6 +285,19 @@ impl LayerHandle {
         self.files.remove_local(&[self.desc.id]);
     }
 
+    /// Replaces its file, if that is plaintext, by a download, which is encrypted. Reads go on meanwhile.
+    pub(crate) async fn replace_plaintext(self: &Arc<Self>) -> Result<(), Arc<LayerStoreError>> {
+        if self.files.has_plaintext_file(self.desc.id)? {
+            let miss = Miss {
+                plaintext: true,
+                ..Miss::before_it_is_missed(self)
+            };
+            miss.cure(Urgency::WarmUp, tokio::time::Instant::now() + REPLACEMENT)
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Waits until the layer is there, or there again. While what is returned is held, it stays. `None`: it was retired, and a
     /// new look at the timeline's layers will show others.
     async fn obtain(
@@ -320,6 +340,7 @@ impl LayerHandle {
         }
         let known = self.look(|state| match (&state.local, &state.beyond_repair) {
             _ if state.retired => Some(Ok(None)),
+            _ if miss.plaintext => None,
             // It is opened by who reads it.
             (Local::File, _) if miss.damage.is_none() => Some(Ok(None)),
             (Local::Open(layer), _) if miss.damage.is_none() || state.version != miss.version => {
@@ -337,11 +358,11 @@ impl LayerHandle {
             outcome: outcome.clone(),
             hurry: hurry.clone(),
         });
-        let (handle, damage) = (self.clone(), miss.damage.clone());
+        let (handle, damage, plaintext) = (self.clone(), miss.damage.clone(), miss.plaintext);
         // Ends before this does only when the node does; then the sender is dropped.
         self.files.disk().spawn(async move {
             let end = Ended(&handle);
-            let fetched = handle.fetch(damage, urgency, &hurry).await;
+            let fetched = handle.fetch(damage, plaintext, urgency, &hurry).await;
             // Before it is told: who misses the layer from now on misses what came, and must not be given it once more.
             drop(end);
             tell.send_replace(Some(fetched));
@@ -349,10 +370,11 @@ impl LayerHandle {
         Ok(outcome)
     }
 
-    /// Fetches it, in place of what is there if that is damaged.
+    /// Fetches it, in place of what is there if that is damaged or `plaintext`.
     async fn fetch(
         self: &Arc<Self>,
         damage: Option<Arc<LayerStoreError>>,
+        plaintext: bool,
         urgency: Urgency,
         hurry: &Notify,
     ) -> Outcome {
@@ -365,7 +387,10 @@ impl LayerHandle {
             },
         };
         let begin = Instant::now();
-        let downloaded = self.files.download(&self.desc, damage.is_some()).await;
+        let downloaded = self
+            .files
+            .download(&self.desc, damage.is_some() || plaintext)
+            .await;
         let (fetched, whole) = match downloaded {
             Ok(downloaded) => downloaded,
             Err(error) => {
@@ -377,7 +402,7 @@ impl LayerHandle {
         metrics.download_bytes.inc_by(self.desc.bytes);
         metrics.download_seconds.observe(begin.elapsed().as_secs_f64());
         // What is no better takes no place, unless there is nothing to lose.
-        let usable = self.look(|state| matches!(state.local, Local::Open(_)));
+        let usable = plaintext || self.look(|state| matches!(state.local, Local::Open(_)));
         let whole = match whole {
             Err(error) if usable => return Err(self.not_fetched(damage, Arc::new(error))),
             whole => whole.is_ok(),
@@ -404,7 +429,7 @@ impl LayerHandle {
             Some(_) => {}
         }
         self.files.note_opened();
-        if urgency == Urgency::WarmUp {
+        if urgency == Urgency::WarmUp && !plaintext {
             metrics.warmed.inc();
         }
         Ok(Some(layer))
@@ -455,6 +480,15 @@ impl Miss {
             handle: handle.clone(),
             version: 0,
             damage: None,
+            plaintext: false,
+        }
+    }
+
+    /// The key error that kept the file from being opened. No download cures that.
+    pub(crate) fn key_error(&self) -> Option<KeyError> {
+        match self.damage.as_deref()? {
+            LayerStoreError::Key(error) => Some(error.clone()),
+            _ => None,
         }
     }
 

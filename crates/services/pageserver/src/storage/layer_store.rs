@@ -5,7 +5,7 @@
 //! with all that an open layer has in memory checked, and only then gets its name; blocks are checked by those who read them.
 
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,17 +14,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use futures::StreamExt;
 use lakebed_blobstore::{BlobError, BlobStore, paths};
+use lakebed_crypto::{Access, CryptoError, KeyError, container};
 use lakebed_layer::format::{LayerReader, ReadError};
 use lakebed_layer::{LayerDesc, LayerId, LayerKind, LayerMap, NewLayers};
-use lakebed_types::Generation;
+use lakebed_types::{Generation, TenantId};
 use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 use tokio::sync::Notify;
 
-use crate::block_cache::BlocksOfFile;
+pub use super::layer_sink::LayerSink;
+use super::layer_sink::Temporary;
 use crate::layer_disk::LayerDisk;
 use crate::layer_handle::Fetched;
-use crate::local_file::{self, LocalFile};
+use crate::local_file::LocalFile;
+
+mod encryption;
+
+pub(crate) use encryption::{is_plaintext, open_container};
 
 /// Ends the names of files that are being written.
 const UNFINISHED: &str = "new";
@@ -54,6 +60,17 @@ pub enum LayerStoreError {
     /// Object storage failed.
     #[error(transparent)]
     Blob(#[from] BlobError),
+    /// The tenant's key cannot be used now.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// Its encryption is not what it should be.
+    #[error("layer {layer}: {source}")]
+    NotAuthentic {
+        /// The layer.
+        layer: LayerId,
+        /// What is wrong.
+        source: CryptoError,
+    },
     /// It did not come in time; it may yet.
     #[error("timed out downloading layer {0} from object storage")]
     Slow(LayerId),
@@ -76,12 +93,14 @@ impl LayerStoreError {
         match self {
             LayerStoreError::Read(ReadError::Damaged(_))
             | LayerStoreError::Other(_)
+            | LayerStoreError::NotAuthentic { .. }
             | LayerStoreError::BeyondRepair { .. }
             | LayerStoreError::Blob(BlobError::NotFound(_) | BlobError::Short { .. }) => true,
             LayerStoreError::Read(ReadError::Io { .. })
             | LayerStoreError::Io { .. }
             | LayerStoreError::Create(_)
             | LayerStoreError::Blob(_)
+            | LayerStoreError::Key(_)
             | LayerStoreError::Slow(_)
             | LayerStoreError::Closing(_) => false,
         }
@@ -100,39 +119,13 @@ impl LayerStoreError {
 /// An open layer.
 pub type Layer = LayerReader<LocalFile>;
 
-/// A layer that is being written. Its file goes with it, unless it is sealed.
-#[derive(Debug)]
-pub struct LayerSink {
-    beside: PathBuf,
-    file: Option<BufWriter<File>>,
-}
-
-impl Write for LayerSink {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match &mut self.file {
-            Some(file) => file.write(bytes),
-            None => Err(io::ErrorKind::NotConnected.into()),
-        }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.as_mut().map_or(Ok(()), Write::flush)
-    }
-}
-
-impl Drop for LayerSink {
-    fn drop(&mut self) {
-        if self.file.take().is_some() {
-            let _ = fs::remove_file(&self.beside);
-        }
-    }
-}
-
 /// Where a timeline's layers are. Names are given out once: `first_number` is above all that were given out before.
 #[derive(Debug)]
 pub struct LayerStore {
     directory: PathBuf,
     store: BlobStore,
+    /// Whose key encrypts the layers.
+    tenant: Option<TenantId>,
     /// Prefix of the objects.
     remote: String,
     /// Object with the layers that were read lately.
@@ -154,6 +147,7 @@ impl LayerStore {
         LayerStore {
             directory,
             store,
+            tenant: paths::tenant_in(remote),
             remote: format!("{remote}/{}", paths::LAYERS),
             recent: format!("{remote}/{}", paths::RECENT),
             generation,
@@ -182,6 +176,11 @@ impl LayerStore {
         self.directory.join(id.to_string())
     }
 
+    fn temporary_path(&self, id: LayerId) -> PathBuf {
+        self.path(id)
+            .with_extension(format!("{FETCHED}{}", self.disk.next_download()))
+    }
+
     fn object(&self, id: LayerId) -> String {
         format!("{}/{id}", self.remote)
     }
@@ -205,34 +204,28 @@ impl LayerStore {
             number: self.next_number.fetch_add(1, Ordering::Relaxed),
         };
         let beside = self.path(id).with_extension(UNFINISHED);
-        let file = Some(BufWriter::with_capacity(256 << 10, File::create(&beside)?));
-        Ok((id, LayerSink { beside, file }))
+        let access = self.access().map_err(io::Error::other)?;
+        Ok((id, LayerSink::create(beside, access.key(), &self.object(id))?))
     }
 
     /// Makes a layer that was written completely durable under its name, on local disk.
     ///
     /// # Errors
     /// The disk's; nothing is left then.
-    pub fn seal(&self, id: LayerId, mut sink: LayerSink) -> Result<(), LayerStoreError> {
-        let failed = self.failed(id);
-        let Some(mut file) = sink.file.take() else {
-            return Ok(());
-        };
-        let sealed = file
-            .flush()
-            .and_then(|()| file.get_ref().sync_all())
-            .and_then(|()| fs::rename(&sink.beside, self.path(id)))
-            .and_then(|()| File::open(&self.directory)?.sync_all());
-        sealed.map_err(|error| {
-            let _ = fs::remove_file(&sink.beside);
-            failed(error)
-        })
+    pub fn seal(&self, id: LayerId, sink: LayerSink) -> Result<(), LayerStoreError> {
+        let sealed = sink.finish().and_then(|file| {
+            fs::rename(file.path(), self.path(id))?;
+            file.keep();
+            File::open(&self.directory)?.sync_all()
+        });
+        sealed.map_err(self.failed(id))
     }
 
-    /// Whether there is a local file of the right size.
+    /// Whether there is a local file of the right size, encrypted or not.
     pub fn has_file(&self, desc: &LayerDesc) -> bool {
         let found = fs::metadata(self.path(desc.id));
-        found.is_ok_and(|found| found.is_file() && found.len() == desc.bytes)
+        let sizes = [desc.bytes, container::sealed_len(desc.bytes)];
+        found.is_ok_and(|found| found.is_file() && sizes.contains(&found.len()))
     }
 
     /// Opens the local file. Blocks are checked when they are read.
@@ -240,8 +233,15 @@ impl LayerStore {
     /// # Errors
     /// See [`LayerStoreError`].
     pub fn open(&self, desc: &LayerDesc) -> Result<Arc<Layer>, LayerStoreError> {
-        // What an open layer has in memory is read once; a file that cannot be opened counts as damaged.
-        local_file::waiting(|| open(&self.path(desc.id), desc, self.disk.blocks()))
+        self.open_as(&self.path(desc.id), desc)
+    }
+
+    fn open_as(&self, path: &Path, desc: &LayerDesc) -> Result<Arc<Layer>, LayerStoreError> {
+        let layer = self.open_file(path, desc.id)?;
+        match layer.desc() == desc {
+            true => Ok(Arc::new(layer)),
+            false => Err(LayerStoreError::Other(desc.id)),
+        }
     }
 
     /// Fetches the object into a file without a name of its own, and opens it. With `completely` every byte of it is checked,
@@ -254,44 +254,73 @@ impl LayerStore {
         desc: &LayerDesc,
         completely: bool,
     ) -> Result<(Fetched, Result<(), LayerStoreError>), LayerStoreError> {
-        let number = self.disk.next_download();
-        let beside = self.path(desc.id).with_extension(format!("{FETCHED}{number}"));
-        let failed = self.failed(desc.id);
-        let (files, bytes, path) = (self.clone(), desc.bytes, beside.clone());
-        let begin = move || {
-            files.disk.make_room(bytes);
-            fs::create_dir_all(&files.directory)?;
-            Ok(LayerSink {
-                file: Some(BufWriter::with_capacity(0, File::create(&path)?)),
-                beside: path,
-            })
-        };
-        let mut sink = blocking(begin).await.map_err(&failed)?;
-        let object = self.object(desc.id);
-        let mut parts = std::pin::pin!(self.store.parts(&object, desc.bytes));
-        while let Some(part) = parts.next().await {
-            let part = part?;
-            let write = move || sink.write_all(&part).map(|()| sink);
-            sink = blocking(write).await.map_err(&failed)?;
-        }
-        let (desc, layer_failed, blocks) = (*desc, self.failed(desc.id), self.disk.blocks());
-        let finish = move || {
-            let synced = sink
-                .file
-                .as_ref()
-                .map_or(Ok(()), |file| file.get_ref().sync_all());
-            synced.map_err(layer_failed)?;
-            let layer = open(&beside, &desc, blocks)?;
+        let (files, desc, file) = (self.clone(), *desc, self.fetch_current(desc).await?);
+        let open = move || {
+            let layer = files.open_as(file.path(), &desc)?;
             let whole = match completely {
                 true => layer.verify().map_err(LayerStoreError::from),
                 false => Ok(()),
             };
             // From here on the result removes it, unless it gets its name.
-            drop(sink.file.take());
+            let beside = file.keep();
             Ok((Fetched { beside, layer }, whole))
         };
-        let done = tokio::task::spawn_blocking(finish).await;
-        done.map_err(|error| failed(io::Error::other(error)))?
+        let done = tokio::task::spawn_blocking(open).await;
+        done.map_err(|error| self.failed(desc.id)(io::Error::other(error)))?
+    }
+
+    /// Fetches a layer in the form that its object has now.
+    async fn fetch_current(self: &Arc<Self>, desc: &LayerDesc) -> Result<Temporary, LayerStoreError> {
+        if self.access()? == Access::Plain {
+            let plain = self.fetch(desc.id, desc.bytes, &Access::Plain).await;
+            if self.access()? == Access::Plain {
+                return plain;
+            }
+        }
+        let access = self.access()?;
+        if !self.has_encrypted_object(desc).await? {
+            let plain = self.fetch(desc.id, desc.bytes, &access).await;
+            // If it was encrypted meanwhile, the parts may be of both forms.
+            if !self.has_encrypted_object(desc).await? {
+                return plain;
+            }
+        }
+        self.fetch(desc.id, container::sealed_len(desc.bytes), &access)
+            .await
+    }
+
+    async fn has_encrypted_object(&self, desc: &LayerDesc) -> Result<bool, BlobError> {
+        let bytes = self.store.size(&self.object(desc.id)).await?;
+        Ok(bytes == Some(container::sealed_len(desc.bytes)))
+    }
+
+    /// Copies `bytes` bytes of an object to a temporary file. Plaintext of an encrypted tenant is encrypted on the way.
+    async fn fetch(
+        self: &Arc<Self>,
+        id: LayerId,
+        bytes: u64,
+        access: &Access,
+    ) -> Result<Temporary, LayerStoreError> {
+        let (object, failed) = (self.object(id), self.failed(id));
+        let mut parts = std::pin::pin!(self.store.parts(&object, bytes));
+        let first = parts.next().await.transpose()?.unwrap_or_default();
+        let is_sealed = container::is_sealed(&first);
+        let accepted = access.key_to_read(is_sealed);
+        accepted.map_err(|error| LayerStoreError::of_crypto(id, error))?;
+        let (files, key) = (self.clone(), self.access()?.key().filter(|_| !is_sealed).cloned());
+        let begin = move || {
+            files.disk.make_room(bytes);
+            fs::create_dir_all(&files.directory)?;
+            let mut sink = LayerSink::create(files.temporary_path(id), key.as_ref(), &files.object(id))?;
+            sink.write_all(&first).map(|()| sink)
+        };
+        let mut sink = blocking(begin).await.map_err(&failed)?;
+        while let Some(part) = parts.next().await {
+            let part = part?;
+            let write = move || sink.write_all(&part).map(|()| sink);
+            sink = blocking(write).await.map_err(&failed)?;
+        }
+        blocking(move || sink.finish()).await.map_err(failed)
     }
 
     /// Gives a file that was fetched its name.
@@ -317,12 +346,24 @@ impl LayerStore {
     /// # Errors
     /// Those of disk and object storage; repeat it.
     pub async fn upload(&self, desc: &LayerDesc) -> Result<(), LayerStoreError> {
-        let path = self.path(desc.id);
-        let file = blocking(move || File::open(path)).await;
-        let file = file.map_err(self.failed(desc.id))?;
+        let (id, path) = (desc.id, self.path(desc.id));
+        let (access, beside, object) = (self.access()?, self.temporary_path(id), self.object(id));
+        let bytes = access
+            .key()
+            .map_or(desc.bytes, |_| container::sealed_len(desc.bytes));
+        let open = move || {
+            if let Some(key) = access.key() {
+                encryption::encrypt_file(&path, beside, key, &object)?;
+            }
+            File::open(path)
+        };
+        let file = blocking(open).await.map_err(self.failed(id))?;
+        self.put(id, file, bytes).await
+    }
+
+    async fn put(&self, id: LayerId, file: File, bytes: u64) -> Result<(), LayerStoreError> {
         let read = move |range: Range<u64>| read_part(&file, range);
-        let object = self.object(desc.id);
-        Ok(self.store.put_large(&object, desc.bytes, read).await?)
+        Ok(self.store.put_large(&self.object(id), bytes, read).await?)
     }
 
     /// The names that [`LayerStore::set_recent`] stored last.
@@ -389,20 +430,6 @@ impl LayerStore {
                 let _ = fs::remove_file(path);
             }
         }
-    }
-}
-
-fn open(path: &Path, desc: &LayerDesc, blocks: BlocksOfFile) -> Result<Arc<Layer>, LayerStoreError> {
-    let failed = |source| LayerStoreError::Io {
-        path: path.to_owned(),
-        source,
-    };
-    let file = File::open(path).map_err(failed)?;
-    let bytes = file.metadata().map_err(failed)?.len();
-    let layer = LayerReader::open(LocalFile::kept(file, blocks), desc.id, bytes)?;
-    match layer.desc() == desc {
-        true => Ok(Arc::new(layer)),
-        false => Err(LayerStoreError::Other(desc.id)),
     }
 }
 

@@ -15,6 +15,7 @@ use std::io::{self, IoSliceMut};
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
+use lakebed_crypto::container;
 use lakebed_layer::format::ReadAt;
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
@@ -56,11 +57,17 @@ fn in_scope<T>(may_wait: bool, work: impl FnOnce() -> T) -> T {
 pub struct LocalFile {
     file: File,
     kept: Option<BlocksOfFile>,
+    /// Set for an encrypted file. Offsets and cached blocks are then those of its plaintext.
+    container: Option<container::Reader>,
 }
 
 impl From<File> for LocalFile {
     fn from(file: File) -> LocalFile {
-        LocalFile { file, kept: None }
+        LocalFile {
+            file,
+            kept: None,
+            container: None,
+        }
     }
 }
 
@@ -70,7 +77,38 @@ impl LocalFile {
         LocalFile {
             file,
             kept: Some(blocks),
+            container: None,
         }
+    }
+
+    /// Reads the content of `container`, if the file is one.
+    pub(crate) fn decrypting(self, container: Option<container::Reader>) -> LocalFile {
+        LocalFile { container, ..self }
+    }
+
+    /// Reads and decrypts only the chunks that hold a range.
+    fn with_decrypted<T>(
+        &self,
+        container: &container::Reader,
+        (offset, length): (u64, usize),
+        look: impl FnOnce(&[u8]) -> T,
+    ) -> io::Result<T> {
+        let span = container
+            .locate(offset, length)
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
+        with_scratch(span.stored_len(), |stored| {
+            self.read(stored, span.stored.start)?;
+            Ok(look(container.decrypt(&span, stored)?))
+        })
+    }
+
+    fn read_vec(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+        if let Some(container) = &self.container {
+            return self.with_decrypted(container, (offset, length), <[u8]>::to_vec);
+        }
+        let mut bytes = vec![0; length];
+        self.read(&mut bytes, offset)?;
+        Ok(bytes)
     }
 
     fn read(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
@@ -96,11 +134,22 @@ impl LocalFile {
     }
 }
 
+/// Lends a buffer of `length` bytes with any content.
+fn with_scratch<T>(length: usize, work: impl FnOnce(&mut [u8]) -> T) -> T {
+    if length > SCRATCH_BYTES {
+        return work(&mut vec![0; length]);
+    }
+    SCRATCH.with_borrow_mut(|scratch| {
+        if scratch.len() < length {
+            scratch.resize(length, 0);
+        }
+        work(&mut scratch[..length])
+    })
+}
+
 impl ReadAt for LocalFile {
     fn read_at(&self, offset: u64, length: usize) -> io::Result<Bytes> {
-        let mut bytes = vec![0; length];
-        self.read(&mut bytes, offset)?;
-        Ok(bytes.into())
+        self.read_vec(offset, length).map(Bytes::from)
     }
 
     fn with_bytes<T>(&self, offset: u64, length: usize, look: impl Fn(&[u8]) -> T) -> io::Result<T> {
@@ -111,17 +160,15 @@ impl ReadAt for LocalFile {
             if let Some(seen) = kept.look(offset, length, &look) {
                 return Ok(seen);
             }
-            let mut bytes = vec![0; length].into_boxed_slice();
-            self.read(&mut bytes, offset)?;
+            let bytes = self.read_vec(offset, length)?.into_boxed_slice();
             let seen = look(&bytes);
             kept.put(offset, bytes);
             return Ok(seen);
         }
-        SCRATCH.with_borrow_mut(|scratch| {
-            if scratch.len() < length {
-                scratch.resize(length, 0);
-            }
-            let bytes = &mut scratch[..length];
+        if let Some(container) = &self.container {
+            return self.with_decrypted(container, (offset, length), look);
+        }
+        with_scratch(length, |bytes| {
             self.read(bytes, offset)?;
             Ok(look(bytes))
         })

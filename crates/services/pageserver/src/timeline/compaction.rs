@@ -89,6 +89,7 @@ impl Timeline {
     /// # Errors
     /// See [`TimelineError`].
     pub async fn plan_compaction(self: &Arc<Self>) -> Result<Next, TimelineError> {
+        self.check_key()?;
         self.advance_history().await?;
         let points = self.read_points().await;
         self.thin_catalogue(&points).await;
@@ -146,6 +147,7 @@ impl Timeline {
         mut running: Box<Running>,
         time: Duration,
     ) -> Result<Slice, TimelineError> {
+        self.check_key()?;
         let (timeline, late) = (self.clone(), self.merges_are_late());
         let work = move || {
             let begin = Instant::now();

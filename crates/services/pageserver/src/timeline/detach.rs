@@ -244,6 +244,7 @@ impl Timeline {
         mut basing: Box<Basing>,
         time: Duration,
     ) -> Result<(Box<Basing>, Option<Based>), TimelineError> {
+        self.check_key()?;
         let timeline = self.clone();
         let work = move || {
             let begin = Instant::now();

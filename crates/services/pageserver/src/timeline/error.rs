@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use lakebed_blobstore::BlobError;
+use lakebed_crypto::KeyError;
 use lakebed_layer::MapError;
 use lakebed_layer::format::{ReadError, WriteError};
 use lakebed_types::{Lsn, PageKey, Term, TimelineId};
@@ -57,6 +58,9 @@ pub enum TimelineError {
     /// Object storage failed.
     #[error(transparent)]
     Blob(#[from] BlobError),
+    /// The tenant's key cannot be used now.
+    #[error(transparent)]
+    Key(#[from] KeyError),
     /// The page belongs to another shard.
     #[error("page {0:?} belongs to another shard")]
     WrongShard(PageKey),

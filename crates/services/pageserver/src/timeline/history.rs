@@ -243,6 +243,7 @@ impl Timeline {
         lsn: Lsn,
         read: impl FnOnce() -> Result<T, TimelineError>,
     ) -> Result<T, TimelineError> {
+        self.check_key()?;
         self.check_kept(lsn)?;
         let read = read();
         self.check_kept(lsn)?;

@@ -43,6 +43,7 @@ impl TimelineError {
         match self {
             TimelineError::Missing(_) | TimelineError::Blob(_) | TimelineError::Manifest(_) => true,
             TimelineError::Read(ReadError::Io { .. }) | TimelineError::Write(WriteError::Io { .. }) => true,
+            TimelineError::Key(_) => true,
             TimelineError::Layer(error) => !error.is_damage(),
             TimelineError::Unobtainable(error) => !error.is_damage(),
             _ => false,
@@ -55,7 +56,10 @@ impl Layers {
     pub(super) fn reader(&self, id: LayerId) -> Result<Arc<Layer>, TimelineError> {
         let found = self.open.get(&id);
         let handle = found.ok_or_else(|| TimelineError::Internal(format!("layer {id} is not known")))?;
-        handle.local().map_err(TimelineError::Missing)
+        handle.local().map_err(|miss| match miss.key_error() {
+            Some(error) => TimelineError::Key(error),
+            None => TimelineError::Missing(miss),
+        })
     }
 
     /// The sections of a layer of the catalogue.

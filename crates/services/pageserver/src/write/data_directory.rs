@@ -1,7 +1,6 @@
 //! Reading a Postgres data directory, as an import does. What a file is, its name says
 //! ([`lakebed_types::data_directory`]).
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -9,6 +8,8 @@ use lakebed_types::data_directory::{
     FileKind, RELATION_SEGMENT_BLOCKS, SLRU_SEGMENT_PAGES, TooLarge, check_size, classify,
 };
 use lakebed_types::{PAGE_SIZE, PageKey, RelTag};
+
+use crate::spool_cipher::SpoolCipher;
 
 /// Pages of a file that are in memory at a time.
 const PIECE_PAGES: usize = 128;
@@ -77,11 +78,21 @@ pub fn visit<E: From<DataDirectoryError>>(
     root: &Path,
     visitor: &mut impl FnMut(Item<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
-    visit_below(root, "", visitor)
+    visit_spool(root, &SpoolCipher::default(), visitor)
+}
+
+/// As [`visit`], for files that were written through `cipher`.
+pub(crate) fn visit_spool<E: From<DataDirectoryError>>(
+    root: &Path,
+    cipher: &SpoolCipher,
+    visitor: &mut impl FnMut(Item<'_>) -> Result<(), E>,
+) -> Result<(), E> {
+    visit_below(root, cipher, "", visitor)
 }
 
 fn visit_below<E: From<DataDirectoryError>>(
     root: &Path,
+    cipher: &SpoolCipher,
     prefix: &str,
     visitor: &mut impl FnMut(Item<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
@@ -114,9 +125,9 @@ fn visit_below<E: From<DataDirectoryError>>(
         let kind = fs::metadata(&full).map_err(failed(&full))?.file_type();
         if kind.is_dir() {
             visitor(Item::Directory(&path))?;
-            visit_below(root, &path, visitor)?;
+            visit_below(root, cipher, &path, visitor)?;
         } else if kind.is_file() {
-            visit_file(&full, &path, visitor)?;
+            visit_file(&full, cipher, &path, visitor)?;
         } else {
             let reason = "it is neither a file nor a directory";
             return Err(DataDirectoryError::Unexpected { path: full, reason }.into());
@@ -127,6 +138,7 @@ fn visit_below<E: From<DataDirectoryError>>(
 
 fn visit_file<E: From<DataDirectoryError>>(
     full: &Path,
+    cipher: &SpoolCipher,
     path: &str,
     visitor: &mut impl FnMut(Item<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
@@ -138,13 +150,13 @@ fn visit_file<E: From<DataDirectoryError>>(
             let first = u64::from(segment) * u64::from(RELATION_SEGMENT_BLOCKS);
             let blocks = u32::try_from(first + pages.count).map_err(|_| pages.torn())?;
             visitor(Item::Fork { rel, blocks })?;
-            pages.visit(&mut |page, bytes| {
+            pages.visit(cipher, &mut |page, bytes| {
                 // `blocks` fits, so each block does.
                 let block = (first + page) as u32;
                 visitor(Item::Page(PageKey::Rel { rel, block }, bytes))
             })
         }
-        FileKind::Slru { kind, segment } => Pages::open(full)?.visit(&mut |page, bytes| {
+        FileKind::Slru { kind, segment } => Pages::open(full)?.visit(cipher, &mut |page, bytes| {
             let page = segment * SLRU_SEGMENT_PAGES + page;
             visitor(Item::Page(PageKey::Slru { kind, page }, bytes))
         }),
@@ -155,7 +167,7 @@ fn visit_file<E: From<DataDirectoryError>>(
             };
             let bytes = fs::metadata(full).map_err(failed)?.len();
             check_size(path, kind, bytes).map_err(DataDirectoryError::from)?;
-            visitor(Item::File(path, &fs::read(full).map_err(failed)?))
+            visitor(Item::File(path, &cipher.read(full).map_err(failed)?))
         }
     }
 }
@@ -197,7 +209,8 @@ impl Pages<'_> {
     }
 
     fn visit<E: From<DataDirectoryError>>(
-        mut self,
+        self,
+        cipher: &SpoolCipher,
         visitor: &mut impl FnMut(u64, &[u8; PAGE_SIZE]) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut buffer = vec![0; PIECE_PAGES * PAGE_SIZE];
@@ -205,7 +218,7 @@ impl Pages<'_> {
         while page < self.count {
             let pages = (self.count - page).min(PIECE_PAGES as u64) as usize;
             let piece = &mut buffer[..pages * PAGE_SIZE];
-            let read = self.file.read_exact(piece);
+            let read = cipher.read_at(&self.file, self.path, piece, page * PAGE_SIZE as u64);
             read.map_err(|source| DataDirectoryError::Io {
                 path: self.path.to_owned(),
                 source,

@@ -206,6 +206,7 @@ impl Feed<'_> {
     ) -> Result<(), IngestStop> {
         self.last_wal = Instant::now();
         loop {
+            self.timeline.key_available().await;
             let address = &addresses[self.next % addresses.len()];
             let other = Some(&addresses[(self.next + 1) % addresses.len()]).filter(|other| *other != address);
             let follower = Follower {
@@ -310,6 +311,7 @@ impl Follower<'_> {
             let Some(batch) = batch.context("reading the feed")? else {
                 return Ok(());
             };
+            timeline.check_key().context("ingest is paused")?;
             *self.silence = SILENCE;
             let commit = Lsn(batch.commit_lsn);
             self.lag.inspect(|lag| lag.committed(commit));

@@ -10,8 +10,8 @@
 //! the backup's end repairs what is newer or torn, as Postgres recovery does. Before that end nothing is read.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use lakebed_ingest::ControlState;
@@ -25,8 +25,9 @@ use lakebed_wal::page::WalFormat;
 use lakebed_wal::stream::WalDecoder;
 
 use crate::catalogue::Entry;
-use crate::data_directory::{DataDirectoryError, Item, visit};
+use crate::data_directory::{DataDirectoryError, Item, visit_spool};
 use crate::manifest::Cluster;
+use crate::spool_cipher::SpoolCipher;
 use crate::timeline::{Changes, TimelineError, empty_table};
 
 /// Path of the control file, relative to the data directory.
@@ -90,6 +91,7 @@ pub struct Import {
     /// First LSN that may be read.
     pub consistent: Lsn,
     root: PathBuf,
+    cipher: Arc<SpoolCipher>,
     shard: ShardIdentity,
     circumstances: Circumstances,
     control: ControlFile,
@@ -106,8 +108,18 @@ impl Import {
         shard: ShardIdentity,
         circumstances: Circumstances,
     ) -> Result<Import, ImportError> {
+        Import::open_spool(root, Arc::default(), shard, circumstances)
+    }
+
+    /// As [`Import::open`], for files that were written through `cipher`.
+    pub(crate) fn open_spool(
+        root: &Path,
+        cipher: Arc<SpoolCipher>,
+        shard: ShardIdentity,
+        circumstances: Circumstances,
+    ) -> Result<Import, ImportError> {
         let control_path = root.join(CONTROL_FILE);
-        let read = fs::read(&control_path).map_err(|source| ImportError::Io {
+        let read = cipher.read(&control_path).map_err(|source| ImportError::Io {
             path: control_path,
             source,
         })?;
@@ -121,7 +133,7 @@ impl Import {
                 return Err(ImportError::Unsuitable("it was not shut down cleanly"));
             }
             None => {
-                let (last_record_start, start) = shutdown_checkpoint(root, &control)?;
+                let (last_record_start, start) = shutdown_checkpoint(root, &cipher, &control)?;
                 (last_record_start, start, start)
             }
         };
@@ -136,6 +148,7 @@ impl Import {
             last_record_start,
             consistent,
             root: root.to_owned(),
+            cipher,
             shard,
             circumstances,
             control,
@@ -159,7 +172,7 @@ impl Import {
             changes: Changes::default(),
             sizes: BTreeMap::new(),
         };
-        visit(&self.root, &mut |item| {
+        visit_spool(&self.root, &self.cipher, &mut |item| {
             reading.take(item)?;
             if reading.images.bytes() >= portion_bytes {
                 let full = std::mem::replace(&mut reading.images, empty_table());
@@ -261,7 +274,11 @@ fn check_positions(control: &ControlFile, running: &Running) -> Result<(), Impor
 }
 
 /// Start and end of the last checkpoint record, read from the directory's own WAL.
-fn shutdown_checkpoint(root: &Path, control: &ControlFile) -> Result<(Lsn, Lsn), ImportError> {
+fn shutdown_checkpoint(
+    root: &Path,
+    cipher: &SpoolCipher,
+    control: &ControlFile,
+) -> Result<(Lsn, Lsn), ImportError> {
     let start = control.checkpoint_lsn();
     let segment = u64::from(control.segment_bytes());
     let format = WalFormat {
@@ -273,7 +290,9 @@ fn shutdown_checkpoint(root: &Path, control: &ControlFile) -> Result<(Lsn, Lsn),
     let mut decoder = WalDecoder::new(format, start, Lsn(0));
     for number in start.0 / segment..=start.0 / segment + 1 {
         let path = root.join("pg_wal").join(format.segment_file_name(number));
-        let bytes = fs::read(&path).map_err(|source| ImportError::Io { path, source })?;
+        let bytes = cipher
+            .read(&path)
+            .map_err(|source| ImportError::Io { path, source })?;
         let skip = if number == start.0 / segment {
             (start.0 % segment) as usize
         } else {

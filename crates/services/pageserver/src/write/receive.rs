@@ -1,7 +1,6 @@
 //! Writing a directory that arrives as file chunks.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -11,6 +10,7 @@ use lakebed_types::data_directory::{is_inside, tablespace_of};
 use tonic::{Status, Streaming};
 
 use crate::import::{Circumstances, Running};
+use crate::spool_cipher::SpoolCipher;
 
 /// Begins names of directories of imports, inside of a pageserver's.
 const PREFIX: &str = "import-";
@@ -68,8 +68,9 @@ pub fn remove_spools(data_dir: &Path) -> std::io::Result<()> {
 ///
 /// # Errors
 /// A path that leads outside, or a failure of disk or stream.
-pub async fn receive_directory(
+pub(crate) async fn receive_directory(
     spool: &Spool,
+    cipher: &mut SpoolCipher,
     mut messages: Streaming<v1::ImportMessage>,
 ) -> Result<Circumstances, Status> {
     let mut told = Circumstances::default();
@@ -77,7 +78,7 @@ pub async fn receive_directory(
         match message.message {
             Some(import_message::Message::Chunk(chunk)) if told.running.is_none() => {
                 if chunk.link_target.is_empty() {
-                    write(spool.path(), &chunk)?;
+                    write(spool.path(), cipher, &chunk)?;
                 } else {
                     let (oid, place) = tablespace(chunk)?;
                     if told.tablespaces.len() >= MAX_TABLESPACES {
@@ -123,7 +124,7 @@ pub fn outside(path: &str) -> Status {
     Status::invalid_argument(format!("`{path}` is no path inside a data directory"))
 }
 
-fn write(root: &Path, chunk: &v1::FileChunk) -> Result<(), Status> {
+fn write(root: &Path, cipher: &mut SpoolCipher, chunk: &v1::FileChunk) -> Result<(), Status> {
     let relative = chunk.path.trim_end_matches('/');
     if !is_inside(relative) {
         return Err(outside(&chunk.path));
@@ -142,7 +143,9 @@ fn write(root: &Path, chunk: &v1::FileChunk) -> Result<(), Status> {
         .write(true)
         .open(&path)
         .map_err(failed)?;
-    file.write_all_at(&chunk.data, chunk.offset).map_err(failed)?;
+    cipher
+        .write_at(&file, &path, &chunk.data, chunk.offset)
+        .map_err(failed)?;
     if chunk.last && chunk.file_bytes > 0 {
         file.set_len(chunk.file_bytes).map_err(failed)?;
     }

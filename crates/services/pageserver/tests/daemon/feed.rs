@@ -1,7 +1,7 @@
 //! Which safekeeper a feed goes to, and how long. The safekeepers here accept connections and never say a word, as frozen ones do,
 //! but for the one of [`safekeeper`].
 
-mod safekeeper;
+pub mod safekeeper;
 
 use std::path::Path;
 use std::sync::Arc;

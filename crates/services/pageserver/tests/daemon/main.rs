@@ -1,6 +1,7 @@
 //! The pageserver among others: whom it gets WAL from, who reads pages, and what is given up.
 
 mod deletion;
+mod encryption;
 mod feed;
 mod moves;
 mod node;

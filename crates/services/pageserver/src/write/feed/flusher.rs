@@ -52,6 +52,10 @@ pub(super) async fn run(node: Arc<Node>, timeline: Arc<Timeline>, now: Arc<Notif
                 stop.cancel();
                 return;
             }
+            Err(_) if timeline.check_key().is_err() => {
+                stop.run_until_cancelled(timeline.key_available()).await;
+                due = Some(Instant::now());
+            }
             Err(error) => {
                 node.metrics.flush_failures.inc();
                 tracing::warn!(%error, "could not store a layer; trying again");
