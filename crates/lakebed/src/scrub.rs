@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::bail;
 use lakebed_blobstore::BlobStore;
-use lakebed_scrub::{Options, Report, State, scrub};
+use lakebed_keys::BucketKeys;
+use lakebed_scrub::{Kind, Options, Report, State, scrub_with_keyring};
 
 use crate::cli::ScrubArgs;
 
@@ -18,7 +19,15 @@ pub async fn run(args: ScrubArgs, as_json: bool) -> anyhow::Result<()> {
         delete_orphans: args.delete_orphans,
         grace: Duration::from_secs(args.grace_s),
     };
-    let report = scrub(&store, &options).await?;
+    let keyring = match BucketKeys::load(&store).await {
+        Ok(keys) => keys.keyring(args.tenant).await,
+        // The report names what could not be checked without them.
+        Err(error) => {
+            eprintln!("warning: cannot read tenant keys from the controllers' backups: {error:#}");
+            Default::default()
+        }
+    };
+    let report = scrub_with_keyring(&store, &options, &keyring).await?;
     match as_json {
         true => println!("{}", serde_json::to_string(&report)?),
         false => print(&report, args.deep),
@@ -27,6 +36,9 @@ pub async fn run(args: ScrubArgs, as_json: bool) -> anyhow::Result<()> {
     match (wrong, orphans) {
         (0, 0) => Ok(()),
         (0, _) => bail!("found {orphans} orphaned objects; --delete-orphans deletes them"),
+        _ if report.findings.iter().all(|finding| finding.kind == Kind::NoKey) => {
+            bail!("encrypted objects could not be checked: give this command access to their tenant's key")
+        }
         _ => bail!("found {wrong} problems in object storage; see the report"),
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_blobstore::Listed;
+use lakebed_crypto::container::sealed_len;
 use lakebed_layer::LayerId;
 use lakebed_storage_format::manifest::Manifest;
 
@@ -44,7 +45,7 @@ pub(crate) fn timeline(directory: &Directory, stored: &Stored, (now, grace): (i6
                     Kind::Missing,
                     format!("{which} refers to this layer, but it is missing"),
                 ),
-                Some(listed) if listed.bytes != desc.bytes => (
+                Some(listed) if ![desc.bytes, sealed_len(desc.bytes)].contains(&listed.bytes) => (
                     Kind::WrongSize,
                     format!("it has {} bytes, and {which} says {}", listed.bytes, desc.bytes),
                 ),

@@ -29,6 +29,7 @@
 
 mod deep;
 mod judge;
+mod keys;
 mod names;
 mod orphans;
 mod report;
@@ -39,6 +40,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use lakebed_blobstore::{BlobError, BlobStore, PAGE_OBJECTS};
+use lakebed_crypto::Keyring;
 use lakebed_types::TenantId;
 
 use names::{Directory, Name};
@@ -77,6 +79,18 @@ pub enum ScrubError {
 /// # Errors
 /// See [`ScrubError`]. What is wrong with the data is in the report.
 pub async fn scrub(store: &BlobStore, options: &Options) -> Result<Report, ScrubError> {
+    scrub_with_keyring(store, options, &Keyring::default()).await
+}
+
+/// As [`scrub`], with the keys of encrypted tenants. References, sizes and orphans are checked without a key too.
+///
+/// # Errors
+/// As [`scrub`].
+pub async fn scrub_with_keyring(
+    store: &BlobStore,
+    options: &Options,
+    keyring: &Keyring,
+) -> Result<Report, ScrubError> {
     let prefix = options
         .tenant
         .map_or(String::new(), |tenant| format!("tenants/{tenant}"));
@@ -119,8 +133,15 @@ pub async fn scrub(store: &BlobStore, options: &Options) -> Result<Report, Scrub
         }
         let (mut findings, leftovers) = judged;
         stored.confirm(store, &mut findings).await?;
+        for (id, bytes) in stored.named() {
+            if let Some(plaintext) = stored.layers.get(&id).filter(|listed| listed.bytes == bytes)
+                && let Err(error) = keys::key_for(keyring, &plaintext.path, false)
+            {
+                keys::report(&mut findings, &plaintext.path, &error);
+            }
+        }
         if options.deep {
-            deep::layers(store, &directory, &stored, &mut report, &mut findings).await?;
+            deep::layers(store, keyring, &directory, &stored, &mut report, &mut findings).await?;
         }
         report.timelines += 1;
         report.manifests += stored.manifests.len();
@@ -133,7 +154,7 @@ pub async fn scrub(store: &BlobStore, options: &Options) -> Result<Report, Scrub
         report.findings.extend(judge::parent(directory, stored, &all));
     }
     for directory in wals {
-        wal::look(store, &directory, options.deep, &mut report).await?;
+        wal::look(store, keyring, &directory, options.deep, &mut report).await?;
     }
     Ok(report)
 }

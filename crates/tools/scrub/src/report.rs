@@ -16,6 +16,10 @@ pub enum Kind {
     NoParent,
     /// WAL is missing between objects.
     Gap,
+    /// Objects are encrypted, and could not be checked without their tenant's key.
+    NoKey,
+    /// An object is plaintext, and its tenant requires encryption.
+    NotEncrypted,
 }
 
 /// Something that is wrong.

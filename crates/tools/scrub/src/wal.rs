@@ -2,12 +2,13 @@
 
 use futures::StreamExt;
 use lakebed_blobstore::{BlobError, BlobStore, Listed};
+use lakebed_crypto::{CryptoError, Keyring, container};
 use lakebed_storage_format::wal_objects::{WalObject, covered};
 use lakebed_types::Lsn;
 use lakebed_walframe::{FOOTER_BYTES, Footer, FrameError, Object};
 
-use crate::ScrubError;
 use crate::report::{Finding, Kind, Report};
+use crate::{ScrubError, keys};
 
 /// Footers read at a time. A deep check holds a whole object in memory, and reads one at a time.
 const CONCURRENT_FOOTERS: usize = 16;
@@ -15,6 +16,7 @@ const CONCURRENT_FOOTERS: usize = 16;
 /// Looks at the objects of a directory.
 pub(crate) async fn look(
     store: &BlobStore,
+    keyring: &Keyring,
     directory: &str,
     deep: bool,
     report: &mut Report,
@@ -25,8 +27,14 @@ pub(crate) async fn look(
     report.wal_objects += objects.len();
     let checks = futures::stream::iter(objects.clone()).map(|(object, listed)| async move {
         let checked = match deep {
-            true => read(store, &object, &listed).await,
-            false => footer(store, &object, &listed).await,
+            true => read(store, keyring, &object, &listed).await,
+            false => match footer(store, keyring, &object, &listed).await {
+                // It may have been encrypted since the listing, which changes its size.
+                Err(
+                    Failed::Damaged(_) | Failed::Crypto(CryptoError::Authentication | CryptoError::Truncated),
+                ) => read(store, keyring, &object, &listed).await,
+                checked => checked,
+            },
         };
         (listed, checked)
     });
@@ -41,6 +49,7 @@ pub(crate) async fn look(
                     what: error,
                 });
             }
+            Err(Failed::Crypto(error)) => keys::report(&mut report.findings, &listed.path, &error),
             // Parts go when a whole segment is there, which a later look would show; segments go when they are old.
             Err(Failed::Gone) => {}
             Err(Failed::Blob(error)) => return Err(error.into()),
@@ -67,6 +76,7 @@ fn gap(objects: &[WalObject]) -> Option<Lsn> {
 
 enum Failed {
     Damaged(String),
+    Crypto(CryptoError),
     Gone,
     Blob(BlobError),
 }
@@ -80,6 +90,12 @@ impl From<BlobError> for Failed {
     }
 }
 
+impl From<CryptoError> for Failed {
+    fn from(error: CryptoError) -> Failed {
+        Failed::Crypto(error)
+    }
+}
+
 impl From<FrameError> for Failed {
     fn from(error: FrameError) -> Failed {
         Failed::Damaged(error.to_string())
@@ -87,19 +103,51 @@ impl From<FrameError> for Failed {
 }
 
 /// Its footer, which knows size and range of the object.
-async fn footer(store: &BlobStore, object: &WalObject, listed: &Listed) -> Result<u64, Failed> {
-    let Some(at) = listed.bytes.checked_sub(FOOTER_BYTES as u64) else {
-        return Err(FrameError::Damaged("it is shorter than a footer").into());
-    };
-    let bytes = store.get_range(&listed.path, at..listed.bytes).await?;
-    let footer = Footer::parse(&bytes, listed.bytes)?;
+async fn footer(
+    store: &BlobStore,
+    keyring: &Keyring,
+    object: &WalObject,
+    listed: &Listed,
+) -> Result<u64, Failed> {
+    let (path, too_short) = (&listed.path, || {
+        FrameError::Damaged("it is shorter than a footer")
+    });
+    let at = listed
+        .bytes
+        .checked_sub(FOOTER_BYTES as u64)
+        .ok_or_else(too_short)?;
+    // A plaintext footer identifies itself, which saves a request for the header.
+    let mut footer = Footer::parse(&store.get_range(path, at..listed.bytes).await?, listed.bytes);
+    let mut header = bytes::Bytes::new();
+    if footer.is_err() {
+        header = store.get_range(path, 0..container::HEADER_BYTES as u64).await?;
+    }
+    if let Some(key) = keys::key_for(keyring, path, container::is_sealed(&header))? {
+        let container = container::Reader::new(&key, path.as_bytes(), &header, listed.bytes)?;
+        let at = container.plain_len().checked_sub(FOOTER_BYTES as u64);
+        let span = at
+            .and_then(|at| container.locate(at, FOOTER_BYTES))
+            .ok_or_else(too_short)?;
+        let mut stored = store.get_range(path, span.stored.clone()).await?.to_vec();
+        footer = Footer::parse(container.decrypt(&span, &mut stored)?, container.plain_len());
+    }
+    let footer = footer?;
     same_range((footer.begin, footer.end), object)?;
-    Ok(bytes.len() as u64)
+    Ok(FOOTER_BYTES as u64)
 }
 
 /// All of it.
-async fn read(store: &BlobStore, object: &WalObject, listed: &Listed) -> Result<u64, Failed> {
-    let opened = Object::open(store.get(&listed.path).await?)?;
+async fn read(
+    store: &BlobStore,
+    keyring: &Keyring,
+    object: &WalObject,
+    listed: &Listed,
+) -> Result<u64, Failed> {
+    let mut bytes = store.get(&listed.path).await?;
+    if let Some(key) = keys::key_for(keyring, &listed.path, container::is_sealed(&bytes))? {
+        bytes = container::open(&key, listed.path.as_bytes(), &bytes)?.into();
+    }
+    let opened = Object::open(bytes)?;
     same_range((opened.header.begin, opened.header.end), object)?;
     let frames = opened.frames().try_for_each(|frame| frame.map(drop));
     frames?;

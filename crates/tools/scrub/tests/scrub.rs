@@ -9,11 +9,12 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use lakebed_blobstore::BlobStore;
+use lakebed_crypto::{Access, Keyring, TenantKey};
 use lakebed_layer::{ImagePolicy, PlanPolicy, ValueKind};
 use lakebed_pageserver::manifest::{Cluster, Place, claim};
 use lakebed_pageserver::timeline::{Changes, Identity, Storage, Thresholds, Timeline};
 use lakebed_safekeeper::backup::objects::{WalObject, directory};
-use lakebed_scrub::{Kind, Options, Report, State, scrub};
+use lakebed_scrub::{Kind, Options, Report, State, scrub, scrub_with_keyring};
 use lakebed_types::{
     ForkNumber, Generation, Lsn, NodeId, PageKey, PgVersion, RelTag, ShardCount, ShardIdentity, TenantId,
     Term, TimelineId,
@@ -445,5 +446,48 @@ async fn nothing_that_is_named_goes_under_load() {
             let page = next.obtaining(|| next.page(&key(block), lsn)).await.unwrap();
             assert!(page[..] == image(block, lsn)[..], "block {block} at {lsn}");
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_encrypted_tenant_is_checked_with_its_key_and_reported_without() {
+    let world = World::new();
+    let main = world.healthy().await;
+    let (keyring, key) = (Keyring::default(), TenantKey::generate());
+    let access = Access::Encrypted { key, required: true };
+    keyring.set(TENANT, Ok(access.clone()));
+    let found = async |deep, keyring: &Keyring| {
+        let options = Options { deep, ..options() };
+        kinds(&scrub_with_keyring(&world.store, &options, keyring).await.unwrap())
+    };
+    let (main_layers, branch_layers) = (
+        world.of_timeline(MAIN, "layers"),
+        world.of_timeline(BRANCH, "layers"),
+    );
+    let objects = [main_layers, branch_layers, world.wal_files()].concat();
+    let plaintext = found(false, &keyring).await;
+    assert_eq!(plaintext.len(), objects.len());
+    assert!(plaintext.iter().all(|(kind, _)| *kind == Kind::NotEncrypted));
+
+    for path in &objects {
+        let place = path.strip_prefix(world.dir.path().join("store")).unwrap();
+        let place = place.to_str().unwrap().as_bytes();
+        fs::write(path, access.seal(place, fs::read(path).unwrap())).unwrap();
+    }
+    assert_eq!(found(false, &keyring).await, []);
+    assert_eq!(found(true, &keyring).await, []);
+    let unchecked = [MAIN.to_string(), "layers".to_owned(), "layers".to_owned()];
+    assert_eq!(
+        found(true, &Keyring::default()).await,
+        unchecked.map(|name| (Kind::NoKey, name))
+    );
+
+    for path in [world.named(&main).pop().unwrap(), world.wal_files().remove(0)] {
+        let whole = fs::read(&path).unwrap();
+        let mut altered = whole.clone();
+        altered[whole.len() / 2] ^= 4;
+        fs::write(&path, altered).unwrap();
+        assert_eq!(found(true, &keyring).await, [(Kind::Damaged, name(&path))]);
+        fs::write(&path, whole).unwrap();
     }
 }
