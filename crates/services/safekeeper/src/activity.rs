@@ -12,10 +12,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use lakebed_crypto::Keyring;
 use lakebed_types::{Lsn, ShardIdentity};
 use tokio::sync::Notify;
 
 use crate::data_dir::Name;
+use crate::timeline_keys::TimelineKeys;
 use crate::view::{Shards, shard_key};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -30,11 +32,21 @@ pub(crate) struct Activities {
     changed: Option<Mutex<Vec<Arc<Activity>>>>,
     /// Notified when a running timeline turns out to be corrupt.
     pub(crate) corruption: Notify,
+    pub(crate) keyring: Keyring,
+    /// Notified when a timeline may have to be locked or unlocked although the keyring has not changed.
+    pub(crate) locking: Notify,
+    /// Notified when a timeline of an encrypted tenant starts.
+    pub(crate) encrypting: Notify,
 }
 
 impl Activities {
     pub(crate) fn new(has_uploader: bool) -> Arc<Activities> {
+        Activities::with_keyring(has_uploader, Keyring::default())
+    }
+
+    pub(crate) fn with_keyring(has_uploader: bool, keyring: Keyring) -> Arc<Activities> {
         Arc::new(Activities {
+            keyring,
             changed: has_uploader.then(Mutex::default),
             ..Activities::default()
         })
@@ -52,6 +64,8 @@ impl Activities {
             shards: Arc::default(),
             changed: AtomicBool::new(false),
             watched: Mutex::default(),
+            keys: TimelineKeys::new(self.keyring.clone(), name),
+            uploading: tokio::sync::Mutex::default(),
         });
         by_name.insert(name, Arc::downgrade(&activity));
         activity
@@ -143,6 +157,9 @@ pub(crate) struct Activity {
     /// It is in the list of changed timelines.
     changed: AtomicBool,
     watched: Mutex<Watched>,
+    pub(crate) keys: TimelineKeys,
+    /// Held from the decision whether to encrypt an object to the end of its upload.
+    pub(crate) uploading: tokio::sync::Mutex<()>,
 }
 
 impl Activity {
@@ -169,6 +186,14 @@ impl Activity {
     pub(crate) fn report_corruption(&self) {
         if let Some(all) = self.all.upgrade() {
             all.corruption.notify_one();
+        }
+    }
+
+    /// An encrypted timeline has started, or a timeline has stopped for want of its key.
+    pub(crate) fn wake_key_tasks(&self) {
+        if let Some(all) = self.all.upgrade() {
+            all.locking.notify_one();
+            all.encrypting.notify_one();
         }
     }
 

@@ -7,6 +7,7 @@
 //! | `control` | the acceptor's durable state ([`control_file`]), in a checked envelope, replaced atomically ([`durable_file`]) |
 //! | `….new` | room for what replaces these |
 //! | `000000010000000000000001` … | WAL segments in Postgres's own format and naming ([`wal_store`]) |
+//! | `000000010000000000000001.enc` … | the segments of an encrypted tenant ([`timeline_keys`]) |
 //!
 //! Each timeline ([`timeline`]) has one task ([`owner`]) that changes it: it feeds the acceptor core of
 //! `lakebed-quorum` and executes its commands on [`disk`]. It has a thread of its own while a proposer is connected. WAL is cut at record boundaries on its way in
@@ -44,6 +45,9 @@ mod write;
 pub use config::SafekeeperConfig;
 pub use read::{boundary, checked_wal, decoded, feed, read_wal, selection};
 pub use server::{Safekeeper, run};
-pub use storage::{control_file, data_dir, disk, durable_file, flush_mark, recovery, wal_files, wal_store};
+use storage::encrypted_segment;
+pub use storage::{
+    control_file, data_dir, disk, durable_file, flush_mark, recovery, timeline_keys, wal_files, wal_store,
+};
 pub use write::{intake, propose};
 use write::{pack, seat, unpack};

@@ -123,6 +123,8 @@ pub(crate) struct Owner {
     activity: Arc<Activity>,
     metrics: Metrics,
     stopped: Option<String>,
+    /// It stopped for want of its key.
+    locked: bool,
     /// Why there is no room, and when to look again. Tokio's clock: nothing but the pause depends on it.
     full: Option<(String, tokio::time::Instant)>,
 }
@@ -170,6 +172,7 @@ impl Owner {
             activity,
             metrics,
             stopped: None,
+            locked: false,
             full: None,
         };
         owner.publish();
@@ -239,6 +242,7 @@ impl Owner {
                     continue;
                 } else if let Some(repair) = self.repair.take() {
                     job = self.start_repair(repair);
+                    continue;
                 } else if ending {
                     break;
                 } else if self.look_is_due() {
@@ -288,8 +292,12 @@ impl Owner {
             tracing::error!(reason, "timeline stopped");
             self.metrics.timelines_stopped.inc();
             self.metrics.timelines_running.dec();
-            self.view.send_modify(|view| view.stopped = Some(reason));
+            self.view
+                .send_modify(|view| (view.stopped, view.locked) = (Some(reason), self.locked));
             self.activity.publish(Lsn::INVALID);
+            if self.locked {
+                self.activity.wake_key_tasks();
+            }
         }
         Leave::Ended
     }
@@ -454,6 +462,7 @@ impl Owner {
                     );
                     return self.refuse(mail.reply, Refusal::History, reason);
                 }
+                Ok(Err(error)) if error.needs_key() => return self.lock(error.to_string()),
                 Ok(Err(error)) => return self.disk_failed(error.to_string()),
                 Err(error) => return self.disk_failed(error.to_string()),
             }

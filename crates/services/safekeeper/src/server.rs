@@ -4,6 +4,8 @@
 //! until it is told to end; [`run`] does both. A process that has more to offer (metrics, status pages) opens,
 //! registers, and serves.
 
+mod encryption;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::BoxFuture;
+use lakebed_crypto::Keyring;
 use lakebed_proto::stream::{self, door::Door};
 use lakebed_proto::v1;
 use lakebed_proto::v1::safekeeper_server::SafekeeperServer;
@@ -91,12 +94,20 @@ pub struct Safekeeper {
 impl Safekeeper {
     /// Takes the data directory and starts every timeline in it. One that is damaged is there all the same, stopped.
     pub fn open(config: SafekeeperConfig) -> BoxFuture<'static, anyhow::Result<Arc<Safekeeper>>> {
+        Safekeeper::open_with_keyring(config, Keyring::default())
+    }
+
+    /// As [`Safekeeper::open`], with the keys of encrypted tenants. A timeline is stopped while its key cannot be used.
+    pub fn open_with_keyring(
+        config: SafekeeperConfig,
+        keyring: Keyring,
+    ) -> BoxFuture<'static, anyhow::Result<Arc<Safekeeper>>> {
         // Boxed here, so that it is compiled with this crate's optimisation level and not with the caller's.
         Box::pin(async move {
             let data_dir = Arc::new(DataDir::open(&config.data_dir, config.node_id)?);
             let metrics = Metrics::default();
             let backup = config.backup.clone().map(Backup::open).transpose()?.map(Arc::new);
-            let activities = Activities::new(backup.is_some());
+            let activities = Activities::with_keyring(backup.is_some(), keyring);
             let mut timelines = BTreeMap::new();
             let mut opening = tokio::task::JoinSet::new();
             for name in data_dir.list()? {
@@ -150,6 +161,16 @@ impl Safekeeper {
         shutdown: CancellationToken,
         on_ready: oneshot::Sender<SocketAddr>,
     ) -> BoxFuture<'static, anyhow::Result<()>> {
+        self.serve_with(Routes::default(), shutdown, on_ready)
+    }
+
+    /// As [`Safekeeper::serve`], with more gRPC services.
+    pub fn serve_with(
+        self: Arc<Self>,
+        more: Routes,
+        shutdown: CancellationToken,
+        on_ready: oneshot::Sender<SocketAddr>,
+    ) -> BoxFuture<'static, anyhow::Result<()>> {
         // Boxed here, so that it is compiled with this crate's optimisation level and not with the caller's.
         Box::pin(async move {
             let listen = self.config.listen;
@@ -164,6 +185,7 @@ impl Safekeeper {
             }
             self.serve_stream(scrub::run(self.clone()));
             self.serve_stream(scrub::mending::run(self.clone()));
+            self.serve_stream(encryption::run(self.clone()));
             let service = SafekeeperServer::new(Service::new(self.clone()))
                 .max_decoding_message_size(wire::MAX_APPEND_BYTES + MESSAGE_OVERHEAD_BYTES);
             let door = Door {
@@ -176,7 +198,7 @@ impl Safekeeper {
             let ending = self.ending.clone();
             let server = GrpcServer::with_connections(connections)
                 .ping_timeout(KEEPALIVE)
-                .serve_until(Routes::new(service), async move {
+                .serve_until(more.add_service(service), async move {
                     shutdown.cancelled().await;
                     // Streams have no end of their own, and the server waits for them.
                     ending.cancel();
@@ -236,7 +258,8 @@ impl Safekeeper {
 
     /// A timeline's WAL in object storage, if it has a way there.
     pub(crate) fn archive(&self, name: Name) -> Option<Archive> {
-        self.backup.as_ref().map(|backup| backup.archive(name))
+        let archive = self.backup.as_ref()?.archive(name);
+        Some(archive.with_keys(self.activities.of(name).keys.clone()))
     }
 
     /// Where a timeline's files are.
@@ -262,6 +285,9 @@ impl Safekeeper {
         self.write().insert(name, timeline.clone());
         // Again: the uploader may have looked for it before it was in the table.
         timeline.activity.touch();
+        if !timeline.activity.keys.is_plain() {
+            timeline.activity.wake_key_tasks();
+        }
         timeline
     }
 
@@ -295,12 +321,12 @@ impl Safekeeper {
         (self.read().len() as u64, lag)
     }
 
-    /// A timeline that has stopped or takes no WAL, and why; none while all work.
+    /// A timeline that has stopped or takes no WAL, and why; none while all work. A missing key is no fault of this node.
     pub fn stopped(&self) -> Option<String> {
         let timelines = self.read();
         timelines.values().find_map(|timeline| {
             let view = timeline.view().borrow().clone();
-            let reason = view.stopped.or(view.full)?;
+            let reason = view.stopped.or(view.full).filter(|_| !view.locked)?;
             Some(format!(
                 "timeline {}/{}: {reason}",
                 timeline.name.0, timeline.name.1
@@ -388,8 +414,10 @@ impl Safekeeper {
             self.check_member(&state.membership)?;
         }
         let data_dir = self.data_dir.clone();
+        let activity = self.activities.of(name);
+        let keys = activity.keys.clone();
         let made = tokio::task::spawn_blocking(move || {
-            let loaded = Loaded::just_created(&data_dir.path(name), &state)?;
+            let loaded = Loaded::just_created(&data_dir.path(name), &keys, &state)?;
             data_dir.create::<LoadError>(name, |directory| timeline::create(directory, &state))?;
             Ok::<_, LoadError>(loaded)
         });

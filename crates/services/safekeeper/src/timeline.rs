@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
@@ -28,6 +28,7 @@ use crate::data_dir::{DataDirError, Name};
 use crate::decoded::DecodedWal;
 use crate::disk::Disk;
 use crate::durable_file::DurableFileError;
+use crate::encrypted_segment::{self, Entries};
 use crate::intake::{Intake, IntakeError};
 use crate::metrics::Metrics;
 use crate::owner::{
@@ -37,9 +38,10 @@ use crate::owner::{
 use crate::propose::Newcomer;
 use crate::recovery::{self, Boundary, Damage};
 use crate::scrub::ScrubStatus;
+use crate::timeline_keys::TimelineKeys;
 use crate::view::{Shards, View};
 use crate::wal_files::WalFiles;
-use crate::wal_store::{WalStoreError, segment_path};
+use crate::wal_store::WalStoreError;
 use crate::wire;
 
 /// Bytes of WAL that proposers of one timeline may have in flight.
@@ -77,6 +79,11 @@ pub enum LoadError {
 }
 
 impl LoadError {
+    /// See [`WalStoreError::needs_key`].
+    pub fn needs_key(&self) -> bool {
+        matches!(self, LoadError::Wal(error) if error.needs_key())
+    }
+
     /// What is to be mended, when that is all.
     pub fn into_damage(self) -> Option<Damage> {
         match self {
@@ -116,7 +123,11 @@ impl Loaded {
     ///
     /// # Errors
     /// The state is none of a new timeline.
-    pub(crate) fn just_created(directory: &Path, state: &Durable) -> Result<Loaded, LoadError> {
+    pub(crate) fn just_created(
+        directory: &Path,
+        keys: &TimelineKeys,
+        state: &Durable,
+    ) -> Result<Loaded, LoadError> {
         check_segments(state)?;
         let (format, start) = (wal_format(state), state.truncate);
         let known = Boundary {
@@ -127,11 +138,11 @@ impl Loaded {
         if state.commit != start {
             return Err(positions());
         }
-        let store = recovery::store(directory, format, start);
+        let store = recovery::store(directory, format, start).with_keys(keys.clone());
         Ok(Loaded {
             acceptor: Acceptor::new(state.clone(), start).ok_or_else(positions)?,
             intake: Intake::new(format, known),
-            files: WalFiles::new(directory, format, start),
+            files: WalFiles::new(directory, format, start).with_keys(keys.clone()),
             disk: Disk::new(ControlFile::just_created(directory, state), store),
         })
     }
@@ -147,19 +158,32 @@ fn check_segments(state: &Durable) -> Result<(), ControlFileError> {
 
 /// Reads a timeline from disk, whose WAL is known to have been durable up to `at_least`. Blocks.
 pub fn load(directory: &Path, at_least: Lsn) -> Result<Loaded, LoadError> {
+    load_with(directory, &TimelineKeys::default(), at_least)
+}
+
+/// As [`load`], of a timeline that may be encrypted.
+pub fn load_with(directory: &Path, keys: &TimelineKeys, at_least: Lsn) -> Result<Loaded, LoadError> {
     // A process that ended may have left what it wrote in the kernel's hands alone: what is acted on must be on disk.
     let control = ControlFile::open(directory)?;
     let state = control.state().clone();
     check_segments(&state)?;
     // A crash may have come before the removal of what lies below; it is removed with the next control write.
     let (format, start, commit) = (wal_format(&state), state.truncate, state.commit);
-    let files = WalFiles::new(directory, format, start);
+    let files = WalFiles::new(directory, format, start).with_keys(keys.clone());
+    // Without the key, encrypted WAL would look missing, and might be truncated.
+    if keys.is_plain() && !encrypted_segment::list(directory, state.segment_bytes, true)?.is_empty() {
+        keys.set_encrypted();
+    }
+    files.check_key()?;
     let (known, end) = recovery::end(&files, commit, at_least)?;
     let end = end.lsn;
     // What is known to have been durable is left alone: some file systems need room to write it again, and a disk may
     // be full.
-    make_durable(directory, state.segment_bytes, (commit.max(at_least), end))?;
-    let store = match recovery::store(directory, format, start).open(end) {
+    make_durable(&files, (commit.max(at_least), end))?;
+    let store = match recovery::store(directory, format, start)
+        .with_keys(keys.clone())
+        .open(end)
+    {
         // A file that is missing far below: nothing above has been touched yet.
         Err(error @ WalStoreError::Damaged { .. }) => {
             recovery::check_committed(&files, commit, end)?;
@@ -183,28 +207,31 @@ pub fn load(directory: &Path, at_least: Lsn) -> Result<Loaded, LoadError> {
 }
 
 /// Cuts what lies behind `end` off, durably: the disk does not return it, and nobody needs it. Blocks.
-pub(crate) fn cut(directory: &Path, end: Lsn) -> Result<(), LoadError> {
-    let state = control_file::load(directory)?;
-    make_durable(directory, state.segment_bytes, (state.commit, end))?;
-    recovery::store(directory, wal_format(&state), state.truncate).open(end)?;
+pub(crate) fn cut(files: &WalFiles, end: Lsn) -> Result<(), LoadError> {
+    let state = control_file::load(files.directory())?;
+    make_durable(files, (state.commit, end))?;
+    let store = recovery::store(files.directory(), files.format(), state.truncate);
+    store.with_keys(files.keys().clone()).open(end)?;
     Ok(())
 }
 
 /// Makes WAL of this range durable that the files return: writes it again, then flushes it. A flush alone proves
 /// nothing. What an fsync failed to write, in a process before this one, can still be read from the kernel's memory,
 /// where it counts as written: no later fsync writes it.
-fn make_durable(
-    directory: &Path,
-    segment_bytes: u64,
-    (from, to): (Lsn, Lsn),
-) -> Result<(), DurableFileError> {
+fn make_durable(files: &WalFiles, (from, to): (Lsn, Lsn)) -> Result<(), LoadError> {
+    let segment_bytes = u64::from(files.format().segment_bytes);
     for number in from.segment_number(segment_bytes)..=to.segment_number(segment_bytes) {
-        let path = segment_path(directory, segment_bytes, number);
+        let place = files.place(Lsn(number * segment_bytes));
+        if let Some(entries) = Entries::open(&place, true)? {
+            entries.write_again(from..to)?;
+            continue;
+        }
+        let path = place.plain;
         let file = match File::options().read(true).write(true).open(&path) {
             Ok(file) => file,
             // The end may be the border to a segment that is not there yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(DurableFileError::io(&path)(error)),
+            Err(error) => return Err(DurableFileError::io(&path)(error).into()),
         };
         let first = number * segment_bytes;
         let part = from.0.max(first) - first..to.0.min(first + segment_bytes) - first;
@@ -268,6 +295,8 @@ pub struct Timeline {
     metrics: Metrics,
     /// In one of the gauges.
     counted: AtomicBool,
+    /// See [`Safekeeper::plaintext_remaining`](crate::Safekeeper::plaintext_remaining).
+    pub(crate) plaintext: AtomicU64,
 }
 
 impl Timeline {
@@ -283,7 +312,9 @@ impl Timeline {
         metrics: &Metrics,
     ) -> Arc<Timeline> {
         let (name, path) = (activity.name, directory.clone());
-        let loaded = tokio::task::spawn_blocking(move || load(&path, Lsn::INVALID)).await;
+        let keys = activity.keys.clone();
+        let loaded = tokio::task::spawn_blocking(move || load_with(&path, &keys, Lsn::INVALID)).await;
+        let locked = matches!(&loaded, Ok(Err(error)) if error.needs_key());
         let (reason, damage) = match loaded {
             Ok(Ok(loaded)) => return Self::start(activity, loaded, metrics),
             Ok(Err(error)) => (error.to_string(), error.into_damage()),
@@ -295,6 +326,7 @@ impl Timeline {
             state: control_file::load(&directory).ok().map(Arc::new),
             stopped: Some(reason),
             damage,
+            locked,
             ..View::default()
         };
         Arc::new(Timeline {
@@ -310,6 +342,7 @@ impl Timeline {
             proposers: Gauge::default(),
             metrics: metrics.clone(),
             counted: AtomicBool::new(true),
+            plaintext: AtomicU64::new(1),
         })
     }
 
@@ -373,6 +406,7 @@ impl Timeline {
             proposers: Gauge::default(),
             metrics: metrics.clone(),
             counted: AtomicBool::new(true),
+            plaintext: AtomicU64::new(1),
         })
     }
 
@@ -396,6 +430,7 @@ impl Timeline {
         self.view.send_modify(|view| {
             view.stopped = Some(reason);
             view.damage = Some(damage);
+            view.locked = false;
         });
     }
 
@@ -405,15 +440,27 @@ impl Timeline {
         self.view.send_modify(|view| {
             view.stopped = Some(reason.to_owned());
             view.damage = None;
+            view.locked = false;
         });
+    }
+
+    /// It could not be opened with the key that the keyring has now.
+    pub(crate) fn still_locked(&self, reason: String) {
+        tracing::warn!(timeline = %self.name.1, reason, "timeline is not started");
+        self.view.send_modify(|view| view.stopped = Some(reason));
+    }
+
+    /// Waits for an owner that has stopped or was told to.
+    pub(crate) async fn join_owner(&self) {
+        if let Some(owner) = self.owner.lock().await.take() {
+            let _ = owner.await;
+        }
     }
 
     /// Ends its owner, and with it every stream; its files are no longer in use when this returns.
     pub async fn end(&self, reason: &str) {
         self.end.cancel();
-        if let Some(owner) = self.owner.lock().await.take() {
-            let _ = owner.await;
-        }
+        self.join_owner().await;
         let mut was_running = false;
         self.view.send_if_modified(|view| {
             was_running = view.stopped.is_none();
@@ -511,7 +558,7 @@ mod tests {
                 pg_version: PgVersion::V16,
                 segment_bytes: SEGMENT,
             };
-            let created = Loaded::just_created(&used, &state).unwrap();
+            let created = Loaded::just_created(&used, &TimelineKeys::default(), &state).unwrap();
             std::fs::create_dir(&made).unwrap();
             create(&made, &state).unwrap();
             std::fs::rename(&made, &used).unwrap();

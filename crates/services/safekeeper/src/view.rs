@@ -28,6 +28,8 @@ pub struct View {
     pub stopped: Option<String>,
     /// It stopped because of this, and starts again when that is mended.
     pub damage: Option<Damage>,
+    /// It stopped for want of its tenant's key, and starts again when that is back.
+    pub locked: bool,
     /// Why it takes no WAL for the time being, although it works: there is no room.
     pub full: Option<String>,
 }

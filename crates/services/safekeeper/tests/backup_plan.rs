@@ -433,3 +433,23 @@ fn wal_is_kept_from_the_lowest_commit_of_a_working_member() {
     let reports = [report(1, 100), report(2, 60), stopped];
     assert_eq!(refetched_from(&reports), Some(Lsn(60)));
 }
+
+#[test]
+fn objects_that_were_rewritten_out_of_order_expire_without_a_gap() {
+    let object = |number: u64| WalObject {
+        begin: Lsn(number * 10),
+        end: Lsn(number * 10 + 10),
+        term: Term(1),
+        node: NodeId(1),
+        whole: true,
+    };
+    let mut listed = [
+        (object(1), 900),
+        (object(2), 100),
+        (object(3), 950),
+        (object(4), 920),
+    ];
+    order_upload_times(&mut listed);
+    let gone = expired(&listed, (Lsn::MAX, Lsn::MAX), 500);
+    assert_eq!(gone, [object(1), object(2)]);
+}

@@ -2,9 +2,12 @@
 //!
 //! Names sort by their first LSN, so a listing can start near the LSN of interest: only [`Archive::list`] costs more in a larger
 //! archive. A reader keeps the object that it read last, and lists again if a part was replaced before it could be fetched.
+//!
+//! An encrypted tenant's objects have the same names. Each is a [`container`] that is bound to its path.
 
 use bytes::Bytes;
 use lakebed_blobstore::{BlobError, BlobStore, Listed, PAGE_OBJECTS};
+use lakebed_crypto::{CryptoError, Keyring, container};
 use lakebed_quorum::acceptor::Durable;
 use lakebed_types::{Lsn, TenantId, TimelineId};
 use lakebed_walframe::Object;
@@ -12,6 +15,7 @@ use lakebed_walframe::Object;
 use super::BackupError;
 use super::objects::{WalObject, chain, directory};
 use crate::control_file::{self, ControlFileError};
+use crate::timeline_keys::TimelineKeys;
 
 /// How far before an LSN to search for the start of the object that holds it. The first step suffices for 16 MiB segments; the
 /// last exceeds the largest object, a 1 GiB segment plus a 1 GiB record.
@@ -24,6 +28,7 @@ const SHORT_PAGE_OBJECTS: usize = 100;
 pub struct Archive {
     store: BlobStore,
     directory: String,
+    keys: TimelineKeys,
 }
 
 impl Archive {
@@ -32,7 +37,56 @@ impl Archive {
         Archive {
             store,
             directory: directory(tenant, timeline),
+            keys: TimelineKeys::new(Keyring::default(), (tenant, timeline)),
         }
+    }
+
+    /// Decrypts objects with the tenant's key from `keyring`.
+    #[must_use]
+    pub fn with_keyring(self, keyring: Keyring) -> Archive {
+        let keys = TimelineKeys::new(keyring, self.keys.name());
+        self.with_keys(keys)
+    }
+
+    pub(crate) fn with_keys(mut self, keys: TimelineKeys) -> Archive {
+        self.keys = keys;
+        self
+    }
+
+    pub(super) fn keys(&self) -> &TimelineKeys {
+        &self.keys
+    }
+
+    /// What to store as `object`: `plain`, encrypted if the tenant is.
+    pub(super) fn seal(&self, object: &WalObject, plain: Bytes) -> Result<Bytes, BackupError> {
+        Ok(self.keys.access()?.seal(self.path(object).as_bytes(), plain))
+    }
+
+    /// The encrypted replacement of a plaintext object; `None` if it is encrypted already or was deleted.
+    pub(crate) async fn encrypted_copy(&self, object: &WalObject) -> Result<Option<Bytes>, BackupError> {
+        let path = self.path(object);
+        let plaintext = |read: Result<Bytes, BlobError>| match read {
+            Ok(bytes) => Ok(Some(bytes).filter(|bytes| !container::is_sealed(bytes))),
+            Err(BlobError::NotFound(_)) => Ok(None),
+            Err(error) => Err(error),
+        };
+        if plaintext(
+            self.store
+                .get_range(&path, 0..container::MAGIC.len() as u64)
+                .await,
+        )?
+        .is_none()
+        {
+            return Ok(None);
+        }
+        // Another member may have replaced it since.
+        let Some(plain) = plaintext(self.store.get(&path).await)? else {
+            return Ok(None);
+        };
+        // Encrypting it would turn an object that must be refused into an authentic one.
+        let accepted = self.keys.access()?.key_to_read(false).map(drop);
+        accepted.map_err(|source| BackupError::Crypto { path, source })?;
+        self.seal(object, plain).map(Some)
     }
 
     /// The store.
@@ -94,7 +148,12 @@ impl Archive {
     /// Object storage, or what it returned.
     pub async fn fetch(&self, object: &WalObject) -> Result<Object, BackupError> {
         let path = self.path(object);
-        let bytes = self.store.get(&path).await?;
+        let stored = self.store.get(&path).await?;
+        let bytes = match self.keys.access()?.open(path.as_bytes(), stored) {
+            Ok(bytes) => bytes,
+            Err(CryptoError::Key(error)) => return Err(error.into()),
+            Err(source) => return Err(BackupError::Crypto { path, source }),
+        };
         let damaged = |source| BackupError::Frame {
             path: path.clone(),
             source,
@@ -113,6 +172,8 @@ impl Archive {
     /// # Errors
     /// [`BackupError::Gap`] when object storage does not have it; object storage, or what it returned.
     pub async fn read(&self, reader: &mut Reader, at: Lsn) -> Result<Bytes, BackupError> {
+        // The reader may hold an object that was decrypted before a revocation.
+        self.keys.access()?;
         if !reader.holds(at) {
             reader.object = Some(self.object_at(at).await?);
         }

@@ -29,6 +29,7 @@ pub mod turns;
 pub mod uploader;
 
 use lakebed_blobstore::BlobError;
+use lakebed_crypto::{CryptoError, KeyError};
 pub use lakebed_storage_format::wal_objects as objects;
 use lakebed_walframe::FrameError;
 use serde::{Deserialize, Serialize};
@@ -84,6 +85,17 @@ pub enum BackupError {
         path: String,
         /// What is wrong with it.
         source: FrameError,
+    },
+    /// The tenant's key cannot be used. The objects are intact.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// An object fails authentication, or is plaintext although encryption is required.
+    #[error("{path}: {source}")]
+    Crypto {
+        /// The object.
+        path: String,
+        /// What is wrong with it.
+        source: CryptoError,
     },
     /// What is to be uploaded, or was read back, is no WAL.
     #[error("invalid WAL: {0}")]

@@ -167,6 +167,16 @@ pub fn expired(
     objects.iter().filter(gone).map(|(object, _)| *object).collect()
 }
 
+/// Makes no object of a listing younger than a later one. Encryption rewrites objects in any order, and expiry by their new
+/// times would leave gaps.
+pub fn order_upload_times(objects: &mut [(WalObject, i64)]) {
+    let mut earliest = i64::MAX;
+    for (_, written) in objects.iter_mut().rev() {
+        earliest = earliest.min(*written);
+        *written = earliest;
+    }
+}
+
 /// When the oldest object was written that only its age keeps from being [`expired`].
 pub fn next_to_expire(objects: &[(WalObject, i64)], (truncate, unneeded): (Lsn, Lsn)) -> Option<i64> {
     let limit = truncate.min(unneeded);

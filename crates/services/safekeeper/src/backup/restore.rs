@@ -21,6 +21,7 @@ use crate::durable_file::DurableFileError;
 use crate::intake::Intake;
 use crate::recovery::{self, Boundary};
 use crate::timeline::wal_format;
+use crate::timeline_keys::TimelineKeys;
 use crate::wal_store::{WalStore, WalStoreError};
 
 /// What was restored.
@@ -35,7 +36,7 @@ pub struct Restored {
 }
 
 /// Makes a directory with the segment files and the control file of a timeline, durably, up to the last record
-/// that ends at or below `until`.
+/// that ends at or below `until`. The segments are plaintext, as Postgres reads them.
 ///
 /// # Errors
 /// [`BackupError::Gap`] when nothing is there, or nothing that reaches to `until`. Others: see [`BackupError`].
@@ -43,6 +44,27 @@ pub async fn restore(
     archive: &Archive,
     directory: &Path,
     until: Option<Lsn>,
+) -> Result<Restored, BackupError> {
+    restore_with(archive, directory, until, &TimelineKeys::default()).await
+}
+
+/// As [`restore`], but the segments of an encrypted tenant are encrypted, as a safekeeper keeps them.
+///
+/// # Errors
+/// As [`restore`].
+pub async fn restore_for_safekeeper(
+    archive: &Archive,
+    directory: &Path,
+    until: Option<Lsn>,
+) -> Result<Restored, BackupError> {
+    restore_with(archive, directory, until, archive.keys()).await
+}
+
+async fn restore_with(
+    archive: &Archive,
+    directory: &Path,
+    until: Option<Lsn>,
+    keys: &TimelineKeys,
 ) -> Result<Restored, BackupError> {
     let listed = archive.list().await?;
     let objects: Vec<WalObject> = listed.into_iter().map(|(object, _)| object).collect();
@@ -74,7 +96,7 @@ pub async fn restore(
         )?;
         let mut at = match writing {
             Some(writing) => writing,
-            None => Writing::create(directory, &state, start),
+            None => Writing::create(directory, keys, &state, start),
         };
         (read, stored_bytes) = (read + 1, stored_bytes + opened.bytes());
         for frame in opened.frames() {
@@ -140,14 +162,14 @@ struct Writing {
 }
 
 impl Writing {
-    fn create(directory: &Path, state: &Durable, start: Lsn) -> Writing {
+    fn create(directory: &Path, keys: &TimelineKeys, state: &Durable, start: Lsn) -> Writing {
         let format = wal_format(state);
         let begin = Boundary {
             lsn: start,
             record_start: Lsn::INVALID,
         };
         Writing {
-            store: recovery::store(directory, format, start),
+            store: recovery::store(directory, format, start).with_keys(keys.clone()),
             intake: Intake::new(format, begin),
         }
     }

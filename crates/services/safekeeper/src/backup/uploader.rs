@@ -207,7 +207,9 @@ async fn look(safekeeper: &Safekeeper, backup: &Backup, timeline: &Timeline, kno
         timeline,
         working,
         node,
-        archive: backup.archive(timeline.name),
+        archive: backup
+            .archive(timeline.name)
+            .with_keys(timeline.activity.keys.clone()),
     };
     let done = tokio::select! {
         done = look.run(known) => done,
@@ -363,7 +365,10 @@ impl Look<'_> {
 
     /// Deletes the expired objects of the archive's first page, and returns when the next one expires.
     async fn expire(&self, unneeded: Lsn) -> Result<Expiry, BackupError> {
-        let oldest = self.archive.oldest().await?;
+        let mut oldest = self.archive.oldest().await?;
+        if !self.archive.keys().is_plain() {
+            plan::order_upload_times(&mut oldest);
+        }
         let retention = i64::try_from(self.backup.config.retention_s).unwrap_or(i64::MAX);
         let limits = (
             self.working.files.start(),
@@ -424,9 +429,15 @@ impl Look<'_> {
             node: self.node,
             whole: stretch.whole,
         };
-        let files = self.working.files.clone();
-        let packed = tokio::task::spawn_blocking(move || pack(&files, &state, stretch.begin, stretch.end));
-        let bytes = Bytes::from(packed.await??);
+        let _uploading = self.timeline.activity.uploading.lock().await;
+        let (files, archive) = (self.working.files.clone(), self.archive.clone());
+        let packed = tokio::task::spawn_blocking(move || {
+            archive.seal(
+                &object,
+                Bytes::from(pack(&files, &state, stretch.begin, stretch.end)?),
+            )
+        });
+        let bytes = packed.await??;
         let stored = bytes.len() as u64;
         match self
             .backup
@@ -456,6 +467,12 @@ impl Look<'_> {
                 path: path.clone(),
                 source,
             })?;
+        }
+        // A plaintext upload that timed out may have arrived after the archive was encrypted.
+        if !self.archive.keys().is_plain()
+            && let Some(encrypted) = self.archive.encrypted_copy(object).await?
+        {
+            self.backup.store.put(&path, encrypted).await?;
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use super::{Outgoing, Owner, Repair};
 use crate::disk::{Batch, Completion, Disk, DiskError};
 use crate::scrub::heal::{self, Missing};
 use crate::timeline::{self, Loaded};
+use crate::wal_store::WalStoreError;
 
 /// How long a full disk is left alone before it is looked at again.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
@@ -77,13 +78,32 @@ impl Owner {
                 return None;
             }
             Repair::Wal(patch) => {
-                let (disk, files) = (self.disk.take()?, self.files.clone());
+                let (mut disk, files) = (self.disk.take()?, self.files.clone());
                 tokio::task::spawn_blocking(move || {
                     // What could not be written is damaged as before.
-                    let done = heal::replace(&files, patch.after, &patch.wal, Missing::Refuse);
+                    let mut failure = None;
+                    let done =
+                        heal::replace_with(&files, patch.after, &patch.wal, Missing::Refuse, |at, wal| {
+                            let repaired = disk.store().repair(at, wal);
+                            repaired.map_err(|error| failure.insert(error).to_string())
+                        });
                     let _ = patch.answer.send(done);
-                    (disk, Ok(Vec::new()))
+                    after_copy(disk, failure)
                 })
+            }
+            Repair::Encrypt(answer) => {
+                let mut disk = self.disk.take()?;
+                tokio::task::spawn_blocking(move || {
+                    let left = disk.store().encrypt_next();
+                    let _ = answer.send(left.as_ref().copied().map_err(ToString::to_string));
+                    after_copy(disk, left.err())
+                })
+            }
+            Repair::CheckKey => {
+                if let Err(error) = self.files.check_key() {
+                    self.lock(error.to_string());
+                }
+                return None;
             }
         };
         Some((job, Vec::new()))
@@ -123,6 +143,7 @@ impl Owner {
                 completions
             }
             Ok((disk, Err(error))) if error.is_full() => return self.disk_full(disk, &error).await,
+            Ok((_, Err(error))) if error.needs_key() => return self.lock(error.to_string()),
             Ok((_, Err(error))) => return self.disk_failed(error.to_string()),
             Err(error) => return self.disk_failed(format!("the disk worker ended: {error}")),
         };
@@ -164,6 +185,12 @@ impl Owner {
         self.stopped = Some(reason);
     }
 
+    /// Stops until the tenant's key can be used again.
+    pub(super) fn lock(&mut self, reason: String) {
+        self.locked = true;
+        self.disk_failed(reason);
+    }
+
     /// There was no room. Nothing is tried a second time: as after a crash, what the disk really holds is read, and a
     /// new acceptor begins with that. It has all that was ever said to be durable; a disk that does not fails.
     async fn disk_full(&mut self, disk: Disk, error: &DiskError) {
@@ -182,9 +209,12 @@ impl Owner {
         let directory = disk.directory().to_owned();
         drop(disk);
         let flushed = self.acceptor.ends().0;
-        let loaded = tokio::task::spawn_blocking(move || timeline::load(&directory, flushed)).await;
+        let keys = self.files.keys().clone();
+        let loaded =
+            tokio::task::spawn_blocking(move || timeline::load_with(&directory, &keys, flushed)).await;
         let loaded = match loaded {
             Ok(Ok(loaded)) => loaded,
+            Ok(Err(error)) if error.needs_key() => return self.lock(error.to_string()),
             Ok(Err(error)) => {
                 self.disk_failed(error.to_string());
                 let damage = error.into_damage();
@@ -218,6 +248,12 @@ impl Owner {
         // The new acceptor has forgotten what may be removed, also if the view is the same.
         self.activity.touch();
     }
+}
+
+/// A failed copy of a segment concerns the timeline only if it has stopped the store.
+fn after_copy(mut disk: Disk, failure: Option<WalStoreError>) -> (Disk, Result<Vec<Completion>, DiskError>) {
+    let fatal = failure.filter(|_| disk.store().is_stopped());
+    (disk, fatal.map_or(Ok(Vec::new()), |error| Err(error.into())))
 }
 
 /// Lets the tasks of this thread that are ready go first. Other than [`tokio::task::yield_now`] it does not ask the system for

@@ -100,6 +100,10 @@ pub enum Repair {
     Wal(Patch),
     /// The control file. Told when it is on disk.
     Control(oneshot::Sender<Result<(), String>>),
+    /// One plaintext segment, to be encrypted. Told how many are left.
+    Encrypt(oneshot::Sender<Result<usize, String>>),
+    /// Nothing is written: the timeline stops if its key cannot be used.
+    CheckKey,
 }
 
 /// What became of WAL elsewhere.

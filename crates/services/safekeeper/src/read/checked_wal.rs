@@ -44,6 +44,7 @@ impl CheckedWal {
         length: usize,
         limit: Lsn,
     ) -> Result<Vec<u8>, WalStoreError> {
+        files.check_key()?;
         let end = Lsn(at.0.saturating_add(length as u64));
         while self.decoder.position() < end {
             let from = self.decoder.fed_to();

@@ -82,6 +82,7 @@ impl DecodedWal {
         commit: Lsn,
         count: ShardCount,
     ) -> Result<Arc<Decoded>, WalStoreError> {
+        self.files.check_key()?;
         if commit.0.saturating_sub(at.lsn.0) > RECENT_BYTES as u64 {
             return self.decode(at, commit, count).await;
         }

@@ -24,7 +24,7 @@ use crate::boundary;
 use crate::decoded::from_archive;
 use crate::metrics::Live;
 use crate::propose::stopped_status;
-use crate::read_wal::{decode_archived, timeline_start};
+use crate::read_wal::{decode_archived, local_status, timeline_start};
 use crate::recovery::Boundary;
 use crate::selection::Selection;
 use crate::server::Safekeeper;
@@ -171,7 +171,7 @@ async fn send(
                     check_held(timeline, working, archive.is_some(), at.lsn)?;
                     continue;
                 }
-                decoded.map_err(|error| Status::data_loss(error.to_string()))?
+                decoded.map_err(local_status)?
             }
         };
         if !timeline.shards.is_owner(start.shard, start.generation) {
@@ -210,6 +210,7 @@ fn archive_status(error: BackupError) -> Status {
     match error {
         BackupError::Blob(error) => Status::unavailable(format!("WAL that was removed here: {error}")),
         BackupError::Gap { .. } => Status::out_of_range(format!("WAL that was removed here: {error}")),
+        BackupError::Key(error) => Status::failed_precondition(error.to_string()),
         error => Status::data_loss(format!("WAL that was removed here: {error}")),
     }
 }
@@ -231,7 +232,7 @@ async fn start_boundary(
             let found = tokio::task::spawn_blocking(move || boundary::at_or_below(&files, from)).await;
             found
                 .map_err(|error| Status::internal(error.to_string()))?
-                .map_err(|error| Status::data_loss(error.to_string()))?
+                .map_err(local_status)?
         }
     };
     if found.lsn == from {

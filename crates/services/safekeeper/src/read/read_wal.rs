@@ -178,7 +178,7 @@ async fn archived_chunk(
     (at, length): (Lsn, usize),
 ) -> Result<v1::WalChunk, Status> {
     let read = archive.read(reader, at).await;
-    let mut wal = read.map_err(|error| Status::out_of_range(error.to_string()))?;
+    let mut wal = read.map_err(archived_status)?;
     wal.truncate(length);
     if let Some(working) = timeline.working.as_ref().filter(|_| range.term > Term(0)) {
         may_serve(timeline, working, range.term, Lsn(at.0 + wal.len() as u64)).await?;
@@ -217,7 +217,7 @@ async fn chunk(
     }
     let (reader, wal) = read
         .map_err(|error| Status::internal(error.to_string()))?
-        .map_err(|error| Status::data_loss(error.to_string()))?;
+        .map_err(local_status)?;
     *checked = Some(reader);
     Ok(v1::WalChunk {
         begin_lsn: at.0,
@@ -285,7 +285,7 @@ pub(crate) async fn find_boundary(
             "the WAL was truncated while it was read: try again",
         ));
     }
-    let found = found.map_err(|error| Status::data_loss(error.to_string()))?;
+    let found = found.map_err(local_status)?;
     if !found.record_start.is_valid()
         && let Some((archive, start)) = removed
         && found.lsn > start
@@ -294,6 +294,21 @@ pub(crate) async fn find_boundary(
         return archived_boundary(archive, format, start, found.lsn).await;
     }
     Ok(boundary_to_wire(found))
+}
+
+/// What a reader is told when local WAL cannot be read.
+pub(super) fn local_status(error: WalStoreError) -> Status {
+    match error.needs_key() {
+        true => Status::failed_precondition(error.to_string()),
+        false => Status::data_loss(error.to_string()),
+    }
+}
+
+fn archived_status(error: BackupError) -> Status {
+    match error {
+        BackupError::Key(error) => Status::failed_precondition(error.to_string()),
+        error => Status::out_of_range(error.to_string()),
+    }
 }
 
 fn boundary_to_wire(found: Boundary) -> v1::FindBoundaryResponse {
@@ -321,7 +336,7 @@ async fn archived_boundary(
     at: Lsn,
 ) -> Result<v1::FindBoundaryResponse, Status> {
     let found = decode_archived(archive, format, timeline_start, at).await;
-    let found = found.map_err(|error| Status::out_of_range(error.to_string()))?;
+    let found = found.map_err(archived_status)?;
     Ok(boundary_to_wire(found))
 }
 

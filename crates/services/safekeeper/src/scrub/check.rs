@@ -41,7 +41,14 @@ pub fn check(files: &WalFiles, from: Boundary, to: Lsn, commit: Lsn) -> Result<B
         let at = decoder.fed_to();
         let goal = if at < to { to } else { commit };
         let length = (goal.0 - at.0).min(STRETCH_BYTES);
-        decoder.feed(&files.read(at, length as usize).map_err(Finding::Files)?);
+        match files.read_some(at, length as usize) {
+            Ok(wal) => decoder.feed(&wal),
+            Err(WalStoreError::Damaged { path, reason }) if last != from => {
+                let reason = format!("{}: {reason}", path.display());
+                return Err(Finding::Damage { after: last, reason });
+            }
+            Err(error) => return Err(Finding::Files(error)),
+        }
         last = whole(&mut decoder, last).map_err(|(after, reason)| Finding::Damage { after, reason })?;
     }
     if last.lsn < commit && decoder.fed_to() >= commit {

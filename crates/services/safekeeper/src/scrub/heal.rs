@@ -12,9 +12,9 @@ use lakebed_wal::stream::WalDecoder;
 
 use super::check::whole;
 use crate::durable_file::sync_directory;
+use crate::encrypted_segment::write::Replacement;
 use crate::recovery::Boundary;
 use crate::wal_files::WalFiles;
-use crate::wal_store::segment_path;
 
 /// What to do about a segment file that is not there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +30,25 @@ pub enum Missing {
 /// # Errors
 /// In words: there was no whole record, or the files could not be written.
 pub fn replace(files: &WalFiles, after: Boundary, wal: &[u8], missing: Missing) -> Result<(), String> {
+    replace_with(files, after, wal, missing, |at, wal| {
+        let access = files.keys().access().map_err(|error| error.to_string())?;
+        // The owner of a running timeline would go on appending to the file that was replaced.
+        let key = access.key().filter(|_| missing == Missing::Create);
+        let key = key.ok_or("the segment was encrypted meanwhile")?;
+        let copy = Replacement::repaired(&files.place(at), key, (at, wal), Lsn::INVALID);
+        copy.and_then(Replacement::install)
+            .map_err(|error| error.to_string())
+    })
+}
+
+/// As [`replace`]. `encrypted` writes what belongs in an encrypted segment, one segment at a time.
+pub(crate) fn replace_with(
+    files: &WalFiles,
+    after: Boundary,
+    wal: &[u8],
+    missing: Missing,
+    mut encrypted: impl FnMut(Lsn, &[u8]) -> Result<(), String>,
+) -> Result<(), String> {
     let mut decoder = WalDecoder::new(files.format(), after.lsn, after.record_start);
     decoder.feed(wal);
     let last = match whole(&mut decoder, after) {
@@ -45,7 +64,13 @@ pub fn replace(files: &WalFiles, after: Boundary, wal: &[u8], missing: Missing) 
         let offset = at.segment_offset(segment_bytes);
         let room = usize::try_from(segment_bytes - offset).unwrap_or(usize::MAX);
         let (now, later) = rest.split_at(room.min(rest.len()));
-        let path = segment_path(files.directory(), segment_bytes, at.segment_number(segment_bytes));
+        let (begin, place) = (at, files.place(at));
+        (at, rest) = (Lsn(at.0 + now.len() as u64), later);
+        if place.encrypted.exists() || !(files.keys().is_plain() || place.plain.exists()) {
+            encrypted(begin, now)?;
+            continue;
+        }
+        let path = place.plain;
         let create = missing == Missing::Create;
         let mut options = OpenOptions::new();
         let opened = options.write(true).create(create).truncate(false).open(&path);
@@ -57,8 +82,6 @@ pub fn replace(files: &WalFiles, after: Boundary, wal: &[u8], missing: Missing) 
             file.sync_all()
         });
         written.map_err(|error: io::Error| format!("{}: {error}", path.display()))?;
-        at = Lsn(at.0 + now.len() as u64);
-        rest = later;
     }
     sync_directory(files.directory()).map_err(|error| error.to_string())
 }

@@ -5,7 +5,6 @@
 //! storage, again and again, until the timeline reads well up to what was durable. Nobody has to do anything, and the
 //! other members go on meanwhile.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +31,9 @@ pub(crate) async fn run(safekeeper: Arc<Safekeeper>) {
                 let damage = timeline.view().borrow().damage.clone();
                 if let Some(damage) = damage {
                     found = true;
-                    mend(&safekeeper, &timeline, damage).await;
+                    if timeline.activity.keys.access().is_ok() {
+                        mend(&safekeeper, &timeline, damage).await;
+                    }
                 }
             }
             match found {
@@ -64,6 +65,9 @@ async fn mend(safekeeper: &Safekeeper, timeline: &Arc<Timeline>, mut damage: Dam
                         let why = format!("it is still unreadable after the repair: {}", next.reason);
                         return timeline.still_damaged(damage, &why);
                     }
+                    Err(error) if error.needs_key() => {
+                        return timeline.still_damaged(damage, &error.to_string());
+                    }
                     Err(error) => return timeline.cannot_be_mended(&error.to_string()),
                 }
             }
@@ -85,31 +89,32 @@ async fn once(
     let from = directory.clone();
     let own = blocking(move || control_file::load(&from)).await?;
     let own = own.map_err(|error| error.to_string())?;
-    let files = WalFiles::new(&directory, wal_format(&own), own.truncate);
+    let files =
+        WalFiles::new(&directory, wal_format(&own), own.truncate).with_keys(timeline.activity.keys.clone());
     let place = (damage.after.lsn, damage.below);
     let mut durable = durable;
     let source = sources::find(safekeeper, timeline.name, &own, place, |remedy| {
-        let (files, damage, directory) = (files.clone(), damage.clone(), directory.clone());
+        let (files, damage) = (files.clone(), damage.clone());
         if matches!(remedy, Remedy::Cut) {
             durable = damage.after.lsn;
         }
-        async move { blocking(move || apply(&files, &directory, &damage, &remedy)).await? }
+        async move { blocking(move || apply(&files, &damage, &remedy)).await? }
     });
     let source = source.await?;
     let commit = own.commit;
     let loaded = blocking(move || {
         // A load reads little of what is committed; what was missing there is to be whole.
         recovery::check_committed(&files, commit, durable)?;
-        timeline::load(&directory, durable)
+        timeline::load_with(&directory, files.keys(), durable)
     });
     let loaded = loaded.await?;
     Ok((source, loaded.map(Box::new)))
 }
 
-fn apply(files: &WalFiles, directory: &Path, damage: &Damage, remedy: &Remedy) -> Result<(), String> {
+fn apply(files: &WalFiles, damage: &Damage, remedy: &Remedy) -> Result<(), String> {
     match remedy {
         Remedy::Wal(wal) => heal::replace(files, damage.after, wal, Missing::Create),
-        Remedy::Cut => timeline::cut(directory, damage.after.lsn).map_err(|error| error.to_string()),
+        Remedy::Cut => timeline::cut(files, damage.after.lsn).map_err(|error| error.to_string()),
     }
 }
 

@@ -173,7 +173,10 @@ async fn round(safekeeper: &Safekeeper, timeline: &Timeline) {
         if place.at.lsn >= view.flush || status.damage.len() >= MAX_FINDINGS {
             break;
         }
-        place.at = stretch(safekeeper, timeline, working, &place, &mut status).await;
+        let Some(next) = stretch(safekeeper, timeline, working, &place, &mut status).await else {
+            return;
+        };
+        place.at = next;
         timeline.change_scrub_status(|shown| shown.reading_lsn = Some(place.at.lsn));
     }
     status.checked_lsn = place.at.lsn;
@@ -195,21 +198,21 @@ fn start_of(working: &Working) -> Boundary {
     }
 }
 
-/// Checks one stretch, and heals it if need be; where the next begins.
+/// Checks one stretch, and heals it if need be; where the next begins, or `None` without the key.
 async fn stretch(
     safekeeper: &Safekeeper,
     timeline: &Timeline,
     working: &Working,
     place: &Place,
     status: &mut ScrubStatus,
-) -> Boundary {
+) -> Option<Boundary> {
     let at = place.at;
     let (commit, flush) = reach(timeline);
     // Not across the commit position: what is found is either of the one kind or of the other.
     let limit = if at.lsn < commit { commit } else { flush };
     let looked = look(working, at, limit).await;
     if timeline.view().borrow().truncations != place.truncations && limit > commit {
-        return place.committed;
+        return Some(place.committed);
     }
     let (after, reason) = match looked {
         Ok(next) => {
@@ -217,9 +220,10 @@ async fn stretch(
             safekeeper.metrics().scrub_bytes.inc_by(read);
             let rate = safekeeper.config().scrub.bytes_per_second.max(1);
             tokio::time::sleep(Duration::from_secs_f64(read as f64 / rate as f64)).await;
-            return next;
+            return Some(next);
         }
-        Err(_) if at.lsn < working.files.start() => return start_of(working),
+        Err(_) if at.lsn < working.files.start() => return Some(start_of(working)),
+        Err(Finding::Files(error)) if error.needs_key() => return None,
         Err(Finding::Damage { after, reason }) => (after, reason),
         Err(Finding::Files(error)) => (at, error.to_string()),
     };
@@ -228,7 +232,7 @@ async fn stretch(
         Ok(source) => better(working, after, limit).await.map(|next| (source, next)),
         Err(why) => Err(why),
     };
-    match healed {
+    let next = match healed {
         Ok((source, next)) => {
             tracing::info!(timeline = %timeline.name.1, at = %after.lsn, source, "WAL was repaired");
             safekeeper.metrics().scrub_healed.inc();
@@ -239,6 +243,7 @@ async fn stretch(
         Err(_) if limit > commit && timeline.view().borrow().truncations != place.truncations => {
             place.committed
         }
+        Err(_) if working.files.check_key().is_err() => return None,
         Err(why) => {
             let what = format!(
                 "WAL at {} is corrupt ({reason}) and was not repaired: {why}",
@@ -247,7 +252,8 @@ async fn stretch(
             found(safekeeper, status, what);
             check::skip(&working.files, after, limit)
         }
-    }
+    };
+    Some(next)
 }
 
 /// Commit and flush position.
@@ -277,7 +283,7 @@ async fn mend(
             Remedy::Cut => {
                 Err("this WAL was superseded and will be truncated by the next proposer".to_owned())
             }
-            Remedy::Wal(wal) if after.lsn < view.commit => {
+            Remedy::Wal(wal) if after.lsn < view.commit && working.files.keys().is_plain() => {
                 let files = working.files.clone();
                 let written =
                     tokio::task::spawn_blocking(move || heal::replace(&files, after, &wal, Missing::Refuse));
@@ -289,7 +295,7 @@ async fn mend(
     found.await
 }
 
-/// Has the owner write what may be cut.
+/// Has the owner write what may be cut, or is encrypted.
 async fn patch(working: &Working, after: Boundary, wal: Vec<u8>, truncations: u64) -> Result<(), String> {
     let (answer, said) = oneshot::channel();
     let patch = Patch {

@@ -28,6 +28,11 @@ pub enum DiskError {
 }
 
 impl DiskError {
+    /// See [`WalStoreError::needs_key`].
+    pub fn needs_key(&self) -> bool {
+        matches!(self, DiskError::Wal(error) if error.needs_key())
+    }
+
     /// Whether there was no room, and nothing worse.
     pub fn is_full(&self) -> bool {
         use crate::durable_file::DurableFileError;
@@ -156,6 +161,11 @@ impl Disk {
     /// be used again.
     pub fn after_flush(&mut self, follows: bool) -> Result<(), DiskError> {
         Ok(self.store.after_flush(follows)?)
+    }
+
+    /// The WAL store, for work between batches.
+    pub(crate) fn store(&mut self) -> &mut WalStore {
+        &mut self.store
     }
 
     /// See [`WalStore::close_files`].

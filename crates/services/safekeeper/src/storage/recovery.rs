@@ -10,8 +10,6 @@
 //!
 //! A record that is whole but was never flushed may be kept: nobody was told that it is durable, nor that it is not.
 
-use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use lakebed_types::Lsn;
@@ -24,7 +22,7 @@ use crate::flush_mark;
 use crate::scrub::check::{self, Finding};
 use crate::timeline::LoadError;
 use crate::wal_files::WalFiles;
-use crate::wal_store::{WalStore, WalStoreError, segment_path};
+use crate::wal_store::{WalStore, WalStoreError};
 
 /// Bytes that are read and decoded at a time.
 const SCAN_BYTES: usize = 256 << 10;
@@ -64,13 +62,16 @@ pub fn end(files: &WalFiles, commit: Lsn, at_least: Lsn) -> Result<(Boundary, Bo
         }
         Err(error) => return Err(error.into()),
     };
-    let end = find_end(files.directory(), files.format(), known)?;
+    let end = decode_to_end(files, known)?;
     let marked = flush_mark::find(
         files.directory(),
         u64::from(files.format().segment_bytes),
         end.lsn,
     )?;
-    let below = at_least.max(marked.unwrap_or(Lsn::INVALID));
+    let mut below = at_least.max(marked.unwrap_or(Lsn::INVALID));
+    if !files.keys().is_plain() {
+        below = below.max(files.encrypted_flush_mark(end.lsn)?);
+    }
     if end.lsn < below {
         return Err(LoadError::Damaged(Damage {
             after: end,
@@ -108,44 +109,25 @@ pub(crate) fn check_committed(files: &WalFiles, commit: Lsn, at_least: Lsn) -> R
 
 /// The end of the WAL in `directory`, scanned from a boundary that is known to be valid.
 pub fn find_end(directory: &Path, format: WalFormat, known: Boundary) -> Result<Boundary, WalStoreError> {
-    let segment_bytes = u64::from(format.segment_bytes);
-    let mut decoder = WalDecoder::new(format, known.lsn, known.record_start);
-    let mut buffer = vec![0; SCAN_BYTES];
-    'segments: loop {
-        let at = decoder.fed_to();
-        let path = segment_path(directory, segment_bytes, at.segment_number(segment_bytes));
-        let failed = |source| WalStoreError::Io {
-            path: path.clone(),
-            source,
-        };
-        let mut file = match File::open(&path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => break,
-            Err(error) => return Err(failed(error)),
-        };
-        file.seek(SeekFrom::Start(at.segment_offset(segment_bytes)))
-            .map_err(failed)?;
-        loop {
-            let length = file.read(&mut buffer).map_err(failed)?;
-            decoder.feed(&buffer[..length]);
-            loop {
-                match decoder.next_raw() {
-                    Ok(Some(_)) => {}
-                    Ok(None) => break,
-                    // Not damage to report: where WAL ends, anything may follow.
-                    Err(_) => break 'segments,
-                }
-            }
-            // Most of a segment may be zeros, which would all be kept in memory.
-            if decoder.is_at_zeros() {
-                break 'segments;
-            }
-            if length == 0 {
-                break;
-            }
+    decode_to_end(&WalFiles::new(directory, format, known.lsn), known)
+}
+
+fn decode_to_end(files: &WalFiles, known: Boundary) -> Result<Boundary, WalStoreError> {
+    let mut decoder = WalDecoder::new(files.format(), known.lsn, known.record_start);
+    // Most of a segment may be zeros, which would all be kept in memory.
+    'files: while !decoder.is_at_zeros() {
+        match files.read_some(decoder.fed_to(), SCAN_BYTES) {
+            Ok(wal) => decoder.feed(&wal),
+            Err(WalStoreError::Damaged { .. }) => break,
+            Err(error) => return Err(error),
         }
-        if decoder.fed_to().segment_offset(segment_bytes) != 0 {
-            break; // a short file
+        loop {
+            match decoder.next_raw() {
+                Ok(Some(_)) => {}
+                Ok(None) => break,
+                // Not damage to report: where WAL ends, anything may follow.
+                Err(_) => break 'files,
+            }
         }
     }
     Ok(Boundary {

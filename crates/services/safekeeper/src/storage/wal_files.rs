@@ -4,9 +4,6 @@
 //! caller's affair: below `commit` bytes never change; between `commit` and `flush` a truncation may replace them, so
 //! a caller that reads there looks afterwards whether one happened.
 
-use std::fs::File;
-use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lakebed_types::Lsn;
 use lakebed_wal::page::WalFormat;
 
-use crate::wal_store::{WalStoreError, segment_path};
+use crate::encrypted_segment::{self, Entries, Place, Stored, read_up_to};
+use crate::timeline_keys::TimelineKeys;
+use crate::wal_store::WalStoreError;
 
 /// The segment files of one timeline.
 #[derive(Clone, Debug)]
@@ -23,6 +22,7 @@ pub struct WalFiles {
     format: WalFormat,
     /// Shared by all clones.
     start: Arc<AtomicU64>,
+    keys: TimelineKeys,
 }
 
 impl WalFiles {
@@ -32,7 +32,51 @@ impl WalFiles {
             directory: directory.to_owned(),
             format,
             start: Arc::new(AtomicU64::new(start.0)),
+            keys: TimelineKeys::default(),
         }
+    }
+
+    /// Decrypts segments as `keys` says.
+    #[must_use]
+    pub fn with_keys(mut self, keys: TimelineKeys) -> WalFiles {
+        self.keys = keys;
+        self
+    }
+
+    pub(crate) fn keys(&self) -> &TimelineKeys {
+        &self.keys
+    }
+
+    /// Fails if the tenant's key cannot be used. Call it before serving WAL that was read earlier.
+    pub(crate) fn check_key(&self) -> Result<(), WalStoreError> {
+        self.keys.access()?;
+        Ok(())
+    }
+
+    /// The segment that holds `at`.
+    pub(crate) fn place(&self, at: Lsn) -> Place {
+        let segment_bytes = u64::from(self.format.segment_bytes);
+        Place::new(
+            &self.directory,
+            &self.keys,
+            segment_bytes,
+            at.segment_number(segment_bytes),
+        )
+    }
+
+    /// The highest LSN that an encrypted segment says was durable, if that is beyond `end`; otherwise any lower one.
+    pub(crate) fn encrypted_flush_mark(&self, end: Lsn) -> Result<Lsn, WalStoreError> {
+        let segment_bytes = u64::from(self.format.segment_bytes);
+        let mut durable = Lsn::INVALID;
+        for number in encrypted_segment::list(&self.directory, segment_bytes, true)? {
+            let place = self.place(Lsn(number * segment_bytes));
+            if place.range.end > end
+                && let Some(entries) = Entries::open(&place, false)?
+            {
+                durable = durable.max(entries.durable(end)?);
+            }
+        }
+        Ok(durable)
     }
 
     /// First position held. It rises when WAL is removed, so a reader looks at it after it read, too.
@@ -57,37 +101,49 @@ impl WalFiles {
 
     /// Says that bytes which were read are not the WAL they should be.
     pub(crate) fn damaged(&self, near: Lsn, error: &dyn std::fmt::Display) -> WalStoreError {
-        let segment_bytes = u64::from(self.format.segment_bytes);
+        let place = self.place(near);
         WalStoreError::Damaged {
-            path: segment_path(&self.directory, segment_bytes, near.segment_number(segment_bytes)),
+            path: match place.encrypted.exists() {
+                true => place.encrypted,
+                false => place.plain,
+            },
             reason: error.to_string(),
         }
     }
 
     /// Exactly `length` bytes from `begin` on, across segments.
     pub fn read(&self, begin: Lsn, length: usize) -> Result<Vec<u8>, WalStoreError> {
-        let segment_bytes = u64::from(self.format.segment_bytes);
         let mut bytes = vec![0; length];
-        let (mut at, mut rest) = (begin, bytes.as_mut_slice());
-        while !rest.is_empty() {
-            let offset = at.segment_offset(segment_bytes);
-            let room = usize::try_from(segment_bytes - offset).unwrap_or(usize::MAX);
-            let (now, later) = rest.split_at_mut(room.min(rest.len()));
-            let path = segment_path(&self.directory, segment_bytes, at.segment_number(segment_bytes));
-            let read = File::open(&path).and_then(|file| file.read_exact_at(now, offset));
-            read.map_err(|source| match source.kind() {
-                io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof => WalStoreError::Damaged {
-                    path: path.clone(),
-                    reason: format!("WAL at {at} is missing"),
-                },
-                _ => WalStoreError::Io {
-                    path: path.clone(),
-                    source,
-                },
-            })?;
-            at = Lsn(at.0 + now.len() as u64);
-            rest = later;
+        let mut filled = 0;
+        while filled < length {
+            filled += self.fill(Lsn(begin.0 + filled as u64), &mut bytes[filled..])?;
         }
         Ok(bytes)
+    }
+
+    /// Between 1 and `length` bytes from `begin` on. It stops at the end of a segment, and before WAL that is missing.
+    pub(crate) fn read_some(&self, begin: Lsn, length: usize) -> Result<Vec<u8>, WalStoreError> {
+        let mut bytes = vec![0; length];
+        let filled = self.fill(begin, &mut bytes)?;
+        bytes.truncate(filled);
+        Ok(bytes)
+    }
+
+    fn fill(&self, at: Lsn, buffer: &mut [u8]) -> Result<usize, WalStoreError> {
+        let place = self.place(at);
+        let length = (place.range.end.0 - at.0).min(buffer.len() as u64);
+        let buffer = &mut buffer[..length as usize];
+        let (filled, why) = match place.open(&self.keys)? {
+            Stored::Plain(file) => {
+                let read = read_up_to(&file, buffer, at.0 - place.range.start.0);
+                (read.map_err(WalStoreError::io(&place.plain))?, "is missing")
+            }
+            Stored::Encrypted(segment) => (segment.read(at, buffer)?, "is missing or fails authentication"),
+            Stored::Missing => (0, "is missing"),
+        };
+        match filled {
+            0 => Err(self.damaged(at, &format!("WAL at {at} {why}"))),
+            _ => Ok(filled),
+        }
     }
 }

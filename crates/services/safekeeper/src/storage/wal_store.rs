@@ -15,6 +15,9 @@
 //!
 //! What is deliberately absent: any opinion on terms, records or commit. The acceptor core decides, this executes.
 
+mod encrypted;
+mod error;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -24,107 +27,25 @@ use std::path::{Path, PathBuf};
 use lakebed_types::Lsn;
 use lakebed_wal::segment::file_name;
 
-use crate::durable_file::{self, DurableFileError, sync_directory};
+use crate::durable_file::{self, sync_directory};
+use crate::encrypted_segment::write::Appender;
+use crate::encrypted_segment::{EXTENSION, Stored};
 use crate::flush_mark;
+use crate::timeline_keys::TimelineKeys;
+pub use error::WalStoreError;
 
 /// Blocks are allocated in steps of this many bytes.
-const ALLOCATION_BYTES: u64 = 1 << 20;
+pub(crate) const ALLOCATION_BYTES: u64 = 1 << 20;
 /// Zeros are written in steps of this many bytes,
-static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+pub(crate) static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 /// as soon as there are fewer than this ahead,
-const ZEROS_AHEAD: u64 = 16 << 10;
+pub(crate) const ZEROS_AHEAD: u64 = 16 << 10;
 /// unless a flush was of more than this: then they would cost more than they save.
 const SMALL_FLUSH: u64 = 16 << 10;
 /// What a page of the kernel's memory has at least; segments begin at one.
-const WRITTEN_AT_ONCE: u64 = 4096;
+pub(crate) const WRITTEN_AT_ONCE: u64 = 4096;
 /// So many pieces are written with one call, far fewer than the kernel takes.
 const MOST_SLICES: usize = 64;
-
-/// Why the WAL store did not do what it was told.
-#[derive(Debug, thiserror::Error)]
-pub enum WalStoreError {
-    /// The operating system refused. The store is stopped; open it again to see what is durable.
-    #[error("{path}: {source}; the timeline stops here and is read again from disk")]
-    Io {
-        /// File or directory.
-        path: PathBuf,
-        /// What the operating system said.
-        source: io::Error,
-    },
-    /// There is no room for what was to be written. Nothing that was flushed suffered. The store is stopped; open it
-    /// again, and append when there is [room](WalStore::make_room).
-    #[error("{path}: out of disk space: {source}")]
-    Full {
-        /// File or directory.
-        path: PathBuf,
-        /// What the operating system said.
-        source: io::Error,
-    },
-    /// An earlier write or fsync failed; retrying it could report data as durable that is lost.
-    #[error("the WAL in {path} is stopped after an earlier failed write or fsync: open it again")]
-    Stopped {
-        /// The timeline's directory.
-        path: PathBuf,
-    },
-    /// Writes must be contiguous.
-    #[error("a write at {begin} does not continue the WAL, which ends at {write}")]
-    NotContiguous {
-        /// Where the write begins.
-        begin: Lsn,
-        /// Where the WAL ends.
-        write: Lsn,
-    },
-    /// A position outside what the store holds.
-    #[error("{lsn} is outside the WAL held here, {start} to {write}")]
-    OutOfRange {
-        /// The position asked for.
-        lsn: Lsn,
-        /// First position held.
-        start: Lsn,
-        /// End of the WAL.
-        write: Lsn,
-    },
-    /// A segment file is missing or has another size than a segment.
-    #[error("{path} is corrupt: {reason}; fetch this WAL again from another safekeeper")]
-    Damaged {
-        /// The segment file.
-        path: PathBuf,
-        /// What was wrong.
-        reason: String,
-    },
-}
-
-impl WalStoreError {
-    fn io(path: &Path) -> impl FnOnce(io::Error) -> WalStoreError {
-        let path = path.to_owned();
-        move |source| WalStoreError::Io { path, source }
-    }
-}
-
-impl WalStoreError {
-    /// Of a write or an allocation. Never of an fsync: what that one failed to write is lost, whatever the reason.
-    fn writing(path: &Path) -> impl FnOnce(io::Error) -> WalStoreError {
-        let path = path.to_owned();
-        move |source| match durable_file::is_full(&source) {
-            true => WalStoreError::Full { path, source },
-            false => WalStoreError::Io { path, source },
-        }
-    }
-}
-
-impl From<DurableFileError> for WalStoreError {
-    fn from(error: DurableFileError) -> Self {
-        match error {
-            DurableFileError::Full { path, source } => WalStoreError::Full { path, source },
-            DurableFileError::Io { path, source } => WalStoreError::Io { path, source },
-            DurableFileError::Damaged { path, reason } => WalStoreError::Damaged { path, reason },
-            DurableFileError::TooLarge { path, bytes } => WalStoreError::Damaged {
-                path,
-                reason: format!("{bytes} bytes are too many"),
-            },
-        }
-    }
-}
 
 /// Path of a segment; its Postgres timeline is always 1 here.
 pub(crate) fn segment_path(directory: &Path, segment_bytes: u64, number: u64) -> PathBuf {
@@ -154,6 +75,9 @@ pub struct WalStore {
     /// No segment whose name sorts before is left, as far as this process knows.
     removed_below: Option<PathBuf>,
     stopped: bool,
+    keys: TimelineKeys,
+    /// The encrypted segment that is being written.
+    appender: Option<Appender>,
 }
 
 impl WalStore {
@@ -181,6 +105,8 @@ impl WalStore {
             marked: None,
             removed_below: None,
             stopped: false,
+            keys: TimelineKeys::default(),
+            appender: None,
         }
     }
 
@@ -194,10 +120,15 @@ impl WalStore {
         assert!(start <= end, "WAL that starts at {start} cannot end at {end}");
         (store.flush, store.write) = (end, end);
         for number in start.segment_number(store.segment_bytes)..end.segment_number(store.segment_bytes) {
-            store.open_existing(number)?;
+            if !matches!(store.place(number).open(&store.keys)?, Stored::Encrypted(_)) {
+                store.open_existing(number)?;
+            }
         }
-        store.discard_beyond(end)?;
-        Ok(store)
+        match store.discard_beyond(end) {
+            // No room to copy an encrypted segment. Its torn tail stays invalid, and the next append makes the copy.
+            Err(WalStoreError::Full { .. }) if !store.stopped => Ok(store),
+            discarded => discarded.map(|()| store),
+        }
     }
 
     /// First position held.
@@ -237,12 +168,17 @@ impl WalStore {
                 write: self.write,
             });
         };
+        let access = self.keys.access()?;
         self.stopped = true; // until it is known that everything went well
-        self.allocate(begin, length)?;
-        if !self.write_with_mark(begin, end, pieces)? {
-            // First the mark, since these bytes cover the one before.
-            self.mark(end, self.flush)?;
-            self.write_pieces(begin, end, pieces)?;
+        if let Some(key) = access.key() {
+            self.append_encrypted(key, begin, pieces)?;
+        } else {
+            self.allocate(begin, length)?;
+            if !self.write_with_mark(begin, end, pieces)? {
+                // First the mark, since these bytes cover the one before.
+                self.mark(end, self.flush)?;
+                self.write_pieces(begin, end, pieces)?;
+            }
         }
         self.write = end;
         self.stopped = false;
@@ -274,22 +210,27 @@ impl WalStore {
         sync_directory(&self.directory)?;
         self.dirty
             .retain(|number, _| segment_path(&self.directory, self.segment_bytes, *number) >= keep);
+        self.appender.take_if(|appender| appender.range().end <= lsn);
         self.removed_below = Some(keep);
         self.stopped = false;
         Ok(())
     }
 
-    /// Segment files that a caller is interested in, in no order.
+    /// Segment files that a caller is interested in, in no order. It is asked about their plaintext names.
     fn segments(&self, wanted: impl Fn(&PathBuf) -> bool) -> Result<Vec<PathBuf>, WalStoreError> {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.directory).map_err(WalStoreError::io(&self.directory))? {
             let path = entry.map_err(WalStoreError::io(&self.directory))?.path();
-            let name = path
+            let plain = match path.extension() == Some(EXTENSION.as_ref()) {
+                true => path.with_extension(""),
+                false => path.clone(),
+            };
+            let name = plain
                 .file_name()
                 .and_then(|name| name.to_str())
                 .unwrap_or_default();
             let is_segment = name.len() == 24 && name.bytes().all(|b| b.is_ascii_hexdigit());
-            if is_segment && wanted(&path) {
+            if is_segment && wanted(&plain) {
                 found.push(path);
             }
         }
@@ -311,6 +252,7 @@ impl WalStore {
     pub(crate) fn close_files(&mut self) {
         if self.write == self.flush {
             self.dirty.clear();
+            self.appender = None;
         }
     }
 
@@ -324,6 +266,7 @@ impl WalStore {
             self.mark(self.write, self.flush)?;
         }
         self.zero_ahead()?;
+        self.after_encrypted_flush(follows)?;
         self.stopped = false;
         Ok(())
     }
@@ -540,7 +483,10 @@ impl WalStore {
         let written = file.write_all_at(&[1; 1 << 16], 0);
         fs::remove_file(&beside).map_err(WalStoreError::io(&beside))?;
         written.map_err(WalStoreError::writing(&beside))?;
-        let allocated = self.allocate(self.write, ALLOCATION_BYTES);
+        let allocated = match self.keys.access()?.key() {
+            Some(key) => self.appender(key, self.write)?.allocate(ALLOCATION_BYTES),
+            None => self.allocate(self.write, ALLOCATION_BYTES),
+        };
         if let Err(WalStoreError::Full { .. }) = &allocated {
             // Some file systems leave the file what it got before there was no more, and others may need that.
             self.discard_beyond(self.write)?;
@@ -586,6 +532,7 @@ impl WalStore {
             file.sync_data()
                 .map_err(|error| WalStoreError::io(&self.segment_path(*number))(error))?;
         }
+        self.appender.as_ref().map(Appender::sync).transpose()?;
         // The segment that is being written stays open; it is asked for again at once.
         let current = self.write.segment_number(self.segment_bytes);
         self.dirty.retain(|number, _| *number == current);
@@ -596,7 +543,7 @@ impl WalStore {
     /// between leaves no gap.
     fn discard_beyond(&mut self, lsn: Lsn) -> Result<(), WalStoreError> {
         self.dirty.clear();
-        self.marked = None;
+        (self.marked, self.appender) = (None, None);
         let keep = lsn.segment_number(self.segment_bytes);
         let mut later = self.segments(|path| *path > self.segment_path(keep))?;
         later.sort();
@@ -604,7 +551,11 @@ impl WalStore {
             fs::remove_file(path).map_err(WalStoreError::io(path))?;
         }
         (self.allocated, self.zeroed) = (lsn, lsn);
-        let path = self.segment_path(keep);
+        let place = self.place(keep);
+        if place.encrypted.exists() {
+            return self.discard_encrypted(&place, lsn);
+        }
+        let path = place.plain;
         let offset = lsn.segment_offset(self.segment_bytes);
         if (offset == 0 || lsn == self.start) && !path.exists() {
             // The next append makes it. Here there may be no room, and nothing to lose.

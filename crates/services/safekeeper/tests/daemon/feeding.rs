@@ -70,7 +70,7 @@ impl Feed {
     }
 
     /// The next batch's entries, whatever they are; they lie in order behind the batch before.
-    async fn batch(&mut self) -> Result<Bytes, Status> {
+    pub async fn batch(&mut self) -> Result<Bytes, Status> {
         let batch = soon("a batch", self.batches.message()).await?;
         let batch = batch.expect("a batch or a status");
         let mut last = self.at;

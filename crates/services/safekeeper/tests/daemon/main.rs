@@ -5,6 +5,7 @@ mod backup;
 mod batches;
 mod driver;
 mod durability;
+mod encryption;
 mod failing_disk;
 mod feeding;
 mod fencing;

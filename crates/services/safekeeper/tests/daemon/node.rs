@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lakebed_blobstore::BlobStore;
+use lakebed_crypto::Keyring;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{connect, convert, v1};
 use lakebed_safekeeper::{Safekeeper, SafekeeperConfig};
@@ -58,6 +59,8 @@ pub struct Nodes {
     /// The table `backup` of their configuration.
     backup: Option<serde_json::Value>,
     pub addresses: Addresses,
+    /// Shared by all of them.
+    pub keyring: Keyring,
     running: BTreeMap<u64, Running>,
 }
 
@@ -87,6 +90,7 @@ impl Nodes {
             home,
             backup,
             addresses: Addresses::default(),
+            keyring: Keyring::default(),
             running: BTreeMap::new(),
         };
         let members: Vec<u64> = (1..=count).collect();
@@ -150,7 +154,9 @@ impl Nodes {
             config["backup"] = backup;
         }
         let config: SafekeeperConfig = serde_json::from_value(config).unwrap();
-        let safekeeper = Safekeeper::open(config).await.unwrap();
+        let safekeeper = Safekeeper::open_with_keyring(config, self.keyring.clone())
+            .await
+            .unwrap();
         let shutdown = CancellationToken::new();
         let (ready, address) = oneshot::channel::<SocketAddr>();
         let served = tokio::spawn(safekeeper.clone().serve(shutdown.clone(), ready));
@@ -193,6 +199,15 @@ impl Nodes {
     /// What a node reports to the controller.
     pub fn load(&self, id: u64) -> (u64, u64) {
         self.running[&id].safekeeper.load()
+    }
+
+    pub fn plaintext_remaining(&self, id: u64) -> u64 {
+        self.running[&id].safekeeper.plaintext_remaining(TENANT)
+    }
+
+    /// Why a node's health check fails.
+    pub fn health_problem(&self, id: u64) -> Option<String> {
+        self.running[&id].safekeeper.stopped()
     }
 
     /// Ends a node; its directory is free when this returns.
