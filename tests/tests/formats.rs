@@ -317,6 +317,18 @@ fn controller_endpoints_4() {
 }
 
 #[test]
+fn controller_encryption_4() {
+    let stored = read("controller-encryption-4.json");
+    let encryption: lakebed_placement::encryption::Encryption = serde_json::from_slice(&stored).unwrap();
+    assert_eq!(serde_json::to_vec(&encryption).unwrap(), stored);
+    let lines = String::from_utf8(read("controller-encryption-4.jsonl")).unwrap();
+    assert_eq!(lines.lines().count(), 6);
+    for line in lines.lines().map(str::as_bytes) {
+        assert_eq!(Stamped::decode(line).unwrap().encode().unwrap(), line);
+    }
+}
+
+#[test]
 fn up_directory_2() {
     let layout = lakebed_agent::layout::read(&path("up-directory-2")).unwrap();
     assert_eq!(layout.controllers().len(), 3);

@@ -131,6 +131,7 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
         Command::Psql(args) => client::endpoint::psql(args).await,
         Command::Tenant(args) => client::tenant::run(args.command, cli.json).await,
         Command::Branch(args) => client::branch::run(args.command, cli.json).await,
+        Command::Key(args) => client::encryption::run(args.command, cli.json).await,
         Command::Restore(args) => client::restore::run(args, cli.json).await,
         Command::Config(args) => client::config::run(args.command, cli.json).await,
         Command::Explain(args) => client::explain::run(args.command, cli.json).await,

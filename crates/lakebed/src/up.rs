@@ -26,6 +26,8 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         local_cache,
         shim,
     } = args.server;
+    let key = args.encryption_key.as_deref();
+    crate::client::encryption::check(key)?;
     let for_initdb = pg_bin.clone().unwrap_or_else(installed::default);
     initdb::check_programs(&for_initdb)?;
     if let Some(shim) = &shim {
@@ -113,7 +115,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         let step = directory
             .fresh
             .then(|| Step::begin("creating branch main with initdb"));
-        tenant::ensure(&directory, &for_initdb, owner).await?;
+        tenant::ensure_with_key(&directory, &for_initdb, owner, key).await?;
         drop(step);
         // It may be deleted once another branch was detached from it.
         if !tenant::has_first_branch(&layout.controller()).await? {

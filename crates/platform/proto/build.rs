@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "safekeeper",
         "pageserver",
         "endpoint",
+        "keys",
         "controller",
         "raft",
         "supervisor",

@@ -16,6 +16,7 @@ mod disaster;
 mod disk_faults;
 mod dormant;
 mod durability;
+mod encryption;
 mod endpoint_campaign;
 mod endpoints;
 mod explain;

@@ -23,7 +23,7 @@ pub struct Up {
     pub connection: String,
 }
 
-fn up_command(directory: &Path, port: u16) -> Command {
+pub fn up_command(directory: &Path, port: u16) -> Command {
     up_command_with(&Installation::default_15(), directory, port)
 }
 
@@ -50,7 +50,7 @@ impl Up {
         Up::run(up_command_with(postgres, directory, port), directory)
     }
 
-    fn run(mut command: Command, directory: &Path) -> Up {
+    pub fn run(mut command: Command, directory: &Path) -> Up {
         let log = directory.with_extension("err");
         command
             .stdout(Stdio::piped())

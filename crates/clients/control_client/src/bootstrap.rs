@@ -114,12 +114,28 @@ pub async fn create_tenant_until<S: ImportSource>(
     patience: Duration,
     cancel: &CancellationToken,
 ) -> Result<Bootstrapped, BootstrapError> {
+    create_tenant_with_key(controller, tenant, None, source, patience, cancel).await
+}
+
+/// As [`create_tenant_until`]. With the URI of a customer's `key`, the tenant is encrypted from its first byte.
+///
+/// # Errors
+/// See [`BootstrapError`]. It may be called again after any of them.
+pub async fn create_tenant_with_key<S: ImportSource>(
+    controller: &str,
+    tenant: &NewTenant,
+    key: Option<&str>,
+    source: &S,
+    patience: Duration,
+    cancel: &CancellationToken,
+) -> Result<Bootstrapped, BootstrapError> {
     let client = connect(controller)
         .await
         .map_err(|error| BootstrapError::connect(controller, &error))?;
     let run = Run {
         client,
         tenant,
+        key,
         source,
         patience,
     };
@@ -129,6 +145,7 @@ pub async fn create_tenant_until<S: ImportSource>(
 struct Run<'a, S> {
     client: Client,
     tenant: &'a NewTenant,
+    key: Option<&'a str>,
     source: &'a S,
     patience: Duration,
 }
@@ -270,6 +287,14 @@ impl<S: ImportSource> Run<'_, S> {
             };
             let id = TenantId::from_slice(&tenant.tenant)
                 .map_err(|error| BootstrapError::Answer(error.to_string()))?;
+            // An older controller ignores the key.
+            if self.key.is_some()
+                && tenant.encryption.is_none()
+                && tenant.state() != v1::TenantState::Deleting
+            {
+                let reason = "it does not support encryption; upgrade the controllers";
+                return Err(BootstrapError::Answer(reason.to_owned()));
+            }
             match (tenant.state(), branch.state()) {
                 (v1::TenantState::Active, _) => {
                     return Ok(Begun::Ready(Bootstrapped {
@@ -313,6 +338,7 @@ impl<S: ImportSource> Run<'_, S> {
             shards: self.tenant.shards,
             safekeepers: self.tenant.safekeepers,
             retention: self.tenant.retention.map(retention_to_wire),
+            encryption_key: self.key.unwrap_or_default().to_owned(),
         };
         Ok(self.client.create_tenant(request).await?.into_inner())
     }

@@ -4,10 +4,12 @@
 //! * [`catalogue`]: relation sizes, auxiliary files and other metadata, from shard 0.
 //! * [`configuration`]: a branch's Postgres settings, read and changed without a compute.
 //! * [`history_lease`]: keeps the LSN of the reads from being garbage-collected.
+//! * [`key_watch`]: notices that the tenant's encryption key is revoked.
 #![forbid(unsafe_code)]
 
 pub mod catalogue;
 pub mod configuration;
 pub mod history_lease;
+pub mod key_watch;
 mod owner;
 pub mod pages;

@@ -7,6 +7,7 @@
 mod branches;
 mod cluster;
 mod deletion;
+mod encryption;
 mod endpoints;
 mod history;
 mod leases;
@@ -373,6 +374,7 @@ impl State {
             purge_unix_micros: None,
             pinned: false,
             secondaries: None,
+            encryption: None,
         };
         self.tenants.insert(id, tenant);
         Ok(Outcome::Applied)

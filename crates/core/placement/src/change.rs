@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Member;
 use crate::command::Command;
+use crate::encryption::EncryptionChange;
 use crate::endpoint::EndpointChange;
 use crate::name::Name;
 use crate::state::{Evacuation, RequestTag};
@@ -138,6 +139,8 @@ pub enum Change {
     },
     /// Changes endpoints.
     Endpoint(EndpointChange),
+    /// Changes the encryption of a tenant.
+    Encryption(EncryptionChange),
     /// Resets a branch to a position of another.
     ResetBranch {
         /// A [`Command::RestoreBranch`].

@@ -12,6 +12,7 @@
 //!   nothing. Nothing here panics on a command, however odd.
 //! * [`choose`]: placement policy, run once by the member that proposes; its result is validated by `apply`.
 //! * [`branch_point`]: which timeline holds a position, and how far a quorum has committed.
+//! * [`encryption`]: a tenant's wrapped key.
 //! * [`endpoint`]: the names under which clients reach branches.
 //! * [`retention`]: how long history is kept.
 //! * [`plan`](mod@plan): what has to be called so that the nodes become what the state says.
@@ -27,6 +28,7 @@ pub mod change;
 pub mod choose;
 pub mod cluster;
 pub mod command;
+pub mod encryption;
 pub mod endpoint;
 mod fleet;
 pub mod liveness;

@@ -250,6 +250,15 @@ pub enum Rejection {
     /// The options of an endpoint were changed by another request.
     #[error("endpoint '{0}' was changed by another request; try again")]
     EndpointChanged(EndpointName),
+    /// A tenant would get a second key.
+    #[error("tenant '{0}' is already encrypted under another key; `lakebed tenant rotate-key` changes it")]
+    Encrypted(Name),
+    /// A tenant has no key.
+    #[error("tenant '{0}' is not encrypted; `lakebed tenant encrypt` encrypts it")]
+    NotEncrypted(Name),
+    /// Two rotations overlapped.
+    #[error("the key was rotated by another request; try again")]
+    KeyChanged,
     /// A value outside its range.
     #[error("{0}")]
     Invalid(&'static str),
@@ -299,6 +308,9 @@ impl Rejection {
             NoNode { .. }
             | Draining(_)
             | EndpointChanged(_)
+            | Encrypted(_)
+            | NotEncrypted(_)
+            | KeyChanged
             | UpgradeIncomplete
             | DrainingPageserver(_)
             | TenantProtected(_)

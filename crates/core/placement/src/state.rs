@@ -12,6 +12,7 @@ use lakebed_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
+use crate::encryption::Encryption;
 use crate::endpoint::{Endpoint, EndpointName};
 use crate::name::Name;
 use crate::retention::{Horizon, Retention};
@@ -132,6 +133,9 @@ pub struct Tenant {
     /// The pageservers that keep the hot layers of its shards. None: the tenant wants no secondaries.
     #[serde(default, skip_serializing_if = "is_default")]
     pub secondaries: Option<BTreeMap<ShardIndex, NodeId>>,
+    /// None: its data is stored as plaintext.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub encryption: Option<Encryption>,
 }
 
 /// Life of a tenant, in order.
@@ -539,6 +543,7 @@ impl State {
                     .filter_map(|id| Some((id, tenant.timelines.get(&id)?.clone())))
                     .collect(),
                 secondaries: None,
+                encryption: None,
                 ..*tenant
             }
         };

@@ -14,7 +14,9 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ("Getting started", &["up", "psql", "status"]),
     (
         "Databases",
-        &["branch", "endpoint", "compute", "restore", "config", "tenant"],
+        &[
+            "branch", "endpoint", "compute", "restore", "config", "tenant", "key",
+        ],
     ),
     (
         "Services",

@@ -9,6 +9,7 @@ mod config;
 mod endpoint;
 mod explain;
 mod help;
+mod key;
 mod parse;
 mod safekeeper;
 mod storage;
@@ -31,6 +32,7 @@ pub use self::config::*;
 pub use self::endpoint::*;
 pub use self::explain::*;
 pub use self::help::{command, examples, print_completions, write_man_pages};
+pub use self::key::*;
 pub use self::parse::{Given, parse};
 pub use self::safekeeper::*;
 pub use self::storage::*;
@@ -121,6 +123,8 @@ pub enum Command {
     Tenant(TenantArgs),
     /// Create, list, reset, compare and delete branches.
     Branch(BranchArgs),
+    /// Make an encryption key file, or show the state of the tenants' keys.
+    Key(KeyArgs),
     /// Restore a branch to an earlier time or LSN.
     ///
     /// The branch keeps its name. Its previous state is preserved as another branch.

@@ -45,6 +45,9 @@ pub enum TenantCommand {
         /// limit.
         #[arg(long, value_name = "SIZE")]
         window_bytes: Option<Bound<Bytes>>,
+        /// Encrypt its data under this key: file:///PATH, vault://MOUNT/KEY or aws-kms://KEY.
+        #[arg(long, value_name = "URI")]
+        encryption_key: Option<String>,
         #[command(flatten)]
         programs: ProgramArgs,
         #[command(flatten)]
@@ -81,6 +84,44 @@ pub enum TenantCommand {
         /// failover.
         #[arg(long, group = "setting", value_name = "on|off", value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
         secondaries: Option<bool>,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Encrypt a tenant's WAL and pages while it is in use.
+    ///
+    /// New data is encrypted at once, and existing data is rewritten in the background. This cannot be undone, and
+    /// the data is lost if the key is.
+    #[command(after_help = examples(&[
+        "tenant encrypt acme --encryption-key vault://transit/acme",
+    ]))]
+    Encrypt {
+        /// Name of the tenant.
+        name: String,
+        /// The key: file:///PATH, vault://MOUNT/KEY or aws-kms://KEY.
+        #[arg(long, value_name = "URI")]
+        encryption_key: String,
+        /// Return without waiting until no plaintext is left; `lakebed key status` shows the progress.
+        #[arg(long)]
+        no_wait: bool,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Change the key of an encrypted tenant, without rewriting its data.
+    ///
+    /// Both keys must be usable until the rotation is complete.
+    #[command(after_help = examples(&[
+        "tenant rotate-key acme",
+        "tenant rotate-key acme --encryption-key file:///etc/lakebed/keys/acme-2.key",
+    ]))]
+    RotateKey {
+        /// Name of the tenant.
+        name: String,
+        /// The new key. Default: the newest version of the present key in Vault or AWS KMS.
+        #[arg(long, value_name = "URI")]
+        encryption_key: Option<String>,
+        /// Return without waiting for the nodes; `lakebed key status` shows the progress.
+        #[arg(long)]
+        no_wait: bool,
         #[command(flatten)]
         client: ClientArgs,
     },

@@ -29,6 +29,11 @@ pub struct UpArgs {
     /// Number of shards, 1 to 16, each with its own pageserver. Fixed at the first start.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=16), value_name = "N")]
     pub shards: u8,
+    /// Encrypt the default tenant under this key: file:///PATH, vault://MOUNT/KEY or aws-kms://KEY.
+    ///
+    /// Later starts do not need it. Existing data is encrypted in the background.
+    #[arg(long, value_name = "URI")]
+    pub encryption_key: Option<String>,
     #[command(flatten)]
     pub server: ServerArgs,
     #[arg(skip)]

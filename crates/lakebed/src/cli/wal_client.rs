@@ -42,6 +42,9 @@ pub struct WalClientArgs {
     /// Number of safekeepers for a new tenant; 0 uses the controller's default.
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub safekeepers: u32,
+    /// Encrypt a new tenant under this key: file:///PATH, vault://MOUNT/KEY or aws-kms://KEY.
+    #[arg(long, value_name = "URI")]
+    pub encryption_key: Option<String>,
     /// Address of the admin HTTP service; port 0 picks a free port.
     #[arg(long, default_value = "127.0.0.1:0", value_name = "ADDRESS")]
     pub admin_listen: SocketAddr,

@@ -9,7 +9,7 @@ use clap::Args;
 use indicatif::{HumanBytes, ProgressBar};
 use lakebed_agent::tenant::PATIENCE;
 use lakebed_control_client::bootstrap::{
-    Bootstrapped, DataDirectory, ImportNote, NewTenant, create_tenant_until,
+    Bootstrapped, DataDirectory, ImportNote, NewTenant, create_tenant_with_key,
 };
 
 use crate::roles::shutdown_on_signals;
@@ -34,13 +34,14 @@ pub struct ImportArgs {
 pub async fn run(
     controller: &str,
     tenant: &NewTenant,
+    key: Option<&str>,
     from: &Path,
     args: &ImportArgs,
 ) -> anyhow::Result<(Bootstrapped, Vec<ImportNote>)> {
     let source = DataDirectory::open(from, args.source_config.as_deref())?;
     let made = tokio::select! {
         biased;
-        made = create(controller, tenant, &source) => made?,
+        made = create(controller, tenant, key, &source) => made?,
         never = show_progress(&source) => match never {},
     };
     if made.existed {
@@ -61,9 +62,10 @@ pub async fn run(
 pub async fn create(
     controller: &str,
     tenant: &NewTenant,
+    key: Option<&str>,
     source: &DataDirectory,
 ) -> anyhow::Result<Bootstrapped> {
-    Ok(create_tenant_until(controller, tenant, source, PATIENCE, &shutdown_on_signals()?).await?)
+    Ok(create_tenant_with_key(controller, tenant, key, source, PATIENCE, &shutdown_on_signals()?).await?)
 }
 
 async fn show_progress(source: &DataDirectory) -> Infallible {

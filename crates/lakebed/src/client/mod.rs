@@ -5,6 +5,7 @@ pub mod compute;
 pub mod config;
 pub mod deletion;
 pub mod diff;
+pub mod encryption;
 pub mod endpoint;
 pub mod explain;
 pub mod import;

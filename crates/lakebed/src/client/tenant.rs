@@ -13,7 +13,7 @@ use lakebed_types::TenantId;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
-use super::{controller, deletion, import, table, told};
+use super::{controller, deletion, encryption, import, table, told};
 use crate::cli::{ProgramArgs, TenantCommand};
 
 /// Pause between two looks at something that goes on.
@@ -33,9 +33,12 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
             import,
             window,
             window_bytes,
+            encryption_key,
             programs: ProgramArgs { pg_bin, run_as },
             client,
         } => {
+            let key = encryption_key.as_deref();
+            encryption::check(key)?;
             let (address, _) = controller(&client).await?;
             // The controller's default is three, which a smaller local tier can never meet.
             let safekeepers = match super::local_safekeepers(&client)? {
@@ -50,7 +53,7 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
                 retention: Some(retention(Retention::USUAL, window, window_bytes)),
             };
             let (made, changes) = match from {
-                Some(from) => import::run(&address, &tenant, &from, &import).await?,
+                Some(from) => import::run(&address, &tenant, key, &from, &import).await?,
                 None => {
                     let home = std::env::temp_dir().join(format!("lakebed-initdb-{}", std::process::id()));
                     let initial = Initial::make(
@@ -59,7 +62,7 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
                         owner_of(&run_as)?,
                     )?;
                     let source = DataDirectory::open(&initial.data(), None)?;
-                    (import::create(&address, &tenant, &source).await?, Vec::new())
+                    (import::create(&address, &tenant, key, &source).await?, Vec::new())
                 }
             };
             if made.existed {
@@ -121,6 +124,18 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
             }
             show(&[info], as_json);
         }
+        TenantCommand::Encrypt {
+            name,
+            encryption_key,
+            no_wait,
+            client,
+        } => encryption::encrypt(&client, (name, encryption_key), no_wait, as_json).await?,
+        TenantCommand::RotateKey {
+            name,
+            encryption_key,
+            no_wait,
+            client,
+        } => encryption::rotate(&client, (name, encryption_key), no_wait, as_json).await?,
         TenantCommand::Split {
             name,
             shards,
@@ -307,6 +322,7 @@ pub fn json_of(tenant: &v1::TenantInfo) -> Value {
         "tenant": TenantId::from_slice(&tenant.tenant).ok(),
         "state": deletion::state(tenant.state().as_str_name(), tenant.purge_unix_micros),
         "protected": tenant.protected,
+        "encryption": tenant.encryption.as_ref().map(encryption::json_of),
         "restorable_until": deletion::until(tenant.purge_unix_micros),
         "secondaries": tenant.secondaries.then(|| tenant.shards.iter().map(|shard| Some(shard.secondary).filter(|node| *node != 0)).collect::<Vec<_>>()),
         "attached": tenant.shards.iter().map(|shard| shard.attached).collect::<Vec<_>>(),
@@ -332,7 +348,7 @@ fn show(tenants: &[v1::TenantInfo], as_json: bool) {
         return;
     }
     let mut out = table(&["NAME", "ID", "STATE", "SHARDS", "WINDOW", "IMAGES AFTER"]);
-    for row in &rows {
+    for (row, tenant) in rows.iter().zip(tenants) {
         let text = |column: &str| {
             row[column]
                 .as_str()
@@ -344,6 +360,9 @@ fn show(tenants: &[v1::TenantInfo], as_json: bool) {
         }
         if row["protected"] == true {
             columns[2] += ", protected";
+        }
+        if let Some(found) = &tenant.encryption {
+            columns[2] += &format!(", {}", encryption::summary(found));
         }
         if let Some(until) = row["restorable_until"].as_str() {
             columns[2] += &format!(", restorable until {until}");

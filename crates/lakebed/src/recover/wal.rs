@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::{StreamExt, TryStreamExt, stream};
 use lakebed_blobstore::{BlobStore, paths};
+use lakebed_keys::BucketKeys;
 use lakebed_placement::{NodeRole, State};
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
@@ -67,10 +68,11 @@ pub async fn restore(store: &BlobStore, backup: &State, survey: &Survey) -> anyh
         }
     }
     store.delete_all(survey.rewound.clone()).await?;
+    let keys = &BucketKeys::of_state(state);
     let copies = survey.restored.iter().flat_map(|(name, end)| {
         let members = &state.tenants[&name.0].timelines[&name.1].safekeepers.current;
         members.iter().map(move |node| async move {
-            let created = timeout(NODE_TIMEOUT, create(state, *name, end, *node))
+            let created = timeout(NODE_TIMEOUT, create(state, keys, *name, end, *node))
                 .await
                 .context("no answer")
                 .flatten();
@@ -110,7 +112,13 @@ async fn release(address: &str, is_restored: impl Fn(TenantId) -> bool) -> anyho
     Ok(())
 }
 
-async fn create(state: &State, (tenant, timeline): Name, end: &End, node: NodeId) -> anyhow::Result<()> {
+async fn create(
+    state: &State,
+    keys: &BucketKeys,
+    (tenant, timeline): Name,
+    end: &End,
+    node: NodeId,
+) -> anyhow::Result<()> {
     let (cluster, known) = (
         state.tenants[&tenant]
             .cluster
@@ -135,7 +143,9 @@ async fn create(state: &State, (tenant, timeline): Name, end: &End, node: NodeId
         history: end.history.clone(),
         learner: false,
     };
-    let channel = connect(state.address(node).context("it has no address")?).await?;
+    let address = state.address(node).context("it has no address")?;
+    keys.deliver(address, tenant).await?;
+    let channel = connect(address).await?;
     let status = SafekeeperClient::new(channel)
         .create_timeline(request)
         .await

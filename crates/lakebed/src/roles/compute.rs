@@ -6,6 +6,7 @@ use anyhow::{Context, anyhow, bail};
 use lakebed_admin::Health;
 use lakebed_admin::telemetry;
 use lakebed_compute::control_plane::{Follower, Named};
+use lakebed_compute::key_watch::{KeyRevoked, KeyWatch};
 use lakebed_compute::{ComputeConfig, Ended, Sidecar, Unanswered};
 use lakebed_fs::owner::owner_of;
 use lakebed_fs::permissions;
@@ -34,6 +35,28 @@ fn prepare_directory(config: &ComputeConfig) -> anyhow::Result<()> {
         permissions::make_private(&log);
     }
     Ok(())
+}
+
+/// Fails a start as soon as the key is found revoked, and gives that as the reason of any other failure.
+pub(super) async fn unless_revoked<T>(
+    key: &KeyWatch,
+    start: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let revoked = async {
+        match key.check().await {
+            Ok(()) => key.revoked().await,
+            Err(revoked) => revoked,
+        }
+    };
+    let error = tokio::select! {
+        started = start => match started {
+            Ok(started) => return Ok(started),
+            Err(error) => error,
+        },
+        revoked = revoked => return Err(revoked.into()),
+    };
+    key.check().await?;
+    Err(error)
 }
 
 /// Runs until a signal, or until the compute ends by itself.
@@ -69,6 +92,7 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
     }
     let (follower, placement, members) = Follower::new(named.clone(), &branch);
     let meant = branch.clone();
+    let key = KeyWatch::new(&branch, &placement);
     let (admin, if_unused) = (config.admin_listen, config.if_unused);
     // What starting again cures, which takes the branch from nobody if that looks first.
     let cured = move |error: anyhow::Error| match if_unused {
@@ -78,8 +102,12 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
     let still_named = async { named.still_is(&meant).await.map_err(cured) };
     let followed = tokio::spawn(follower.run(shutdown.clone()));
     let address = format!("{}:{}", config.pg_listen, config.pg_port);
+    let start = Sidecar::start(config, branch, (placement, members), still_named);
     let sidecar = tokio::select! {
-        sidecar = Sidecar::start(config, branch, (placement, members), still_named) => sidecar?,
+        sidecar = unless_revoked(&key, start) => match sidecar {
+            Err(error) if error.is::<KeyRevoked>() => return Err(cured(error)),
+            sidecar => sidecar?,
+        },
         () = shutdown.cancelled() => return Ok(()),
     };
     let inspect = sidecar.inspect();
@@ -120,8 +148,14 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
             named.name
         )));
     }
+    // A revocation may first show as a failed read or commit.
+    let ended = match ended {
+        Ended::Stopped | Ended::Fenced(_) | Ended::Revoked(_) => ended,
+        ended => key.check().await.map_or_else(Ended::Revoked, |()| ended),
+    };
     let error = match ended {
         Ended::Stopped => return Ok(()),
+        Ended::Revoked(revoked) => anyhow!("Postgres was stopped: {revoked}"),
         Ended::Fenced(term) => bail!("fenced: another compute took over this branch in term {term}"),
         Ended::Postgres(status) if status.ends_with("status: 0") => {
             let error = anyhow!(

@@ -3,12 +3,14 @@
 use anyhow::{Context, anyhow, bail};
 use lakebed_admin::Health;
 use lakebed_compute::control_plane::Named;
+use lakebed_compute::key_watch::{KeyRevoked, KeyWatch};
 use lakebed_compute::replica::{Position, Replica, Target};
 use lakebed_compute::{ComputeConfig, Ended};
 use lakebed_pghost::installed;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
+use super::compute::unless_revoked;
 use super::{say_ready_with, serve_admin};
 
 /// Context of an error that a new start cures. A replica fences nothing, so a supervisor may always restart it.
@@ -43,6 +45,10 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let (admin, name) = (config.admin_listen, named.name.clone());
     let address = format!("{}:{}", config.pg_listen, config.pg_port);
+    let key = async { anyhow::Ok(KeyWatch::of(&named.first_answer_as(true).await?.0)) };
+    let Some(key) = shutdown.run_until_cancelled(key).await.transpose()? else {
+        return Ok(());
+    };
     let start = async {
         let position = Position::find(named, target).await?;
         if !pg_bin_given && let Some(found) = installed::of_version(position.branch.version) {
@@ -50,8 +56,10 @@ pub async fn run(
         }
         Replica::start(config, position).await
     };
-    let Some(replica) = shutdown.run_until_cancelled(start).await.transpose()? else {
-        return Ok(());
+    let replica = match shutdown.run_until_cancelled(unless_revoked(&key, start)).await {
+        None => return Ok(()),
+        Some(Err(error)) if error.is::<KeyRevoked>() => return Err(error.context(RestartReplica)),
+        Some(replica) => replica?,
     };
     let status = replica.status();
     let notices = status.notices();
@@ -63,6 +71,10 @@ pub async fn run(
     say_ready_with(address, admin, &notices);
     let ended = replica.run(shutdown).await;
     serving.cancel();
+    let ended = match ended {
+        Ended::Stopped | Ended::Revoked(_) => ended,
+        ended => key.check().await.map_or_else(Ended::Revoked, |()| ended),
+    };
     let error = match ended {
         Ended::Stopped => return Ok(()),
         Ended::Postgres(status) => {

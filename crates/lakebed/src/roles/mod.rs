@@ -7,6 +7,7 @@ pub mod compute_config;
 pub mod compute_replica;
 pub mod controller;
 pub mod gateway;
+mod keys;
 mod page_images;
 pub mod pageserver;
 pub mod safekeeper;

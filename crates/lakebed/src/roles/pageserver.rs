@@ -10,11 +10,13 @@ use lakebed_admin::{Health, StatusSource, telemetry};
 use lakebed_blobstore::BlobStore;
 use lakebed_control_client::registration::{Registration, Report, fresh_incarnation, keep_reporting};
 use lakebed_fs::permissions::make_private;
+use lakebed_keys::{NodeKeys, Providers};
 use lakebed_pageserver::config::PageserverConfig;
 use lakebed_pageserver::daemon::{HotQuery, Managers, Pageserver, hot_json, layers_json, status_json};
 use lakebed_proto::v1;
 use prometheus_client::registry::Registry;
 
+use super::keys::OfPageserver;
 use super::{read_config, say_ready, serve_admin, shutdown_on_signals};
 use crate::cli::RoleArgs;
 
@@ -30,12 +32,21 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
     let (node_id, admin) = (config.node_id, config.admin_listen);
     let mut registry = Registry::default();
     let store = BlobStore::open(&config.store)?;
+    let keys = NodeKeys::open(&config.data_dir, Providers::from_environment()).await?;
     let (server, probed) = tokio::join!(
-        Pageserver::start(config.clone(), managers, &mut registry, shutdown.clone()),
+        Pageserver::start_with_keyring(
+            config.clone(),
+            managers,
+            keys.keyring(),
+            &mut registry,
+            shutdown.clone()
+        ),
         store.probe_at_startup()
     );
     let server = server?;
     probed?;
+    keys.serve(OfPageserver(server.node()));
+    let key_routes = keys.routes();
     make_private(&config.data_dir);
     if let Some(objects) = store.local_directory() {
         make_private(objects);
@@ -60,7 +71,7 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
             let reason = timeline.stopped()?;
             Some(format!("timeline {}: {reason}", timeline.identity.timeline))
         });
-        Health::from(stopped.or_else(&node_problem))
+        Health::from(stopped.or_else(&node_problem).or_else(|| keys.problem()))
     };
     let admin = serve_admin(
         admin,
@@ -87,7 +98,7 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
         }
     };
     let address = server.address()?;
-    let mut serving = tokio::spawn(server.serve());
+    let mut serving = tokio::spawn(server.serve_with(key_routes));
     say_ready(address, admin);
     if node.controllers.is_empty() {
         tracing::warn!(

@@ -10,12 +10,14 @@ use lakebed_admin::{Health, StatusSource, telemetry};
 use lakebed_blobstore::{BlobStore, paths};
 use lakebed_control_client::registration::{Registration, Report, keep_negotiating, stored_incarnation};
 use lakebed_fs::permissions::make_private;
+use lakebed_keys::{NodeKeys, Providers};
 use lakebed_proto::v1;
 use lakebed_safekeeper::{Safekeeper, SafekeeperConfig};
 use lakebed_transport::version::OLDEST_PROTOCOL;
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 
+use super::keys::OfSafekeeper;
 use super::{any_local_port, read_config, say_ready, scrub, serve_admin, shutdown_on_signals};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,7 +29,9 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
     let constant = node.report(config.backup.as_ref().map(|backup| backup.store.as_str()))?;
     telemetry::init(node.log_format, "info")?;
     let shutdown = shutdown_on_signals()?;
-    let safekeeper = Safekeeper::open(config.clone()).await?;
+    let keys = NodeKeys::open(&config.data_dir, Providers::from_environment()).await?;
+    let safekeeper = Safekeeper::open_with_keyring(config.clone(), keys.keyring()).await?;
+    keys.serve(OfSafekeeper(safekeeper.clone()));
     make_private(&config.data_dir);
     let incarnation = stored_incarnation(&config.data_dir.join("incarnation"))
         .context("cannot access the `incarnation` file in the data directory")?;
@@ -56,7 +60,15 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
         move || store.as_ref().and_then(BlobStore::problem)
     };
     let (health, status, unusable_store) = (safekeeper.clone(), safekeeper.clone(), store_problem.clone());
-    let health = move || Health::from(health.stopped().or_else(&unusable_store));
+    let key_routes = keys.routes();
+    let health = move || {
+        Health::from(
+            health
+                .stopped()
+                .or_else(&unusable_store)
+                .or_else(|| keys.problem()),
+        )
+    };
     // Commits need neither object storage nor the other timelines, so a safekeeper is ready once it listens.
     let is_listening = Arc::new(AtomicBool::new(false));
     let readiness = {
@@ -87,7 +99,7 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
     }
     let negotiating = safekeeper.clone();
     let on_protocol = move |version| negotiating.set_tier_protocol(version);
-    let mut serving = tokio::spawn(safekeeper.serve(shutdown.clone(), ready));
+    let mut serving = tokio::spawn(safekeeper.serve_with(key_routes, shutdown.clone(), ready));
     let Ok(address) = listening.await else {
         return serving.await.context("serving")?;
     };

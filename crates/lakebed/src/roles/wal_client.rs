@@ -28,6 +28,7 @@ pub async fn run(args: WalClientArgs) -> anyhow::Result<()> {
     if let Some(config) = &args.import.source_config {
         Layout::config_file(config).context("--source-config")?;
     }
+    crate::client::encryption::check(args.encryption_key.as_deref())?;
     let server = from.to_string();
     let client = WalClient::new(ClientConfig {
         from,
@@ -45,7 +46,8 @@ pub async fn run(args: WalClientArgs) -> anyhow::Result<()> {
         lease_ms: args.lease_ms,
         wire_wal: args.wire_wal,
     })
-    .with_source_config(args.import.source_config);
+    .with_source_config(args.import.source_config)
+    .with_encryption_key(args.encryption_key);
     let inspect = client.inspect();
     let mut registry = Registry::default();
     inspect.register_metrics(&mut registry);

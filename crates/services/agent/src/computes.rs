@@ -201,6 +201,11 @@ impl Computes {
             .is_some_and(|process| !process.ended.is_cancelled())
     }
 
+    /// Whether the last compute was told to stop, also after it had failed.
+    pub fn was_stopped(&self, key: &Key) -> bool {
+        self.last(key).is_some_and(|process| process.stop.is_cancelled())
+    }
+
     /// Starts a compute, or finds the one that runs. One that is wanted `by_hand` is pinned. Must be polled to its end.
     pub async fn start(
         &self,

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use lakebed_fs::owner::{Owner, owner_of};
+use lakebed_page_client::key_watch::KEY_REVOKED;
 use lakebed_proto::v1::{self, ComputeState, EndpointState};
 use lakebed_transport::Backoff;
 use prometheus_client::metrics::counter::Counter;
@@ -355,6 +356,9 @@ impl Agent {
             "the endpoint's compute exited"
         );
         self.metrics.failures.inc();
+        if run.process.is_pinned() && info.message.contains(KEY_REVOKED) {
+            self.restart_with_key(slot.clone(), run.clone());
+        }
         let quick_failures = {
             let mut state = lock(&slot.state);
             state.failure = Some((run.started, Status::aborted(info.message)));
@@ -372,6 +376,33 @@ impl Agent {
                 self.computes.stop(&run.process.key, Some(&run.process)).await;
             }
         }
+    }
+
+    /// Starts a compute that was started by hand again, on its port, once its tenant's key is granted again. It gives up if
+    /// the compute is stopped by hand, or another one writes to the branch.
+    fn restart_with_key(self: &Arc<Self>, slot: Arc<Slot>, run: Arc<Run>) {
+        let (agent, name) = (self.clone(), run.endpoint().name);
+        let wanted = move |process: &Process| Wanted {
+            port: process.port,
+            ..process.wanted()
+        };
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(FAILURE_PAUSE).await;
+                let _changing = slot.changing.lock().await;
+                if agent.computes.was_stopped(&run.process.key) {
+                    return;
+                }
+                match agent
+                    .ensure_running(&name, &slot, Some(wanted(&run.process)))
+                    .await
+                {
+                    Err(status)
+                        if status.message().contains(KEY_REVOKED) || status.code() == Code::Unavailable => {}
+                    _ => return,
+                }
+            }
+        });
     }
 
     /// Ends the gateways' streams and the pooler, and leaves the compute as it is. The caller holds `slot.changing`.

@@ -2,15 +2,16 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use lakebed_control_client::bootstrap::{NewTenant, create_tenant};
+use lakebed_control_client::bootstrap::{DataDirectory, NewTenant, create_tenant_with_key};
 use lakebed_control_client::controller::connect;
 use lakebed_control_client::controller::told;
 use lakebed_fs::owner::Owner;
 use lakebed_pghost::initdb::Initial;
 use lakebed_proto::v1;
+use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use super::layout::UpDirectory;
@@ -22,6 +23,8 @@ pub const TENANT: &str = "default";
 pub const BRANCH: &str = "main";
 /// How long making a tenant may take, without the import of its files.
 pub const PATIENCE: Duration = Duration::from_secs(300);
+/// How long nodes that have just started may take to send a heartbeat.
+const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The branch that `lakebed up` serves.
 pub fn first_branch() -> Target {
@@ -51,8 +54,24 @@ pub async fn has_first_branch(controller: &str) -> anyhow::Result<bool> {
 /// # Errors
 /// `initdb` fails, or the tier does not take its output. What is half done is finished by the next call.
 pub async fn ensure(directory: &UpDirectory, pg_bin: &Path, owner: Owner) -> anyhow::Result<()> {
-    let done = directory.path.join("imported");
+    ensure_with_key(directory, pg_bin, owner, None).await
+}
+
+/// As [`ensure`]. With the URI of a `key`, a new tenant is encrypted, and the encryption of an existing one begins.
+///
+/// # Errors
+/// As [`ensure`], or the key cannot be used, or the tenant has another key.
+pub async fn ensure_with_key(
+    directory: &UpDirectory,
+    pg_bin: &Path,
+    owner: Owner,
+    key: Option<&str>,
+) -> anyhow::Result<()> {
+    let (done, controller) = (directory.path.join("imported"), directory.layout.controller());
     if done.exists() {
+        if let Some(key) = key {
+            encrypt(&controller, key).await?;
+        }
         return Ok(());
     }
     let initial = Initial::make(pg_bin, directory.path.join("initdb"), owner)?;
@@ -63,8 +82,38 @@ pub async fn ensure(directory: &UpDirectory, pg_bin: &Path, owner: Owner) -> any
         safekeepers: directory.layout.safekeeper_ports.len() as u32,
         retention: None,
     };
-    create_tenant(&directory.layout.controller(), &tenant, &initial.data(), PATIENCE)
+    let (source, never) = (
+        DataDirectory::open(&initial.data(), None)?,
+        CancellationToken::new(),
+    );
+    create_tenant_with_key(&controller, &tenant, key, &source, PATIENCE, &never)
         .await
         .context("cannot create the default tenant")?;
     fs::write(&done, "").with_context(|| format!("writing {}", done.display()))
+}
+
+async fn encrypt(controller: &str, key: &str) -> anyhow::Result<()> {
+    let (mut client, began) = (connect(controller).await?, Instant::now());
+    // The controller refuses until it has heard from every node.
+    while began.elapsed() < NODES_TIMEOUT {
+        let status = client.get_status(v1::GetControllerStatusRequest::default()).await;
+        let nodes = status.map_err(told)?.into_inner().nodes;
+        if nodes
+            .iter()
+            .all(|node| node.lost || node.liveness() == v1::Liveness::Up)
+        {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let request = v1::EncryptTenantRequest {
+        tenant: TENANT.to_owned(),
+        key: key.to_owned(),
+    };
+    let tenant = client.encrypt_tenant(request).await.map_err(told);
+    let encryption = tenant.context("--encryption-key")?.into_inner().encryption;
+    if encryption.is_some_and(|now| now.phase() == v1::EncryptionPhase::Encrypting) {
+        eprintln!("existing data is being encrypted; `lakebed key status` shows the progress");
+    }
+    Ok(())
 }

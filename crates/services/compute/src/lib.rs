@@ -31,7 +31,7 @@ pub use configuration::{config_files, full_page_writes, isolation, own_config};
 use configuration::{libraries, settings};
 pub use lakebed_control_client::{branch, unanswered};
 pub use lakebed_fs::{discard, log_files};
-pub use lakebed_page_client::{catalogue, history_lease, pages};
+pub use lakebed_page_client::{catalogue, history_lease, key_watch, pages};
 use lakebed_proposer::election;
 pub use lakebed_proposer::{caretaker, local_wal, quorum, spans};
 use lifecycle::clean_stop;

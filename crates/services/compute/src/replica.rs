@@ -27,6 +27,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::key_watch::KeyWatch;
 use crate::postgres::Postgres;
 use crate::shared_memory::SharedMemory;
 use crate::sidecar::{Ended, FENCED_PATIENCE, STOP_PATIENCE};
@@ -42,6 +43,7 @@ pub struct Replica {
     walsender: Option<oneshot::Receiver<anyhow::Error>>,
     /// Returns when the branch's name refers to another timeline.
     follower: JoinHandle<()>,
+    key: KeyWatch,
     status: ReplicaStatus,
     stop: DropGuard,
     _lock: File,
@@ -69,6 +71,7 @@ impl Replica {
                 Err(_) => "the WAL sender stopped unexpectedly".to_owned(),
             }),
             reason = history.lost() => Ended::History(reason),
+            revoked = self.key.revoked() => Ended::Revoked(revoked),
             _ = self.follower => Ended::Renamed,
             () = shutdown.cancelled() => Ended::Stopped,
         };

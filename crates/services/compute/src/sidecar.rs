@@ -29,6 +29,7 @@ use crate::full_page_writes::Switch;
 use crate::group_commit::GroupCommit;
 use crate::history_lease::HistoryLease;
 use crate::isolation::{self, Isolation};
+use crate::key_watch::{KeyRevoked, KeyWatch};
 use crate::local_cache::{Evictor, LocalCache, PageWriter};
 use crate::local_wal::LocalWal;
 use crate::log_files;
@@ -71,6 +72,8 @@ pub enum Ended {
     History(String),
     /// The branch's name is another timeline's.
     Renamed,
+    /// The tenant's encryption key is revoked.
+    Revoked(KeyRevoked),
 }
 
 impl std::fmt::Display for Ended {
@@ -80,6 +83,7 @@ impl std::fmt::Display for Ended {
             Ended::Fenced(term) => write!(f, "another compute took over in term {term}"),
             Ended::LeaseExpired => f.write_str("the quorum lease expired"),
             Ended::Renamed => f.write_str("the branch was restored or re-created"),
+            Ended::Revoked(revoked) => revoked.fmt(f),
             Ended::Postgres(reason) | Ended::Wal(reason) | Ended::History(reason) => f.write_str(reason),
         }
     }
@@ -115,6 +119,7 @@ pub struct Sidecar {
     config_files: ConfigFiles,
     source_stop: Arc<AtomicBool>,
     history: HistoryLease,
+    key: KeyWatch,
     stop: CancellationToken,
     inspect: Inspect,
     _lock: File,
@@ -167,6 +172,7 @@ impl Sidecar {
                 Ok(Ok(())) | Err(_) => "the WAL reader stopped unexpectedly".to_owned(),
             }),
             reason = self.history.lost() => Ended::History(reason),
+            revoked = self.key.revoked() => Ended::Revoked(revoked),
             () = renamed => Ended::Renamed,
             () = shutdown.cancelled() => Ended::Stopped,
         };
@@ -185,7 +191,12 @@ impl Sidecar {
                 store_last_edits(&mut config_files).await;
                 save.await;
             }
-            Ended::Fenced(_) | Ended::LeaseExpired | Ended::Wal(_) | Ended::History(_) | Ended::Renamed => {
+            Ended::Fenced(_)
+            | Ended::LeaseExpired
+            | Ended::Wal(_)
+            | Ended::History(_)
+            | Ended::Renamed
+            | Ended::Revoked(_) => {
                 tracing::error!(
                     reason = %ended,
                     "the compute can no longer write to its branch; stopping Postgres immediately"
@@ -223,6 +234,7 @@ async fn boot(
     stop: CancellationToken,
 ) -> anyhow::Result<Sidecar> {
     let began = Instant::now();
+    let key = KeyWatch::new(&branch, &placement);
     programs::check(&config.pg_bin, &branch)?;
     settings::options(&config.settings)?;
     let own_connection = config.own_connection()?;
@@ -449,6 +461,7 @@ async fn boot(
         config_files,
         source_stop,
         history,
+        key,
         stop,
         inspect,
         _lock: lock,

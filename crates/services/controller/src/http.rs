@@ -5,6 +5,7 @@
 
 mod branches;
 mod cluster;
+mod encryption;
 mod endpoints;
 mod guard;
 mod operations;
@@ -72,6 +73,7 @@ fn api() -> OpenApiRouter<Api> {
     let all = [
         cluster::routes(),
         tenants::routes(),
+        encryption::routes(),
         branches::routes(),
         endpoints::routes(),
         settings::routes(),

@@ -1,12 +1,13 @@
 //! The background work of the member that leads.
 //!
 //! A new leader first checks that its state is current, against the newest [`backup`] and the nodes' heartbeats. Only then
-//! does it manage the cluster: the reconciler, [`repair`], [`residents`], [`maintenance`], [`endpoints`] and [`history`] run until it loses
+//! does it manage the cluster: the reconciler, [`repair`], [`residents`], [`maintenance`], [`endpoints`], [`keys`] and [`history`] run until it loses
 //! the leadership or learns that it is outdated.
 
 pub(crate) mod backup;
 pub(crate) mod endpoints;
 mod history;
+pub(crate) mod keys;
 pub(crate) mod maintenance;
 mod members;
 mod repair;
@@ -112,6 +113,7 @@ async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
                 work.spawn(maintenance::run(controller.clone()));
                 work.spawn(endpoints::run(controller.clone()));
                 work.spawn(history::run(controller.clone()));
+                work.spawn(keys::run(controller.clone()));
             }
         }
         controller.publish_standing(standing);

@@ -24,6 +24,7 @@ use lakebed_proto::v1;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::leader::keys;
 use crate::lock;
 use crate::raft_node::unix_micros;
 use crate::server::{Controller, PROPOSE_TIMEOUT};
@@ -302,6 +303,7 @@ async fn take_step(controller: &Controller, intent: &Intent) -> Result<(), CallE
             if call.action.is_destructive() {
                 controller.backed_up().await;
             }
+            keys::precede(controller, call).await?;
             let not_opened = call::execute(&controller.nodes, call).await?;
             tracing::info!(step = call::describe(intent), "done");
             confirm(controller, &call.clone().without(&not_opened))

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lakebed_admin::Health;
+use lakebed_keys::Providers;
 use lakebed_placement::{Change, Conditions, Observed, Outcome, State};
 use lakebed_proto::v1::controller_server::ControllerServer;
 use lakebed_proto::v1::raft_server::RaftServer;
@@ -27,6 +28,7 @@ use crate::config::{ControllerConfig, Identity};
 use crate::heartbeats::Heartbeats;
 use crate::leader::backup::BackupStatus;
 use crate::leader::endpoints::Endpoints;
+use crate::leader::keys::Keys;
 use crate::leader::{self, Standing};
 use crate::metrics::Metrics;
 use crate::nodes::Nodes;
@@ -76,6 +78,8 @@ pub struct Controller {
     pub(crate) conditions: watch::Sender<Conditions>,
     pub(crate) writers: Writers,
     pub(crate) endpoints: Endpoints,
+    pub(crate) keys: Keys,
+    pub(crate) providers: Providers,
     pub(crate) backup: watch::Sender<BackupStatus>,
     /// Held across the steps of a change of the Raft group.
     pub(crate) changing_members: tokio::sync::Mutex<()>,
@@ -132,6 +136,8 @@ impl Controller {
             waiting: Mutex::default(),
             conditions: watch::Sender::default(),
             writers: Writers::default(),
+            keys: Keys::default(),
+            providers: Providers::from_environment(),
             backup: watch::Sender::default(),
             changing_members: tokio::sync::Mutex::default(),
             metrics: Metrics::default(),

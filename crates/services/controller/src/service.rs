@@ -3,6 +3,7 @@
 mod agents;
 mod branches;
 mod deletion;
+mod encryption;
 mod endpoints;
 mod lists;
 mod members;
@@ -285,6 +286,17 @@ impl v1::controller_server::Controller for Service {
         request: Request<v1::SetTenantSecondariesRequest>,
     ) -> Answer<v1::TenantInfo> {
         Ok(Response::new(self.set_secondaries(request.into_inner()).await?))
+    }
+
+    async fn encrypt_tenant(&self, request: Request<v1::EncryptTenantRequest>) -> Answer<v1::TenantInfo> {
+        Ok(Response::new(self.encrypt_tenant(request.into_inner()).await?))
+    }
+
+    async fn rotate_tenant_key(
+        &self,
+        request: Request<v1::RotateTenantKeyRequest>,
+    ) -> Answer<v1::TenantInfo> {
+        Ok(Response::new(self.rotate_tenant_key(request.into_inner()).await?))
     }
 
     async fn add_controller(

@@ -5,6 +5,7 @@ pub(crate) mod endpoints;
 use lakebed_control_client::controller::DELETED;
 pub use lakebed_control_client::controller::retention_to_wire;
 use lakebed_placement::choose::CannotPlace;
+use lakebed_placement::encryption::Encryption;
 use lakebed_placement::name::InvalidName;
 use lakebed_placement::{
     ClusterIdentity, Joining, Name, NodeRole, Rejection, RejectionKind, Retention, ShardPlacement, State,
@@ -260,6 +261,28 @@ pub fn tenant_info(state: &State, id: TenantId, tenant: &Tenant) -> v1::TenantIn
         protected: tenant.protected,
         purge_unix_micros: tenant.purge_unix_micros.unwrap_or(0),
         secondaries: tenant.secondaries.is_some(),
+        encryption: tenant.encryption.as_ref().map(encryption_to_wire),
+    }
+}
+
+/// How far the encryption of a tenant is.
+pub fn encryption_phase(encryption: &Encryption) -> v1::EncryptionPhase {
+    if !encryption.required {
+        v1::EncryptionPhase::Encrypting
+    } else if encryption.settled_version < encryption.version {
+        v1::EncryptionPhase::Rotating
+    } else {
+        v1::EncryptionPhase::Encrypted
+    }
+}
+
+/// What the state says about the encryption of a tenant.
+pub fn encryption_to_wire(encryption: &Encryption) -> v1::TenantEncryption {
+    v1::TenantEncryption {
+        key: encryption.key.uri.clone(),
+        version: encryption.version,
+        phase: encryption_phase(encryption).into(),
+        ..Default::default()
     }
 }
 

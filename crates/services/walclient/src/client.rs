@@ -9,7 +9,7 @@ use anyhow::Context;
 use futures::future::BoxFuture;
 use lakebed_control_client::Branch;
 use lakebed_control_client::Named;
-use lakebed_control_client::bootstrap::{BootstrapError, NewTenant, create_tenant_until};
+use lakebed_control_client::bootstrap::{BootstrapError, NewTenant, create_tenant_with_key};
 use lakebed_control_client::controller::connect;
 use lakebed_pgwire::Target;
 use lakebed_proposer::config::{ProposerConfig, WireWal};
@@ -69,6 +69,7 @@ pub struct WalClient {
     slot: String,
     created_slot: Arc<AtomicBool>,
     source_config: Option<PathBuf>,
+    encryption_key: Option<String>,
     progress: Arc<Progress>,
 }
 
@@ -82,6 +83,7 @@ impl WalClient {
             slot,
             created_slot: Arc::default(),
             source_config: None,
+            encryption_key: None,
             progress: Arc::default(),
         }
     }
@@ -91,6 +93,14 @@ impl WalClient {
     pub fn with_source_config(self, source_config: Option<PathBuf>) -> WalClient {
         WalClient {
             source_config,
+            ..self
+        }
+    }
+
+    /// Names the customer's key of a new tenant. An existing tenant must be encrypted, under whichever key.
+    pub fn with_encryption_key(self, encryption_key: Option<String>) -> WalClient {
+        WalClient {
+            encryption_key,
             ..self
         }
     }
@@ -210,6 +220,17 @@ impl WalClient {
             }
             Err(status) => anyhow::bail!("{}", status.message()),
         };
+        if self.encryption_key.is_some() {
+            let found = client.get_tenant(v1::GetTenantRequest { tenant: name.clone() });
+            let found = tokio::time::timeout(CONTROLLER, found)
+                .await
+                .context("the request timed out")??;
+            if found.get_ref().encryption.is_none() {
+                let text =
+                    format!("tenant {name} exists and is not encrypted: run `lakebed tenant encrypt` first");
+                return Err(WrongServer(text).into());
+            }
+        }
         Ok((Branch::from_wire(&info)?, info.consistent_lsn.max(info.start_lsn)))
     }
 
@@ -234,7 +255,8 @@ impl WalClient {
             progress: self.progress.clone(),
         };
         let tenant = &self.config.tenant;
-        let made = create_tenant_until(controller, tenant, &source, MAKE_TENANT, stop).await;
+        let key = self.encryption_key.as_deref();
+        let made = create_tenant_with_key(controller, tenant, key, &source, MAKE_TENANT, stop).await;
         if let Err(BootstrapError::Cancelled | BootstrapError::Source { hopeless: true, .. }) = made {
             source.drop_slot().await;
         }

@@ -8,8 +8,10 @@ pub mod http;
 mod memory;
 mod proxy;
 mod server;
+mod vault;
 
 pub use azurite::Azurite;
 pub use memory::{Bucket, MemoryS3};
 pub use proxy::{Fault, FaultyProxy, Seen};
 pub use server::{BUCKET, CREDENTIALS, S3Server};
+pub use vault::VaultServer;

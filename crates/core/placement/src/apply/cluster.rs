@@ -118,6 +118,7 @@ impl State {
                 purge_unix_micros,
             } => self.purge(tenant, timeline, purge_unix_micros),
             Change::Endpoint(change) => self.change_endpoint(change),
+            Change::Encryption(change) => self.change_encryption(change),
             Change::ResetBranch {
                 restore,
                 discard,

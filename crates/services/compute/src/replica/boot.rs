@@ -32,6 +32,7 @@ use crate::discard::{DISCARDED, discard};
 use crate::files::{Files, server};
 use crate::history_lease::HistoryLease;
 use crate::isolation::Isolation;
+use crate::key_watch::KeyWatch;
 use crate::local_cache::{Evictor, LocalCache, PageWriter};
 use crate::old_wal::OldWal;
 use crate::pages::PageClient;
@@ -86,6 +87,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     let (follower, placement, safekeepers) = Follower::new(named, &branch);
     let follower = tokio::spawn(follower.read_only().run(stop.clone()));
     let members = Members::new(&branch, safekeepers.told());
+    let key = KeyWatch::new(&branch, &placement);
     let history = HistoryLease::take(&branch, (Term(0), lsn), &config, &placement, &stop).await?;
     let catalogue = CatalogueClient::new(&branch, lsn, &placement);
     let pages = PageClient::start(&branch, lsn, &placement, &stop).context("the branch has no shards")?;
@@ -201,6 +203,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
         memory,
         walsender,
         follower,
+        key,
         status: ReplicaStatus {
             branch,
             config,

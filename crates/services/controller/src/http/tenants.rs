@@ -17,6 +17,7 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::encryption::Encryption;
 use super::operations::{Accepted, Operation, Target, accepted};
 use super::problem::Problem;
 use super::values::{self, Deletion, Listing, NewName, Page, TenantPath, Undelete};
@@ -54,6 +55,8 @@ struct Tenant {
     protected: bool,
     /// Each shard has a warm secondary.
     secondaries: bool,
+    /// Null if its data is not encrypted.
+    encryption: Option<Encryption>,
     #[schema(format = DateTime)]
     restorable_until: Option<String>,
 }
@@ -159,6 +162,7 @@ impl From<v1::TenantInfo> for Tenant {
             },
             protected: info.protected,
             secondaries: info.secondaries,
+            encryption: info.encryption.map(Encryption::from),
             restorable_until: values::time(info.purge_unix_micros),
             name: info.name,
         }
@@ -195,6 +199,8 @@ struct NewTenant {
     /// Major version, which must be installed on this controller's host. Default: that of the controller's `pg_bin`.
     #[schema(minimum = 15, maximum = 18)]
     postgres_version: Option<u32>,
+    /// Encrypt its data under this key: `file:///PATH`, `vault://MOUNT/KEY` or `aws-kms://KEY`.
+    encryption_key: Option<String>,
 }
 
 /// Create an empty tenant.
@@ -223,6 +229,9 @@ async fn create_tenant(
             "a tenant has at most 128 shards and 9 safekeepers",
         ));
     }
+    let key = new.encryption_key;
+    let parsed = key.as_deref().map(str::parse::<lakebed_keys::KeyUri>).transpose();
+    parsed.map_err(|error| Problem::invalid(error.to_string()))?;
     let version = new
         .postgres_version
         .map(PgVersion::try_from)
@@ -247,6 +256,7 @@ async fn create_tenant(
                         .is_some_and(|cluster| cluster.postgres_major != major)
                 })
                 || retention.is_some_and(|retention| found.retention != Some(retention))
+                || key.is_some() && key.as_ref() != found.encryption.as_ref().map(|known| &known.key)
                 || has_other_branch(&api, &tenant).await?;
             return match differs {
                 true => Err(Problem::new(
@@ -269,7 +279,7 @@ async fn create_tenant(
     // In a task of its own, so that a client that disconnects leaves no half of a tenant.
     let creation = tokio::spawn(async move {
         let _slot = slot;
-        initialize(&api, &tenant, version).await
+        initialize(&api, &tenant, key.as_deref(), version).await
     });
     let existed = creation.await.map_err(internal)??;
     let status = if existed {
@@ -312,6 +322,7 @@ fn internal(error: impl std::fmt::Display) -> Problem {
 async fn initialize(
     api: &Api,
     tenant: &bootstrap::NewTenant,
+    key: Option<&str>,
     version: Option<PgVersion>,
 ) -> Result<bool, Problem> {
     let config = api.controller.config.clone();
@@ -334,7 +345,7 @@ async fn initialize(
     })?;
     let (address, stop) = (api.controller.own_address().to_string(), &api.controller.ending);
     let source = bootstrap::DataDirectory::open(&initial.data(), None).map_err(internal)?;
-    match bootstrap::create_tenant_until(&address, tenant, &source, CREATE_TIMEOUT, stop).await {
+    match bootstrap::create_tenant_with_key(&address, tenant, key, &source, CREATE_TIMEOUT, stop).await {
         Ok(made) => Ok(made.existed),
         Err(BootstrapError::Controller(status)) => Err((*status).into()),
         Err(error) => Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string())),

@@ -33,6 +33,9 @@ pub(crate) enum CallError {
     /// Nobody can tell where a new member begins.
     #[error("the timeline is stopped on every safekeeper that has it")]
     AllStopped,
+    /// No data may depend on a key that a recovery would not find.
+    #[error("the tenant's key is not in object storage yet")]
+    KeyNotStored,
     /// No failure: it was begun and goes on at the node, which is asked again. The text is the same each time, so that it is
     /// logged once.
     #[error("it is under way")]

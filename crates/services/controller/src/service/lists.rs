@@ -59,6 +59,8 @@ impl Service {
             location.attached = observed.is_attached(id, shard, &placed)
                 && !self.0.heartbeats.condition(placed.node).is_down();
         }
+        drop(observed);
+        info.encryption = self.0.encryption_info(state, id, tenant);
         info
     }
 

@@ -140,6 +140,7 @@ impl Service {
                     _ => {}
                 }
                 problems.extend(self.cluster_problems(&state, &status.nodes));
+                problems.extend(controller.key_problems(&state));
             }
         }
         problems.truncate(MAX_PROBLEMS);

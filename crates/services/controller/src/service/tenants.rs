@@ -1,5 +1,6 @@
 //! Creating a tenant, the end of its import, and what is set for it.
 
+use lakebed_placement::encryption::EncryptionChange;
 use lakebed_placement::{
     Change, Command, Rejection, Retention, State, Tenant, TenantState, TimelineState, choose,
 };
@@ -7,7 +8,7 @@ use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, ShardCount, TenantId, TimelineId};
 use tonic::Status;
 
-use super::Service;
+use super::{Service, encryption};
 use crate::{random, wire};
 
 pub(super) fn random_id() -> Result<[u8; 16], Status> {
@@ -39,6 +40,8 @@ impl Service {
             Some(told) => wire::retention(told)?,
             None => Retention::USUAL,
         };
+        let key = Some(request.encryption_key.as_str()).filter(|uri| !uri.is_empty());
+        key.map(encryption::check_uri).transpose()?;
         let chosen = self.look(|state| {
             if state.find_tenant(name.as_str()).is_some() {
                 return Ok(None);
@@ -51,8 +54,10 @@ impl Service {
         });
         let mut existed = true;
         if let Some((shards, safekeepers)) = chosen.await? {
-            let command = Command::CreateTenant {
-                tenant: TenantId(random_id()?),
+            let tenant = TenantId(random_id()?);
+            let holders = shards.iter().chain(&safekeepers).copied().collect();
+            let mut command = Command::CreateTenant {
+                tenant,
                 name: name.clone(),
                 branch: branch.clone(),
                 timeline: TimelineId(random_id()?),
@@ -60,6 +65,10 @@ impl Service {
                 safekeepers,
                 retention,
             };
+            if let Some(uri) = key {
+                let (create, key) = (Box::new(command), self.new_key(tenant, uri, holders).await?);
+                command = Change::Encryption(EncryptionChange::Create { create, key }).into();
+            }
             let proposed = self.0.raft.propose(command, crate::server::PROPOSE_TIMEOUT).await;
             match proposed {
                 Ok(_) => existed = false,
@@ -67,6 +76,9 @@ impl Service {
                 Err(crate::raft_node::ProposeError::Rejected(Rejection::TenantExists(_))) => {}
                 Err(error) => return Err(wire::not_proposed(error)),
             }
+        }
+        if key.is_some() {
+            self.0.keys.changed();
         }
         let what = format!("tenant '{name}'");
         let wait = self.0.wait_until(&what, |state, observed| {
@@ -185,6 +197,18 @@ fn check_equal(
             "tenant '{}' already exists, with {} shards",
             tenant.name,
             tenant.shards.len()
+        )));
+    }
+    let key = tenant.encryption.as_ref().map(|known| &known.key.uri);
+    let is_leaving = tenant.state == TenantState::Deleting;
+    if !request.encryption_key.is_empty() && key != Some(&request.encryption_key) && !is_leaving {
+        let (how, command) = match key {
+            Some(key) => (format!("under the key {key}"), "rotate-key"),
+            None => ("without encryption".to_owned(), "encrypt"),
+        };
+        return Err(Status::already_exists(format!(
+            "tenant '{}' already exists, {how}; see `lakebed tenant {command} --help`",
+            tenant.name
         )));
     }
     // A tenant that is being deleted has no branches; its state tells enough.

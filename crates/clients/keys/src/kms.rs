@@ -1,0 +1,185 @@
+//! AWS KMS, with the credentials that S3 is reached with.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use lakebed_types::TenantId;
+use object_store::aws::{AmazonS3Builder, AwsAuthorizer, AwsCredentialProvider};
+use object_store::client::HttpRequest;
+use reqwest::header::HeaderValue;
+use reqwest::{Client, Method};
+use serde_json::{Value, json};
+
+use crate::http;
+use crate::providers::{Environment, ProviderError, Secret};
+
+/// Errors that are the key owner's decision. All others, such as `ExpiredTokenException`, are this node's or the service's.
+const REFUSALS: [&str; 7] = [
+    "AccessDeniedException",
+    "DisabledException",
+    "IncorrectKeyException",
+    "InvalidCiphertextException",
+    "InvalidKeyUsageException",
+    "KMSInvalidStateException",
+    "NotFoundException",
+];
+/// More than AWS has regions.
+const MAX_CLIENTS: usize = 128;
+
+pub(crate) struct Kms {
+    credentials: AwsCredentialProvider,
+    region: Option<String>,
+    endpoint: Option<String>,
+    ca_file: Option<String>,
+    clients: Mutex<BTreeMap<String, (Client, String)>>,
+}
+
+impl Kms {
+    pub fn new(environment: &Environment) -> Result<Kms, String> {
+        // object_store offers its credential chain only through a store. This one is never used.
+        let mut builder = AmazonS3Builder::new();
+        for (name, value) in environment.iter().filter(|(name, _)| name.starts_with("AWS_")) {
+            if let Ok(key) = name.to_ascii_lowercase().parse() {
+                builder = builder.with_config(key, value);
+            }
+        }
+        let store = builder.with_bucket_name("unused").build();
+        let store = store.map_err(|error| format!("cannot set up AWS credentials: {error}"))?;
+        let get = |name: &str| environment.get(name).cloned();
+        Ok(Kms {
+            credentials: store.credentials().clone(),
+            region: get("AWS_REGION").or_else(|| get("AWS_DEFAULT_REGION")),
+            endpoint: get("AWS_ENDPOINT_URL_KMS"),
+            ca_file: get("AWS_CA_BUNDLE"),
+            clients: Mutex::default(),
+        })
+    }
+
+    pub async fn encrypt(&self, key: &str, tenant: TenantId, plain: &[u8]) -> Result<String, ProviderError> {
+        let body = json!({ "KeyId": key, "Plaintext": BASE64_STANDARD.encode(plain) });
+        http::text(&self.call("Encrypt", key, tenant, body).await?["CiphertextBlob"])
+    }
+
+    pub async fn decrypt(
+        &self,
+        key: &str,
+        tenant: TenantId,
+        ciphertext: &str,
+    ) -> Result<Secret, ProviderError> {
+        // Without KeyId: the ciphertext names its key, and an alias may point to another one by now.
+        let body = json!({ "CiphertextBlob": ciphertext });
+        http::secret(&self.call("Decrypt", key, tenant, body).await?["Plaintext"])
+    }
+
+    fn region<'a>(&'a self, key: &'a str) -> Result<&'a str, String> {
+        let of_arn = key.strip_prefix("arn:").and_then(|arn| arn.split(':').nth(2));
+        let region = of_arn.or(self.region.as_deref());
+        let region =
+            region.ok_or("AWS_REGION is not set for this process; set it, or name the key by its ARN")?;
+        // It becomes part of a host name.
+        let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        match (1..=32).contains(&region.len()) && region.bytes().all(is_plain) {
+            true => Ok(region),
+            false => Err("the key's AWS region is malformed".to_owned()),
+        }
+    }
+
+    fn client(&self, region: &str) -> Result<(Client, String), String> {
+        let suffix = if region.starts_with("cn-") { ".cn" } else { "" };
+        let address = self.endpoint.clone();
+        let address = address.unwrap_or_else(|| format!("https://kms.{region}.amazonaws.com{suffix}"));
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(client) = clients.get(&address) {
+            return Ok(client.clone());
+        }
+        if clients.len() >= MAX_CLIENTS {
+            clients.clear();
+        }
+        let client = http::client(&address, self.ca_file.as_deref())?;
+        clients.insert(address, client.clone());
+        Ok(client)
+    }
+
+    async fn call(
+        &self,
+        action: &str,
+        key: &str,
+        tenant: TenantId,
+        mut body: Value,
+    ) -> Result<Value, ProviderError> {
+        let unreachable = |error: &dyn std::fmt::Display| {
+            ProviderError::Unreachable(format!("AWS KMS: {}", http::one_line(&error.to_string())))
+        };
+        let region = self.region(key).map_err(ProviderError::Unreachable)?;
+        let (client, address) = self.client(region).map_err(ProviderError::Unreachable)?;
+        let credential = self.credentials.get_credential().await;
+        let credential = credential.map_err(|error| unreachable(&error))?;
+        // The signer panics on these.
+        let mut sent = credential.token.iter().chain([&credential.key_id]);
+        if sent.any(|text| HeaderValue::from_str(text).is_err()) {
+            return Err(unreachable(&"the credentials are malformed"));
+        }
+
+        body["EncryptionContext"] = json!({ "lakebed:tenant": tenant.to_string() });
+        let (body, url) = (body.to_string(), format!("{address}/"));
+        let mut signed = HttpRequest::new(body.clone().into());
+        *signed.method_mut() = Method::POST;
+        *signed.uri_mut() = url.parse().map_err(|error| unreachable(&error))?;
+        let target = HeaderValue::from_str(&format!("TrentService.{action}"));
+        let headers = signed.headers_mut();
+        headers.insert("x-amz-target", target.map_err(|error| unreachable(&error))?);
+        headers.insert(
+            "content-type",
+            HeaderValue::from_static("application/x-amz-json-1.1"),
+        );
+        AwsAuthorizer::new(&credential, "kms", region)
+            .try_authorize(&mut signed, None)
+            .map_err(|error| unreachable(&error))?;
+
+        let request = client.post(url).headers(signed.headers().clone()).body(body);
+        match http::send(request).await? {
+            (200, response) => Ok(response),
+            (status, response) => Err(failure(action, status, &response)),
+        }
+    }
+}
+
+fn failure(action: &str, status: u16, response: &Value) -> ProviderError {
+    let kind = response["__type"].as_str().unwrap_or_default();
+    let kind = kind.rsplit('#').next().unwrap_or_default();
+    let is_refusal = status < 500 && REFUSALS.contains(&kind);
+    // The message of a signature error repeats the request, with the session token.
+    let message = response["message"].as_str().or(response["Message"].as_str());
+    let message = message.filter(|_| is_refusal).unwrap_or_default();
+    let text = http::one_line(&format!("{kind} {message}"));
+    let reason = format!("AWS KMS answered {action} with status {status}: {text}");
+    match is_refusal {
+        true => ProviderError::Refused(reason),
+        false => ProviderError::Unreachable(reason),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_key_owners_decisions_are_refusals() {
+        for (status, kind, is_refusal) in [
+            (400, "AccessDeniedException", true),
+            (400, "com.amazonaws.kms#DisabledException", true),
+            (400, "KMSInvalidStateException", true),
+            (400, "ExpiredTokenException", false),
+            (400, "UnrecognizedClientException", false),
+            (400, "InvalidSignatureException", false),
+            (400, "ThrottlingException", false),
+            (500, "KeyUnavailableException", false),
+            (403, "", false),
+        ] {
+            let error = failure("Decrypt", status, &json!({ "__type": kind, "message": "detail" }));
+            assert_eq!(matches!(error, ProviderError::Refused(_)), is_refusal, "{kind}");
+            assert_eq!(error.to_string().contains("detail"), is_refusal, "{kind}");
+        }
+    }
+}
