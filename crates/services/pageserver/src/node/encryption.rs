@@ -66,8 +66,11 @@ impl Node {
     /// Whether a shard of the tenant is attached or has files here. It reads the data directory.
     pub fn holds(&self, tenant: TenantId) -> bool {
         let is_its = |(name, _): &(String, PathBuf)| parse_key(name).is_some_and(|key| key.0 == tenant);
-        self.with_shards(|shards| shards.iter().any(|(key, shard)| key.0 == tenant && !shard.dropped))
-            || self.resuming.borrow().keys().any(|key| key.0 == tenant)
+        self.with_shards(|shards| {
+            shards
+                .iter()
+                .any(|(key, shard)| key.0 == tenant && !shard.dropped)
+        }) || self.resuming.borrow().keys().any(|key| key.0 == tenant)
             || entries(&self.config.data_dir.join("shards")).map_or(true, |found| found.iter().any(is_its))
     }
 
