@@ -13,10 +13,11 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use lakebed_blobstore::{BlobError, BlobStore, paths};
+use lakebed_keys::BucketKeys;
 use lakebed_pageserver::manifest::{self, Parent, Place};
 use lakebed_safekeeper::backup::BackupError;
 use lakebed_safekeeper::backup::archive::Archive;
-use lakebed_safekeeper::backup::restore::{Restored, restore};
+use lakebed_safekeeper::backup::restore::{Restored, restore, restore_for_safekeeper};
 use lakebed_safekeeper::data_dir::{DataDir, DataDirError};
 use lakebed_types::{Lsn, TenantId, TimelineId};
 use serde_json::json;
@@ -33,13 +34,20 @@ pub async fn run(command: WalCommand, as_json: bool) -> anyhow::Result<()> {
 
 async fn restore_wal(args: WalRestoreArgs, as_json: bool) -> anyhow::Result<()> {
     let store = BlobStore::open(&args.from)?;
-    let archive = Archive::new(store.clone(), (args.tenant, args.timeline));
+    // A tenant without encryption is restored even if the backups are unreadable.
+    let keys = BucketKeys::load(&store).await.unwrap_or_else(|error| {
+        eprintln!("warning: {error:#}");
+        BucketKeys::default()
+    });
+    let keyring = keys.keyring(Some(args.tenant)).await;
+    keyring.check(args.tenant)?;
+    let archive = Archive::new(store.clone(), (args.tenant, args.timeline)).with_keyring(keyring);
     let restored = match args.safekeeper {
         None => {
             make_empty(&args.to)?;
             restore(&archive, &args.to, args.until).await?
         }
-        Some(node_id) => as_safekeeper(&archive, &args, node_id).await?,
+        Some(node_id) => as_safekeeper(&archive, &keys, &args, node_id).await?,
     };
     let end = restored.state.commit;
     let (ahead, emptied) = match args.safekeeper {
@@ -134,7 +142,12 @@ fn make_empty(directory: &Path) -> anyhow::Result<()> {
 }
 
 /// A timeline in the data directory of a safekeeper, which the controllers take for the one that was lost.
-async fn as_safekeeper(archive: &Archive, args: &WalRestoreArgs, node_id: u64) -> anyhow::Result<Restored> {
+async fn as_safekeeper(
+    archive: &Archive,
+    keys: &BucketKeys,
+    args: &WalRestoreArgs,
+    node_id: u64,
+) -> anyhow::Result<Restored> {
     let data_dir = DataDir::open(&args.to, node_id)?;
     let name = (args.tenant, args.timeline);
     let place = data_dir.path(name);
@@ -154,7 +167,9 @@ async fn as_safekeeper(archive: &Archive, args: &WalRestoreArgs, node_id: u64) -
     if beside.exists() {
         std::fs::remove_dir_all(&beside).with_context(|| format!("removing {}", beside.display()))?;
     }
-    let restored = restore(archive, &beside, args.until).await?;
+    let restored = restore_for_safekeeper(archive, &beside, args.until).await?;
+    let installed = keys.install(&args.to, args.tenant);
+    installed.with_context(|| format!("storing the tenant's wrapped key in {}", args.to.display()))?;
     data_dir.create::<Moving>(name, |directory| {
         for entry in std::fs::read_dir(&beside)? {
             let entry = entry?;

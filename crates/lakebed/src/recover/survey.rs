@@ -6,6 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
 use lakebed_blobstore::{BlobStore, paths};
+use lakebed_crypto::Keyring;
+use lakebed_keys::BucketKeys;
 use lakebed_placement::{SafekeeperSet, State, TimelineState, recovery};
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{connect, convert, v1};
@@ -60,9 +62,13 @@ pub struct Survey {
 /// Surveys every timeline; those in `restored` have only object storage left.
 pub async fn run(store: &BlobStore, mut state: State, restored: &BTreeSet<Name>) -> anyhow::Result<Survey> {
     let mut branches = list(&state, restored);
+    let keyring = match restored.is_empty() {
+        true => Keyring::default(),
+        false => BucketKeys::of_state(&state).keyring(None).await,
+    };
     let ends = stream::iter(&branches).map(async |branch| {
         let end = match branch.source {
-            Source::Store => end_in_store(store, branch.id, branch.last_lsn).await,
+            Source::Store => end_in_store(store, &keyring, branch.id, branch.last_lsn).await,
             _ => end_on_safekeepers(&state, branch.id, branch.last_lsn).await,
         };
         anyhow::Ok((
@@ -133,8 +139,8 @@ fn list(state: &State, restored: &BTreeSet<Name>) -> Vec<Found> {
     found
 }
 
-async fn end_in_store(store: &BlobStore, name: Name, start: Lsn) -> anyhow::Result<End> {
-    let archive = Archive::new(store.clone(), name);
+async fn end_in_store(store: &BlobStore, keyring: &Keyring, name: Name, start: Lsn) -> anyhow::Result<End> {
+    let archive = Archive::new(store.clone(), name).with_keyring(keyring.clone());
     let objects: Vec<_> = archive
         .list()
         .await?
