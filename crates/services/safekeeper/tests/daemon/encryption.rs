@@ -1,6 +1,7 @@
 //! An encrypted tenant: its WAL on disk and in object storage, and its safekeepers without the key.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use lakebed_crypto::{Access, KeyError, TenantKey, container};
@@ -9,6 +10,7 @@ use lakebed_proto::v1::acceptor_message::Message as Answer;
 use lakebed_safekeeper::backup::BackupError;
 use lakebed_safekeeper::backup::archive::{Archive, Reader};
 use lakebed_safekeeper::backup::restore::{restore, restore_for_safekeeper};
+use lakebed_safekeeper::control_file;
 use lakebed_types::Lsn;
 use tonic::Code;
 
@@ -171,10 +173,8 @@ async fn a_revocation_ends_open_streams_and_everything_resumes_with_the_key() {
     ));
     assert_eq!(nodes.health_problem(1), None);
 
-    // No proposer is needed to learn the commit LSN again.
     encrypt(&nodes, true);
     serves(&nodes, 1, first).await;
-    assert_eq!(nodes.status(1).await.commit_lsn, first.0);
     let driver = Driver::start(&nodes.addresses, 1, 1);
     driver.commit(second).await;
 
@@ -190,9 +190,32 @@ async fn a_revocation_ends_open_streams_and_everything_resumes_with_the_key() {
     assert_eq!(scrub(&nodes, 1)["healed"], 0);
 }
 
-/// Changes the byte of an encrypted segment that is this far into the file.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_timeline_keeps_its_commit_lsn_across_a_key_outage() {
+    let nodes = Nodes::start(1).await;
+    encrypt(&nodes, true);
+    let end = sample().records[3].end;
+    let driver = Driver::start(&nodes.addresses, 1, 0);
+    driver.commit(end).await;
+    eventually("the commit to be known", async || {
+        nodes.status(1).await.commit_lsn == end.0
+    })
+    .await;
+    drop(driver);
+    assert!(control_file::load(&nodes.timeline_dir(1)).unwrap().commit < end);
+
+    nodes
+        .keyring
+        .set(TENANT, Err(KeyError::Unavailable("timeout".to_owned())));
+    let is_stopped = async || !nodes.status(1).await.stopped_reason.is_empty();
+    eventually("the timeline to stop", async || is_stopped().await).await;
+    encrypt(&nodes, true);
+    eventually("the timeline to start", async || !is_stopped().await).await;
+    assert_eq!(nodes.status(1).await.commit_lsn, end.0);
+}
+
+/// Inverts 64 bytes at `offset` in the encrypted segment that holds `at`.
 fn corrupt(nodes: &Nodes, id: u64, at: Lsn, offset: u64) {
-    use std::os::unix::fs::FileExt;
     let path = segment(nodes, id, at).with_extension("enc");
     let file = fs::File::options().read(true).write(true).open(path).unwrap();
     let mut bytes = [0; 64];

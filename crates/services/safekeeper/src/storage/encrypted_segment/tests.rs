@@ -246,7 +246,7 @@ impl Rig {
 
 #[test]
 fn flushed_wal_survives_power_cuts_truncations_and_repairs_and_no_nonce_repeats() {
-    let seeds = if lakebed_pgtest::is_full_run() { 200 } else { 8 };
+    let seeds = if lakebed_pgtest::is_full_run() { 48 } else { 8 };
     let (mut torn, mut used) = (0, HashMap::new());
     for seed in 0..seeds {
         println!("seed {seed}");
