@@ -26,6 +26,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::directory::Directory;
+use crate::key_watch::KeyWatch;
 use crate::postgres::Postgres;
 use crate::shared_memory::SharedMemory;
 use crate::sidecar::{Ended, FENCED_PATIENCE, STOP_PATIENCE};
@@ -41,6 +42,7 @@ pub struct Replica {
     walsender: Option<oneshot::Receiver<anyhow::Error>>,
     /// Returns when the branch's name refers to another timeline.
     follower: JoinHandle<()>,
+    key: KeyWatch,
     status: ReplicaStatus,
     stop: DropGuard,
     _directory: Directory,
@@ -68,6 +70,7 @@ impl Replica {
                 Err(_) => "the WAL sender stopped unexpectedly".to_owned(),
             }),
             reason = history.lost() => Ended::History(reason),
+            revoked = self.key.revoked() => Ended::Revoked(revoked),
             _ = self.follower => Ended::Renamed,
             () = shutdown.cancelled() => Ended::Stopped,
         };
