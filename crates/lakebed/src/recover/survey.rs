@@ -55,8 +55,6 @@ pub struct Survey {
     pub branches: Vec<Found>,
     /// The timelines to create on their safekeepers.
     pub restored: BTreeMap<Name, End>,
-    /// Manifests of layers that are newer than the restored WAL.
-    pub rewound: Vec<String>,
 }
 
 /// Surveys every timeline; those in `restored` have only object storage left.
@@ -97,12 +95,12 @@ pub async fn run(store: &BlobStore, mut state: State, restored: &BTreeSet<Name>)
         }
     }
     ends.retain(|name, _| restored.contains(name) && !lost.contains(&name.1));
-    let rewound = layers_beyond(store, &state, &ends).await?;
+    // Fails before anything is changed, if the layers cannot be rewound.
+    layers_beyond(store, &state, &ends).await?;
     Ok(Survey {
         state,
         branches,
         restored: ends,
-        rewound,
     })
 }
 
@@ -216,7 +214,7 @@ async fn end_on_safekeepers(state: &State, (tenant, timeline): Name, start: Lsn)
 }
 
 /// The manifests to remove so that no page is newer than the WAL.
-async fn layers_beyond(
+pub async fn layers_beyond(
     store: &BlobStore,
     state: &State,
     ends: &BTreeMap<Name, End>,

@@ -17,7 +17,7 @@ use lakebed_types::{NodeId, TenantId};
 use tokio::time::timeout;
 
 use super::Name;
-use super::survey::{AT_A_TIME, End, Survey};
+use super::survey::{AT_A_TIME, End, Survey, layers_beyond};
 use crate::client::told;
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,7 +67,10 @@ pub async fn restore(store: &BlobStore, backup: &State, survey: &Survey) -> anyh
                 .with_context(|| format!("pageserver {id} at {}; run this command again", node.address))?;
         }
     }
-    store.delete_all(survey.rewound.clone()).await?;
+    // Only now: until it was released, a pageserver could add manifests that build on those to be removed.
+    store
+        .delete_all(layers_beyond(store, state, &survey.restored).await?)
+        .await?;
     let keys = &BucketKeys::of_state(state);
     let copies = survey.restored.iter().flat_map(|(name, end)| {
         let members = &state.tenants[&name.0].timelines[&name.1].safekeepers.current;
