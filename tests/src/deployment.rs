@@ -38,6 +38,8 @@ pub struct Settings {
     pub faults: bool,
     /// Directory of the first release's program, to run that instead.
     pub released: Option<PathBuf>,
+    /// `tls` of `[node]`. With it, nodes and commands get certificates.
+    pub tls: Option<&'static str>,
 }
 
 impl Default for Settings {
@@ -51,6 +53,7 @@ impl Default for Settings {
             upload_interval_ms: 200,
             faults: false,
             released: None,
+            tls: None,
         }
     }
 }
@@ -101,6 +104,11 @@ impl Deployment {
         }
         let count = |initials: &[char]| nodes.iter().filter(|name| name.starts_with(initials)).count();
         wait_until("all nodes to register", || {
+            if cluster.settings.tls.is_some() {
+                return cluster.status()["nodes"]
+                    .as_array()
+                    .is_some_and(|known| known.len() == count(&['s', 'p']));
+            }
             cluster.process("c1").status()["state"]["nodes"]
                 .as_object()
                 .is_some_and(|known| known.len() == count(&['s', 'p']))
@@ -205,10 +213,16 @@ impl Deployment {
                 format!("store = '{store}'\nflush_bytes = {}\n", 4 << 20),
             ),
         };
-        let config = self.path(&format!("{name}.toml"));
+        let tls = settings.tls.map(|mode| {
+            format!(
+                "tls = '{mode}'\ncredentials = '{}'\n",
+                self.credentials(role, name).display()
+            )
+        });
+        let (config, tls) = (self.path(&format!("{name}.toml")), tls.unwrap_or_default());
         fs::write(
             &config,
-            format!("[node]\ncontrollers = {controllers:?}\n{zone}[{role}]\n{common}{own}"),
+            format!("[node]\ncontrollers = {controllers:?}\n{zone}{tls}[{role}]\n{common}{own}"),
         )
         .expect("a configuration");
         let (arguments, log, node) = (
@@ -219,6 +233,33 @@ impl Deployment {
         assert!(node.process.is_none(), "{name} runs already");
         let process = Process::try_start_from(&self.programs(), name, &arguments, &log, node.faults.as_ref());
         self.node(name).process = Some(process.unwrap_or_else(|why| panic!("{why}")));
+    }
+
+    /// The directory of a certificate, which is issued at the first call.
+    pub fn credentials(&self, role: &str, name: &str) -> PathBuf {
+        let directory = self.path("pki").join(format!("{role}-{name}"));
+        if !directory.exists() {
+            self.issue("pki", role, name);
+        }
+        directory
+    }
+
+    /// Issues a certificate from the CA in the directory `ca`.
+    pub fn issue(&self, ca: &str, role: &str, name: &str) {
+        let hosts = if matches!(role, "admin" | "viewer") {
+            ""
+        } else {
+            "=127.0.0.1"
+        };
+        let mut command = Command::new(build_dir().join("lakebed"));
+        let output = command
+            .args(["certs", &format!("{role}:{name}{hosts}"), "--out"])
+            .arg(self.path(ca))
+            .output();
+        assert!(
+            output.as_ref().is_ok_and(|output| output.status.success()),
+            "{output:?}"
+        );
     }
 
     fn programs(&self) -> PathBuf {
@@ -275,6 +316,9 @@ impl Deployment {
             .env("LAKEBED_CONNECT", self.connect(""))
             .envs(lakebed_s3test::CREDENTIALS)
             .stdin(Stdio::null());
+        if matches!(self.settings.tls, Some("prefer" | "require")) {
+            command.env("LAKEBED_CREDENTIALS", self.credentials("admin", "test"));
+        }
         command
     }
 

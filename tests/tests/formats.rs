@@ -337,3 +337,30 @@ fn up_directory_2() {
         &serde_json::to_vec_pretty(&layout).unwrap(),
     );
 }
+
+#[test]
+fn controller_access_4() {
+    use lakebed_placement::Change;
+    use lakebed_placement::access::{AuditLog, Tokens};
+    use serde_json::{from_value, to_value};
+    let lines = String::from_utf8(read("controller-access-4.jsonl")).unwrap();
+    assert_eq!(lines.lines().count(), 7);
+    for line in lines.lines().map(|line| json(line.as_bytes())) {
+        let stored = line[1].clone();
+        let again = match line[0].as_str().unwrap() {
+            "tokens" => to_value(from_value::<Tokens>(stored).unwrap()),
+            "audit" => to_value(from_value::<AuditLog>(stored).unwrap()),
+            _ => to_value(from_value::<Change>(stored).unwrap()),
+        };
+        assert_eq!(again.unwrap(), line[1]);
+    }
+}
+
+#[test]
+fn trust_1() {
+    let stored = read("trust-1.json");
+    assert_eq!(
+        lakebed_auth::token::Trust::decode(&stored).unwrap().encode(),
+        stored
+    );
+}

@@ -20,6 +20,22 @@ pub struct Differs;
 #[error("cannot compare the schemas")]
 pub struct NotCompared;
 
+/// Makes a command whose output is closed, as by `head`, end like other programs. `println!` panics then, and restoring SIGPIPE
+/// would also end the process at a closed socket.
+pub fn end_quietly_without_reader() {
+    const KILLED_BY_SIGPIPE: i32 = 141;
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if panic
+            .payload_as_str()
+            .is_some_and(|text| text.starts_with("failed printing to stdout: Broken pipe"))
+        {
+            std::process::exit(KILLED_BY_SIGPIPE);
+        }
+        report(panic);
+    }));
+}
+
 /// Of a command that failed.
 pub fn of(error: &anyhow::Error) -> ExitCode {
     if error.is::<NotCompared>() {

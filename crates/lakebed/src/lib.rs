@@ -14,11 +14,13 @@
 //! * `roles`: a daemon each, with a TOML file.
 //! * `up`: all of them on one machine, as child processes.
 //! * `client`: commands that ask a running tier.
+//! * `certs`: a CA and certificates.
 //! * `recover`: a cluster from object storage.
 //! * `wal`: WAL in object storage.
 //! * `scrub`: whether object storage has all that it should.
 //! * `verify_wal`: redo against stock Postgres, on anybody's WAL.
 
+mod certs;
 mod cli;
 mod client;
 mod connection;
@@ -58,6 +60,7 @@ static ALLOCATOR_OPTIONS: &[u8; 38] = b"tcache_nslots_small_min:64,thp:always\0"
 /// Does what the command line says, with plug-ins for these custom resource managers. Child processes are of the same
 /// program, so they have the same plug-ins.
 pub fn run(managers: Managers) -> ExitCode {
+    exit_code::end_quietly_without_reader();
     let cli = cli::parse();
     open_files::allow_all();
     // These hold no user data. Benchmarks share scripts with programs that run as the Postgres user.
@@ -134,6 +137,9 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
         Command::Key(args) => client::encryption::run(args.command, cli.json).await,
         Command::Restore(args) => client::restore::run(args, cli.json).await,
         Command::Config(args) => client::config::run(args.command, cli.json).await,
+        Command::Certs(args) => certs::run(&args, cli.json),
+        Command::Token(args) => client::token::run(args.command, cli.json).await,
+        Command::Audit(args) => client::audit::run(args, cli.json).await,
         Command::Explain(args) => client::explain::run(args.command, cli.json).await,
         Command::Completions { shell } => cli::print_completions(shell),
         Command::Man { directory } => cli::write_man_pages(&directory),

@@ -4,6 +4,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // protox compiles the schema in pure Rust, so that no protoc has to be installed.
     let dir = "../../../proto";
     let files = [
+        "access",
         "common",
         "safekeeper",
         "pageserver",

@@ -50,6 +50,7 @@ mod released_data;
 mod replica;
 mod replica_differential;
 mod scratch;
+mod security;
 mod settings;
 mod split;
 mod state;

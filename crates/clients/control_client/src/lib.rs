@@ -5,6 +5,7 @@
 //! * [`named`], [`branch`]: a branch by name, and what its proposers and readers need to know about it.
 //! * [`endpoint`]: connection strings and passwords.
 //! * [`registration`]: how a safekeeper or pageserver announces itself.
+//! * [`trust`]: how a node learns the keys that verify tokens.
 //! * [`bootstrap`]: imports a Postgres cluster as a tenant.
 #![forbid(unsafe_code)]
 
@@ -18,6 +19,7 @@ pub mod listing;
 pub mod named;
 pub mod random;
 pub mod registration;
+pub mod trust;
 pub mod unanswered;
 
 pub use branch::Branch;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use lakebed_auth::Role;
 use lakebed_proto::v1;
+use lakebed_transport::Security;
 
 use crate::branch::Branch;
 use crate::controller::{DELETED, connect, told};
@@ -20,6 +22,34 @@ pub const RETRY: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the branch was deleted")]
 pub struct Deleted;
+
+/// Context of an error: the controllers do not accept this process's credential for the branch.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the credential is not accepted")]
+pub struct Denied;
+
+/// Checks that a branch's token, if this process has one, opens `branch`. The controllers resolve its name even after a restore, and
+/// the nodes' refusals would be retried.
+///
+/// # Errors
+/// [`Denied`].
+pub fn check_token(branch: &Branch, read_only: bool) -> anyhow::Result<()> {
+    let claims = Security::installed().and_then(|security| security.own_claims());
+    let Some(grant) = claims.as_ref().and_then(|claims| claims.grants.first()) else {
+        return Ok(());
+    };
+    let why = match &grant.branch {
+        Some((timeline, _)) if *timeline != branch.timeline => {
+            "was made before it was restored, reset or created again; create a new one"
+        }
+        _ if grant.role == Role::Replica && !read_only => "is a replica's, and cannot write",
+        _ if matches!(grant.role, Role::TenantAdmin | Role::Viewer) => {
+            "must have the role compute or replica"
+        }
+        _ => return Ok(()),
+    };
+    Err(anyhow::anyhow!("the token for branch {} {why}", branch.name).context(Denied))
+}
 
 /// A branch by name.
 #[derive(Clone, Debug)]
@@ -51,7 +81,7 @@ impl Named {
         let mut logged = String::new();
         loop {
             match self.describe(read_only).await {
-                Ok(branch) => return Ok(branch),
+                Ok(found) => return check_token(&found.0, read_only).map(|()| found),
                 Err((error, true)) => return Err(error),
                 Err((error, _)) if tokio::time::Instant::now() > deadline => {
                     return Err(error.context(Unanswered));
@@ -119,6 +149,12 @@ impl Named {
                 read_only,
             };
             let answer = client.resolve_branch(request).await.map_err(|status| {
+                if matches!(
+                    status.code(),
+                    tonic::Code::PermissionDenied | tonic::Code::Unauthenticated
+                ) {
+                    return (told(status).context(Denied), true);
+                }
                 let permanent = matches!(
                     status.code(),
                     tonic::Code::NotFound | tonic::Code::InvalidArgument

@@ -56,7 +56,10 @@ async fn version_1_of_the_key_file_and_of_a_nodes_record_opens() {
     let mut record = KeyRecord::decode(stored).unwrap();
     assert_eq!(record.encode(), stored);
     record.key.uri = format!("file://{}/tests/key-file-1", env!("CARGO_MANIFEST_DIR"));
-    Providers::new([]).unwrap(record.tenant, &record.key).await.unwrap();
+    Providers::new([])
+        .unwrap(record.tenant, &record.key)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

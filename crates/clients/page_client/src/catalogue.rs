@@ -66,6 +66,8 @@ struct Connection {
 /// A client of shard 0; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct CatalogueClient {
+    /// Responses that end every request.
+    refusals: &'static [Code],
     branch: Arc<Branch>,
     at: Lsn,
     shards: watch::Receiver<Vec<ShardAddress>>,
@@ -78,6 +80,7 @@ impl CatalogueClient {
     /// Asks as of `at`.
     pub fn new(branch: &Branch, at: Lsn, placement: &Placement) -> CatalogueClient {
         CatalogueClient {
+            refusals: &[],
             branch: Arc::new(branch.clone()),
             at,
             shards: placement.shards.clone(),
@@ -146,7 +149,7 @@ impl CatalogueClient {
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded("the request timed out"),
             };
-            if responded_with(&status, hopeless) {
+            if responded_with(&status, hopeless) || responded_with(&status, self.refusals) {
                 return Err(status);
             }
             if !complained {
@@ -172,6 +175,12 @@ impl CatalogueClient {
         if unless_moved(&self.shards, owner, pause).await.is_none() {
             backoff.reset();
         }
+    }
+
+    /// Fails if its credential is refused. A compute retries instead, because its token may be about to be renewed.
+    pub(crate) fn ending_at_refusals(mut self) -> CatalogueClient {
+        self.refusals = &[Code::PermissionDenied, Code::Unauthenticated];
+        self
     }
 
     /// A relation fork at the boot position.

@@ -88,7 +88,8 @@ impl Stored {
                 shards,
                 stale: Default::default(),
             },
-        );
+        )
+        .ending_at_refusals();
         let configuration = timeout(TIMEOUT, pageserver.configuration(true)).await;
         let configuration = configuration.map_err(|_| {
             Status::unavailable("the branch's pageserver does not respond; check `lakebed status`")

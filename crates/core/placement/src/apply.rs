@@ -19,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_types::{Generation, ImageBounds, Lsn, NodeId, ShardCount, TenantId, TimelineId};
 
+use crate::access::AuditChange;
+use crate::change::Change;
 use crate::command::{Command, Outcome, Rejection, Stamped};
 use crate::name::Name;
 use crate::retention::{Horizon, Retention};
@@ -42,7 +44,12 @@ impl State {
     pub fn apply(&mut self, stamped: &Stamped) -> Applied {
         self.clock_unix_micros = self.clock_unix_micros.max(stamped.at_unix_micros);
         let outcome = self.execute(stamped.command.clone())?;
-        if let (Outcome::Applied, Some(cluster)) = (outcome, &mut self.cluster) {
+        // Each revision is backed up whole, and anybody can cause an audit record.
+        let is_revision = !matches!(
+            stamped.command,
+            Command::Change(Change::Audit(AuditChange::Record(_)))
+        );
+        if let (Outcome::Applied, true, Some(cluster)) = (outcome, is_revision, &mut self.cluster) {
             cluster.version.revision = cluster.version.revision.saturating_add(1);
         }
         Ok(outcome)

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use lakebed_types::{Generation, NodeId, ShardIdentity, ShardIndex, TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
+use crate::access::{AuditChange, TokenChange};
 use crate::cluster::Member;
 use crate::command::Command;
 use crate::encryption::EncryptionChange;
@@ -137,6 +138,10 @@ pub enum Change {
         /// The end that the proposer saw, so that a restore and a new deletion in between void this command.
         purge_unix_micros: i64,
     },
+    /// Changes keys or tokens.
+    Token(TokenChange),
+    /// Changes the audit log.
+    Audit(AuditChange),
     /// Changes endpoints.
     Endpoint(EndpointChange),
     /// Changes the encryption of a tenant.

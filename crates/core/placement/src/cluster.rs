@@ -5,7 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::State;
+use crate::access::{AuditLog, Tokens};
+use crate::state::{State, is_default};
 
 /// The most controllers, learners included.
 pub const MAX_CONTROLLERS: usize = 7;
@@ -23,6 +24,12 @@ pub struct Cluster {
     pub controllers: BTreeMap<u64, Member>,
     /// An operator has asked to even out the pageservers.
     pub rebalancing: bool,
+    /// Keys and tokens.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tokens: Tokens,
+    /// The newest audit records. Adding one makes no new revision.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub audit: AuditLog,
 }
 
 /// A controller.

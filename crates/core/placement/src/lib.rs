@@ -14,6 +14,7 @@
 //! * [`branch_point`]: which timeline holds a position, and how far a quorum has committed.
 //! * [`encryption`]: a tenant's wrapped key.
 //! * [`endpoint`]: the names under which clients reach branches.
+//! * [`access`]: tokens and the audit log.
 //! * [`retention`]: how long history is kept.
 //! * [`plan`](mod@plan): what has to be called so that the nodes become what the state says.
 //! * [`liveness`] and [`repair`]: which nodes are up, and what moves because of that.
@@ -22,6 +23,7 @@
 //! No clock, no random numbers and no IO: those belong to the controller's daemon.
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod apply;
 pub mod branch_point;
 pub mod change;

@@ -3,6 +3,7 @@
 //! Layers are in `lakebed-layer`, and the contents of WAL objects in `lakebed-walframe`.
 #![forbid(unsafe_code)]
 
+pub mod audit;
 pub mod control;
 pub mod manifest;
 pub mod paths;

@@ -46,6 +46,10 @@ pub struct ClientArgs {
     /// Controllers of a tier: `lakebed://HOST:PORT[,HOST:PORT...][/TENANT]`.
     #[arg(long, env = "LAKEBED_CONNECT", hide_env_values = true, value_name = "URL")]
     pub connect: Option<String>,
+    /// With --connect, for a cluster with TLS: a directory with `ca.crt`, and `token` or `tls.crt` and `tls.key`. A token in
+    /// the environment variable LAKEBED_TOKEN has precedence.
+    #[arg(long, env = "LAKEBED_CREDENTIALS", hide_env_values = true, value_name = "DIR")]
+    pub credentials: Option<PathBuf>,
 }
 
 /// How a tenant or branch is deleted.

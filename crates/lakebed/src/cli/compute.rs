@@ -22,6 +22,9 @@ pub struct ComputeRunArgs {
     /// Branch to run on: `lakebed://HOST:PORT[,HOST:PORT...]/TENANT/BRANCH`.
     #[arg(long, required_unless_present = "config", value_name = "URL")]
     pub connect: Option<String>,
+    /// Directory with `ca.crt` and `token`, for a cluster with TLS. Default: LAKEBED_CREDENTIALS.
+    #[arg(long, value_name = "DIR")]
+    pub credentials: Option<PathBuf>,
     /// TOML configuration file. Options on the command line override it.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,

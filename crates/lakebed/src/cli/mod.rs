@@ -12,6 +12,7 @@ mod help;
 mod key;
 mod parse;
 mod safekeeper;
+mod security;
 mod storage;
 mod tenant;
 mod up;
@@ -35,6 +36,7 @@ pub use self::help::{command, examples, print_completions, write_man_pages};
 pub use self::key::*;
 pub use self::parse::{Given, parse};
 pub use self::safekeeper::*;
+pub use self::security::*;
 pub use self::storage::*;
 pub use self::tenant::*;
 pub use self::up::*;
@@ -54,6 +56,7 @@ pub struct Cli {
 }
 
 #[derive(Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "a process has one")]
 pub enum Command {
     /// Run a complete tier and Postgres on this machine.
     ///
@@ -152,6 +155,20 @@ pub enum Command {
         "status --connect lakebed://controller:7000/acme --json",
     ]))]
     Status(ClientArgs),
+    /// Make a CA, and TLS certificates for nodes and administrators.
+    ///
+    /// A later run uses the same CA, and replaces the certificates that it names.
+    #[command(after_help = examples(&[
+        "certs --out pki admin:alice controller:1=controller-1.internal safekeeper:1=safekeeper-1.internal,10.0.0.5",
+    ]))]
+    Certs(CertsArgs),
+    /// Create, list and revoke access tokens.
+    Token(TokenArgs),
+    /// Show the changes and refusals in the control plane, oldest first.
+    #[command(after_help = examples(&[
+        "audit --tenant acme --since '1 day ago'",
+    ]))]
+    Audit(AuditArgs),
     /// Show how a pageserver reconstructs a page.
     Explain(ExplainArgs),
     /// Render a layer map or benchmark results as SVG.

@@ -89,6 +89,10 @@ fn warnings(path: &[&str], given: &Given) -> Vec<&'static str> {
     let rules = [
         (both_tiers && !compute, "--dir has no effect with --connect"),
         (
+            given.has("credentials") && given.has("dir") && !given.has("connect") && !compute,
+            "--credentials has no effect without --connect",
+        ),
+        (
             both_tiers && compute && path.len() > 1 && !reads_history,
             "--connect has no effect: --dir selects the `lakebed up` that manages the compute",
         ),

@@ -20,12 +20,8 @@ pub async fn run(command: ConfigCommand, as_json: bool) -> anyhow::Result<()> {
 
 /// Isolates or activates a branch.
 pub async fn set_isolated(target: BranchTarget, isolated: bool, as_json: bool) -> anyhow::Result<()> {
-    let stored = read(target).await?;
-    stored.change(&[], &[], Some(isolated)).await.map_err(told)?;
-    let (name, state) = (
-        &stored.branch.name,
-        if isolated { "isolated" } else { "activated" },
-    );
+    let (name, _) = change(target, &[], &[], Some(isolated)).await?;
+    let state = if isolated { "isolated" } else { "activated" };
     match as_json {
         true => println!("{}", json!({ "branch": name, "isolated": isolated })),
         false => eprintln!(
@@ -59,20 +55,46 @@ pub async fn differing_files(
     Ok(paths)
 }
 
-async fn read(BranchTarget { branch, client }: BranchTarget) -> anyhow::Result<Stored> {
-    let tenant = addresses(&client)?.1;
-    let (tenant, name) = match branch.split_once('/') {
-        Some(names) => names,
-        None => (
-            tenant
-                .as_deref()
-                .context("the connection string has no tenant: name the branch as TENANT/BRANCH")?,
-            branch.as_str(),
-        ),
-    };
-    Stored::read(controller(&client).await?.1, tenant, name)
+/// The names of a target's tenant and branch.
+fn names(BranchTarget { branch, client }: &BranchTarget) -> anyhow::Result<(String, String)> {
+    if let Some((tenant, name)) = branch.split_once('/') {
+        return Ok((tenant.to_owned(), name.to_owned()));
+    }
+    let tenant = addresses(client)?.1;
+    Ok((
+        tenant.context("the connection string has no tenant: name the branch as TENANT/BRANCH")?,
+        branch.clone(),
+    ))
+}
+
+async fn read(target: BranchTarget) -> anyhow::Result<Stored> {
+    let (tenant, name) = names(&target)?;
+    Stored::read(controller(&target.client).await?.1, &tenant, &name)
         .await
         .map_err(told)
+}
+
+/// Returns the branch's full name, and the files that changed.
+async fn change(
+    target: BranchTarget,
+    set: &[String],
+    unset: &[String],
+    isolated: Option<bool>,
+) -> anyhow::Result<(String, Vec<String>)> {
+    let ((tenant, branch), (_, mut controller)) = (names(&target)?, controller(&target.client).await?);
+    let request = v1::ChangeSettingsRequest {
+        tenant,
+        branch,
+        set: set.to_vec(),
+        unset: unset.to_vec(),
+        isolated,
+    };
+    let changed = controller
+        .change_settings(request)
+        .await
+        .map_err(told)?
+        .into_inner();
+    Ok((changed.branch, changed.changed_files))
 }
 
 fn show(stored: &Stored, as_json: bool) {
@@ -105,11 +127,7 @@ fn show(stored: &Stored, as_json: bool) {
 }
 
 async fn edit(target: BranchTarget, set: &[String], unset: &[String], as_json: bool) -> anyhow::Result<()> {
-    let stored = read(target).await?;
-    let (changed, name) = (
-        stored.change(set, unset, None).await.map_err(told)?,
-        &stored.branch.name,
-    );
+    let (name, changed) = change(target, set, unset, None).await?;
     match as_json {
         true => println!("{}", json!({ "branch": name, "changed_files": changed })),
         false if changed.is_empty() => eprintln!("branch {name} already has these settings"),

@@ -1,5 +1,6 @@
 //! Client commands. Data goes to standard output, everything else to standard error.
 
+pub mod audit;
 pub mod branch;
 pub mod compute;
 pub mod config;
@@ -14,6 +15,7 @@ pub mod restore;
 pub mod safekeepers;
 pub mod status;
 pub mod tenant;
+pub mod token;
 
 use std::time::Duration;
 
@@ -24,6 +26,7 @@ pub use lakebed_control_client::controller::told;
 use lakebed_control_client::controller::{Client, connect_any};
 use lakebed_placement::Name;
 use lakebed_proto::v1;
+use lakebed_transport::Security;
 use tonic::{Code, Status};
 
 use crate::cli::ClientArgs;
@@ -40,11 +43,12 @@ pub struct Tier {
     pub tenant: String,
 }
 
-/// Where the controllers are, and the tenant if one is named.
+/// Where the controllers are, and the tenant if one is named. The process uses the credentials for them from now on.
 pub fn addresses(args: &ClientArgs) -> anyhow::Result<(Vec<String>, Option<String>)> {
     match &args.connect {
         Some(text) => {
             let connection: Connection = text.parse()?;
+            install_credentials(args)?;
             Ok((connection.controllers, connection.tenant))
         }
         None => {
@@ -52,6 +56,23 @@ pub fn addresses(args: &ClientArgs) -> anyhow::Result<(Vec<String>, Option<Strin
             Ok((layout.controllers(), Some(tenant_of_up::TENANT.to_owned())))
         }
     }
+}
+
+fn install_credentials(args: &ClientArgs) -> anyhow::Result<()> {
+    // An empty variable is the result of a failed command, and must not fall back to a stronger certificate.
+    let token = std::env::var_os("LAKEBED_TOKEN").map(|token| token.to_string_lossy().into_owned());
+    anyhow::ensure!(
+        token.as_ref().is_none_or(|token| !token.is_empty()),
+        "LAKEBED_TOKEN is set but empty"
+    );
+    match (&args.credentials, Security::installed()) {
+        (Some(directory), None) => Security::client(directory, token)?.install(),
+        (None, _) if token.is_some() => anyhow::bail!(
+            "LAKEBED_TOKEN is sent only over TLS: set --credentials or LAKEBED_CREDENTIALS to a directory with the cluster's ca.crt"
+        ),
+        _ => {}
+    }
+    Ok(())
 }
 
 /// Number of safekeepers, if the tier is that of a local `lakebed up`.

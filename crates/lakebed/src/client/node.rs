@@ -17,7 +17,12 @@ const POLL: Duration = Duration::from_millis(500);
 pub async fn run(command: NodeCommand, as_json: bool) -> anyhow::Result<()> {
     match command {
         NodeCommand::List { client } => {
-            let nodes = status::get(&mut controller(&client).await?.1).await?.nodes;
+            let status = status::get(&mut controller(&client).await?.1).await?;
+            anyhow::ensure!(
+                !status.limited,
+                "permission denied: listing nodes needs a credential for the whole cluster"
+            );
+            let nodes = status.nodes;
             match as_json {
                 true => nodes.iter().for_each(|node| println!("{}", node_json(node))),
                 false => println!("{}", status::node_table(&nodes)),

@@ -27,6 +27,9 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
     let named = addresses(&args)?.1;
     let (_, mut controller) = controller(&args).await?;
     let status = get(&mut controller).await?;
+    if status.limited {
+        eprintln!("this credential is limited to tenants, so controllers, nodes and problems are not shown");
+    }
     let (mut tenants, mut branches) = (Vec::new(), Vec::new());
     if status.leader_id == status.node_id && status.needs_recovery.is_empty() {
         tenants = listing::tenants(&mut controller, false).await.map_err(told)?;

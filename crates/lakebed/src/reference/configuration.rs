@@ -23,6 +23,7 @@ pub fn page() -> String {
         include_str!("configuration-intro.md").to_owned(),
         section::<NodeSettings>("node", "lakebed/src/roles/mod.rs"),
         section::<ControllerConfig>("controller", "services/controller/src/config.rs"),
+        section::<lakebed_controller::oidc::OidcConfig>("controller.oidc", "services/controller/src/oidc.rs"),
         section::<SafekeeperConfig>("safekeeper", "services/safekeeper/src/config.rs"),
         section::<BackupConfig>("safekeeper.backup", "services/safekeeper/src/backup/mod.rs"),
         section::<ScrubConfig>("safekeeper.scrub", "services/safekeeper/src/scrub/mod.rs"),
@@ -116,6 +117,7 @@ fn default_text(key: &str, value: &Value) -> String {
     let duration = |duration| humantime::format_duration(duration).to_string();
     let with_unit = match (value, value.as_u64()) {
         (Value::Null, _) => return "unset".to_owned(),
+        (Value::Object(_), _) if key == "roles" => return "required".to_owned(),
         (Value::Object(_), _) => return "see below".to_owned(),
         (_, Some(bytes @ 1..)) if key.contains("bytes") => retention_text(None, Some(bytes)),
         (_, Some(ms)) if key.ends_with("_ms") => duration(Duration::from_millis(ms)),

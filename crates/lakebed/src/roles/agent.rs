@@ -9,6 +9,7 @@ use lakebed_admin::{Health, telemetry};
 use lakebed_agent::computes::Common;
 use lakebed_agent::config::AgentConfig;
 use lakebed_agent::endpoints::Agent;
+use lakebed_auth::Role;
 use lakebed_fs::owner::owner_of;
 use lakebed_fs::{log_files, permissions};
 use lakebed_pghost::directory::check_compute_directory;
@@ -34,6 +35,9 @@ pub async fn run(path: &Path) -> anyhow::Result<()> {
         "{}: `listen` is a wildcard address, so set `advertise` in [node]",
         path.display()
     );
+    node.secure(Role::Agent, config.listen)?;
+    node.follow_trust(None);
+    super::security::warn_of_readable_key(&config.run_as)?;
     let name = match &config.name {
         Some(name) => name
             .parse::<Name>()

@@ -5,12 +5,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail};
 use lakebed_admin::Health;
 use lakebed_admin::telemetry;
+use lakebed_agent::computes::GIVE_UP_ROOT;
 use lakebed_compute::control_plane::{Follower, Named};
 use lakebed_compute::key_watch::{KeyRevoked, KeyWatch};
 use lakebed_compute::{ComputeConfig, Ended, Sidecar, Unanswered};
+use lakebed_control_client::named::Denied;
 use lakebed_fs::owner::owner_of;
 use lakebed_fs::permissions;
 use lakebed_pghost::installed;
+use lakebed_transport::Security;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
@@ -61,13 +64,27 @@ pub(super) async fn unless_revoked<T>(
 
 /// Runs until a signal, or until the compute ends by itself.
 pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
+    // A parent gives its computes their credentials, and its own environment may be meant for another cluster.
+    let variable = |name| std::env::var_os(name).filter(|_| !args.stop_with_parent);
+    let (inherited, token) = (variable("LAKEBED_CREDENTIALS"), variable("LAKEBED_TOKEN"));
     let Resolved {
         log_format,
         connect,
+        credentials,
         mut config,
         pg_bin_given,
     } = compute_config::resolve(args)?;
     telemetry::init(log_format, "info")?;
+    if let Some(mut directory) = credentials.or(inherited.map(Into::into)) {
+        if std::env::var_os(GIVE_UP_ROOT).is_some() {
+            directory = super::unprivileged::give_up_root(&config, &directory)?;
+        }
+        Security::client(
+            &directory,
+            token.map(|token| token.to_string_lossy().into_owned()),
+        )?
+        .install();
+    }
     let target = compute_replica::target(&config)?;
     prepare_directory(&config)?;
     let shutdown = shutdown_on_signals()?;
@@ -143,6 +160,9 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
     if !matches!(ended, Ended::Stopped | Ended::Fenced(_))
         && let Ok(Err(error)) = tokio::time::timeout(DIAGNOSIS_TIMEOUT, named.first_answer()).await
     {
+        if error.is::<Denied>() {
+            return Err(error.context("Postgres was stopped"));
+        }
         return Err(error.context(format!(
             "Postgres was stopped because branch {} was deleted",
             named.name

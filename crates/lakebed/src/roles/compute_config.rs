@@ -18,6 +18,7 @@ pub struct Resolved {
     pub log_format: LogFormat,
     /// The branch's connection string.
     pub connect: String,
+    pub credentials: Option<PathBuf>,
     pub config: ComputeConfig,
     /// If not, `config.pg_bin` is replaced by an installation of the branch's version.
     pub pg_bin_given: bool,
@@ -25,16 +26,22 @@ pub struct Resolved {
 
 /// Merges the options, the file and the defaults.
 pub fn resolve(args: ComputeRunArgs) -> anyhow::Result<Resolved> {
-    let (log_format, mut table, source) = match &args.config {
+    let (log_format, credentials, mut table, source) = match &args.config {
         Some(path) => {
             let (node, table) = read_config::<Table>(path, "compute")?;
+            anyhow::ensure!(
+                node.tls.is_none(),
+                "{}: a compute has no `tls` mode; it uses TLS if it has `credentials`",
+                path.display()
+            );
             (
                 node.log_format,
+                node.credentials,
                 table,
                 format!("{}, table [compute]", path.display()),
             )
         }
-        None => (LogFormat::Text, Table::new(), "invalid options".to_owned()),
+        None => (LogFormat::Text, None, Table::new(), "invalid options".to_owned()),
     };
     let path =
         |path: PathBuf| Value::try_from(&path).with_context(|| format!("cannot use {}", path.display()));
@@ -106,6 +113,7 @@ pub fn resolve(args: ComputeRunArgs) -> anyhow::Result<Resolved> {
     Ok(Resolved {
         log_format,
         connect,
+        credentials: args.credentials.or(credentials),
         config,
         pg_bin_given,
     })
@@ -132,7 +140,7 @@ mod tests {
         let options = "--connect c --dir /d --pg-bin /b --shim /s --pg-listen 127.0.0.1 --pg-port 1 --run-as u \
                        --admin-listen 127.0.0.1:0 --lease-ms 3s --if-unused --pageserver-lag none --wire-wal plain \
                        --spare-safekeeper off --prewarm off --local-cache none --set a=b --stop-with-parent \
-                       --replica --at-lsn 0/8 --at-time now --encrypt-scratch --keep-scratch";
+                       --credentials /c --replica --at-lsn 0/8 --at-time now --encrypt-scratch --keep-scratch";
         let both = format!("{file} {options}");
         for arg in cli::command().find_subcommand("compute").unwrap().get_arguments() {
             assert!(

@@ -3,18 +3,22 @@
 use std::path::Path;
 
 use anyhow::Context;
-use lakebed_admin::{StatusSource, telemetry};
+use lakebed_admin::{AdminServer, StatusSource, telemetry};
+use lakebed_auth::Role;
+use lakebed_controller::oidc::Oidc;
 use lakebed_controller::{Controller, ControllerConfig, Identity, http};
 use lakebed_fs::permissions::make_private;
+use lakebed_transport::Security;
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 
-use super::{any_local_port, read_config, say_ready, serve_admin, shutdown_on_signals};
+use super::{any_local_port, read_config, say_ready, serve_admin_with, shutdown_on_signals};
 
 /// Runs until a signal.
 pub async fn run(config: &Path) -> anyhow::Result<()> {
     let (node, config) = read_config::<ControllerConfig>(config, "controller")?;
     telemetry::init(node.log_format, "info")?;
+    node.secure(Role::Controller, config.listen)?;
     let shutdown = shutdown_on_signals()?;
     let admin = config.admin_listen.unwrap_or_else(any_local_port);
     let controller = Controller::open_as(
@@ -25,19 +29,21 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
         },
     )?;
     make_private(&config.data_dir);
+    if let Some(oidc) = config.oidc.clone() {
+        let security = Security::installed().context(
+            "table [controller.oidc] needs `credentials` in table [node]: tokens are accepted only over TLS",
+        )?;
+        security
+            .authority()
+            .set_provider(Oidc::new(oidc, &controller).context("table [controller.oidc]")?);
+    }
     let mut registry = Registry::default();
     controller.register_metrics(&mut registry);
     let (health, status, ready) = (controller.clone(), controller.clone(), controller.clone());
     let source =
         (move || health.health(), move || status.status_json()).with_readiness(move || ready.readiness());
-    let admin = serve_admin(
-        admin,
-        source,
-        registry,
-        http::routes(controller.clone()),
-        shutdown.clone(),
-    )
-    .await?;
+    let server = AdminServer::new(source, registry).with_guarded_routes(http::routes(controller.clone()));
+    let admin = serve_admin_with(admin, server, shutdown.clone()).await?;
     let (ready, listening) = oneshot::channel();
     let serving = tokio::spawn(controller.serve(shutdown, ready));
     if let Ok(address) = listening.await {

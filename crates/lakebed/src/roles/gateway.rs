@@ -5,6 +5,7 @@ use std::sync::Arc;
 use anyhow::ensure;
 use lakebed_admin::axum::Router;
 use lakebed_admin::{Health, StatusSource, telemetry};
+use lakebed_auth::Role;
 use lakebed_gateway::{Controllers, Gateway, GatewayConfig, Node};
 use prometheus_client::registry::Registry;
 
@@ -23,8 +24,10 @@ pub async fn run(args: RoleArgs) -> anyhow::Result<()> {
         );
     }
     telemetry::init(node.log_format, "info")?;
+    node.secure(Role::Gateway, config.listen)?;
     let shutdown = shutdown_on_signals()?;
     let controllers = Arc::new(Controllers::new(&node.controllers)?);
+    node.follow_trust(None);
     let node = Node {
         zone: node.zone()?,
         advertise: node.advertise,

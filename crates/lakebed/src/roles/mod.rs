@@ -12,10 +12,12 @@ mod page_images;
 pub mod pageserver;
 pub mod safekeeper;
 mod scrub;
+mod security;
+mod unprivileged;
 pub mod wal_client;
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use lakebed_admin::axum::Router;
@@ -23,6 +25,7 @@ pub use lakebed_admin::signals::shutdown_on_signals;
 use lakebed_admin::telemetry::LogFormat;
 use lakebed_admin::{AdminServer, StatusSource};
 use lakebed_control_client::registration::Report;
+use lakebed_transport::security::Mode;
 use prometheus_client::registry::Registry;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -51,6 +54,13 @@ pub struct NodeSettings {
     /// default.
     #[serde(default)]
     pub log_format: LogFormat,
+    /// Directory with `ca.crt`, `tls.crt` and `tls.key`, or for a compute `ca.crt` and `token`. The files are reloaded when
+    /// they change. If unset, connections have no TLS and no authentication.
+    #[serde(default)]
+    pub credentials: Option<PathBuf>,
+    /// `require`, which is the default with `credentials`; or `accept` or `prefer` while a running cluster switches to TLS.
+    #[serde(default)]
+    pub tls: Option<Mode>,
 }
 
 impl NodeSettings {
@@ -149,11 +159,24 @@ pub async fn serve_admin(
     more: Router,
     shutdown: CancellationToken,
 ) -> anyhow::Result<SocketAddr> {
+    serve_admin_with(
+        listen,
+        AdminServer::new(source, registry).with_routes(more),
+        shutdown,
+    )
+    .await
+}
+
+/// As [`serve_admin`], with a server that is set up already.
+pub async fn serve_admin_with(
+    listen: SocketAddr,
+    server: AdminServer,
+    shutdown: CancellationToken,
+) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind(listen).await;
     let listener = listener.with_context(|| format!("the admin service cannot listen on {listen}"))?;
     let address = listener.local_addr()?;
     tokio::spawn(async move {
-        let server = AdminServer::new(source, registry).with_routes(more);
         if let Err(error) = server.serve(listener, shutdown).await {
             tracing::error!(%error, "the admin service failed");
         }

@@ -7,6 +7,7 @@ use lakebed_admin::axum::extract::Query;
 use lakebed_admin::axum::routing::get;
 use lakebed_admin::axum::{Json, Router};
 use lakebed_admin::{Health, StatusSource, telemetry};
+use lakebed_auth::Role;
 use lakebed_blobstore::BlobStore;
 use lakebed_control_client::registration::{Registration, Report, fresh_incarnation, keep_reporting};
 use lakebed_fs::permissions::make_private;
@@ -28,6 +29,8 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
     let (node, config) = read_config::<PageserverConfig>(&args.config, "pageserver")?;
     let constant = node.report(Some(&config.store))?;
     telemetry::init(node.log_format, "info")?;
+    node.secure(Role::Pageserver, config.listen)?;
+    node.follow_trust(Some(&config.data_dir));
     let shutdown = shutdown_on_signals()?;
     let (node_id, admin) = (config.node_id, config.admin_listen);
     let mut registry = Registry::default();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lakebed_admin::{Health, StatusSource, telemetry};
+use lakebed_auth::Role;
 use lakebed_blobstore::{BlobStore, paths};
 use lakebed_control_client::registration::{Registration, Report, keep_negotiating, stored_incarnation};
 use lakebed_fs::permissions::make_private;
@@ -28,11 +29,13 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
     let (node, config) = read_config::<SafekeeperConfig>(config, "safekeeper")?;
     let constant = node.report(config.backup.as_ref().map(|backup| backup.store.as_str()))?;
     telemetry::init(node.log_format, "info")?;
+    node.secure(Role::Safekeeper, config.listen)?;
     let shutdown = shutdown_on_signals()?;
     let keys = NodeKeys::open(&config.data_dir, Providers::from_environment()).await?;
     let safekeeper = Safekeeper::open_with_keyring(config.clone(), keys.keyring()).await?;
     keys.serve(OfSafekeeper(safekeeper.clone()));
     make_private(&config.data_dir);
+    node.follow_trust(Some(&config.data_dir));
     let incarnation = stored_incarnation(&config.data_dir.join("incarnation"))
         .context("cannot access the `incarnation` file in the data directory")?;
     let store = safekeeper.backup().map(|backup| backup.store.clone());

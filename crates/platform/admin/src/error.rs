@@ -1,7 +1,7 @@
 //! The one form of error answers: `{"error": {"code": "not_found", "message": "…"}}`.
 
 use axum::Json;
-use axum::http::StatusCode;
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,10 @@ pub enum ErrorCode {
     Unavailable,
     /// Look into this daemon's log.
     Internal,
+    /// Present a valid credential.
+    Unauthenticated,
+    /// Present a credential with another role.
+    Forbidden,
 }
 
 /// An error that is answered over HTTP.
@@ -54,7 +58,11 @@ impl IntoResponse for ApiError {
             ErrorCode::Conflict => StatusCode::CONFLICT,
             ErrorCode::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorCode::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+            ErrorCode::Unauthenticated => StatusCode::UNAUTHORIZED,
+            ErrorCode::Forbidden => StatusCode::FORBIDDEN,
         };
-        (status, Json(Body { error: self })).into_response()
+        let challenge =
+            (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        (status, challenge, Json(Body { error: self })).into_response()
     }
 }

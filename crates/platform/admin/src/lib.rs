@@ -12,15 +12,17 @@
 //! * [`error`]: the one form of error answers.
 //! * [`telemetry`]: structured logs on standard error.
 //!
-//! Registries and status are handed in, never global: several daemons run in one test process. Authentication is
-//! deliberately absent until it exists for the whole tier; bind the port to an address that only operators reach.
+//! Registries and status are handed in, never global: several daemons run in one test process. In a process with
+//! credentials, all paths but `/livez` and `/readyz` need TLS and a role.
 #![forbid(unsafe_code)]
 
+mod access;
 pub mod error;
 pub mod server;
 pub mod signals;
 pub mod telemetry;
 
+pub use access::Client;
 pub use axum;
 pub use error::ApiError;
 pub use server::{AdminServer, Health, StatusSource};

@@ -8,11 +8,13 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::{Json, Router};
+use axum::{Json, Router, middleware};
+use lakebed_transport::{Protocol, Security};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+use crate::access::{Client, Listener, authorize};
 use crate::error::{ApiError, ErrorCode};
 
 /// How long requests under way may take once shutdown began, in milliseconds.
@@ -100,6 +102,7 @@ where
 pub struct AdminServer {
     shared: Arc<Shared>,
     more: Router,
+    guarded: Router,
 }
 
 struct Shared {
@@ -114,6 +117,7 @@ impl AdminServer {
         AdminServer {
             shared: Arc::new(Shared { source, registry }),
             more: Router::new(),
+            guarded: Router::new(),
         }
     }
 
@@ -125,16 +129,29 @@ impl AdminServer {
         }
     }
 
+    /// Adds paths that check their callers themselves.
+    pub fn with_guarded_routes(self, more: Router) -> AdminServer {
+        AdminServer {
+            guarded: self.guarded.merge(more),
+            ..self
+        }
+    }
+
     /// Serves until `shutdown`, then lets requests under way finish for at most [`DRAIN_MS`].
     pub async fn serve(self, listener: TcpListener, shutdown: CancellationToken) -> io::Result<()> {
-        let router = Router::new()
+        let probes = Router::new()
             .route("/livez", get(async || respond(Health::Ok)))
             .route("/readyz", get(readyz))
+            .with_state(self.shared.clone());
+        let router = Router::new()
             .route("/healthz", get(healthz))
             .route("/metrics", get(metrics))
             .route("/v1/status", get(status))
             .with_state(self.shared)
             .merge(self.more)
+            .route_layer(middleware::from_fn(authorize))
+            .merge(probes)
+            .merge(self.guarded)
             .fallback(no_such_path);
         let drained = {
             let shutdown = shutdown.clone();
@@ -144,8 +161,8 @@ impl AdminServer {
             }
         };
         let serving = axum::serve(
-            listener,
-            router.into_make_service_with_connect_info::<std::net::SocketAddr>(),
+            Listener(lakebed_transport::Listener::new(listener, Protocol::Http)),
+            router.into_make_service_with_connect_info::<Client>(),
         )
         .with_graceful_shutdown(async move { shutdown.cancelled().await });
         tokio::select! {
@@ -160,7 +177,12 @@ async fn readyz(State(shared): State<Arc<Shared>>) -> Response {
 }
 
 async fn healthz(State(shared): State<Arc<Shared>>) -> Response {
-    respond(shared.source.health())
+    respond(match shared.source.health() {
+        Health::Ok => Security::installed()
+            .and_then(|security| security.problem())
+            .into(),
+        unavailable => unavailable,
+    })
 }
 
 fn respond(health: Health) -> Response {

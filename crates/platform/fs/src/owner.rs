@@ -60,3 +60,23 @@ pub fn make_directories(path: &Path, owner: Owner) -> io::Result<()> {
     }
     Ok(())
 }
+
+/// Runs `work` on a thread that has only the owner's rights, as have the threads that it starts. Root must not follow paths in a
+/// directory where the owner can put links.
+///
+/// # Errors
+/// The thread cannot change its user.
+pub fn as_owner<T: Send>(owner: Owner, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    use rustix::thread::{Gid, Uid, set_thread_gid, set_thread_groups, set_thread_uid};
+    let Some((uid, gid)) = owner else {
+        return Ok(work());
+    };
+    let unprivileged = || {
+        set_thread_groups(&[])?;
+        set_thread_gid(Gid::from_raw(gid))?;
+        set_thread_uid(Uid::from_raw(uid))?;
+        Ok(work())
+    };
+    std::thread::scope(|scope| scope.spawn(unprivileged).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}

@@ -5,6 +5,7 @@
 //! not exist). Domain types never appear in the schema, and generated types never leave the edge of a daemon.
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod canned;
 pub mod convert;
 pub mod differences;

@@ -1,8 +1,17 @@
 //! Connecting to another node.
 
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tonic::transport::{Channel, Endpoint, Error};
+use hyper_util::rt::TokioIo;
+use tonic::transport::{Channel, Endpoint, Error, Uri};
+
+use crate::peer::Caller;
+use crate::security::Security;
+use crate::socket::Socket;
 
 /// How long a connection may take.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -16,7 +25,10 @@ pub(crate) const WINDOW_BYTES: u32 = 16 << 20;
 /// # Errors
 /// The address is not one, or nobody answers in time.
 pub async fn connect(address: &str) -> Result<Channel, Error> {
-    endpoint(address)?.connect().await
+    match Connector::of_process(address) {
+        Some(connector) => endpoint(address)?.connect_with_connector(connector).await,
+        None => endpoint(address)?.connect().await,
+    }
 }
 
 /// As [`connect`], when the first call is made.
@@ -24,7 +36,81 @@ pub async fn connect(address: &str) -> Result<Channel, Error> {
 /// # Errors
 /// The address is not one.
 pub fn connect_lazy(address: &str) -> Result<Channel, Error> {
-    Ok(endpoint(address)?.connect_lazy())
+    Ok(match Connector::of_process(address) {
+        Some(connector) => endpoint(address)?.connect_with_connector_lazy(connector),
+        None => endpoint(address)?.connect_lazy(),
+    })
+}
+
+tokio::task_local! {
+    static DELEGATED: Option<Caller>;
+}
+
+/// Runs `work` so that the gRPC channels it opens have the rights of `caller`, if any, and not those of this controller. Such a
+/// channel must not be kept for other work.
+pub async fn on_behalf_of<F: Future>(caller: Option<Caller>, work: F) -> F::Output {
+    DELEGATED.scope(caller, work).await
+}
+
+/// The caller for whom this task works, to be passed on to the tasks that it spawns.
+pub fn delegated() -> Option<Caller> {
+    DELEGATED.try_with(Option::clone).ok().flatten()
+}
+
+impl Security {
+    /// As [`connect_lazy`], with these credentials.
+    ///
+    /// # Errors
+    /// The address is not one.
+    pub fn channel(self: &Arc<Self>, address: &str) -> Result<Channel, Error> {
+        let connector = Connector {
+            security: self.clone(),
+            address: address.to_owned(),
+            on_behalf_of: None,
+        };
+        Ok(endpoint(address)?.connect_with_connector_lazy(connector))
+    }
+}
+
+#[derive(Clone)]
+struct Connector {
+    security: Arc<Security>,
+    address: String,
+    on_behalf_of: Option<Caller>,
+}
+
+impl Connector {
+    fn of_process(address: &str) -> Option<Connector> {
+        let on_behalf_of = delegated();
+        // Only TLS can carry the other caller.
+        let security = on_behalf_of
+            .as_ref()
+            .map_or(Security::for_connecting(), |_| Security::installed())?;
+        Some(Connector {
+            security: security.clone(),
+            address: address.to_owned(),
+            on_behalf_of,
+        })
+    }
+}
+
+impl tower::Service<Uri> for Connector {
+    type Response = TokioIo<Socket>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<Socket>>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Uri) -> Self::Future {
+        let Connector {
+            security,
+            address,
+            on_behalf_of,
+        } = self.clone();
+        Box::pin(async move { security.open(&address, on_behalf_of).await.map(TokioIo::new) })
+    }
 }
 
 fn endpoint(address: &str) -> Result<Endpoint, Error> {

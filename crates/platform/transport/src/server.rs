@@ -4,21 +4,21 @@ use std::io;
 use std::pin::Pin;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
-use tokio_stream::Stream;
+use tokio::net::TcpListener;
+use tokio_stream::{Stream, StreamExt};
 use tonic::service::Routes;
-use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Error, Server};
 
 use crate::connect::{MAX_FRAME_BYTES, WINDOW_BYTES};
+use crate::{Listener, Protocol, Socket};
 
 /// Interval between pings to a client.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-type Connections = Pin<Box<dyn Stream<Item = io::Result<TcpStream>> + Send>>;
+type Connections = Pin<Box<dyn Stream<Item = io::Result<Socket>> + Send>>;
 type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A gRPC server that has not started yet.
+/// A gRPC server that has not started yet. Each request has its [`Peer`](crate::Peer) as an extension, which its routes must check.
 pub struct GrpcServer {
     builder: Server,
     connections: Connections,
@@ -27,12 +27,16 @@ pub struct GrpcServer {
 impl GrpcServer {
     /// Serves every connection of `listener`.
     pub fn on(listener: TcpListener) -> GrpcServer {
-        GrpcServer::with_connections(TcpIncoming::from(listener).with_nodelay(Some(true)))
+        let next = |mut listener: Listener| async move { Some((Ok(listener.accept().await), listener)) };
+        GrpcServer::with_connections(futures::stream::unfold(
+            Listener::new(listener, Protocol::Node),
+            next,
+        ))
     }
 
     /// Serves connections that were accepted elsewhere, such as by a [`Door`](crate::stream::door::Door).
-    pub fn with_connections(
-        connections: impl Stream<Item = io::Result<TcpStream>> + Send + 'static,
+    pub fn with_connections<S: Into<Socket>>(
+        connections: impl Stream<Item = io::Result<S>> + Send + 'static,
     ) -> GrpcServer {
         let builder = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE))
@@ -41,7 +45,7 @@ impl GrpcServer {
             .max_frame_size(MAX_FRAME_BYTES);
         GrpcServer {
             builder,
-            connections: Box::pin(connections),
+            connections: Box::pin(connections.map(|connection| connection.map(Into::into))),
         }
     }
 

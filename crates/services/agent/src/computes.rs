@@ -17,10 +17,13 @@ use tonic::Status;
 
 use crate::cgroup::{self, Cgroup, Limits};
 use crate::child::{COMPUTE_END, Recipe};
+use crate::endpoints::credentials;
 use crate::lock;
 use crate::ports::Reservation;
 use crate::target::{Target, compute_directory};
 
+/// In the environment of a compute with credentials: it is to run as the user of Postgres.
+pub const GIVE_UP_ROOT: &str = "LAKEBED_GIVE_UP_ROOT";
 /// What makes a compute read-only. Who wants to write may still do so and changes nothing but the compute's own branch.
 const READ_ONLY: [&str; 2] = ["default_transaction_read_only=on", "autovacuum=off"];
 /// The logs of a compute that has not run for this long are removed.
@@ -344,6 +347,8 @@ impl Computes {
             EndpointMode::Fixed => Some(format!("--at-lsn={}", Lsn(endpoint.lsn))),
             _ => None,
         }));
+        let credentials = endpoint.and_then(|endpoint| credentials::directory(common, &endpoint.name));
+        arguments.extend(credentials.map(|path| format!("--credentials={}", path.display())));
         arguments.extend(
             process
                 .pg_bin
@@ -375,7 +380,10 @@ impl Computes {
         arguments.extend(settings.map(|setting| format!("--set={setting}")));
         Recipe {
             log: self.log(&process.key),
-            environment: vec![(cgroup::VARIABLE, process.cgroup.variable())],
+            environment: vec![
+                (cgroup::VARIABLE, process.cgroup.variable()),
+                (GIVE_UP_ROOT, "1".to_owned()),
+            ],
             name: format!("the compute of branch {target}"),
             arguments,
         }

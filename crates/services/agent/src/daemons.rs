@@ -1,7 +1,7 @@
 //! The controller, safekeepers, pageservers and gateway of a directory.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -81,6 +81,8 @@ pub struct Told {
     pub pageserver: Map<String, Value>,
     /// What they log, in the syntax of [`lakebed_admin::telemetry`]; otherwise what each does by default.
     pub log_filter: Option<String>,
+    /// A directory from `lakebed certs` with one for each role. The nodes then connect with TLS, and admit plain connections too.
+    pub credentials: Option<PathBuf>,
 }
 
 /// Starts the roles of a directory.
@@ -237,7 +239,12 @@ fn recipe(
     config: &serde_json::Value,
 ) -> anyhow::Result<Recipe> {
     let path = directory.config(name);
-    let text = toml::to_string(config).with_context(|| format!("the configuration of {name}"))?;
+    let mut config = config.clone();
+    if let Some(credentials) = &told.credentials {
+        config["node"]["credentials"] = json!(credentials.join(role));
+        config["node"]["tls"] = json!("prefer");
+    }
+    let text = toml::to_string(&config).with_context(|| format!("the configuration of {name}"))?;
     write(&path, &text)?;
     Ok(Recipe {
         name: name.to_owned(),

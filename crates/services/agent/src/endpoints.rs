@@ -4,6 +4,7 @@
 //! a task watches it (`run`), and suspends it with the consent of the gateways (`suspend`).
 
 mod controllers;
+pub(crate) mod credentials;
 mod heartbeat;
 mod idle;
 mod monitor;
@@ -259,6 +260,7 @@ impl Agent {
         self.stop_run(slot).await;
         let started = async {
             let endpoint = self.claim(name).await?;
+            self.write_credentials(&endpoint.name).await?;
             lock(&slot.state).starting = true;
             let target = Target::new(&endpoint.tenant_name, &endpoint.branch);
             let process = self.computes.start(&target, Some(&endpoint), by_hand).await;

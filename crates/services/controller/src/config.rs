@@ -10,6 +10,8 @@ use lakebed_placement::liveness::Timeouts;
 use lakebed_types::ShardCount;
 use serde::{Deserialize, Serialize};
 
+use crate::oidc::OidcConfig;
+
 /// Configuration of a controller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -66,6 +68,9 @@ pub struct ControllerConfig {
     /// User that runs `initdb` for the HTTP API when the controller runs as root.
     #[serde(default = "default_run_as")]
     pub run_as: String,
+    /// Table that makes the controller accept the tokens of an OpenID Connect provider.
+    #[serde(default)]
+    pub oidc: Option<OidcConfig>,
 }
 
 /// How the other controllers know this one.
@@ -152,6 +157,7 @@ impl ControllerConfig {
             delete_grace_s: default_delete_grace_s(),
             pg_bin: None,
             run_as: default_run_as(),
+            oidc: None,
         }
     }
 

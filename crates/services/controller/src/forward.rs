@@ -17,17 +17,19 @@ use tonic::Status;
 use tonic::service::Routes;
 use tower::Service;
 
+use crate::access;
 use crate::server::{Controller, LEADER_TIMEOUT, MAX_REQUEST_BYTES};
 
 const SERVICE: &str = "/lakebed.v1.Controller/";
 /// Marks a request that is not to be passed on again.
 const FORWARDED: &str = "lakebed-forwarded";
 /// Methods that can be sent again without knowing what became of the first attempt.
-const IDEMPOTENT: [&str; 7] = [
+const IDEMPOTENT: [&str; 8] = [
     "Claim",
     "Get",
     "List",
     "Resolve",
+    "RecordAudit",
     "Register",
     "Report",
     "RemoveController",
@@ -62,6 +64,9 @@ async fn route(State(controller): State<Arc<Controller>>, request: Request, loca
         return Status::out_of_range("the request is incomplete or larger than 1 MiB").into_http();
     };
     parts.headers.insert(FORWARDED, HeaderValue::from_static("1"));
+    if let Some(caller) = parts.extensions.get() {
+        parts.headers.insert(access::CALLER, access::header_of(caller));
+    }
     let (deadline, mut status) = (Instant::now() + LEADER_TIMEOUT, controller.raft.status());
     let failure = loop {
         let known = timeout_at(deadline, async {

@@ -3,6 +3,7 @@
 //!
 //! Doc comments on handlers and types are the text of the OpenAPI document.
 
+mod access;
 mod branches;
 mod cluster;
 mod encryption;
@@ -10,6 +11,7 @@ mod endpoints;
 mod guard;
 mod operations;
 mod problem;
+mod rules;
 mod settings;
 mod tenants;
 mod values;
@@ -20,6 +22,7 @@ use axum::extract::DefaultBodyLimit;
 use axum::routing::{any, get};
 use axum::{Json, Router, middleware};
 use lakebed_control_client::controller::Client;
+use lakebed_transport::with_causes;
 use tokio::sync::Semaphore;
 use tonic::Status;
 use utoipa::OpenApi;
@@ -45,15 +48,21 @@ struct Api {
 
 impl Api {
     async fn client(&self) -> Result<Client, Problem> {
-        let channel = self
-            .controller
-            .peers
-            .connections
-            .channel(&self.controller.own_address().to_string())
-            .await;
-        Ok(Client::new(
-            channel.map_err(|error| Status::unavailable(error.to_string()))?,
-        ))
+        let address = self.controller.own_address().to_string();
+        let channel = match lakebed_transport::delegated() {
+            // It has the caller's rights, so it is not shared.
+            Some(_) => lakebed_transport::connect(&address)
+                .await
+                .map_err(|error| with_causes(&error)),
+            None => self
+                .controller
+                .peers
+                .connections
+                .channel(&address)
+                .await
+                .map_err(|error| error.to_string()),
+        };
+        Ok(Client::new(channel.map_err(Status::unavailable)?))
     }
 }
 
@@ -62,7 +71,7 @@ impl Api {
     info(
         title = "Lakebed admin API",
         version = "1",
-        description = "Manages tenants, branches, endpoints, shards and nodes. Any controller accepts any request. Requests that change something are accepted only from the controller's own host. A request body has at most 64 KiB, and 64 requests may be in progress.",
+        description = "Manages tenants, branches, endpoints, shards and nodes. Any controller accepts any request. A controller with credentials requires TLS, and a bearer token or a client certificate. Without them, requests that change something are accepted only from the controller's own host. A request body has at most 64 KiB, and 64 requests may be in progress.",
         license(name = "Apache-2.0")
     ),
     components(schemas(Problem))
@@ -78,6 +87,7 @@ fn api() -> OpenApiRouter<Api> {
         endpoints::routes(),
         settings::routes(),
         operations::routes(),
+        access::routes(),
     ];
     all.into_iter().fold(
         OpenApiRouter::with_openapi(Document::openapi()),
@@ -89,10 +99,16 @@ fn api() -> OpenApiRouter<Api> {
 pub fn openapi() -> serde_json::Value {
     let mut document = serde_json::json!(api().into_openapi());
     problem::document(&mut document);
+    document["components"]["securitySchemes"] = serde_json::json!({
+        "token": { "type": "http", "scheme": "bearer", "bearerFormat": "JWT" },
+        "certificate": { "type": "mutualTLS" },
+    });
+    // The empty requirement is that of a controller without credentials.
+    document["security"] = serde_json::json!([{ "token": [] }, { "certificate": [] }, {}]);
     document
 }
 
-/// The routes to add to a controller's admin server, which must provide each connection's address.
+/// The routes to add to a controller's admin server, as guarded routes.
 pub fn routes(controller: Arc<Controller>) -> Router {
     let state = Api {
         controller,

@@ -20,6 +20,7 @@ use lakebed_placement::{Change, Command, Conditions, Observed, Outcome};
 use tokio::task::JoinSet;
 use tonic::Status;
 
+use crate::audit::archive;
 use crate::raft_node::log_file::truncation_marker;
 use crate::server::{Controller, PROPOSE_TIMEOUT};
 use crate::{lock, random, reconciler, wire};
@@ -113,6 +114,7 @@ async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
                 work.spawn(maintenance::run(controller.clone()));
                 work.spawn(endpoints::run(controller.clone()));
                 work.spawn(history::run(controller.clone()));
+                work.spawn(archive::run(controller.clone()));
                 work.spawn(keys::run(controller.clone()));
             }
         }

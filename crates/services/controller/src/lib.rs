@@ -10,6 +10,7 @@
 //! * [`raft_node`]: one member of the Raft group, with its durable log. `peers` carries its messages, and `join` finds its
 //!   group.
 //! * `service`: the gRPC service; `wire`: its messages from and to domain values. [`http`] is a client of it.
+//! * `access`: who may make a call; [`oidc`]: tokens of an identity provider; `audit`: the record of calls.
 //! * `leader`: the background work of the member that leads. `heartbeats` and `writers` are what it knows of nodes and computes.
 //! * `reconciler`: calls on nodes until they are what the state says. `nodes`: connections.
 //! * `branch_point`: which LSN a new branch starts from. `in_use`: whether a compute is connected.
@@ -20,6 +21,8 @@
 //! is down.
 #![forbid(unsafe_code)]
 
+mod access;
+mod audit;
 mod branch_point;
 pub mod config;
 mod forward;
@@ -31,6 +34,7 @@ mod join;
 mod leader;
 pub mod metrics;
 mod nodes;
+pub mod oidc;
 mod peers;
 pub mod raft_node;
 mod reconciler;

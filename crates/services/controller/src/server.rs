@@ -14,6 +14,7 @@ use lakebed_keys::Providers;
 use lakebed_placement::{Change, Conditions, Observed, Outcome, State};
 use lakebed_proto::v1::controller_server::ControllerServer;
 use lakebed_proto::v1::raft_server::RaftServer;
+use lakebed_transport::Security;
 use lakebed_transport::server::GrpcServer;
 use lakebed_types::NodeId;
 use prometheus_client::registry::Registry;
@@ -24,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::service::Routes;
 
+use crate::audit::Refusals;
 use crate::config::{ControllerConfig, Identity};
 use crate::heartbeats::Heartbeats;
 use crate::leader::backup::BackupStatus;
@@ -37,7 +39,7 @@ use crate::raft_node::{RaftConfig, RaftNode, RaftStatus};
 use crate::reconciler::Waiting;
 use crate::service::Service;
 use crate::writers::Writers;
-use crate::{forward, join, lock, random, wire};
+use crate::{access, join, lock, random, wire};
 
 /// The largest request: every message of the schema is small.
 pub(crate) const MAX_REQUEST_BYTES: usize = 1 << 20;
@@ -83,6 +85,8 @@ pub struct Controller {
     pub(crate) backup: watch::Sender<BackupStatus>,
     /// Held across the steps of a change of the Raft group.
     pub(crate) changing_members: tokio::sync::Mutex<()>,
+    pub(crate) refusals: Refusals,
+    pub(crate) credential_problems: access::problems::Problems,
     pub(crate) metrics: Metrics,
     pub(crate) ending: CancellationToken,
 }
@@ -140,6 +144,8 @@ impl Controller {
             providers: Providers::from_environment(),
             backup: watch::Sender::default(),
             changing_members: tokio::sync::Mutex::default(),
+            refusals: Refusals::default(),
+            credential_problems: Default::default(),
             metrics: Metrics::default(),
             ending: CancellationToken::new(),
         }))
@@ -161,9 +167,12 @@ impl Controller {
             .with_context(|| format!("cannot listen on {listen}: choose another address for `listen`"))?;
         let address = listener.local_addr()?;
         let _ = self.bound.set(address);
+        Security::installed().inspect(|security| security.set_own_address(self.own_address()));
         let background = [
             tokio::spawn(peers::send(self.clone())),
             tokio::spawn(join::run(self.clone())),
+            tokio::spawn(access::follow_trust(self.clone())),
+            tokio::spawn(access::problems::report(self.clone())),
             tokio::spawn(leader::run(self.clone())),
         ];
         tracing::info!(%address, node_id = self.config.node_id, "controller ready");
@@ -172,16 +181,15 @@ impl Controller {
             ControllerServer::new(Service::new(self.clone())).max_decoding_message_size(MAX_REQUEST_BYTES);
         let routes = Routes::new(service).add_service(RaftServer::new(RaftService(self.clone())));
         let (controller, told, mut raft) = (self.clone(), shutdown.clone(), self.raft.status());
-        let served =
-            GrpcServer::on(listener).serve_until(forward::to_leader(routes, self.clone()), async move {
-                tokio::select! {
-                    () = shutdown.cancelled() => drop(controller.hand_over().await),
-                    // An error: its thread has ended without saying why.
-                    _ = async { raft.wait_for(|status| status.failed.is_some()).await.is_ok() } => {}
-                }
-                // Calls that wait for their effect end now, and the server waits for them.
-                controller.ending.cancel();
-            });
+        let served = GrpcServer::on(listener).serve_until(access::protect(routes, &self), async move {
+            tokio::select! {
+                () = shutdown.cancelled() => drop(controller.hand_over().await),
+                // An error: its thread has ended without saying why.
+                _ = async { raft.wait_for(|status| status.failed.is_some()).await.is_ok() } => {}
+            }
+            // Calls that wait for their effect end now, and the server waits for them.
+            controller.ending.cancel();
+        });
         // A frozen client never closes its connection.
         let overdue = async {
             self.ending.cancelled().await;

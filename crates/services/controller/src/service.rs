@@ -1,6 +1,7 @@
 //! The gRPC service: each call checks its message, proposes or looks, and waits for the effect where it promises one.
 
 mod agents;
+mod audit;
 mod branches;
 mod deletion;
 mod encryption;
@@ -14,13 +15,17 @@ mod shards;
 mod sizes;
 mod status;
 mod tenants;
+mod tokens;
 
 use std::sync::Arc;
 
+use lakebed_control_client::controller::Client;
+use lakebed_page_client::configuration::Stored;
 use lakebed_placement::{Command, Outcome, State};
 use lakebed_proto::v1;
 use tonic::{Request, Response, Status};
 
+use crate::access::{MADE, caller};
 use crate::server::{Controller, PROPOSE_TIMEOUT};
 use crate::wire;
 
@@ -28,11 +33,11 @@ use crate::wire;
 const MAX_LEASE_MS: u32 = 3_600_000;
 
 /// The service of one controller.
-pub(crate) struct Service(Arc<Controller>);
+pub(crate) struct Service(Arc<Controller>, tokens::Signing);
 
 impl Service {
     pub(crate) fn new(controller: Arc<Controller>) -> Service {
-        Service(controller)
+        Service(controller, tokens::Signing::default())
     }
 
     async fn propose(&self, command: impl Into<Command>) -> Result<Outcome, Status> {
@@ -97,7 +102,10 @@ impl v1::controller_server::Controller for Service {
         &self,
         request: Request<v1::ListTenantsRequest>,
     ) -> Answer<v1::ListTenantsResponse> {
-        Ok(Response::new(self.list_tenants(request.into_inner()).await?))
+        Ok(Response::new(
+            self.list_tenants(&caller(&request)?.principal, request.into_inner())
+                .await?,
+        ))
     }
 
     async fn set_retention(&self, request: Request<v1::SetRetentionRequest>) -> Answer<v1::TenantInfo> {
@@ -336,7 +344,10 @@ impl v1::controller_server::Controller for Service {
         &self,
         request: Request<v1::ListEndpointsRequest>,
     ) -> Answer<v1::ListEndpointsResponse> {
-        Ok(Response::new(self.list_endpoints(request.into_inner()).await?))
+        Ok(Response::new(
+            self.list_endpoints(&caller(&request)?.principal, request.into_inner())
+                .await?,
+        ))
     }
 
     async fn update_endpoint(&self, request: Request<v1::UpdateEndpointRequest>) -> Answer<v1::EndpointInfo> {
@@ -391,6 +402,99 @@ impl v1::controller_server::Controller for Service {
         &self,
         request: Request<v1::GetControllerStatusRequest>,
     ) -> Answer<v1::ControllerStatus> {
-        Ok(Response::new(self.status(request.get_ref().addresses_only)))
+        let (reader, status) = (
+            caller(&request)?.principal,
+            self.status(request.get_ref().addresses_only),
+        );
+        Ok(Response::new(if reader.sees(None) {
+            status
+        } else {
+            self.visible_status(&reader, status)
+        }))
+    }
+
+    async fn change_settings(
+        &self,
+        request: Request<v1::ChangeSettingsRequest>,
+    ) -> Answer<v1::ChangeSettingsResponse> {
+        let request = request.into_inner();
+        let own = self
+            .0
+            .peers
+            .connections
+            .channel(&self.0.own_address().to_string())
+            .await;
+        let own = Client::new(own.map_err(|error| Status::unavailable(error.to_string()))?);
+        let stored = Stored::read(own, &request.tenant, &request.branch).await?;
+        let changed_files = stored
+            .change(&request.set, &request.unset, request.isolated)
+            .await?;
+        Ok(Response::new(v1::ChangeSettingsResponse {
+            branch: stored.branch.name,
+            changed_files,
+        }))
+    }
+
+    async fn create_token(&self, request: Request<v1::CreateTokenRequest>) -> Answer<v1::CreatedToken> {
+        let created = self
+            .create_token(&caller(&request)?.principal, request.into_inner())
+            .await?;
+        let made = created
+            .info
+            .as_ref()
+            .and_then(|info| format!("id={}", info.id).parse().ok());
+        let mut response = Response::new(created);
+        if let Some(made) = made {
+            response.metadata_mut().insert(MADE, made);
+        }
+        Ok(response)
+    }
+
+    async fn list_tokens(&self, _: Request<v1::ListTokensRequest>) -> Answer<v1::ListTokensResponse> {
+        Ok(Response::new(v1::ListTokensResponse {
+            tokens: self.list_tokens().await?,
+        }))
+    }
+
+    async fn revoke_token(&self, request: Request<v1::RevokeTokenRequest>) -> Answer<v1::TokenInfo> {
+        Ok(Response::new(self.revoke_token(request.into_inner().id).await?))
+    }
+
+    async fn rotate_token_key(
+        &self,
+        request: Request<v1::RotateTokenKeyRequest>,
+    ) -> Answer<v1::RotateTokenKeyResponse> {
+        Ok(Response::new(
+            self.rotate_token_key(request.get_ref().revoke).await?,
+        ))
+    }
+
+    async fn get_compute_token(
+        &self,
+        request: Request<v1::GetComputeTokenRequest>,
+    ) -> Answer<v1::ComputeToken> {
+        Ok(Response::new(
+            self.compute_token(&caller(&request)?.principal, &request.get_ref().endpoint)
+                .await?,
+        ))
+    }
+
+    async fn get_trust(&self, request: Request<v1::GetTrustRequest>) -> Answer<v1::Trust> {
+        self.0
+            .credential_problems
+            .note(&caller(&request)?, &request.get_ref().problem);
+        Ok(Response::new(self.trust().await?))
+    }
+
+    async fn list_audit(&self, request: Request<v1::ListAuditRequest>) -> Answer<v1::ListAuditResponse> {
+        Ok(Response::new(
+            self.list_audit(&caller(&request)?.principal, request.into_inner())
+                .await?,
+        ))
+    }
+
+    async fn record_audit(&self, request: Request<v1::AuditRecord>) -> Answer<v1::RecordAuditResponse> {
+        self.0.record(crate::audit::from_wire(request.get_ref())).await?;
+        Ok(Response::new(v1::RecordAuditResponse {}))
     }
 }

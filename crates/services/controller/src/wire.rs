@@ -314,6 +314,7 @@ pub fn named_branch_info<'a>(
     };
     let text = |name: Option<&Name>| name.map(Name::to_string).unwrap_or_default();
     v1::BranchInfo {
+        encrypted: tenant.encryption.is_some(),
         timeline: Some(convert::timeline_ref(tenant_id, id)),
         tenant_name: tenant.name.to_string(),
         name: text(name_of(id)),

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use bytes::BytesMut;
 use lakebed_proto::v1;
+use lakebed_transport::Socket;
 use lakebed_transport::frame::{self, Frame, Inbound};
 use lakebed_transport::stream::{self, TUNNEL};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,7 +23,7 @@ pub async fn connect(environment: &Environment, link: &Link, pooler: bool) -> io
             u16::try_from(if pooler { awake.pooler_port } else { awake.port }).map_err(io::Error::other)?;
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
         stream.set_nodelay(true)?;
-        stream
+        stream.into()
     } else {
         let request = v1::Tunnel {
             endpoint: route.name.clone(),
@@ -38,14 +39,15 @@ pub async fn connect(environment: &Environment, link: &Link, pooler: bool) -> io
     Ok(Wire::new(stream))
 }
 
-async fn tunnel(agent: &str, request: &v1::Tunnel) -> io::Result<TcpStream> {
-    let mut stream = stream::connect(agent).await?;
+async fn tunnel(agent: &str, request: &v1::Tunnel) -> io::Result<Socket> {
+    let mut stream = stream::open(agent).await?;
     // This timeout also ends a connection whose peer merely does not read, such as a COPY that waits for a lock. The link
     // notices a dead host.
     rustix::net::sockopt::set_tcp_user_timeout(&stream, 0)?;
     let mut out = BytesMut::from(&TUNNEL.bytes()[..]);
     frame::put(request, &mut out).map_err(io::Error::other)?;
     stream.write_all(&out).await?;
+    stream.flush().await?;
     if stream.read_u8().await? == 0 {
         return Ok(stream);
     }

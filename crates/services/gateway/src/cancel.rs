@@ -117,7 +117,7 @@ impl Cancels {
                 }
                 (Some(None), _) => "parked",
                 (None, Some(peer)) => {
-                    deliver(Wire::new(stream::connect(&peer).await?), &key).await?;
+                    deliver(Wire::new(stream::connect(&peer).await?.into()), &key).await?;
                     "forwarded"
                 }
                 (None, None) => "unknown",

@@ -86,7 +86,9 @@ impl Session {
             self.cancel.point_at(None);
             if self.relay.activity(&backend.wire) == Activity::Idle {
                 frontend::terminate(&mut backend.wire.output);
-                let _ = backend.wire.stream.try_write(&backend.wire.output);
+                let _ = backend
+                    .wire
+                    .poll_flush(&mut std::task::Context::from_waker(std::task::Waker::noop()));
             }
             drop(backend);
             let probe = match parting {

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use lakebed_pgwire::raw::RawMessage;
+use lakebed_transport::Socket;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::TcpStream;
 
 /// The most that is read at once, and so the most that a relay buffers in each direction.
 const READ_BYTES: usize = 64 << 10;
@@ -27,7 +27,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for S {}
 
 pub type ClientWire = Wire<Box<dyn Stream>>;
-pub type BackendWire = Wire<TcpStream>;
+pub type BackendWire = Wire<Socket>;
 
 /// All methods are cancel-safe.
 pub struct Wire<S> {

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use lakebed_blobstore::BlobStore;
 use lakebed_crypto::Keyring;
 use lakebed_fs::atomic;
+use lakebed_proto::access::protect;
 use lakebed_proto::stream::{self, door::Door};
 use lakebed_proto::v1::pageserver_server::PageserverServer;
 pub use lakebed_redo::Managers;
@@ -135,8 +136,9 @@ impl Pageserver {
                 ending: stop.clone(),
                 tasks: TaskTracker::new(),
             };
-            let connections = door.open(self.listener, move |socket| readers.clone().take(socket));
-            let served = GrpcServer::with_connections(connections).serve(more.add_service(service));
+            let connections = door.admit(self.listener, move |socket| readers.clone().take(socket));
+            let served = GrpcServer::with_connections(connections)
+                .serve(protect(more.add_service(service), MAX_MESSAGE_BYTES));
             // Calls of others may have no end, so there is nothing to wait for.
             tokio::select! {
                 served = served => served.context("serving gRPC")?,

@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::future::BoxFuture;
 use lakebed_crypto::Keyring;
+use lakebed_proto::access::protect;
 use lakebed_proto::stream::{self, door::Door};
 use lakebed_proto::v1;
 use lakebed_proto::v1::safekeeper_server::SafekeeperServer;
@@ -194,15 +195,18 @@ impl Safekeeper {
                 tasks: self.streams.clone(),
             };
             let safekeeper = self.clone();
-            let connections = door.open(listener, move |socket| propose::greet(safekeeper.clone(), socket));
+            let connections = door.admit(listener, move |socket| propose::greet(safekeeper.clone(), socket));
             let ending = self.ending.clone();
             let server = GrpcServer::with_connections(connections)
                 .ping_timeout(KEEPALIVE)
-                .serve_until(more.add_service(service), async move {
-                    shutdown.cancelled().await;
-                    // Streams have no end of their own, and the server waits for them.
-                    ending.cancel();
-                });
+                .serve_until(
+                    protect(more.add_service(service), MESSAGE_OVERHEAD_BYTES),
+                    async move {
+                        shutdown.cancelled().await;
+                        // Streams have no end of their own, and the server waits for them.
+                        ending.cancel();
+                    },
+                );
             let overdue = async {
                 self.ending.cancelled().await;
                 tokio::time::sleep(END_GRACE).await;

@@ -11,6 +11,7 @@ use lakebed_control_client::Branch;
 use lakebed_control_client::Named;
 use lakebed_control_client::bootstrap::{BootstrapError, NewTenant, create_tenant_with_key};
 use lakebed_control_client::controller::connect;
+use lakebed_control_client::named::{Denied, check_token};
 use lakebed_pgwire::Target;
 use lakebed_proposer::config::{ProposerConfig, WireWal};
 use lakebed_proto::v1;
@@ -127,7 +128,9 @@ impl WalClient {
                     Ok(()) => break,
                     Err(error) => error,
                 };
-                if is_final(&error) || (!self.progress.has_worked() && is_setup(&error)) {
+                if is_final(&error)
+                    || (!self.progress.has_worked() && (is_setup(&error) || error.is::<Denied>()))
+                {
                     self.progress.enter(Phase::Stopped);
                     self.progress.trouble(format!("{error:#}"));
                     return Ended::Failed(error);
@@ -218,20 +221,24 @@ impl WalClient {
             Err(status) if status.code() == tonic::Code::NotFound => {
                 self.make_tenant(controller, stop).await?
             }
+            Err(status)
+                if matches!(
+                    status.code(),
+                    tonic::Code::PermissionDenied | tonic::Code::Unauthenticated
+                ) =>
+            {
+                return Err(anyhow::anyhow!("{}", status.message()).context(Denied));
+            }
             Err(status) => anyhow::bail!("{}", status.message()),
         };
-        if self.encryption_key.is_some() {
-            let found = client.get_tenant(v1::GetTenantRequest { tenant: name.clone() });
-            let found = tokio::time::timeout(CONTROLLER, found)
-                .await
-                .context("the request timed out")??;
-            if found.get_ref().encryption.is_none() {
-                let text =
-                    format!("tenant {name} exists and is not encrypted: run `lakebed tenant encrypt` first");
-                return Err(WrongServer(text).into());
-            }
+        if self.encryption_key.is_some() && !info.encrypted {
+            let text =
+                format!("tenant {name} exists and is not encrypted: run `lakebed tenant encrypt` first");
+            return Err(WrongServer(text).into());
         }
-        Ok((Branch::from_wire(&info)?, info.consistent_lsn.max(info.start_lsn)))
+        let branch = Branch::from_wire(&info)?;
+        check_token(&branch, false)?;
+        Ok((branch, info.consistent_lsn.max(info.start_lsn)))
     }
 
     /// A tenant made of a base backup of the server.

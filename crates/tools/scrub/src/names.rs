@@ -70,6 +70,7 @@ pub(crate) fn parse(path: &str) -> Name {
             }
         }
         ["tenants", _, "shards", _, "timelines", _, paths::RECENT]
+        | ["audit", _, _]
         | ["safekeepers", _, "incarnation"]
         | ["control", _, _]
         | ["scrub", _] => Name::Other,

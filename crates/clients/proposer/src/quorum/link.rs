@@ -119,9 +119,9 @@ async fn follow(
     events: &mpsc::Sender<LinkEvent>,
 ) -> Result<bool, Broken> {
     let mut worked = false;
-    let socket = stream::connect(address).await;
+    let socket = stream::open(address).await;
     let socket = socket.map_err(|error| Broken::here(format!("{address}: {error}"), worked))?;
-    let (mut read, write) = socket.into_split();
+    let (mut read, write) = tokio::io::split(socket);
     let channel = connect_lazy(address).map_err(|error| Broken::here(format!("{error:?}"), worked))?;
     let outbox = Outbox::new(write);
     let sending = outbox.rest();

@@ -3,12 +3,16 @@
 //! The driver writes an append into the socket itself, as long as that takes it. What it does not take waits here, and
 //! the task of the stream sends it when there is room again.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, BytesMut};
 use lakebed_proto::{frame, stream, v1};
-use tokio::net::tcp::OwnedWriteHalf;
+use lakebed_transport::Socket;
+use tokio::io::{AsyncWrite, WriteHalf};
 use tokio::sync::Notify;
 
 /// Bytes that may wait when more is to be sent, more than the core lets be on the way. A safekeeper that is further
@@ -19,15 +23,17 @@ const KEPT_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 struct Shared {
-    socket: OwnedWriteHalf,
     waiting: Mutex<Waiting>,
     /// Something waits that did not before, or it is over.
     changed: Notify,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Waiting {
+    socket: WriteHalf<Socket>,
     bytes: BytesMut,
+    /// The task has something to send, here or inside TLS. Only it polls the socket then, since a poll replaces the waker.
+    blocked: bool,
     over: bool,
 }
 
@@ -43,32 +49,37 @@ impl Shared {
     fn lock(&self) -> MutexGuard<'_, Waiting> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
 
+impl Waiting {
     /// Writes as much as the socket takes.
-    fn write(&self, waiting: &mut Waiting) -> io::Result<()> {
-        while !waiting.bytes.is_empty() {
-            match self.socket.try_write(&waiting.bytes) {
-                Ok(written) => waiting.bytes.advance(written),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-                Err(error) => return Err(error),
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.blocked = true;
+        while !self.bytes.is_empty() {
+            match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.bytes))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.bytes.advance(written),
             }
         }
-        if waiting.bytes.capacity() > KEPT_BYTES {
-            waiting.bytes = BytesMut::new();
+        if self.bytes.capacity() > KEPT_BYTES {
+            self.bytes = BytesMut::new();
         }
-        Ok(())
+        ready!(Pin::new(&mut self.socket).poll_flush(cx))?;
+        self.blocked = false;
+        Poll::Ready(Ok(()))
     }
 }
 
 impl Outbox {
     /// For a new connection.
-    pub(super) fn new(socket: OwnedWriteHalf) -> Outbox {
+    pub(super) fn new(socket: WriteHalf<Socket>) -> Outbox {
         let waiting = Waiting {
+            socket,
+            blocked: false,
             bytes: BytesMut::from(stream::PROPOSE.bytes().as_slice()),
             over: false,
         };
         Outbox(Arc::new(Shared {
-            socket,
             waiting: Mutex::new(waiting),
             changed: Notify::new(),
         }))
@@ -89,16 +100,19 @@ impl Outbox {
 
     fn put(&self, message: &v1::ProposerMessage) -> bool {
         let mut waiting = self.0.lock();
-        let first = waiting.bytes.is_empty();
         if waiting.over || frame::put(message, &mut waiting.bytes).is_err() {
             return false;
         }
-        // Behind what waits already there is no room.
-        let written = !first || self.0.write(&mut waiting).is_ok();
-        if first && !waiting.bytes.is_empty() {
-            self.0.changed.notify_one();
+        if waiting.blocked {
+            return true;
         }
-        written
+        match waiting.poll_send(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(sent) => sent.is_ok(),
+            Poll::Pending => {
+                self.0.changed.notify_one();
+                true
+            }
+        }
     }
 }
 
@@ -113,21 +127,15 @@ impl Rest {
     /// Sends what waits whenever there is room, until the driver wants no more.
     pub(super) async fn send(self) {
         loop {
-            let empty = {
-                let mut waiting = self.0.lock();
-                if waiting.over {
-                    return;
-                }
-                if self.0.write(&mut waiting).is_err() {
-                    break;
-                }
-                waiting.bytes.is_empty()
-            };
-            if empty {
-                self.0.changed.notified().await;
-            } else if self.0.socket.writable().await.is_err() {
-                break;
+            if self.0.lock().over {
+                return;
             }
+            tokio::select! {
+                biased;
+                () = self.0.changed.notified() => continue,
+                sent = poll_fn(|cx| self.0.lock().poll_send(cx)) => if sent.is_err() { break },
+            }
+            self.0.changed.notified().await;
         }
         // Who reads learns why.
         std::future::pending().await
@@ -161,7 +169,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut safekeeper, _) = listener.accept().await.unwrap();
-        let (_read, write) = socket.into_split();
+        let (_read, write) = tokio::io::split(Socket::from(socket));
         let outbox = Outbox::new(write);
         let pieces = 2 * MAX_BYTES / PIECE_BYTES;
         // It reads nothing yet.

@@ -34,6 +34,8 @@ impl State {
             store: None,
             controllers: BTreeMap::new(),
             rebalancing: false,
+            tokens: Default::default(),
+            audit: Default::default(),
         });
         self.add_default_endpoints(None, None);
         Ok(Outcome::Applied)
@@ -117,6 +119,11 @@ impl State {
                 timeline,
                 purge_unix_micros,
             } => self.purge(tenant, timeline, purge_unix_micros),
+            Change::Token(change) => cluster.tokens.change(change, self.clock_unix_micros),
+            Change::Audit(change) => {
+                cluster.audit.change(change, self.clock_unix_micros);
+                Ok(Outcome::Applied)
+            }
             Change::Endpoint(change) => self.change_endpoint(change),
             Change::Encryption(change) => self.change_encryption(change),
             Change::ResetBranch {

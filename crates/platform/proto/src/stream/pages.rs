@@ -4,14 +4,17 @@
 //! tells which is whose. A request has at most [`MAX_KEYS`] keys. Requests are pipelined: while many are under way the pageserver
 //! stops reading, so what [`PageStream::ask`] takes may wait here, and who asks bounds how much that is.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use lakebed_transport::Socket;
+use tokio::io::AsyncWrite;
 use tonic::Status;
 
-use super::{PAGES, connect};
+use super::{PAGES, open};
 use crate::frame::{self, Frame, FrameError, Inbound};
 use crate::v1;
 
@@ -37,7 +40,7 @@ pub enum PageStreamError {
 /// A stream of pages, see the module header.
 #[derive(Debug)]
 pub struct PageStream {
-    socket: TcpStream,
+    socket: Socket,
     inbound: Inbound,
     out: BytesMut,
 }
@@ -48,11 +51,16 @@ impl PageStream {
     /// # Errors
     /// Nobody answers in time.
     pub async fn connect(address: &str) -> Result<PageStream, PageStreamError> {
-        Ok(PageStream {
-            socket: connect(address).await?,
+        Ok(PageStream::over(open(address).await?))
+    }
+
+    /// Uses a new connection.
+    pub fn over(socket: Socket) -> PageStream {
+        PageStream {
+            socket,
             inbound: Inbound::default(),
             out: BytesMut::from(PAGES.bytes().as_slice()),
-        })
+        }
     }
 
     /// Takes a request, which goes out while [`PageStream::answer`] is waited for.
@@ -69,27 +77,34 @@ impl PageStream {
     /// See [`PageStreamError`]; the stream is of no use any more.
     pub async fn answer(&mut self) -> Result<Option<v1::GetPagesResponse>, PageStreamError> {
         let PageStream { socket, inbound, out } = self;
-        let (mut read, mut write) = socket.split();
         loop {
             match inbound.next()? {
                 Some(Frame::Message(answer)) => return Ok(Some(answer)),
                 Some(Frame::End(end)) => return Err(PageStreamError::Ended(Box::new(frame::status(end)))),
                 None => {}
             }
-            tokio::select! {
-                biased;
-                written = write.write_buf(out), if out.has_remaining() => {
-                    written?;
-                    if out.is_empty() && out.capacity() > KEPT_BYTES {
-                        *out = BytesMut::new();
-                    }
+            let received = poll_fn(|cx| {
+                if let Poll::Ready(Err(error)) = poll_send(socket, out, cx) {
+                    return Poll::Ready(Err(error));
                 }
-                received = inbound.read(&mut read) => {
-                    if received? == 0 {
-                        return Ok(None);
-                    }
-                }
+                pin!(inbound.read(socket)).poll(cx)
+            });
+            if received.await? == 0 {
+                return Ok(None);
             }
         }
     }
+}
+
+fn poll_send(socket: &mut Socket, out: &mut BytesMut, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    while out.has_remaining() {
+        match ready!(Pin::new(&mut *socket).poll_write(cx, out))? {
+            0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+            written => out.advance(written),
+        }
+        if out.is_empty() && out.capacity() > KEPT_BYTES {
+            *out = BytesMut::new();
+        }
+    }
+    Pin::new(socket).poll_flush(cx)
 }

@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use super::{Preamble, end, settle};
+use crate::{Listener, Protocol, Socket};
 
 /// Connections that were accepted and have not said yet what they are; further ones are closed.
 const MAX_UNKNOWN: usize = 1024;
@@ -20,8 +21,6 @@ const MAX_UNKNOWN: usize = 1024;
 pub const PATIENCE: Duration = Duration::from_secs(10);
 /// Connections that wait for the gRPC server.
 const WAITING: usize = 64;
-/// Pause after an accept that failed: there are too many open files.
-const PAUSE: Duration = Duration::from_millis(100);
 
 /// What a door is opened with.
 #[derive(Clone, Debug)]
@@ -43,8 +42,20 @@ enum Told {
 }
 
 impl Door {
-    /// Accepts connections until the end. `serve` gets each stream behind its preamble, in a task of its own; the others are
-    /// returned.
+    /// Accepts connections until the end. `serve` gets each stream behind its preamble, in a task of its own, and must check its
+    /// peer; the others are returned.
+    pub fn admit<F>(
+        self,
+        listener: TcpListener,
+        serve: impl Fn(Socket) -> F + Clone + Send + Sync + 'static,
+    ) -> ReceiverStream<io::Result<Socket>>
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.start(listener, Some, serve)
+    }
+
+    /// As [`admit`](Self::admit), for servers that know nothing of TLS: connections that have or need it are closed.
     pub fn open<F>(
         self,
         listener: TcpListener,
@@ -53,33 +64,42 @@ impl Door {
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        self.start(listener, Socket::into_unrestricted, serve)
+    }
+
+    fn start<S: Send + 'static, F>(
+        self,
+        listener: TcpListener,
+        convert: fn(Socket) -> Option<S>,
+        serve: impl Fn(S) -> F + Clone + Send + Sync + 'static,
+    ) -> ReceiverStream<io::Result<S>>
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
         let (grpc, others) = mpsc::channel(WAITING);
-        self.tasks.spawn(self.clone().accept(listener, grpc, serve));
+        self.tasks.spawn(
+            self.clone()
+                .accept(Listener::new(listener, Protocol::Node), convert, grpc, serve),
+        );
         ReceiverStream::new(others)
     }
 
-    async fn accept<F>(
+    async fn accept<S: Send + 'static, F>(
         self,
-        listener: TcpListener,
-        grpc: mpsc::Sender<io::Result<TcpStream>>,
-        serve: impl Fn(TcpStream) -> F + Clone + Send + Sync + 'static,
+        mut listener: Listener,
+        convert: fn(Socket) -> Option<S>,
+        grpc: mpsc::Sender<io::Result<S>>,
+        serve: impl Fn(S) -> F + Clone + Send + Sync + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
         let unknown = Arc::new(Semaphore::new(MAX_UNKNOWN));
         loop {
-            let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
+            let mut socket = tokio::select! {
+                socket = listener.accept() => socket,
                 () = self.ending.cancelled() => return,
             };
-            let (mut socket, peer) = match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(PAUSE).await;
-                    continue;
-                }
-            };
+            let peer = socket.peer().address;
             let Ok(one) = unknown.clone().try_acquire_owned() else {
                 tracing::warn!(%peer, "too many connections without a handshake: closing one");
                 continue;
@@ -93,9 +113,12 @@ impl Door {
                 };
                 drop(one);
                 match told {
-                    Ok(Ok(Told::Stream)) => serve(socket).await,
-                    // The server has ended when it takes none.
-                    Ok(Ok(Told::Grpc)) => drop(grpc.send(Ok(socket)).await),
+                    Ok(Ok(told @ (Told::Stream | Told::Grpc))) => match (told, convert(socket)) {
+                        (Told::Stream, Some(socket)) => serve(socket).await,
+                        // The server has ended when it takes none.
+                        (_, Some(socket)) => drop(grpc.send(Ok(socket)).await),
+                        (_, None) => tracing::info!(%peer, "closing a connection: this server has no TLS"),
+                    },
                     Ok(Ok(Told::Neither(status))) => {
                         tracing::info!(%peer, %status, "a connection is refused");
                         end(&mut socket, &status).await;
@@ -110,13 +133,10 @@ impl Door {
     }
 }
 
-async fn tell_apart(socket: &mut TcpStream, stream: &Preamble) -> io::Result<Told> {
-    settle(socket)?;
-    let mut first = [0];
-    match socket.peek(&mut first).await? {
-        0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-        _ if !stream.begins_with(first[0]) => return Ok(Told::Grpc),
-        _ => {}
+async fn tell_apart(socket: &mut Socket, stream: &Preamble) -> io::Result<Told> {
+    settle(socket.tcp())?;
+    if !stream.begins_with(socket.peek().await?.ok_or(io::ErrorKind::UnexpectedEof)?) {
+        return Ok(Told::Grpc);
     }
     let mut preamble = [0; 8];
     socket.read_exact(&mut preamble).await?;

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use rustix::net::sockopt;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Status;
 
 use crate::connect::CONNECT_TIMEOUT;
-use crate::frame;
+use crate::{Security, Socket, frame};
 
 pub mod door;
 pub mod first;
@@ -88,7 +88,18 @@ impl Preamble {
     }
 }
 
-/// Connects to a daemon at `host:port`. Nothing was sent yet, not even the preamble.
+/// Connects to a daemon at `host:port`, with the security of this process. The preamble was not sent yet.
+///
+/// # Errors
+/// Nobody answers in time, or the TLS handshake fails.
+pub async fn open(address: &str) -> io::Result<Socket> {
+    match Security::for_connecting() {
+        Some(security) => security.open(address, None).await,
+        None => connect(address).await.map(Socket::from),
+    }
+}
+
+/// Connects to `host:port` without TLS. Nothing was sent yet, not even the preamble.
 ///
 /// # Errors
 /// Nobody answers in time.
@@ -113,7 +124,7 @@ pub fn settle(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Tells the peer why its stream ends, and waits for a moment until it has heard.
-pub async fn end(socket: &mut TcpStream, why: &Status) {
+pub async fn end(socket: &mut (impl AsyncRead + AsyncWrite + Unpin), why: &Status) {
     let mut out = BytesMut::new();
     frame::put_end(why, &mut out);
     part(socket, &out).await;
@@ -121,7 +132,7 @@ pub async fn end(socket: &mut TcpStream, why: &Status) {
 
 /// Sends the last bytes of a stream, and reads what is on its way from there: closing a socket with unread bytes in it takes
 /// back what was sent. Whether the peer reads them makes no difference here.
-pub async fn part(socket: &mut TcpStream, last: &[u8]) {
+pub async fn part(socket: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8]) {
     let parting = async {
         socket.write_all(last).await?;
         socket.shutdown().await?;

@@ -1,12 +1,22 @@
 //! What computes leave on the disk.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use lakebed_fs::discard::{self, DISCARDED, discard};
+use lakebed_fs::owner::as_owner;
 use lakebed_pghost::directory::wait_for_predecessor;
 use lakebed_scratch::Scratch;
+use lakebed_transport::Security;
+
+/// Works in a compute's directory, where a Postgres superuser can put links. If computes give up root, so does this.
+fn inside<T: Send>(home: &Path, work: impl FnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
+    let gives_up_root = Security::for_connecting().is_some() && rustix::process::geteuid().is_root();
+    let owner = gives_up_root.then(|| home.metadata()).transpose()?;
+    as_owner(owner.map(|home| (home.uid(), home.gid())), work)?
+}
 
 /// The directories of all computes, including those of deleted branches.
 pub(super) fn homes(directory: &Path) -> io::Result<Vec<PathBuf>> {
@@ -26,7 +36,7 @@ pub(super) fn remove_leftovers(directory: &Path) -> io::Result<()> {
 }
 
 pub(super) fn discard_abandoned(home: &Path) {
-    if let Err(error) = lakebed_scratch::discard_abandoned(home) {
+    if let Err(error) = inside(home, || lakebed_scratch::discard_abandoned(home)) {
         eprintln!("warning: {error:#}");
     }
 }
@@ -34,7 +44,7 @@ pub(super) fn discard_abandoned(home: &Path) {
 /// Discards the scratch files of a compute that failed or was killed.
 pub(super) async fn discard_after_exit(home: &Path) {
     // A successor's Postgres would not exit.
-    if !matches!(Scratch::lock(home), Ok(Some(_))) {
+    if !matches!(inside(home, || Scratch::lock(home)), Ok(Some(_))) {
         return;
     }
     match wait_for_predecessor(&home.join("data")).await {
@@ -73,8 +83,11 @@ pub(super) async fn clear(directory: &Path) -> anyhow::Result<()> {
     wait_for_predecessor(&directory.join("data")).await?;
     let home = directory.to_owned();
     // Destroying a key waits for the disk.
-    let discard_scratch = move || Scratch::lock(&home)?.map_or(Ok(()), |scratch| scratch.discard());
-    tokio::task::spawn_blocking(discard_scratch).await??;
+    tokio::task::spawn_blocking(move || inside(&home, || discard_all_but_logs(&home))).await?
+}
+
+fn discard_all_but_logs(directory: &Path) -> anyhow::Result<()> {
+    Scratch::lock(directory)?.map_or(Ok(()), |scratch| scratch.discard())?;
     let bin = directory.join(DISCARDED);
     let mut left = Vec::new();
     for entry in fs::read_dir(directory)? {

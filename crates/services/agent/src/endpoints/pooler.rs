@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use lakebed_control_client::endpoint::random_password;
 use lakebed_fs::atomic;
-use lakebed_fs::owner::{Owner, give};
+use lakebed_fs::owner::{Owner, as_owner};
 use tokio::process::{Child, Command};
 use tokio_postgres::{Client, Config, SimpleQueryMessage};
 
@@ -88,8 +88,10 @@ impl Files {
             ("pgbouncer.users", users(roles, &self.password)),
         ] {
             let path = self.directory.join(name);
-            let written = atomic::replace_with_mode(&path, text.as_bytes(), 0o600)
-                .and_then(|_| give(&path, self.owner));
+            let written = as_owner(self.owner, || {
+                atomic::replace_with_mode(&path, text.as_bytes(), 0o600)
+            })
+            .flatten();
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         Ok(())
@@ -140,7 +142,9 @@ impl Pooler {
             .stdin(Stdio::null())
             .stdout(Stdio::null());
         command
-            .stderr(File::options().create(true).append(true).open(&log)?)
+            .stderr(as_owner(owner, || {
+                File::options().create(true).append(true).open(&log)
+            })??)
             .process_group(0)
             .kill_on_drop(true);
         if let Some((uid, gid)) = owner {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use lakebed_proto::access::protect;
 use lakebed_proto::v1::agent_server::AgentServer;
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::gateway_message::Message;
@@ -22,6 +23,9 @@ use super::suspend::{self, Orders};
 use super::{Agent, detached, tunnel};
 use crate::lock;
 
+/// tonic's default.
+const MAX_REQUEST_BYTES: usize = 4 << 20;
+
 pub(super) struct Service(pub Arc<Agent>);
 
 impl Agent {
@@ -39,7 +43,7 @@ impl Agent {
             },
             self.clone(),
         );
-        let connections = door.open(listener, move |socket| tunnel::serve(agent.clone(), socket));
+        let connections = door.admit(listener, move |socket| tunnel::serve(agent.clone(), socket));
         let mut routes = Routes::new(AgentServer::new(Service(self.clone())));
         if by_hand {
             routes = routes.add_service(SupervisorServer::new(Service(self.clone())));
@@ -47,8 +51,9 @@ impl Agent {
         tokio::select! {
             biased;
             () = self.stopped.cancelled() => Ok(()),
-            served = GrpcServer::with_connections(connections).serve(routes) => Ok(served?),
+            served = GrpcServer::with_connections(connections).serve(protect(routes, MAX_REQUEST_BYTES)) => Ok(served?),
             () = self.clone().send_heartbeats() => Ok(()),
+            () = self.renew_credentials() => Ok(()),
         }
     }
 

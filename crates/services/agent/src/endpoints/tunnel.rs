@@ -1,9 +1,13 @@
 //! Tunnels: they carry a gateway's connections to a compute, which listens only on loopback.
 
+use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use lakebed_auth::Target;
+use lakebed_proto::access::TUNNELS;
 use lakebed_proto::v1;
+use lakebed_transport::Socket;
 use lakebed_transport::frame::{self, Frame, Inbound};
 use lakebed_transport::stream::door::PATIENCE;
 use lakebed_transport::stream::{connect, part};
@@ -16,15 +20,15 @@ use super::Agent;
 
 const MAX_REQUEST_BYTES: usize = 1024;
 
-pub(super) async fn serve(agent: Arc<Agent>, mut socket: TcpStream) {
+pub(super) async fn serve(agent: Arc<Agent>, mut socket: Socket) {
     let opened = tokio::time::timeout(PATIENCE, open(&agent, &mut socket)).await;
     match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("the tunnel was not opened in time"))) {
         Ok(mut compute) => {
             // A client or backend may stop reading for any length of time. Keepalives still find a dead peer.
-            let is_patient = [&socket, &compute]
+            let is_patient = [socket.as_fd(), compute.as_fd()]
                 .into_iter()
                 .all(|side| set_tcp_user_timeout(side, 0).is_ok());
-            if is_patient && socket.write_all(&[0]).await.is_ok() {
+            if is_patient && socket.write_all(&[0]).await.is_ok() && socket.flush().await.is_ok() {
                 let _ = copy_bidirectional(&mut socket, &mut compute).await;
             }
         }
@@ -36,7 +40,11 @@ pub(super) async fn serve(agent: Arc<Agent>, mut socket: TcpStream) {
     }
 }
 
-async fn open(agent: &Agent, socket: &mut TcpStream) -> Result<TcpStream, Status> {
+async fn open(agent: &Agent, socket: &mut Socket) -> Result<TcpStream, Status> {
+    socket
+        .peer()
+        .caller()?
+        .require("a tunnel", TUNNELS, Target::Cluster)?;
     let mut inbound = Inbound::at_most(MAX_REQUEST_BYTES);
     let request: v1::Tunnel = loop {
         match inbound

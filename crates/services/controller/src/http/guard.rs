@@ -1,7 +1,7 @@
-//! Which requests are accepted. The API has no authentication, so only programs on this host may change anything, and a
-//! web page must not be able to make a browser on this host do so.
+//! Which requests are accepted. With TLS, the caller needs a role. Without it, only programs on this host may change
+//! anything. In both cases a web page must not be able to make a browser do so.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::body::to_bytes;
@@ -10,25 +10,30 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
+use lakebed_admin::Client;
+use lakebed_transport::on_behalf_of;
 use serde_json::Value;
 
 use super::problem::Problem;
-use super::{Api, MAX_BODY_BYTES, MAX_REQUESTS};
+use super::{Api, MAX_BODY_BYTES, MAX_REQUESTS, rules};
 
 /// A request must not hold its slot by sending its body slowly.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn admit(
     State(api): State<Api>,
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    ConnectInfo(Client(peer)): ConnectInfo<Client>,
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
+    let (mut parts, body) = request.into_parts();
     // Postgres settings can hold passwords.
-    if !request.method().is_safe() || request.uri().path().ends_with("/settings") {
-        check_local(peer.ip(), request.headers())
-            .map_err(|detail| Problem::new(StatusCode::FORBIDDEN, detail))?;
-    }
+    let origin = match parts.method.is_safe() && !parts.uri.path().ends_with("/settings") {
+        true => Ok(()),
+        false if peer.has_tls() => check_origin("https://", &parts.headers),
+        false => check_local(peer.address.ip(), &parts.headers),
+    };
+    let caller = rules::authorize(&api.controller, &peer, &mut parts, origin).await?;
     let busy = |_| {
         Problem::new(
             StatusCode::TOO_MANY_REQUESTS,
@@ -36,7 +41,6 @@ pub(super) async fn admit(
         )
     };
     let _slot = api.requests.try_acquire().map_err(busy)?;
-    let (parts, body) = request.into_parts();
     let body = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY_BYTES)).await;
     let body = body.map_err(|_| {
         Problem::new(
@@ -54,7 +58,9 @@ pub(super) async fn admit(
     if let Ok(json) = serde_json::from_slice(&body) {
         check_values(&json).map_err(|detail| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail))?;
     }
-    Ok(next.run(Request::from_parts(parts, body.into())).await)
+    // The calls behind a route check the caller again, against the leader's state, and record it in the audit log.
+    let caller = peer.has_tls().then_some(caller);
+    Ok(on_behalf_of(caller, next.run(Request::from_parts(parts, body.into()))).await)
 }
 
 /// The fields of requests that are lists.
@@ -79,9 +85,11 @@ fn check_local(peer: IpAddr, headers: &HeaderMap) -> Result<(), &'static str> {
             "this request is accepted only over loopback; run it on a controller's host, or forward the admin port",
         );
     }
-    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
     // A page whose name resolves to 127.0.0.1 counts as same-origin in a browser.
-    let host = text(header::HOST.as_str()).unwrap_or_default();
+    let host = headers
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok())
+        .unwrap_or_default();
     let is_local = |authority: Authority| {
         let name = authority.host().trim_matches(['[', ']']);
         name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
@@ -89,8 +97,14 @@ fn check_local(peer: IpAddr, headers: &HeaderMap) -> Result<(), &'static str> {
     if !host.parse().is_ok_and(is_local) {
         return Err("the Host header must be localhost or a loopback address");
     }
+    check_origin("http://", headers)
+}
+
+fn check_origin(scheme: &str, headers: &HeaderMap) -> Result<(), &'static str> {
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
+    let host = text(header::HOST.as_str()).unwrap_or_default();
     let other_origin =
-        text(header::ORIGIN.as_str()).is_some_and(|origin| origin.strip_prefix("http://") != Some(host));
+        text(header::ORIGIN.as_str()).is_some_and(|origin| origin.strip_prefix(scheme) != Some(host));
     if other_origin || text("sec-fetch-site").is_some_and(|site| !matches!(site, "same-origin" | "none")) {
         return Err("cross-origin requests are refused");
     }

@@ -68,6 +68,17 @@ impl fmt::Display for Target {
     }
 }
 
+/// The tenant of an operation; none for one of the cluster.
+pub(super) fn tenant_of(id: &str) -> Option<String> {
+    match Target::parse(id)? {
+        Target::Split { tenant, .. }
+        | Target::Move { tenant, .. }
+        | Target::Detach { tenant, .. }
+        | Target::Safekeepers { tenant, .. } => Some(tenant),
+        Target::Drain { .. } | Target::Rebalance => None,
+    }
+}
+
 impl Target {
     fn parse(text: &str) -> Option<Target> {
         let id = |text: &str| text.parse::<TenantId>().ok().map(|id| id.to_string());

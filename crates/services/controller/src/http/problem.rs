@@ -13,9 +13,18 @@ const MEDIA_TYPE: &str = "application/problem+json";
 const MAX_DETAIL_BYTES: usize = 128 << 10;
 
 /// Every status that a problem can have, with its code and meaning.
-const KINDS: [(u16, &str, &str); 13] = [
+const KINDS: [(u16, &str, &str); 14] = [
     (400, "malformed", "The request cannot be parsed."),
-    (403, "forbidden", "The request comes from another host or origin."),
+    (
+        401,
+        "unauthenticated",
+        "The request has no valid token or client certificate.",
+    ),
+    (
+        403,
+        "forbidden",
+        "The caller lacks the role, or the request comes from another host or origin.",
+    ),
     (
         404,
         "not_found",
@@ -92,6 +101,8 @@ impl From<Status> for Problem {
     fn from(status: Status) -> Problem {
         let http = match status.code() {
             Code::InvalidArgument | Code::OutOfRange => StatusCode::UNPROCESSABLE_ENTITY,
+            Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
             Code::NotFound => StatusCode::NOT_FOUND,
             Code::AlreadyExists | Code::FailedPrecondition | Code::Aborted => StatusCode::CONFLICT,
             Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
@@ -114,6 +125,11 @@ impl IntoResponse for Problem {
             response
                 .headers_mut()
                 .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        if status == StatusCode::UNAUTHORIZED {
+            response
+                .headers_mut()
+                .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         response
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::{Path, State};
 use lakebed_page_client::configuration::Stored;
+use lakebed_proto::v1;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -58,7 +59,7 @@ impl From<Stored> for Settings {
 
 /// Show a branch's Postgres settings.
 ///
-/// They can hold passwords, so this is accepted only from the controller's own host.
+/// They can hold passwords, so a viewer cannot read them.
 #[utoipa::path(get, path = "/v1/tenants/{tenant}/branches/{branch}/settings", tag = "branches", params(BranchPath), responses((status = 200, description = "Its settings", body = Settings)))]
 async fn get_settings(State(api): State<Api>, Path(path): Path<BranchPath>) -> Answer<Settings> {
     let (tenant, branch) = path.names()?;
@@ -104,10 +105,14 @@ async fn update_settings(
         .iter()
         .map(|(name, value)| format!("{name}={}", lakebed_pgconf::quote(value)))
         .collect();
-    Stored::read(api.client().await?, &tenant, &branch)
-        .await?
-        .change(&set, &changes.unset, changes.isolated)
-        .await?;
+    let request = v1::ChangeSettingsRequest {
+        tenant: tenant.clone(),
+        branch: branch.clone(),
+        set,
+        unset: changes.unset,
+        isolated: changes.isolated,
+    };
+    api.client().await?.change_settings(request).await?;
     Ok(Json(
         Stored::read(api.client().await?, &tenant, &branch).await?.into(),
     ))

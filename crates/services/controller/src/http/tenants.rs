@@ -10,6 +10,7 @@ use lakebed_fs::owner::owner_of;
 use lakebed_pghost::initdb::Initial;
 use lakebed_pghost::installed;
 use lakebed_proto::v1;
+use lakebed_transport::{delegated, on_behalf_of};
 use lakebed_types::PgVersion;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
@@ -277,10 +278,10 @@ async fn create_tenant(
     };
     let slot = api.creations.clone().try_acquire_owned().map_err(busy)?;
     // In a task of its own, so that a client that disconnects leaves no half of a tenant.
-    let creation = tokio::spawn(async move {
+    let creation = tokio::spawn(on_behalf_of(delegated(), async move {
         let _slot = slot;
         initialize(&api, &tenant, key.as_deref(), version).await
-    });
+    }));
     let existed = creation.await.map_err(internal)??;
     let status = if existed {
         StatusCode::OK

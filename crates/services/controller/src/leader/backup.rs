@@ -177,7 +177,7 @@ async fn attempt_backup(
     is_done
 }
 
-fn open(controller: &Controller, address: &str) -> anyhow::Result<BlobStore> {
+pub(crate) fn open(controller: &Controller, address: &str) -> anyhow::Result<BlobStore> {
     // Opening would create it, and a backup on the controller's own disk is none.
     if controller.config.store.is_none()
         && let Some(directory) = file_address::directory(address)

@@ -364,7 +364,12 @@ async fn expire(controller: &Controller, now_unix_micros: i64, away: &Away) {
         }
         let command = Command::ExpireBranch { tenant, timeline };
         match controller.raft.propose(command, PROPOSE_TIMEOUT).await {
-            Ok(_) => tracing::info!(%tenant, %timeline, "deleting an expired branch"),
+            Ok(_) => {
+                tracing::info!(%tenant, %timeline, "deleting an expired branch");
+                controller
+                    .audit_own("ExpireBranch", &format!("timeline={timeline}"), Some(tenant))
+                    .await;
+            }
             Err(error) => {
                 tracing::info!(%tenant, %timeline, %error, "could not delete an expired branch yet")
             }
@@ -424,6 +429,12 @@ async fn purge(controller: &Controller, now_unix_micros: i64, away: &Away) {
                     purge_unix_micros,
                 })
                 .await;
+            if purged.is_ok() {
+                let details = timeline
+                    .map(|timeline| format!("timeline={timeline}"))
+                    .unwrap_or_default();
+                controller.audit_own("Purge", &details, Some(tenant)).await;
+            }
             tracing::info!(%tenant, ?timeline, error = purged.err().map(|status| status.message().to_owned()), "the grace period has ended; purging");
         }
     }

@@ -31,7 +31,7 @@ pub(super) async fn run(controller: Arc<Controller>) {
         let is_idle = commands.is_empty();
         for command in commands {
             match controller.raft.propose(command.clone(), PROPOSE_TIMEOUT).await {
-                Ok(Outcome::Applied) => report(&controller, &command),
+                Ok(Outcome::Applied) => report(&controller, &command).await,
                 Ok(Outcome::Unchanged) => {}
                 Err(error) => tracing::info!(%error, "a repair was not applied; planning again"),
             }
@@ -47,12 +47,16 @@ pub(super) async fn run(controller: Arc<Controller>) {
     }
 }
 
-fn report(controller: &Controller, command: &Command) {
+async fn report(controller: &Controller, command: &Command) {
     match command {
         Command::Change(Change::MoveShards { moves }) => {
             controller.metrics.shard_moves.inc_by(moves.len() as u64);
             for planned in moves {
                 tracing::info!(tenant = %planned.tenant, shard = %planned.shard, from = %planned.from, to = %planned.to, "moving a shard");
+                let details = format!("shard={} from={} to={}", planned.shard, planned.from, planned.to);
+                controller
+                    .audit_own("MoveShard", &details, Some(planned.tenant))
+                    .await;
             }
         }
         Command::Change(Change::ReplaceSafekeeper {
@@ -63,7 +67,18 @@ fn report(controller: &Controller, command: &Command) {
         }) => {
             controller.metrics.safekeeper_replacements.inc();
             tracing::info!(%tenant, %timeline, to = %serde_json::json!(safekeepers), "replacing a safekeeper");
+            let details = format!(
+                "timeline={timeline} safekeepers={}",
+                serde_json::json!(safekeepers)
+            );
+            controller
+                .audit_own("ChangeSafekeepers", &details, Some(*tenant))
+                .await;
         }
-        other => tracing::info!(command = %serde_json::json!(other), "placement changed"),
+        other => {
+            let command = serde_json::json!(other).to_string();
+            tracing::info!(%command, "placement changed");
+            controller.audit_own("ChangePlacement", &command, None).await;
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lakebed_auth::Principal;
 use lakebed_pghost::installed;
 use lakebed_pghost::programs::version_of;
 use lakebed_placement::endpoint::{EndpointChange, Mode};
@@ -154,6 +155,7 @@ impl Service {
 
     pub(super) async fn list_endpoints(
         &self,
+        reader: &Principal,
         request: v1::ListEndpointsRequest,
     ) -> Result<v1::ListEndpointsResponse, Status> {
         if !request.page_token.is_empty() && endpoints::name(&request.page_token).is_err() {
@@ -171,6 +173,7 @@ impl Service {
             let selected = state.endpoints().filter(|found| {
                 tenant.is_none_or(|(id, _)| id == found.tenant.0)
                     && timeline.is_none_or(|id| id == found.timeline.0)
+                    && reader.sees(Some(found.tenant.0))
             });
             let items = selected.map(|found| (found.name.to_string(), found)).collect();
             let (endpoints, next_page_token) =

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use lakebed_auth::Principal;
 use lakebed_placement::{Name, State, Tenant};
 use lakebed_proto::v1;
 use lakebed_types::{TenantId, TimelineId};
@@ -66,6 +67,7 @@ impl Service {
 
     pub(super) async fn list_tenants(
         &self,
+        reader: &Principal,
         request: v1::ListTenantsRequest,
     ) -> Result<v1::ListTenantsResponse, Status> {
         check_token(&request.page_token)?;
@@ -74,7 +76,10 @@ impl Service {
                 true => tenant.is_restorable(),
                 false => tenant.purge_unix_micros.is_none(),
             };
-            let listed = state.tenants.iter().filter(|(_, tenant)| is_listed(tenant));
+            let listed = state
+                .tenants
+                .iter()
+                .filter(|(id, tenant)| is_listed(tenant) && reader.sees(Some(**id)));
             let items = listed
                 .map(|(id, tenant)| (key(&tenant.name, id), (*id, tenant)))
                 .collect();

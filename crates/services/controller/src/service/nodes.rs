@@ -105,6 +105,13 @@ impl Service {
             })
             .await?;
             tracing::info!(%node, ?role, address, "node registered");
+            controller
+                .audit_own(
+                    "RegisterNode",
+                    &format!("node_id={node} role={role:?} address={address:?}"),
+                    None,
+                )
+                .await;
         }
         controller.finish_upgrade().await?;
         let has_moved = {

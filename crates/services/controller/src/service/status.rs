@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lakebed_auth::Principal;
 use lakebed_control_client::controller::version_to_wire;
 use lakebed_placement::repair::is_suspended;
 use lakebed_placement::{Condition, Conditions, Evacuation, Node, NodeRole, State, TimelineState};
@@ -38,6 +39,38 @@ fn address_only(state: &State, id: NodeId, node: &Node) -> v1::RegisteredNode {
 }
 
 impl Service {
+    /// For a caller that is limited to tenants: the leader, and the work on those tenants.
+    pub(super) fn visible_status(
+        &self,
+        reader: &Principal,
+        status: v1::ControllerStatus,
+    ) -> v1::ControllerStatus {
+        let state = self.0.raft.state();
+        let visible = || state.tenants.iter().filter(|(id, _)| reader.sees(Some(**id)));
+        let timelines = visible().flat_map(|(_, tenant)| tenant.timelines.keys());
+        let ids: Vec<String> = visible()
+            .map(|(id, _)| id.to_string())
+            .chain(timelines.map(ToString::to_string))
+            .collect();
+        v1::ControllerStatus {
+            node_id: status.node_id,
+            leader_id: status.leader_id,
+            term: status.term,
+            limited: true,
+            waiting_for: status
+                .waiting_for
+                .into_iter()
+                .filter(|line| ids.iter().any(|id| line.contains(id)))
+                .collect(),
+            progress: status
+                .progress
+                .into_iter()
+                .filter(|step| visible().any(|(id, _)| id.0 == *step.tenant))
+                .collect(),
+            ..Default::default()
+        }
+    }
+
     /// Also without a leader: this is what one looks at then.
     pub(super) fn status(&self, addresses_only: bool) -> v1::ControllerStatus {
         let (controller, raft) = (&self.0, self.0.raft_status());
@@ -141,6 +174,7 @@ impl Service {
                 }
                 problems.extend(self.cluster_problems(&state, &status.nodes));
                 problems.extend(controller.key_problems(&state));
+                problems.extend(controller.credential_problems.list());
             }
         }
         problems.truncate(MAX_PROBLEMS);

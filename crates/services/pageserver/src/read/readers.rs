@@ -5,14 +5,13 @@
 //! without a turn behind ingest and compaction, whose tasks have the process's other threads. A new stream goes where the
 //! fewest are. Long requests give others of their thread a turn in between.
 
-use std::net;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::Context;
-use tokio::net::TcpStream;
+use lakebed_transport::{Detached, Socket};
 use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -33,7 +32,7 @@ pub(crate) struct Readers {
 }
 
 struct Reader {
-    arrivals: mpsc::Sender<net::TcpStream>,
+    arrivals: mpsc::Sender<Detached>,
     /// Streams that it has, and those on their way.
     streams: Arc<AtomicUsize>,
 }
@@ -73,10 +72,10 @@ impl Readers {
     }
 
     /// Gives a stream to a thread.
-    pub(crate) async fn take(self, socket: TcpStream) {
+    pub(crate) async fn take(self, socket: Socket) {
         let fewest = self.threads.iter();
         let fewest = fewest.min_by_key(|reader| reader.streams.load(Ordering::Relaxed));
-        let (Some(reader), Ok(socket)) = (fewest, socket.into_std()) else {
+        let (Some(reader), Ok(socket)) = (fewest, socket.detach()) else {
             return;
         };
         reader.streams.fetch_add(1, Ordering::Relaxed);
@@ -97,7 +96,7 @@ impl Ended {
 
 async fn work(
     node: Arc<Node>,
-    mut arriving: mpsc::Receiver<net::TcpStream>,
+    mut arriving: mpsc::Receiver<Detached>,
     count: Arc<AtomicUsize>,
     ending: CancellationToken,
 ) {
@@ -109,7 +108,7 @@ async fn work(
         };
         let (node, ending, count) = (node.clone(), ending.clone(), count.clone());
         streams.spawn(async move {
-            match TcpStream::from_std(socket) {
+            match socket.attach() {
                 Ok(socket) => page_stream::serve(node, socket, ending).await,
                 Err(error) => tracing::warn!(%error, "a reader\'s connection is lost"),
             }

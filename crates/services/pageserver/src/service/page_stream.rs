@@ -11,12 +11,15 @@ use std::sync::Arc;
 use bytes::Buf;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use lakebed_auth::Target;
+use lakebed_proto::access::READERS;
 use lakebed_proto::frame::{Frame, Inbound};
 use lakebed_proto::outbound::Outbound;
 use lakebed_proto::stream::{end, pages::MAX_KEYS};
 use lakebed_proto::v1;
+use lakebed_transport::{Caller, Socket};
+use lakebed_types::{TenantId, TimelineId};
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -32,6 +35,8 @@ const KEPT_BYTES: usize = 64 << 10;
 /// With so many keys under way no more requests are read.
 const KEYS_UNDER_WAY: usize = 4 * MAX_KEYS;
 
+const ACTION: &str = "the page stream";
+
 type Answer = Result<v1::GetPagesResponse, Status>;
 /// A request that waits: the number of its keys, and what comes of it.
 type Waiting = Pin<Box<dyn Future<Output = (usize, Answer)> + Send>>;
@@ -45,7 +50,7 @@ struct PageStream {
 }
 
 /// Serves a stream behind its preamble, until the reader goes or `ending`.
-pub(crate) async fn serve(node: Arc<Node>, mut socket: TcpStream, ending: CancellationToken) {
+pub(crate) async fn serve(node: Arc<Node>, mut socket: Socket, ending: CancellationToken) {
     node.metrics.page_streams.inc();
     let mut stream = PageStream {
         node: node.clone(),
@@ -62,21 +67,27 @@ pub(crate) async fn serve(node: Arc<Node>, mut socket: TcpStream, ending: Cancel
 }
 
 impl PageStream {
-    async fn work(&mut self, socket: &mut TcpStream, ending: &CancellationToken) -> Result<(), Status> {
-        let (mut read, mut write) = socket.split();
+    async fn work(&mut self, socket: &mut Socket, ending: &CancellationToken) -> Result<(), Status> {
+        let caller = socket.peer().caller()?;
+        caller.require(ACTION, READERS, Target::Visible)?;
+        let (mut read, mut write) = tokio::io::split(socket);
+        // TLS may hold bytes that have left `out`.
+        let mut sending = false;
         let ended = ending.cancelled();
         tokio::pin!(ended);
         loop {
-            self.answer_what_is_here()?;
+            self.answer_what_is_here(&caller)?;
+            sending |= self.out.has_remaining();
             // Requests that nobody takes up would only pile up here.
             let room = !self.out.has_remaining() && self.has_room();
             tokio::select! {
                 biased;
-                written = write.write_buf(&mut self.out), if self.out.has_remaining() => {
+                written = async { write.write_all_buf(&mut self.out).await?; write.flush().await }, if sending => {
                     if written.is_err() {
                         return Ok(());
                     }
-                    if !self.out.has_remaining() && self.out.capacity() > KEPT_BYTES {
+                    sending = false;
+                    if self.out.capacity() > KEPT_BYTES {
                         self.out = Outbound::default();
                     }
                 }
@@ -105,7 +116,7 @@ impl PageStream {
     }
 
     /// Takes the requests that have arrived, as long as there is room for their answers.
-    fn answer_what_is_here(&mut self) -> Result<(), Status> {
+    fn answer_what_is_here(&mut self, caller: &Caller) -> Result<(), Status> {
         if self.out.has_remaining() {
             // First the reader gets what is there.
             return Ok(());
@@ -120,6 +131,7 @@ impl PageStream {
                 }
                 None => break,
             };
+            caller.require(ACTION, READERS, target(&request))?;
             let (node, keys) = (self.node.clone(), request.keys.len());
             let mut answer: Waiting = Box::pin(async move { (keys, pages::get(&node, request).await) });
             match (&mut answer).now_or_never() {
@@ -132,4 +144,16 @@ impl PageStream {
         }
         Ok(())
     }
+}
+
+/// An invalid reference is within nobody's scope.
+fn target(request: &v1::GetPagesRequest) -> Target<'static> {
+    let tenant = request
+        .shard
+        .as_ref()
+        .and_then(|shard| TenantId::from_slice(&shard.tenant).ok());
+    let both = tenant.zip(TimelineId::from_slice(&request.timeline).ok());
+    both.map_or(Target::Cluster, |(tenant, timeline)| {
+        Target::Timeline(tenant, timeline)
+    })
 }

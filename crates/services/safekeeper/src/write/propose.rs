@@ -11,13 +11,14 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use lakebed_auth::Target;
+use lakebed_proto::access::WRITERS;
 use lakebed_proto::frame::{self, Frame, Inbound};
 use lakebed_proto::stream::{door, end, part};
 use lakebed_proto::v1;
 use lakebed_quorum::message::Request;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use lakebed_transport::{Detached, Socket};
+use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -40,7 +41,7 @@ const END_PATIENCE: Duration = Duration::from_secs(1);
 pub(crate) struct Newcomer {
     safekeeper: Arc<Safekeeper>,
     timeline: Arc<Timeline>,
-    socket: std::net::TcpStream,
+    socket: Detached,
     inbound: Inbound,
     unpack: Unpack,
     pack: Pack,
@@ -49,7 +50,7 @@ pub(crate) struct Newcomer {
 }
 
 /// Takes the greeting of a proposer, the first message behind the stream's preamble, and brings the stream to its timeline.
-pub(crate) async fn greet(safekeeper: Arc<Safekeeper>, mut socket: TcpStream) {
+pub(crate) async fn greet(safekeeper: Arc<Safekeeper>, mut socket: Socket) {
     let live = Live::new(&safekeeper.metrics().proposers);
     let shorten = Arc::new(AtomicBool::new(false));
     let (mut inbound, mut unpack) = (Inbound::default(), Unpack::new(shorten.clone()));
@@ -72,7 +73,7 @@ pub(crate) async fn greet(safekeeper: Arc<Safekeeper>, mut socket: TcpStream) {
         return refuse(&mut socket, &stopped_status(&timeline)).await;
     };
     let pack = Pack::new(safekeeper.config().node_id, safekeeper.may_fold(), shorten);
-    let socket = match socket.into_std() {
+    let socket = match socket.detach() {
         Ok(socket) => socket,
         Err(error) => return tracing::warn!(%error, "a proposer's connection is lost"),
     };
@@ -89,7 +90,7 @@ pub(crate) async fn greet(safekeeper: Arc<Safekeeper>, mut socket: TcpStream) {
     tokio::select! {
         sent = working.streams.send(Box::new(newcomer)) => {
             if let Err(mpsc::error::SendError(newcomer)) = sent
-                && let Ok(mut socket) = TcpStream::from_std(newcomer.socket)
+                && let Ok(mut socket) = newcomer.socket.attach()
             {
                 refuse(&mut socket, &stopped_status(&timeline)).await;
             }
@@ -100,10 +101,12 @@ pub(crate) async fn greet(safekeeper: Arc<Safekeeper>, mut socket: TcpStream) {
 
 /// The timeline that the first message names, and the message; `None` when the proposer has gone.
 async fn first(
-    socket: &mut TcpStream,
+    socket: &mut Socket,
     inbound: &mut Inbound,
     unpack: &mut Unpack,
 ) -> Result<Option<(Name, Request)>, Status> {
+    let caller = socket.peer().caller()?;
+    caller.require("the WAL stream", WRITERS, Target::Visible)?;
     let first = loop {
         match inbound.next()? {
             Some(frame) => break message(frame)?,
@@ -113,6 +116,7 @@ async fn first(
     };
     let (name, request) = unpack.request(first)?;
     let name = name.ok_or_else(|| Status::invalid_argument("the first message must be a greeting"))?;
+    caller.require("the WAL stream", WRITERS, Target::Timeline(name.0, name.1))?;
     Ok(Some((name, request)))
 }
 
@@ -126,7 +130,7 @@ fn message(frame: Frame<v1::ProposerMessage>) -> Result<v1::ProposerMessage, Sta
 }
 
 /// Tells a proposer whose stream nobody serves why.
-async fn refuse(socket: &mut TcpStream, status: &Status) {
+async fn refuse(socket: &mut Socket, status: &Status) {
     tracing::info!(%status, "proposer stream closed");
     end(socket, status).await;
 }
@@ -145,8 +149,8 @@ pub(crate) async fn serve(newcomer: Newcomer) {
     } = newcomer;
     let Some(working) = &timeline.working else { return };
     let here = Live::new(&timeline.proposers);
-    let (read, write) = match TcpStream::from_std(socket) {
-        Ok(socket) => socket.into_split(),
+    let (read, write) = match socket.attach() {
+        Ok(socket) => tokio::io::split(socket),
         Err(error) => return tracing::warn!(%error, "a proposer's connection is lost"),
     };
     let (out, answers) = mpsc::channel(MAX_ANSWERS_DUE);
@@ -173,10 +177,8 @@ pub(crate) async fn serve(newcomer: Newcomer) {
         // The owner has said why it ends, or the proposer takes no answers any more.
         write = &mut writing => write,
     };
-    if let Some(write) = write
-        && let Ok(mut socket) = reading.read.reunite(write)
-    {
-        part(&mut socket, &[]).await;
+    if let Some(write) = write {
+        part(&mut reading.read.unsplit(write), &[]).await;
     }
 }
 
@@ -185,7 +187,7 @@ struct Reading<'a> {
     safekeeper: &'a Safekeeper,
     timeline: &'a Timeline,
     working: &'a Working,
-    read: OwnedReadHalf,
+    read: ReadHalf<Socket>,
     inbound: Inbound,
     unpack: Unpack,
 }
@@ -246,11 +248,11 @@ impl Reading<'_> {
 /// Sends answers, all that are there in one write, until there will be none or the end was sent; the socket then, if
 /// it works.
 async fn write_answers(
-    mut write: OwnedWriteHalf,
+    mut write: WriteHalf<Socket>,
     mut answers: mpsc::Receiver<Outgoing>,
     mut pack: Pack,
     here: Live,
-) -> Option<OwnedWriteHalf> {
+) -> Option<WriteHalf<Socket>> {
     let (mut some, mut bytes) = (Vec::new(), BytesMut::new());
     let mut here = Some(here);
     while here.is_some() && answers.recv_many(&mut some, ANSWERS_AT_ONCE).await > 0 {
@@ -266,7 +268,7 @@ async fn write_answers(
                 }
             }
         }
-        if write.write_all(&bytes).await.is_err() {
+        if write.write_all(&bytes).await.is_err() || write.flush().await.is_err() {
             return None;
         }
         bytes.clear();

@@ -1,0 +1,88 @@
+//! Arguments of `lakebed certs`, `lakebed token` and `lakebed audit`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use lakebed_input as input;
+
+use super::{ClientArgs, examples};
+
+#[derive(Debug, Args)]
+pub struct CertsArgs {
+    /// `ROLE[:NAME][=HOST,...]`. Roles: controller, safekeeper, pageserver, agent, gateway, admin and viewer. A node
+    /// needs every host name and IP address at which it is reached.
+    #[arg(required = true, value_name = "HOLDER")]
+    pub holders: Vec<String>,
+    /// Directory for the CA, and for one subdirectory `ROLE` or `ROLE-NAME` for each holder.
+    #[arg(long, value_name = "DIR")]
+    pub out: PathBuf,
+    /// Lifetime of the certificates. That of a new CA is ten years.
+    #[arg(long, default_value = "365d", value_name = "DURATION", value_parser = input::positive_seconds)]
+    pub valid_for: u32,
+}
+
+#[derive(Debug, Args)]
+pub struct TokenArgs {
+    #[command(subcommand)]
+    pub command: TokenCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum TokenCommand {
+    /// Create a token and print it. It cannot be shown again.
+    #[command(after_help = examples(&[
+        "token create ci --role tenant-admin --for acme --ttl 90d",
+        "token create prometheus --role viewer",
+        "token create reports --role replica --for acme/main",
+    ]))]
+    Create {
+        /// Name of its holder, for the audit log.
+        name: String,
+        /// What it may do.
+        #[arg(long, value_parser = ["admin", "tenant-admin", "viewer", "compute", "replica"])]
+        role: String,
+        /// Limit it to a tenant (tenant-admin, viewer) or to a branch (compute, replica).
+        #[arg(long = "for", value_name = "TENANT[/BRANCH]", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        scope: Option<String>,
+        /// Its lifetime, up to 366 days.
+        #[arg(long, default_value = "30d", value_name = "DURATION", value_parser = input::positive_seconds)]
+        ttl: u32,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// List the tokens that have not expired.
+    List {
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Revoke a token. Connections that use it end within seconds.
+    Revoke {
+        /// Its ID, as `lakebed token list` shows it.
+        id: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Sign new tokens with a new key. Existing tokens stay valid.
+    RotateKey {
+        /// Revoke every existing token instead. Agents get new ones for their computes.
+        #[arg(long)]
+        revoke: bool,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct AuditArgs {
+    /// Show only this tenant's records. Default: the tenant in --connect, if any.
+    #[arg(long)]
+    pub tenant: Option<String>,
+    /// Show only records from this time on, such as '2 hours ago'.
+    #[arg(long, value_name = "TIME")]
+    pub since: Option<String>,
+    /// Show at most this many of the newest records.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub limit: u32,
+    #[command(flatten)]
+    pub client: ClientArgs,
+}

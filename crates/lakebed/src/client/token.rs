@@ -1,0 +1,130 @@
+//! `lakebed token`.
+
+use lakebed_input::rfc3339;
+use lakebed_proto::v1;
+use serde_json::{Value, json};
+
+use super::{controller, table, told};
+use crate::cli::TokenCommand;
+
+/// Runs one subcommand.
+pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
+    match command {
+        TokenCommand::Create {
+            name,
+            role,
+            scope,
+            ttl,
+            client,
+        } => {
+            let scope = scope.unwrap_or_default();
+            let (tenant, branch) = scope.split_once('/').unwrap_or((&scope, ""));
+            anyhow::ensure!(
+                !scope.contains('/') || !tenant.is_empty() && !branch.is_empty(),
+                "--for must be TENANT or TENANT/BRANCH"
+            );
+            let request = v1::CreateTokenRequest {
+                name,
+                role,
+                tenant: tenant.to_owned(),
+                branch: branch.to_owned(),
+                ttl_seconds: ttl.into(),
+            };
+            let created = controller(&client)
+                .await?
+                .1
+                .create_token(request)
+                .await
+                .map_err(told)?
+                .into_inner();
+            let info = created.info.unwrap_or_default();
+            if as_json {
+                let mut line = to_json(&info);
+                line["token"] = created.token.into();
+                println!("{line}");
+            } else {
+                println!("{}", created.token);
+                eprintln!(
+                    "token {} is valid for {} until {}",
+                    info.id,
+                    scope_text(&info),
+                    rfc3339::format(info.expires_unix_micros)
+                );
+            }
+        }
+        TokenCommand::List { client } => {
+            let listed = controller(&client)
+                .await?
+                .1
+                .list_tokens(v1::ListTokensRequest {})
+                .await;
+            let mut tokens = listed.map_err(told)?.into_inner().tokens;
+            tokens.sort_by_key(|token| (token.name.clone(), token.expires_unix_micros));
+            list(&tokens, as_json);
+        }
+        TokenCommand::Revoke { id, client } => {
+            let info = controller(&client)
+                .await?
+                .1
+                .revoke_token(v1::RevokeTokenRequest { id })
+                .await
+                .map_err(told)?
+                .into_inner();
+            match as_json {
+                true => println!("{}", to_json(&info)),
+                false => eprintln!("token {} of {} is revoked", info.id, info.name),
+            }
+        }
+        TokenCommand::RotateKey { revoke, client } => {
+            let rotated = controller(&client)
+                .await?
+                .1
+                .rotate_token_key(v1::RotateTokenKeyRequest { revoke })
+                .await;
+            let key = rotated.map_err(told)?.into_inner().key;
+            match as_json {
+                true => println!("{}", json!({ "key": key, "revoked": revoke })),
+                false => eprintln!(
+                    "new tokens are signed with key {key}; existing ones {}",
+                    if revoke { "are revoked" } else { "stay valid" }
+                ),
+            }
+        }
+    }
+    Ok(())
+}
+
+fn scope_text(info: &v1::TokenInfo) -> &str {
+    if info.scope.is_empty() {
+        "the whole cluster"
+    } else {
+        &info.scope
+    }
+}
+
+fn list(tokens: &[v1::TokenInfo], as_json: bool) {
+    if as_json {
+        return tokens.iter().for_each(|token| println!("{}", to_json(token)));
+    }
+    let mut out = table(&["ID", "NAME", "ROLE", "FOR", "EXPIRES"]);
+    for token in tokens {
+        let expires = if token.revoked {
+            "revoked".to_owned()
+        } else {
+            rfc3339::format(token.expires_unix_micros)
+        };
+        out.add_row([&token.id, &token.name, &token.role, scope_text(token), &expires]);
+    }
+    println!("{out}");
+}
+
+fn to_json(info: &v1::TokenInfo) -> Value {
+    json!({
+        "id": info.id,
+        "name": info.name,
+        "role": info.role,
+        "scope": (!info.scope.is_empty()).then_some(&info.scope),
+        "expires_at": rfc3339::format(info.expires_unix_micros),
+        "revoked": info.revoked,
+    })
+}

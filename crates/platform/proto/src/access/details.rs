@@ -1,0 +1,145 @@
+//! The arguments of calls, as the audit log shows them.
+
+use lakebed_input::rfc3339::format as time;
+use lakebed_types::Lsn;
+
+use crate::v1;
+
+/// A field's value; none if it was not given.
+pub(super) trait Shown {
+    fn shown(&self) -> Option<String>;
+}
+
+macro_rules! shown {
+    ($($type:ty => |$value:ident| $text:expr;)*) => {$(
+        impl Shown for $type {
+            fn shown(&self) -> Option<String> {
+                let $value = self;
+                $text
+            }
+        }
+    )*};
+}
+
+shown! {
+    String => |text| (!text.is_empty()).then(|| format!("{text:?}"));
+    bool => |flag| Some(flag.to_string());
+    u32 => |number| Some(number.to_string());
+    u64 => |number| (*number != 0).then(|| number.to_string());
+    Vec<u64> => |list| (!list.is_empty()).then(|| format!("{list:?}"));
+    v1::Retention => |limit| Some(format!("{:?}", lakebed_input::retention_text(limit.window_seconds, limit.window_bytes)));
+    v1::ImageBounds => |limit| Some(format!("deltas:{},bytes:{}", or_default(limit.deltas), or_default(limit.bytes)));
+    v1::StateVersion => |state| Some(format!("{}.{}", state.epoch, state.revision));
+    v1::create_branch_request::At => |at| Some(match at {
+        Self::AtLsn(lsn) => Lsn(*lsn).to_string(),
+        Self::AtUnixMicros(micros) => time(*micros),
+        Self::AtHead(_) => "head".to_owned(),
+    });
+    v1::restore_branch_request::At => |at| Some(match at {
+        Self::AtLsn(lsn) => Lsn(*lsn).to_string(),
+        Self::AtUnixMicros(micros) => time(*micros),
+    });
+    v1::create_endpoint_request::At => |at| Some(match at {
+        Self::AtLsn(lsn) => Lsn(*lsn).to_string(),
+        Self::AtUnixMicros(micros) => time(*micros),
+    });
+}
+
+impl<T: Shown> Shown for Option<T> {
+    fn shown(&self) -> Option<String> {
+        self.as_ref()?.shown()
+    }
+}
+
+fn or_default(limit: Option<impl ToString>) -> String {
+    limit.map_or_else(|| "default".to_owned(), |limit| limit.to_string())
+}
+
+/// A URI with credentials is refused later, and a key may have been given in place of its URI.
+pub(super) fn key(uri: &str) -> String {
+    if uri.contains("://") && !uri.contains(['@', '?']) {
+        format!("key={uri:?}")
+    } else {
+        String::new()
+    }
+}
+
+/// Somebody may pass the token itself.
+pub(super) fn token_id(id: &str) -> String {
+    if id.len() <= 32 {
+        format!("id={id:?}")
+    } else {
+        String::new()
+    }
+}
+
+/// Values may be passwords, and so may what follows a name without `=`.
+pub(super) fn settings(request: &v1::ChangeSettingsRequest) -> String {
+    let names = |lines: &[String]| {
+        let name = |line: &String| {
+            line.trim_start()
+                .split(['=', ' ', '\t'])
+                .next()
+                .unwrap_or_default()
+                .to_owned()
+        };
+        lines.iter().map(name).collect::<Vec<_>>()
+    };
+    format!("set={:?} unset={:?}", names(&request.set), names(&request.unset))
+}
+
+pub(super) fn options(change: &Option<v1::EndpointChange>) -> String {
+    let change = change.clone().unwrap_or_default();
+    let given = |name: &str, value: Option<String>| value.map(|value| format!("{name}={value}"));
+    let list = |items: Vec<&String>| (!items.is_empty()).then(|| format!("{items:?}"));
+    let all = [
+        given("set", list(change.set.keys().collect())),
+        given("unset", list(change.unset.iter().collect())),
+        given(
+            "allowed_networks",
+            change
+                .allowed_networks
+                .as_ref()
+                .map(|list| format!("{:?}", list.items)),
+        ),
+        given(
+            "custom_settings",
+            change
+                .custom_settings
+                .as_ref()
+                .map(|list| format!("{:?}", list.items)),
+        ),
+        given(
+            "admin_role",
+            change.admin_role.as_ref().map(|role| format!("{role:?}")),
+        ),
+        given(
+            "idle_timeout_ms",
+            change.idle_timeout_ms.map(|number| number.to_string()),
+        ),
+        given(
+            "idle_policy",
+            (change.idle_policy != 0).then(|| format!("{:?}", change.idle_policy())),
+        ),
+        given(
+            "memory_bytes",
+            change.memory_bytes.map(|number| number.to_string()),
+        ),
+        given("cpu_millis", change.cpu_millis.map(|number| number.to_string())),
+        given("pool_size", change.pool_size.map(|number| number.to_string())),
+    ];
+    all.into_iter().flatten().collect::<Vec<_>>().join(" ")
+}
+
+pub(super) fn control(request: &v1::ControlRequest) -> String {
+    match &request.action {
+        Some(v1::control_request::Action::Run(action)) => format!(
+            "action={:?}",
+            v1::EndpointAction::try_from(*action).unwrap_or_default()
+        ),
+        Some(v1::control_request::Action::Password(password)) => {
+            format!("action=Password role={:?}", password.role)
+        }
+        None => String::new(),
+    }
+}

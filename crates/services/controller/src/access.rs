@@ -1,0 +1,239 @@
+//! Checks and audits the gRPC calls on a controller.
+//!
+//! The controller that a client reaches authenticates it. The one that runs the call, usually the leader, authorises it, because
+//! only that one's state says reliably which tenant a name stands for.
+
+pub(crate) mod problems;
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, header};
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use lakebed_auth::token::Trust;
+use lakebed_auth::{Authority, Target};
+use lakebed_placement::access::Tokens;
+use lakebed_proto::access::{Audit, Call, Rule, Subject, method, peer, rule};
+use lakebed_transport::Caller;
+use lakebed_types::TenantId;
+use tonic::service::Routes;
+use tonic::{Code, Status};
+
+use crate::audit::Entry;
+use crate::forward;
+use crate::server::{Controller, MAX_REQUEST_BYTES};
+
+/// On a forwarded request: the original [`Caller`], as JSON in base64.
+pub(crate) const CALLER: &str = "lakebed-caller";
+
+/// On a response: what the call has made, for the audit log.
+pub(crate) const MADE: &str = "lakebed-made";
+
+/// Authenticates, forwards to the leader, authorises.
+pub(crate) fn protect(routes: Routes, controller: &Arc<Controller>) -> Routes {
+    let routes = routes
+        .into_axum_router()
+        .layer(middleware::from_fn_with_state(controller.clone(), authorize));
+    let routes = forward::to_leader(routes.into(), controller.clone());
+    routes
+        .into_axum_router()
+        .layer(middleware::from_fn_with_state(controller.clone(), authenticate))
+        .into()
+}
+
+/// The value of [`CALLER`].
+pub(crate) fn header_of(caller: &Caller) -> HeaderValue {
+    let encoded = STANDARD.encode(serde_json::to_vec(caller).expect("a caller is JSON"));
+    HeaderValue::try_from(encoded).expect("base64 is a header value")
+}
+
+/// The caller of a request that has passed [`protect`].
+pub(crate) fn caller<T>(request: &tonic::Request<T>) -> Result<Caller, Status> {
+    request
+        .extensions()
+        .get()
+        .cloned()
+        .ok_or_else(|| Status::internal("the request was not authenticated"))
+}
+
+async fn authenticate(
+    State(controller): State<Arc<Controller>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let peer = match peer(&request) {
+        Ok(peer) => peer,
+        Err(status) => return status.into_http(),
+    };
+    let (authorization, forwarded) = (
+        request.headers_mut().remove(header::AUTHORIZATION),
+        request.headers_mut().remove(CALLER),
+    );
+    let caller = match peer
+        .caller_with(authorization.as_ref().map(HeaderValue::as_bytes))
+        .await
+    {
+        Ok(caller) => forwarded.map_or(Ok(caller.clone()), |header| original(&caller, &header)),
+        refused => refused,
+    };
+    match caller {
+        Ok(caller) => {
+            request.extensions_mut().insert(caller);
+            next.run(request).await
+        }
+        Err(status) => {
+            // Every command begins with this call, and goes on if it fails.
+            if method(&request) != "GetMember" {
+                controller
+                    .audit_refusal(Entry::of_stranger(peer.address, method(&request)), &status)
+                    .await;
+            }
+            status.into_http()
+        }
+    }
+}
+
+fn original(forwarder: &Caller, header: &HeaderValue) -> Result<Caller, Status> {
+    let decoded = STANDARD
+        .decode(header)
+        .ok()
+        .and_then(|json| serde_json::from_slice::<Caller>(&json).ok());
+    let decoded = decoded.filter(|_| forwarder.principal.is_unrestricted());
+    let mut caller =
+        decoded.ok_or_else(|| Status::unauthenticated("only a controller may act for another caller"))?;
+    Arc::make_mut(&mut caller.principal).authenticated &= forwarder.principal.authenticated;
+    Ok(caller)
+}
+
+async fn authorize(State(controller): State<Arc<Controller>>, request: Request, next: Next) -> Response {
+    let (Some(caller), rule) = (
+        request.extensions().get::<Caller>().cloned(),
+        rule(request.uri().path()),
+    ) else {
+        return Status::internal("the request was not authenticated").into_http();
+    };
+    match rule {
+        Some(rule) if rule.audit == Audit::Never && caller.principal.is_unrestricted() => {
+            next.run(request).await
+        }
+        Some(rule) => run(&controller, &caller, rule, request, next)
+            .await
+            .unwrap_or_else(Status::into_http),
+        None => Status::unimplemented("").into_http(),
+    }
+}
+
+async fn run(
+    controller: &Controller,
+    caller: &Caller,
+    rule: Rule,
+    request: Request,
+    next: Next,
+) -> Result<Response, Status> {
+    let action = method(&request).to_owned();
+    let (
+        request,
+        Call {
+            subject,
+            roles,
+            details,
+        },
+    ) = rule.inspect(request, MAX_REQUEST_BYTES).await?;
+    // A new leader may not have applied the newest names yet.
+    if rule.audit == Audit::Before
+        || matches!(subject, Subject::Named(..) | Subject::Endpoint(_)) && !caller.principal.sees(None)
+    {
+        controller.active().await?;
+    }
+    let mut entry = Entry::new(caller, &action, &details, controller.tenant_of(&subject));
+    if let Err(status) = caller.require(
+        &action,
+        roles.unwrap_or(rule.roles),
+        target(&subject, entry.tenant()),
+    ) {
+        controller.audit_refusal(entry, &status).await;
+        return Err(status);
+    }
+    // Polling the plan is no change.
+    let audit = if action == "Rebalance" && roles.is_none() {
+        Audit::Never
+    } else {
+        rule.audit
+    };
+    if audit == Audit::Before {
+        controller.audit_begin(&entry).await?;
+    }
+    let response = next.run(request).await;
+    // A unary call that fails has its status in the headers.
+    let made = response.headers().get(MADE).and_then(|made| made.to_str().ok());
+    let status =
+        Status::from_header_map(response.headers()).unwrap_or_else(|| Status::ok(made.unwrap_or_default()));
+    if audit == Audit::Before || audit == Audit::After && status.code() == Code::Ok {
+        entry.or_tenant(controller.tenant_of(&subject));
+        controller.audit_end(entry, &status).await;
+    }
+    Ok(response)
+}
+
+/// `tenant` is what [`Controller::tenant_of`] has found.
+pub(crate) fn target(subject: &Subject, tenant: Option<TenantId>) -> Target<'_> {
+    match subject {
+        Subject::Named(_, branch) => Target::Named(tenant, branch),
+        Subject::Endpoint(_) => Target::Named(tenant, ""),
+        _ => subject.target(),
+    }
+}
+
+impl Controller {
+    pub(crate) fn tenant_of(&self, subject: &Subject) -> Option<TenantId> {
+        match subject {
+            Subject::Cluster | Subject::Visible => None,
+            Subject::Shared(tenant) | Subject::Timeline(tenant, _) => Some(*tenant),
+            Subject::Named(tenant, _) => self.raft.state().find_tenant(tenant).map(|(id, _)| id),
+            Subject::Endpoint(name) => self.raft.state().find_endpoint(name).map(|found| found.tenant.0),
+        }
+    }
+}
+
+/// What verifies the tokens of a state.
+pub(crate) fn trust(tokens: &Tokens) -> Trust {
+    let revoked = tokens.issued.iter().filter(|(_, token)| token.revoked);
+    Trust {
+        keys: tokens
+            .keys
+            .iter()
+            .map(|(id, key)| (id.clone(), key.public.clone()))
+            .collect(),
+        revoked: revoked.map(|(id, _)| id.clone()).collect(),
+    }
+}
+
+impl Controller {
+    /// Gives this process's verifier the keys and revocations of the applied state.
+    pub(crate) fn publish_trust(&self, authority: &Authority) {
+        // Under the lock, so that an older state cannot overwrite a newer one.
+        if let Some(cluster) = &self.raft.state().cluster {
+            authority.set(&trust(&cluster.tokens));
+        }
+    }
+}
+
+/// Runs until the controller stops.
+pub(crate) async fn follow_trust(controller: Arc<Controller>) {
+    let Some(security) = lakebed_transport::Security::installed() else {
+        return;
+    };
+    let mut applied = controller.raft.status();
+    loop {
+        controller.publish_trust(security.authority());
+        if !matches!(
+            controller.ending.run_until_cancelled(applied.changed()).await,
+            Some(Ok(()))
+        ) {
+            return;
+        }
+    }
+}

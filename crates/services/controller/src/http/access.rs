@@ -1,0 +1,223 @@
+//! Tokens and the audit log.
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use lakebed_proto::v1;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::problem::Problem;
+use super::values::{self, NewName, Page};
+use super::{Answer, Api};
+use crate::rfc3339;
+
+const DEFAULT_TTL_SECONDS: u64 = 30 * 86_400;
+
+pub(super) fn routes() -> OpenApiRouter<Api> {
+    OpenApiRouter::new()
+        .routes(routes!(list_tokens, create_token))
+        .routes(routes!(revoke_token))
+        .routes(routes!(rotate_key))
+        .routes(routes!(list_audit))
+}
+
+/// What is known of a token.
+#[derive(Serialize, ToSchema)]
+struct Token {
+    id: String,
+    name: String,
+    role: String,
+    /// `TENANT` or `TENANT/BRANCH`; null for the whole cluster.
+    scope: Option<String>,
+    #[schema(format = DateTime)]
+    expires_at: String,
+    revoked: bool,
+}
+
+impl From<v1::TokenInfo> for Token {
+    fn from(info: v1::TokenInfo) -> Token {
+        Token {
+            id: info.id,
+            name: info.name,
+            role: info.role,
+            scope: values::text(info.scope),
+            expires_at: rfc3339::format(info.expires_unix_micros),
+            revoked: info.revoked,
+        }
+    }
+}
+
+/// List the tokens that have not expired.
+#[utoipa::path(get, path = "/v1/tokens", tag = "access", responses((status = 200, description = "All of them, on one page", body = Page<Token>)))]
+async fn list_tokens(State(api): State<Api>) -> Answer<Page<Token>> {
+    let tokens = api
+        .client()
+        .await?
+        .list_tokens(v1::ListTokensRequest {})
+        .await?
+        .into_inner()
+        .tokens;
+    Ok(Json(Page::of(tokens, String::new())))
+}
+
+/// A token to create.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewToken {
+    /// Its holder, for the audit log.
+    name: NewName,
+    /// `admin`, `tenant-admin`, `viewer`, `compute` or `replica`.
+    #[schema(example = "viewer")]
+    role: String,
+    /// Needed by `tenant-admin`, `compute` and `replica`; optional for `viewer`.
+    tenant: Option<NewName>,
+    /// Needed by `compute` and `replica`.
+    branch: Option<NewName>,
+    /// Default: 30 days.
+    #[schema(minimum = 1, maximum = 31622400)]
+    ttl_seconds: Option<u64>,
+}
+
+/// A new token.
+#[derive(Serialize, ToSchema)]
+struct CreatedToken {
+    #[serde(flatten)]
+    info: Token,
+    /// The secret. It is not stored, and cannot be shown again.
+    token: String,
+}
+
+/// Create a token.
+#[utoipa::path(post, path = "/v1/tokens", tag = "access", responses((status = 201, description = "Created", body = CreatedToken)))]
+async fn create_token(
+    State(api): State<Api>,
+    Json(new): Json<NewToken>,
+) -> Result<(StatusCode, Json<CreatedToken>), Problem> {
+    let request = v1::CreateTokenRequest {
+        name: new.name.into(),
+        role: new.role,
+        tenant: NewName::or_default(new.tenant),
+        branch: NewName::or_default(new.branch),
+        ttl_seconds: new.ttl_seconds.unwrap_or(DEFAULT_TTL_SECONDS),
+    };
+    let created = api.client().await?.create_token(request).await?.into_inner();
+    Ok((
+        StatusCode::CREATED,
+        Json(CreatedToken {
+            info: created.info.unwrap_or_default().into(),
+            token: created.token,
+        }),
+    ))
+}
+
+/// Revoke a token.
+#[utoipa::path(delete, path = "/v1/tokens/{id}", tag = "access", params(("id" = String, Path, min_length = 1, description = "ID of the token.")), responses((status = 200, description = "The token", body = Token)))]
+async fn revoke_token(State(api): State<Api>, Path(id): Path<String>) -> Answer<Token> {
+    Ok(Json(
+        api.client()
+            .await?
+            .revoke_token(v1::RevokeTokenRequest { id })
+            .await?
+            .into_inner()
+            .into(),
+    ))
+}
+
+/// How to rotate the signing key.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Rotation {
+    /// Also revoke every token, including that of this request.
+    #[serde(default)]
+    revoke: bool,
+}
+
+/// A signing key.
+#[derive(Serialize, ToSchema)]
+struct SigningKey {
+    id: String,
+}
+
+/// Sign new tokens with a new key.
+#[utoipa::path(post, path = "/v1/tokens/rotate-key", request_body = Option<Rotation>, tag = "access", responses((status = 200, description = "The new key", body = SigningKey)))]
+async fn rotate_key(State(api): State<Api>, rotation: Option<Json<Rotation>>) -> Answer<SigningKey> {
+    let request = v1::RotateTokenKeyRequest {
+        revoke: rotation.is_some_and(|rotation| rotation.revoke),
+    };
+    Ok(Json(SigningKey {
+        id: api
+            .client()
+            .await?
+            .rotate_token_key(request)
+            .await?
+            .into_inner()
+            .key,
+    }))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+struct AuditSelection {
+    /// Only records about this tenant, by name or ID.
+    tenant: Option<String>,
+    /// Only records from this RFC 3339 time on.
+    #[param(format = DateTime)]
+    since: Option<String>,
+    /// The most items in the response. A page may be shorter without being the last.
+    #[param(minimum = 1, maximum = 1000, default = 100)]
+    page_size: Option<u32>,
+    /// `next_page_token` of the previous response.
+    page_token: Option<String>,
+}
+
+/// A change or a refusal.
+#[derive(Serialize, ToSchema)]
+struct AuditRecord {
+    #[schema(format = DateTime)]
+    time: String,
+    who: String,
+    /// The caller's IP address; null for what the controllers did by themselves.
+    address: Option<String>,
+    action: String,
+    details: String,
+    /// ID of the tenant that it is about.
+    tenant: Option<String>,
+    /// `ok`, `ok: …`, `invalid`, `refused: …` or `failed: …`; null if it is in progress, or nobody waited for its end.
+    result: Option<String>,
+}
+
+impl From<v1::AuditRecord> for AuditRecord {
+    fn from(record: v1::AuditRecord) -> AuditRecord {
+        AuditRecord {
+            time: rfc3339::format(record.unix_micros),
+            who: record.who,
+            address: values::text(record.address),
+            action: record.action,
+            details: record.details,
+            tenant: values::text(values::hex(&record.tenant)),
+            result: values::text(record.result),
+        }
+    }
+}
+
+/// Read the audit log, newest first.
+#[utoipa::path(get, path = "/v1/audit", tag = "access", params(AuditSelection), responses((status = 200, description = "One page", body = Page<AuditRecord>)))]
+async fn list_audit(
+    State(api): State<Api>,
+    Query(selection): Query<AuditSelection>,
+) -> Answer<Page<AuditRecord>> {
+    let since = selection.since.map_or(Some(0), |time| rfc3339::parse(&time));
+    let request = v1::ListAuditRequest {
+        tenant: selection.tenant.unwrap_or_default(),
+        since_unix_micros: since
+            .ok_or_else(|| Problem::invalid("`since` must look like 2026-11-21T10:30:00Z"))?,
+        page_size: values::page_size(selection.page_size)?,
+        page_token: selection.page_token.unwrap_or_default(),
+    };
+    let page = api.client().await?.list_audit(request).await?.into_inner();
+    Ok(Json(Page::of(page.records, page.next_page_token)))
+}

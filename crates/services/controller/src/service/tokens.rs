@@ -1,0 +1,251 @@
+//! Issuing and revoking tokens.
+//!
+//! A leader signs with a key that it has made and keeps in memory. It makes another after a day, or when a different key has
+//! become the current one. A public key stays in the state until its last token has expired.
+
+use std::sync::Arc;
+
+use lakebed_auth::token::{Claims, Signer};
+use lakebed_auth::{Grant, Principal, Role, unix_seconds};
+use lakebed_placement::access::{Key, Token, TokenChange};
+use lakebed_placement::endpoint::{Located, Mode};
+use lakebed_placement::{Change, Cluster, Rejection, State};
+use lakebed_proto::v1;
+use lakebed_transport::Security;
+use tonic::Status;
+
+use super::Service;
+use crate::wire::{self, endpoints};
+use crate::{access, random};
+
+const DAY: u64 = 86_400;
+const MAX_TTL_SECONDS: u64 = 366 * DAY;
+const COMPUTE_TTL_SECONDS: u64 = 7 * DAY;
+/// How long a key signs.
+const SIGNING_SECONDS: u64 = DAY;
+
+/// This process's key, and the time until which it signs.
+pub(super) type Signing = tokio::sync::Mutex<Option<(Arc<Signer>, u64)>>;
+
+pub(super) fn cluster(state: &State) -> Result<&Cluster, Status> {
+    state
+        .cluster
+        .as_ref()
+        .ok_or_else(|| wire::rejected(&Rejection::UpgradeIncomplete))
+}
+
+fn micros(seconds: u64) -> i64 {
+    seconds.saturating_mul(1_000_000).try_into().unwrap_or(i64::MAX)
+}
+
+/// A token that anybody could get during a switch to TLS would still be valid after it.
+fn check_authenticated(caller: &Principal) -> Result<(), Status> {
+    match caller.authenticated {
+        true => Ok(()),
+        false => Err(Status::failed_precondition(
+            "tokens are issued only over TLS: give every controller `credentials` with `tls` set to prefer or require, and connect with a credential",
+        )),
+    }
+}
+
+fn new_id() -> Result<String, Status> {
+    Ok(format!("{:016x}", random::number()?))
+}
+
+fn info(id: &str, token: &Token) -> v1::TokenInfo {
+    v1::TokenInfo {
+        id: id.to_owned(),
+        name: token.name.clone(),
+        role: token.role.clone(),
+        scope: token.scope.clone(),
+        expires_unix_micros: token.expires_unix_micros,
+        revoked: token.revoked,
+        key: token.key.clone(),
+    }
+}
+
+/// The grant that a request asks for, and its scope for people.
+fn grant(state: &State, request: &v1::CreateTokenRequest) -> Result<(Grant, String), Status> {
+    let role = request.role.parse::<Role>().ok().filter(|role| !role.is_node());
+    let role = role.ok_or_else(|| {
+        Status::invalid_argument("the role must be admin, tenant-admin, viewer, compute or replica")
+    })?;
+    let (has_tenant, has_branch) = (!request.tenant.is_empty(), !request.branch.is_empty());
+    let wrong = match role {
+        _ if role.needs_branch() && !(has_tenant && has_branch) => Some("needs a tenant and a branch"),
+        _ if !role.needs_branch() && has_branch => Some("cannot be limited to a branch"),
+        Role::TenantAdmin if !has_tenant => Some("needs a tenant"),
+        Role::Admin if has_tenant => Some("cannot be limited to a tenant; use tenant-admin"),
+        _ => None,
+    };
+    if let Some(wrong) = wrong {
+        return Err(Status::invalid_argument(format!("the role {role} {wrong}")));
+    }
+    let (mut grant, mut scope) = (Grant::everywhere(role), String::new());
+    if has_tenant {
+        let (id, tenant) = wire::tenant(state, &request.tenant)?;
+        (grant.tenant, scope) = (Some(id), tenant.name.to_string());
+        if has_branch {
+            grant.branch = Some((
+                wire::branch(tenant, &wire::name(&request.branch)?)?.0,
+                request.branch.clone(),
+            ));
+            scope = format!("{scope}/{}", request.branch);
+        }
+    }
+    Ok((grant, scope))
+}
+
+fn compute_grant(found: Located<'_>) -> Grant {
+    let ((id, tenant), timeline) = (found.tenant, found.timeline.0);
+    Grant {
+        role: if found.endpoint.mode == Mode::Primary {
+            Role::Compute
+        } else {
+            Role::Replica
+        },
+        tenant: Some(id),
+        branch: Some((
+            timeline,
+            tenant
+                .name_of(timeline)
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+        )),
+    }
+}
+
+impl Service {
+    /// The key to sign with. `rotation` forces a new one, and says whether all others are dropped.
+    async fn signer(&self, rotation: Option<bool>) -> Result<Arc<Signer>, Status> {
+        let (mut signing, now) = (self.1.lock().await, unix_seconds());
+        let current = cluster(&self.0.raft.state())?.tokens.current.clone();
+        let is_usable = |(signer, until): &&(Arc<Signer>, u64)| {
+            rotation.is_none() && now < *until && current.as_ref() == Some(&signer.id)
+        };
+        if let Some((signer, _)) = signing.as_ref().filter(is_usable) {
+            return Ok(signer.clone());
+        }
+        let (signer, until) = (Arc::new(Signer::generate()), now + SIGNING_SECONDS);
+        let key = Key {
+            public: signer.public.clone(),
+            until_unix_micros: micros(until + COMPUTE_TTL_SECONDS),
+        };
+        self.change_tokens(TokenChange::AddKey {
+            id: signer.id.clone(),
+            key,
+            revoke: rotation == Some(true),
+        })
+        .await?;
+        *signing = Some((signer.clone(), until));
+        Ok(signer)
+    }
+
+    async fn change_tokens(&self, change: TokenChange) -> Result<(), Status> {
+        self.commit(Change::Token(change)).await?;
+        // The caller's next request must meet the change.
+        Security::installed().inspect(|security| self.0.publish_trust(security.authority()));
+        Ok(())
+    }
+
+    pub(super) async fn create_token(
+        &self,
+        caller: &Principal,
+        request: v1::CreateTokenRequest,
+    ) -> Result<v1::CreatedToken, Status> {
+        check_authenticated(caller)?;
+        let name = wire::name(&request.name)?.to_string();
+        if !(1..=MAX_TTL_SECONDS).contains(&request.ttl_seconds) {
+            return Err(Status::invalid_argument(
+                "a token's lifetime must be between 1 second and 366 days",
+            ));
+        }
+        let (grant, scope) = self.look(|state| grant(state, &request)).await?;
+        let (signer, role) = (self.signer(None).await?, grant.role.to_string());
+        let claims = Claims {
+            jti: new_id()?,
+            sub: name.clone(),
+            exp: unix_seconds() + request.ttl_seconds,
+            grants: vec![grant],
+        };
+        let token = Token {
+            name,
+            role,
+            scope,
+            key: signer.id.clone(),
+            expires_unix_micros: micros(claims.exp),
+            revoked: false,
+        };
+        let info = info(&claims.jti, &token);
+        self.change_tokens(TokenChange::Issue {
+            id: claims.jti.clone(),
+            token,
+        })
+        .await?;
+        Ok(v1::CreatedToken {
+            info: Some(info),
+            token: signer.sign(&claims),
+        })
+    }
+
+    pub(super) async fn compute_token(
+        &self,
+        caller: &Principal,
+        endpoint: &str,
+    ) -> Result<v1::ComputeToken, Status> {
+        check_authenticated(caller)?;
+        let grants = self
+            .look(|state| endpoints::find(state, endpoint).map(|found| vec![compute_grant(found)]))
+            .await?;
+        let signer = self.signer(None).await?;
+        let claims = Claims {
+            jti: new_id()?,
+            sub: endpoint.to_owned(),
+            exp: unix_seconds() + COMPUTE_TTL_SECONDS,
+            grants,
+        };
+        Ok(v1::ComputeToken {
+            token: signer.sign(&claims),
+        })
+    }
+
+    pub(super) async fn list_tokens(&self) -> Result<Vec<v1::TokenInfo>, Status> {
+        self.look(|state| {
+            let (all, now) = (cluster(state)?.tokens.issued.iter(), micros(unix_seconds()));
+            Ok(all
+                .filter(|(_, token)| token.expires_unix_micros > now)
+                .map(|(id, token)| info(id, token))
+                .collect())
+        })
+        .await
+    }
+
+    pub(super) async fn revoke_token(&self, id: String) -> Result<v1::TokenInfo, Status> {
+        let found = self.list_tokens().await?.into_iter().find(|token| token.id == id);
+        // Without the argument, which may be the token itself.
+        let found = found.ok_or_else(|| {
+            Status::not_found("no unexpired token has this ID; `lakebed token list` shows the IDs")
+        })?;
+        self.change_tokens(TokenChange::Revoke { id }).await?;
+        Ok(v1::TokenInfo {
+            revoked: true,
+            ..found
+        })
+    }
+
+    pub(super) async fn rotate_token_key(&self, revoke: bool) -> Result<v1::RotateTokenKeyResponse, Status> {
+        Ok(v1::RotateTokenKeyResponse {
+            key: self.signer(Some(revoke)).await?.id.clone(),
+        })
+    }
+
+    pub(super) async fn trust(&self) -> Result<v1::Trust, Status> {
+        let trust = self
+            .look(|state| Ok(access::trust(&cluster(state)?.tokens)))
+            .await?;
+        Ok(v1::Trust {
+            keys: trust.keys.into_iter().collect(),
+            revoked: trust.revoked.into_iter().collect(),
+        })
+    }
+}

@@ -1,0 +1,128 @@
+//! TLS, tokens and the audit log on a deployed cluster.
+
+mod audit;
+mod foreign;
+mod matrix;
+mod mistakes;
+mod rotation;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use lakebed_tests::deployment::{Deployment, Settings};
+use serde_json::Value;
+
+fn settings(controllers: usize, safekeepers: usize) -> Settings {
+    Settings {
+        controllers,
+        controller: format!("default_safekeepers = {safekeepers}\n"),
+        tls: Some("require"),
+        ..Settings::default()
+    }
+}
+
+/// A token, and a directory of credentials that has it.
+struct Token {
+    id: String,
+    secret: String,
+    directory: PathBuf,
+}
+
+fn token(cluster: &Deployment, arguments: &str) -> Token {
+    let arguments: Vec<&str> = ["token", "create"]
+        .into_iter()
+        .chain(arguments.split(' '))
+        .collect();
+    let created = cluster.json(&arguments).remove(0);
+    let text = |field: &str| created[field].as_str().unwrap().to_owned();
+    Token::of(cluster, text("id"), text("token"))
+}
+
+impl Token {
+    fn of(cluster: &Deployment, id: String, secret: String) -> Token {
+        let directory = only_ca(cluster, &id);
+        fs::write(directory.join("token"), format!("{secret}\r\n")).unwrap();
+        Token {
+            id,
+            secret,
+            directory,
+        }
+    }
+
+    fn curl(&self) -> Vec<String> {
+        vec![
+            "--header".to_owned(),
+            format!("Authorization: Bearer {}", self.secret),
+        ]
+    }
+
+    /// What a command prints with this token, or its error.
+    fn run(&self, cluster: &Deployment, arguments: &str) -> Result<String, String> {
+        run_as(cluster, &self.directory, arguments)
+    }
+}
+
+fn run_as(cluster: &Deployment, credentials: &Path, arguments: &str) -> Result<String, String> {
+    let credentials = format!("--credentials={}", credentials.display());
+    cluster.try_run(
+        &arguments
+            .split(' ')
+            .chain([credentials.as_str()])
+            .collect::<Vec<_>>(),
+    )
+}
+
+fn only_ca(cluster: &Deployment, name: &str) -> PathBuf {
+    let directory = cluster.path(&format!("credentials-{name}"));
+    fs::create_dir_all(&directory).unwrap();
+    fs::copy(cluster.path("pki/ca/ca.crt"), directory.join("ca.crt")).unwrap();
+    directory
+}
+
+/// Status and body of a request to a node's admin port, by a TLS client that is not ours.
+fn https(
+    cluster: &Deployment,
+    node: &str,
+    (method, path): (&str, &str),
+    more: &[String],
+    body: Option<&str>,
+) -> (u16, Value) {
+    let mut curl = Command::new("curl");
+    curl.args([
+        "--silent",
+        "--show-error",
+        "--noproxy",
+        "*",
+        "--max-time",
+        "120",
+        "--write-out",
+        "\n%{http_code}",
+        "--request",
+        method,
+    ]);
+    curl.arg("--cacert").arg(cluster.path("pki/ca/ca.crt")).args(more);
+    curl.args(
+        body.iter()
+            .flat_map(|body| ["--header", "Content-Type: application/json", "--data", body]),
+    );
+    let output = curl
+        .arg(format!("https://{}{path}", cluster.process(node).admin))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{method} {path}: {output:?}");
+    let printed = String::from_utf8(output.stdout).unwrap();
+    let (body, status) = printed.rsplit_once('\n').unwrap();
+    (
+        status.parse().unwrap(),
+        serde_json::from_str(body).unwrap_or_else(|_| body.into()),
+    )
+}
+
+#[track_caller]
+fn assert_fails(result: Result<String, String>, expected: &str) {
+    assert!(
+        result.as_ref().is_err_and(|error| error.contains(expected)),
+        "expected `{expected}`: {result:?}"
+    );
+}
