@@ -52,12 +52,10 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels: {app: agent}
+      # Root, so that Postgres, which runs as postgres, cannot read the agent's key. An fsGroup would make it readable.
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 999
-        runAsGroup: 999
-        fsGroup: 999
-        fsGroupChangePolicy: OnRootMismatch
+        runAsUser: 0
+        runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: agent
@@ -87,9 +85,10 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            capabilities: {drop: [ALL], add: [SETUID, SETGID, CHOWN, DAC_OVERRIDE, FOWNER, KILL]}
           volumeMounts:
             - {name: config, mountPath: /etc/lakebed}
+            - {name: credentials, mountPath: /etc/lakebed-credentials, readOnly: true}
             - {name: zones, mountPath: /etc/lakebed-zones}
             - {name: data, mountPath: /var/lib/lakebed}
             - {name: shm, mountPath: /dev/shm}
@@ -97,6 +96,8 @@ spec:
       volumes:
         - name: config
           configMap: {name: lakebed}
+        - name: credentials
+          secret: {secretName: agent-credentials, defaultMode: 0400}
         - name: zones
           configMap: {name: zones, optional: true}
         - name: tmp

@@ -61,7 +61,7 @@ spec:
                 lakebed compute --connect lakebed://controller-0:7000,controller-1:7000,controller-2:7000/acme/main \
                   --pg-bin /usr/lib/postgresql/15/bin \
                   --dir /compute/run --pg-listen 0.0.0.0 --admin-listen 0.0.0.0:7103 --local-cache 20GiB \
-                  --if-unused --set shared_buffers=512MB &
+                  --credentials /etc/lakebed-credentials --if-unused --set shared_buffers=512MB &
                 compute=$!
                 wait $compute; code=$?
                 if [ $stopping ]; then wait $compute; exit; fi
@@ -86,9 +86,12 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: compute, mountPath: /compute}
+            - {name: credentials, mountPath: /etc/lakebed-credentials, readOnly: true}
             - {name: shm, mountPath: /dev/shm}
             - {name: tmp, mountPath: /tmp}
       volumes:
+        - name: credentials               # ca.crt and token
+          secret: {secretName: acme-main-credentials}
         - name: compute
           emptyDir: {}                    # nothing in it outlives the pod
         # Kubernetes gives 64 MiB. A GiB of relations takes 1 MiB, and each file 4 KiB at least.

@@ -107,6 +107,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: LAKEBED_CONNECT       # for client commands in this container
               value: lakebed://controller-0:7000,controller-1:7000,controller-2:7000
+            - {name: LAKEBED_CREDENTIALS, value: /etc/lakebed-credentials}
           envFrom:
             - secretRef: {name: object-storage, optional: true}
           ports:
@@ -133,12 +134,15 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: config, mountPath: /etc/lakebed}
+            - {name: credentials, mountPath: /etc/lakebed-credentials, readOnly: true}
             - {name: zones, mountPath: /etc/lakebed-zones}
             - {name: data, mountPath: /var/lib/lakebed}
             - {name: tmp, mountPath: /tmp}    # `lakebed tenant create` runs initdb there
       volumes:
         - name: config
           configMap: {name: lakebed}
+        - name: credentials
+          secret: {secretName: controller-credentials}
         - name: zones
           configMap: {name: zones, optional: true}
         - name: tmp

@@ -100,12 +100,15 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: config, mountPath: /etc/lakebed}
+            - {name: credentials, mountPath: /etc/lakebed-credentials, readOnly: true}
             - {name: zones, mountPath: /etc/lakebed-zones}
             - {name: tls, mountPath: /etc/lakebed-tls, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: config
           configMap: {name: lakebed}
+        - name: credentials
+          secret: {secretName: gateway-credentials}
         - name: zones
           configMap: {name: zones, optional: true}
         - name: tmp

@@ -12,6 +12,7 @@ resources:
   - agent.yaml
   - gateway.yaml
   - network-policy.yaml
+  # - certificates.yaml                   # with cert-manager
 images:
   - name: lakebed
     newName: registry.example/lakebed

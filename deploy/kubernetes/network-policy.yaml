@@ -1,4 +1,4 @@
-# Lakebed's nodes neither authenticate each other nor encrypt, so only pods of this namespace may reach them. Postgres, which
+# Only pods of this namespace may reach Lakebed's nodes. Postgres, which
 # has passwords, is open to all. Needs a network plugin that enforces policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -12,7 +12,7 @@ spec:
         - podSelector: {}
     - ports:
         - port: 5432
-    # Prometheus. The admin ports also accept some changes without authentication, so admit only a namespace that you trust.
+    # Prometheus.
     - from:
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: monitoring}

@@ -97,12 +97,15 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: config, mountPath: /etc/lakebed}
+            - {name: credentials, mountPath: /etc/lakebed-credentials, readOnly: true}
             - {name: zones, mountPath: /etc/lakebed-zones}
             - {name: data, mountPath: /var/lib/lakebed}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: config
           configMap: {name: lakebed}
+        - name: credentials
+          secret: {secretName: pageserver-credentials}
         - name: zones
           configMap: {name: zones, optional: true}
         - name: tmp

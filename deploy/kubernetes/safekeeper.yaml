@@ -103,6 +103,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: config, mountPath: /etc/lakebed}
+            - {name: credentials, mountPath: /etc/lakebed-credentials, readOnly: true}
             - {name: numbers, mountPath: /etc/lakebed-numbers}
             - {name: zones, mountPath: /etc/lakebed-zones}
             - {name: data, mountPath: /var/lib/lakebed}
@@ -110,6 +111,8 @@ spec:
       volumes:
         - name: config
           configMap: {name: lakebed}
+        - name: credentials
+          secret: {secretName: safekeeper-credentials}
         - name: numbers
           configMap: {name: safekeeper-numbers}
         - name: zones
