@@ -31,7 +31,7 @@ use super::stock::Stock;
 use super::tier::{PrivateTier, TierArgs};
 
 const ROWS: u32 = 100_000;
-const SETTINGS: [&str; 3] = ["checkpoint_timeout=1h", "max_wal_size=16GB", "autovacuum=off"];
+pub const SETTINGS: [&str; 3] = ["checkpoint_timeout=1h", "max_wal_size=16GB", "autovacuum=off"];
 
 /// Its options.
 #[derive(Debug, Args)]
@@ -94,7 +94,7 @@ impl CommitArgs {
     }
 }
 
-fn load(client: &mut Client) -> anyhow::Result<()> {
+pub fn load(client: &mut Client) -> anyhow::Result<()> {
     client.batch_execute(&format!(
         "create table counters (id int primary key, n bigint not null) with (fillfactor = 50);
          insert into counters select id, 0 from generate_series(1, {ROWS}) id;"
@@ -105,12 +105,18 @@ fn load(client: &mut Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn measure(args: &CommitArgs, tier: &PrivateTier, report: &Report) -> anyhow::Result<()> {
-    let script = tier.home().join("update.sql");
+/// Writes the pgbench script.
+pub fn script(tier: &PrivateTier) -> std::io::Result<std::path::PathBuf> {
+    let path = tier.home().join("update.sql");
     std::fs::write(
-        &script,
+        &path,
         format!("\\set id random(1, {ROWS})\nupdate counters set n = n + 1 where id = :id;\n"),
     )?;
+    Ok(path)
+}
+
+fn measure(args: &CommitArgs, tier: &PrivateTier, report: &Report) -> anyhow::Result<()> {
+    let script = script(tier)?;
     let own: Vec<&str> = SETTINGS
         .into_iter()
         .chain(args.settings.iter().map(String::as_str))

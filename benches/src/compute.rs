@@ -88,11 +88,18 @@ impl Compute {
             format!("--pg-port={port}"),
             format!("--admin-listen=127.0.0.1:{admin_port}"),
             format!("--run-as={}", tier.run_as),
-            // Benchmarks restart a compute to make it cold.
-            "--prewarm=off".to_owned(),
             "--stop-with-parent".to_owned(),
         ]);
+        // Benchmarks restart a compute to make it cold.
+        if !arguments.iter().any(|argument| argument.starts_with("--prewarm")) {
+            command.arg("--prewarm=off");
+        }
         command.args(arguments);
+        command.args(
+            tier.security
+                .iter()
+                .map(|security| format!("--credentials={}", security.directory().display())),
+        );
         command.args(settings.iter().map(|setting| format!("--set={setting}")));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
         let socket = directory.join(format!(".s.PGSQL.{port}"));

@@ -34,6 +34,7 @@ use lakebed_proto::convert;
 use lakebed_proto::stream::pages::{MAX_KEYS, PageStream};
 use lakebed_proto::v1::{self, PageStatus};
 use lakebed_redo::mask;
+use lakebed_transport::Security;
 use lakebed_types::shard::shard_of;
 use lakebed_types::{
     ForkNumber, Lsn, PAGE_SIZE, PageKey, RelTag, ShardCount, ShardIdentity, TenantId, TimelineId,
@@ -175,6 +176,8 @@ pub struct Target {
     lsn: Lsn,
     /// Its pages.
     pub pages: Vec<Known>,
+    /// The credentials with which it is measured.
+    pub security: Option<Arc<Security>>,
 }
 
 impl Target {
@@ -244,7 +247,7 @@ pub async fn run(args: &GetpageArgs, tier: &mut PrivateTier, report: &Report) ->
 }
 
 /// Reads until every page has an image.
-async fn settle(tier: &PrivateTier, targets: &Arc<Vec<Target>>) -> anyhow::Result<Value> {
+pub async fn settle(tier: &PrivateTier, targets: &Arc<Vec<Target>>) -> anyhow::Result<Value> {
     eprintln!("reading until pages have images");
     let (began, before) = (Instant::now(), Built::until_now(tier).await?);
     let merged = Work::until_now(tier).await?;
@@ -389,6 +392,7 @@ fn shards(branch: &v1::BranchInfo, lsn: Lsn) -> anyhow::Result<Vec<Target>> {
             shard: ShardIdentity::new(index, count).context("a shard")?,
             lsn,
             pages: Vec::new(),
+            security: None,
         })
     };
     (0..).zip(&branch.shards).map(target).collect()
@@ -532,7 +536,11 @@ pub async fn measure(
             if target.pages.is_empty() {
                 bail!("shard {} has no pages", target.shard);
             }
-            streams.push((index, client as u64, PageStream::connect(&target.address).await?));
+            let stream = match &target.security {
+                Some(security) => PageStream::over(security.open(&target.address, None).await?),
+                None => PageStream::connect(&target.address).await?,
+            };
+            streams.push((index, client as u64, stream));
         }
     }
     let began = Instant::now();

@@ -34,8 +34,10 @@ mod proxy;
 mod redo;
 mod replayed;
 mod replica;
+mod security;
 mod space;
 mod spans;
+mod sql;
 mod stats;
 mod stock;
 mod synthetic;
@@ -70,8 +72,12 @@ pub enum BenchCommand {
     Replica(replica::ReplicaArgs),
     /// Compare a wake with a cold start and the gateway with PgBouncer, and measure its memory per connection.
     Gateway(gateway::GatewayArgs),
+    /// Compare SQL workloads with replicated stock Postgres, with processor time and memory for each role.
+    Sql(sql::SqlArgs),
     /// Compare single-row commits with stock Postgres and three synchronous WAL receivers.
     Commit(commit::CommitArgs),
+    /// Compare commits and page reads with and without TLS and encryption at rest.
+    Security(security::SecurityArgs),
     /// Compare TPC-B over slow network links with stock Postgres; run it through `benches/links`.
     Links(links::LinksArgs),
     /// Measure random page reads from a pageserver, and verify each page.
@@ -104,7 +110,9 @@ impl BenchCommand {
             BenchCommand::ColdStart(args) => &args.tier,
             BenchCommand::Replica(args) => &args.tier,
             BenchCommand::Gateway(args) => &args.tier,
+            BenchCommand::Sql(args) => &args.tier,
             BenchCommand::Commit(args) => &args.tier,
+            BenchCommand::Security(args) => &args.tier,
             BenchCommand::Links(args) => &args.tier,
             BenchCommand::Getpage(args) => &args.tier,
             BenchCommand::Isolation(args) => &args.tier,
@@ -191,8 +199,12 @@ pub fn run(args: BenchArgs, as_json: bool) -> LocalBoxFuture<'static, anyhow::Re
                 BenchCommand::Gateway(args) => {
                     gateway::run(args, &tier, &Report::begin("gateway", as_json)).await
                 }
+                BenchCommand::Sql(args) => sql::run(args, &mut tier, &Report::begin("sql", as_json)).await,
                 BenchCommand::Commit(args) => {
                     commit::run(args, &mut tier, &Report::begin("commit", as_json)).await
+                }
+                BenchCommand::Security(args) => {
+                    security::run(args, &mut tier, &Report::begin("security", as_json)).await
                 }
                 BenchCommand::Links(args) => {
                     links::run(args, &mut tier, &Report::begin("links", as_json)).await

@@ -35,6 +35,7 @@ pub struct Proxy {
     /// Where it listens.
     pub address: SocketAddr,
     connections: Arc<Mutex<Vec<Arc<Counted>>>>,
+    one_way: Arc<Mutex<Duration>>,
 }
 
 impl Proxy {
@@ -55,19 +56,26 @@ impl Proxy {
         let proxy = Proxy {
             address: listener.local_addr()?,
             connections: Arc::default(),
+            one_way: Arc::new(Mutex::new(one_way)),
         };
-        let connections = proxy.connections.clone();
+        let (connections, delay) = (proxy.connections.clone(), proxy.one_way.clone());
         spawn("proxy", move || {
             while let Ok((client, _)) = listener.accept() {
                 let counted = Arc::new(Counted::default());
                 let mut all = connections.lock().unwrap_or_else(PoisonError::into_inner);
                 all.push(counted.clone());
                 drop(all);
+                let one_way = *delay.lock().unwrap_or_else(PoisonError::into_inner);
                 // Whoever connected sees that it is closed.
                 let _ = forward(client, port, one_way, counted);
             }
         })?;
         Ok(proxy)
+    }
+
+    /// Changes the delay of connections that are accepted from now on.
+    pub fn set_delay(&self, one_way: Duration) {
+        *self.one_way.lock().unwrap_or_else(PoisonError::into_inner) = one_way;
     }
 
     /// Bytes so far, `(to the server, to the client)`, of each connection in the order of their beginnings.

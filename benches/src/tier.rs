@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, net};
 
 use anyhow::Context;
@@ -14,6 +15,7 @@ use lakebed_agent::layout::{Needs, UpDirectory};
 use lakebed_agent::{ProgramArgs, tenant};
 use lakebed_control_client::controller::{Client, connect, told};
 use lakebed_pghost::{initdb, installed};
+use lakebed_transport::Security;
 
 /// How the private tier is made.
 #[derive(Clone, Debug, Args)]
@@ -60,6 +62,10 @@ pub struct PrivateTier {
     pub directory: UpDirectory,
     /// What its roles are told besides.
     pub told: Told,
+    /// URI of the key under which its tenant is encrypted.
+    pub key: Option<String>,
+    /// The credentials of its computes and readers.
+    pub security: Option<Arc<Security>>,
     daemons: Daemons,
     // Last: removed when nothing uses it any more.
     home: Home,
@@ -100,6 +106,8 @@ impl PrivateTier {
             owner,
             directory,
             told: Told::default(),
+            key: None,
+            security: None,
             daemons: Daemons::default(),
             home,
         })
@@ -119,7 +127,7 @@ impl PrivateTier {
     pub async fn start(&self) -> anyhow::Result<()> {
         start_daemons(&self.directory, &self.daemons, &self.told).await?;
         eprintln!("importing a fresh initdb");
-        tenant::ensure(&self.directory, &self.pg_bin, self.owner).await
+        tenant::ensure_with_key(&self.directory, &self.pg_bin, self.owner, self.key.as_deref()).await
     }
 
     /// Starts the gateway as well.

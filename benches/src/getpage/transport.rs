@@ -31,6 +31,7 @@ pub async fn pages_per_second(like: &Target, shape: Shape, time: Duration) -> an
     let hash = XxHash3_64::oneshot(&page);
     let listener = TcpListener::bind(("127.0.0.1", 0))?;
     let target = Target {
+        security: None,
         address: listener.local_addr()?.to_string(),
         pages: like.pages.iter().map(|known| Known { hash, ..*known }).collect(),
         ..*like

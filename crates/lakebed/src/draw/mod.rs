@@ -3,6 +3,7 @@
 mod chains;
 mod chart;
 mod layers;
+mod sql;
 mod svg;
 mod sweep;
 
@@ -28,6 +29,8 @@ pub enum DrawCommand {
     Chains(ResultsArgs),
     /// Draw read cost and write volume by image threshold, from `lakebed bench images --json`.
     Images(ResultsArgs),
+    /// Draw the speed of SQL workloads relative to their baselines, from `lakebed bench sql --json`.
+    Sql(ResultsArgs),
 }
 
 #[derive(Debug, Args)]
@@ -57,6 +60,7 @@ pub fn run(command: &DrawCommand) -> anyhow::Result<()> {
         DrawCommand::Layers(args) => layers::draw(&text(args.file.as_deref())?, args)?,
         DrawCommand::Chains(args) => chains::draw(&results(args)?)?,
         DrawCommand::Images(args) => sweep::draw(&results(args)?)?,
+        DrawCommand::Sql(args) => sql::draw(&results(args)?)?,
     };
     println!("{svg}");
     Ok(())
