@@ -35,7 +35,7 @@ fn unfit_tokens_and_certificates_are_named() {
     assert_fails(
         replica.run(
             &cluster,
-            "wal-client --from postgresql://127.0.0.1:1/ --tenant acme",
+            "wal-client --from postgresql://keeper@127.0.0.1:1/ --tenant acme",
         ),
         "cannot write",
     );

@@ -198,7 +198,7 @@ fn a_running_cluster_switches_to_tls_node_by_node() {
         switch(&mut cluster, "require", progress)
     });
     compute.stop();
-    let mut last = cluster.compute_with("acme/main", &[&credentials]);
+    let mut last = cluster.compute_with("acme/main", &[&credentials, "--lease-ms=10000"]);
     assert_eq!(last.sql(&["select count(*) from load"]), commits.to_string());
     cluster.run(&["token", "revoke", &granted.id]);
     assert!(
