@@ -253,7 +253,9 @@ fn tenants_branches_shards_and_nodes_are_managed_over_http() {
 #[test]
 #[ignore = "needs Schemathesis: run ./test --full"]
 fn schemathesis_finds_nothing() {
-    let (cluster, api) = start();
+    let (mut cluster, api) = start();
+    // Without an agent, starting an endpoint rightly answers 503.
+    cluster.up("a1");
     api.expect(201, "POST /v1/tenants", json!({ "name": "acme", "shards": 1 }));
     api.expect(201, "POST /v1/tenants/acme/branches", json!({ "name": "dev" }));
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
