@@ -23,7 +23,7 @@ impl NodeSettings {
             ensure!(self.tls.is_none(), "table [node] has `tls` but no `credentials`");
             if !listen.ip().is_loopback() {
                 tracing::warn!(
-                    "this {role} has no TLS and no authentication: whoever reaches the cluster's ports can read and delete all data. Set `credentials` in table [node]; see docs/tls.md"
+                    "this {role} has no TLS and no authentication: anyone who reaches the cluster's ports can read and delete all data. Set `credentials` in table [node]; see docs/tls.md"
                 );
             }
             if listen.ip().is_unspecified()

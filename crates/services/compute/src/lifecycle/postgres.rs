@@ -93,7 +93,7 @@ fn preloading(config: &ComputeConfig, owner: Owner) -> Command {
     command
         .current_dir(&config.dir)
         .env("LD_PRELOAD", config.shim_copy())
-        // A superuser can read the environment, which may have the tokens of whoever started the compute.
+        // A superuser can read the environment, which may have the tokens of the user who started the compute.
         .env_remove("LAKEBED_TOKEN")
         .env_remove("VAULT_TOKEN")
         .env_remove("BAO_TOKEN")

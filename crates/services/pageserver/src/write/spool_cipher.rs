@@ -44,7 +44,7 @@ impl SpoolCipher {
         }
     }
 
-    /// Writes the next piece of `file`, which is at `path`. A piece at offset 0 begins the file anew.
+    /// Writes the next piece of `file`, which is at `path`. A piece at offset 0 restarts the file.
     pub(crate) fn write_at(&mut self, file: &File, path: &Path, data: &[u8], offset: u64) -> io::Result<()> {
         let Some(key) = self.key.as_ref().filter(|_| !data.is_empty()) else {
             return file.write_all_at(data, offset);
