@@ -161,6 +161,9 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
                 "`lakebed branch create NAME` prints a connection string for a new branch, and `lakebed psql NAME` opens it"
             );
         }
+        if let Some(api) = layout.api() {
+            eprintln!("console: {api}/console/");
+        }
         if connection.is_none() {
             eprintln!(
                 "branch {} was deleted; `lakebed compute start BRANCH` starts Postgres on another one",

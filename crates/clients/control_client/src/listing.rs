@@ -70,6 +70,7 @@ pub async fn endpoints(
             branch: branch.to_owned(),
             page_size: PAGE_SIZE,
             page_token,
+            awake: false,
         };
         let page = client.list_endpoints(request).await?.into_inner();
         all.extend(page.endpoints);

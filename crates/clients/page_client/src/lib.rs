@@ -3,12 +3,14 @@
 //! * [`pages`]: pages at an LSN, over one pipelined stream to each shard.
 //! * [`catalogue`]: relation sizes, auxiliary files and other metadata, from shard 0.
 //! * [`configuration`]: a branch's Postgres settings, read and changed without a compute.
+//! * [`explain`]: how one page is reconstructed.
 //! * [`history_lease`]: keeps the LSN of the reads from being garbage-collected.
 //! * [`key_watch`]: notices that the tenant's encryption key is revoked.
 #![forbid(unsafe_code)]
 
 pub mod catalogue;
 pub mod configuration;
+pub mod explain;
 pub mod history_lease;
 pub mod key_watch;
 mod owner;

@@ -10,6 +10,7 @@ mod idle;
 mod monitor;
 mod pooler;
 mod run;
+mod samples;
 mod service;
 mod supervisor;
 mod suspend;

@@ -4,17 +4,23 @@
 //! Doc comments on handlers and types are the text of the OpenAPI document.
 
 mod access;
+mod activity;
 mod branches;
 mod cluster;
+mod console;
 mod encryption;
 mod endpoints;
 mod guard;
+mod inspect;
 mod operations;
+mod pages;
 mod problem;
 mod rules;
 mod settings;
+mod storage;
 mod tenants;
 mod values;
+mod wal;
 
 use std::sync::Arc;
 
@@ -85,6 +91,10 @@ fn api() -> OpenApiRouter<Api> {
         encryption::routes(),
         branches::routes(),
         endpoints::routes(),
+        activity::routes(),
+        wal::routes(),
+        storage::routes(),
+        pages::routes(),
         settings::routes(),
         operations::routes(),
         access::routes(),
@@ -108,7 +118,7 @@ pub fn openapi() -> serde_json::Value {
     document
 }
 
-/// The routes to add to a controller's admin server, as guarded routes.
+/// The routes to add to a controller's admin server, as guarded routes: the API and the console.
 pub fn routes(controller: Arc<Controller>) -> Router {
     let state = Api {
         controller,
@@ -122,4 +132,5 @@ pub fn routes(controller: Arc<Controller>) -> Router {
         .route("/openapi.json", get(async || Json(openapi())))
         .route("/v1/{*rest}", any(problem::no_such_path))
         .with_state(state)
+        .merge(console::routes())
 }

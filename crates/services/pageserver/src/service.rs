@@ -27,6 +27,7 @@ use crate::timeline::{Identity, NotTaken, Timeline, TimelineError};
 mod chunks;
 mod explain;
 mod horizon;
+mod inspect;
 pub(crate) mod page_stream;
 mod pages;
 
@@ -470,6 +471,25 @@ impl Pageserver for PageService {
         let timelines = tokio::task::spawn_blocking(move || own.filter_map(size).collect()).await;
         let timelines = timelines.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(v1::GetSizesResponse { timelines }))
+    }
+
+    async fn inspect_shard(
+        &self,
+        request: Request<v1::InspectShardRequest>,
+    ) -> Result<Response<v1::ShardInspection>, Status> {
+        let (request, node) = (request.into_inner(), self.node.clone());
+        let (tenant, shard) = convert::shard(request.shard.as_ref()).map_err(invalid)?;
+        let inspected = if request.timeline.is_empty() {
+            let mut own = node.timelines();
+            own.retain(|timeline| timeline.identity.tenant == tenant && timeline.identity.shard == shard);
+            tokio::task::spawn_blocking(move || inspect::all(&own))
+        } else {
+            let timeline = node.find(tenant, shard, timeline_id(&request.timeline)?).await;
+            let timeline = timeline.map_err(status)?;
+            tokio::task::spawn_blocking(move || inspect::one(&node, &timeline, &request))
+        };
+        let inspected = inspected.await.map(Response::new);
+        inspected.map_err(|error| Status::internal(error.to_string()))
     }
 
     async fn lease_history(

@@ -244,6 +244,13 @@ impl Agent for Script {
     async fn control(&self, _: Request<v1::ControlRequest>) -> Result<Response<v1::EndpointStatus>, Status> {
         panic!("gateways do not control computes")
     }
+
+    async fn inspect_compute(
+        &self,
+        _: Request<v1::InspectComputeRequest>,
+    ) -> Result<Response<v1::ComputeInspection>, Status> {
+        panic!("gateways do not inspect computes")
+    }
 }
 
 #[tonic::async_trait]

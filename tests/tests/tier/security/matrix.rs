@@ -433,6 +433,7 @@ fn nothing_opens_without_the_right_credential() {
             .replace("{branch}", "main")
             .replace("{endpoint}", "acme-main")
             .replace("{shard}", "0")
+            .replace("/explain", "/explain?relation=base/5/1259&block=0")
             .replace("{id}", &id);
         routes.extend(
             methods
@@ -464,9 +465,16 @@ fn nothing_opens_without_the_right_credential() {
     for (node, method, path) in &routes {
         let body = (path == "/v1/endpoints" && method == "POST")
             .then_some(r#"{"tenant": "acme", "branch": "main", "name": "new"}"#);
-        let is_list =
-            method == "GET" && ["/v1/tenants", "/v1/endpoints", "/v1/audit"].contains(&path.as_str());
-        let is_read = method == "GET" && !path.ends_with("/settings") && path != "/v1/tokens";
+        let lists = [
+            "/v1/tenants",
+            "/v1/endpoints",
+            "/v1/audit",
+            "/v1/operations",
+            "/v1/whoami",
+        ];
+        let is_list = method == "GET" && lists.contains(&path.as_str());
+        let is_content = path.ends_with("/settings") || path.contains("/explain");
+        let is_read = method == "GET" && !is_content && path != "/v1/tokens";
         for (name, credential, expected) in [
             ("no credential", Vec::new(), 401),
             ("an expired token", expired.curl(), 401),

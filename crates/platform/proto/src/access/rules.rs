@@ -69,7 +69,7 @@ pub fn rule(path: &str) -> Option<Rule> {
         ("Safekeeper", method) => safekeeper_calls(method),
         ("Pageserver", method) => pageserver_calls(method),
         ("Agent", "Attach" | "GetVerifier") => Some(rule!(TUNNELS)),
-        ("Agent", "Control") | ("Raft", "Deliver") => Some(rule!(CONTROLLERS)),
+        ("Agent", "Control" | "InspectCompute") | ("Raft", "Deliver") => Some(rule!(CONTROLLERS)),
         // `lakebed recover` delivers keys.
         ("TenantKeys", "SetTenantKeys") => Some(rule!(ADMINS)),
         ("TenantKeys", "TryTenantKey") => Some(rule!(CONTROLLERS)),
@@ -421,9 +421,8 @@ fn safekeeper_calls(method: &str) -> Option<Rule> {
 fn pageserver_calls(method: &str) -> Option<Rule> {
     Some(match method {
         "AttachShard" | "SetSecondaryShards" | "CreateTimeline" | "DeleteTimeline" | "DetachTimeline"
-        | "FillShard" | "RetireShard" | "TakeOverShard" | "DropShard" | "FindHorizon" | "GetSizes" => {
-            rule!(CONTROLLERS)
-        }
+        | "FillShard" | "RetireShard" | "TakeOverShard" | "DropShard" | "FindHorizon" | "GetSizes"
+        | "InspectShard" => rule!(CONTROLLERS),
         // For `lakebed recover` and `lakebed tenant import`.
         "ListShards" | "ReleaseShard" | "ImportTimeline" => rule!(ADMINS),
         "ExplainPage" => rule!(MANAGERS, Never, |r: ExplainPageRequest| shard(

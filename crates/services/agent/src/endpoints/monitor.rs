@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow, ensure};
 use lakebed_fs::owner::Owner;
+use lakebed_proto::v1;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use rustix::process::Uid;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -49,6 +50,18 @@ const ROLES: &str = "
     from pg_authid
     where rolcanlogin and rolpassword is not null and coalesce(rolvaliduntil > now(), true) and ($1 = '' or rolname = $1::name)
     limit $2";
+
+const STATISTICS: &str = "
+    select (select coalesce(sum(blks_hit + blks_read), 0) from pg_stat_database)::int8,
+           (case when pg_is_in_recovery() then 0 else pg_current_wal_insert_lsn() - '0/0' end)::int8";
+const DATABASES: &str =
+    "select oid, datname::text from pg_database where datallowconn and datconnlimit <> -2 and oid = any($1)";
+const RELATIONS: &str = "
+    select file.tablespace, file.node, c.oid::regclass::text,
+           case c.relkind when 'i' then 'index' when 'S' then 'sequence' when 't' then 'TOAST table'
+                          when 'm' then 'materialized view' else 'table' end
+    from unnest($1, $2) as file(tablespace, node)
+    join pg_class c on c.oid = pg_filenode_relation(file.tablespace, file.node)";
 
 /// The stored passwords of roles that may log in, with their expiry.
 pub(super) type Roles = BTreeMap<String, (String, Option<SystemTime>)>;
@@ -168,6 +181,40 @@ impl Monitor {
         .await
     }
 
+    /// The number of block accesses so far, and the WAL insert LSN, which is 0 on a replica.
+    pub async fn statistics(&self, role: &str) -> anyhow::Result<(u64, u64)> {
+        self.request(role, TIMEOUT, async |client| {
+            let rows = client.query_typed(STATISTICS, &[]).await?;
+            let row = rows.first().context("no statistics")?;
+            let column = |index: usize| anyhow::Ok(u64::try_from(row.try_get::<_, i64>(index)?)?);
+            Ok((column(0)?, column(1)?))
+        })
+        .await
+    }
+
+    /// The names of those of the relations that exist. Each database has its own catalog, and so needs its own session.
+    pub async fn names(
+        &self,
+        role: &str,
+        relations: &[v1::Relation],
+    ) -> anyhow::Result<Vec<v1::RelationName>> {
+        self.request(role, TIMEOUT, async |client| {
+            let wanted: Vec<u32> = relations.iter().map(|relation| relation.database).collect();
+            let databases = client
+                .query_typed(DATABASES, &[(&wanted, Type::OID_ARRAY)])
+                .await?;
+            let mut names = names_in(client, (0, String::new()), relations).await?;
+            for database in databases {
+                let (oid, name): (u32, String) = (database.try_get(0)?, database.try_get(1)?);
+                let session = self.log_in(role, &name).await?;
+                self.logins.fetch_add(1, Ordering::Relaxed);
+                names.extend(names_in(&session, (oid, name), relations).await?);
+            }
+            Ok(names)
+        })
+        .await
+    }
+
     pub async fn set_password(&self, role: &str, of: &str, verifier: &str) -> anyhow::Result<()> {
         let statement = format!(
             "alter role {} password {}",
@@ -179,6 +226,39 @@ impl Monitor {
         })
         .await
     }
+}
+
+/// Database 0 stands for the shared catalogs.
+async fn names_in(
+    client: &Client,
+    (database, database_name): (u32, String),
+    relations: &[v1::Relation],
+) -> anyhow::Result<Vec<v1::RelationName>> {
+    let (tablespaces, nodes): (Vec<u32>, Vec<u32>) = relations
+        .iter()
+        .filter(|relation| relation.database == database)
+        .map(|relation| (relation.tablespace, relation.relfilenode))
+        .unzip();
+    let rows = client
+        .query_typed(
+            RELATIONS,
+            &[(&tablespaces, Type::OID_ARRAY), (&nodes, Type::OID_ARRAY)],
+        )
+        .await?;
+    let name = |row: &tokio_postgres::Row| {
+        anyhow::Ok(v1::RelationName {
+            relation: Some(v1::Relation {
+                tablespace: row.try_get(0)?,
+                database,
+                relfilenode: row.try_get(1)?,
+                fork: 0,
+            }),
+            database: database_name.clone(),
+            name: row.try_get(2)?,
+            kind: row.try_get(3)?,
+        })
+    };
+    rows.iter().map(name).collect()
 }
 
 fn code(error: &anyhow::Error) -> Option<&SqlState> {

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::idle::Observation;
 use super::monitor::{Monitor, Roles};
 use super::pooler::Pooler;
+use super::samples::{self, Samples, metric};
 use super::suspend::Gateways;
 use crate::computes::Process;
 use crate::lock;
@@ -48,6 +49,7 @@ pub(super) struct Run {
     monitor: Monitor,
     owner: Owner,
     activity: Mutex<Activity>,
+    samples: Mutex<Samples>,
 }
 
 impl Run {
@@ -71,6 +73,7 @@ impl Run {
             over: CancellationToken::new(),
             pooler: tokio::sync::Mutex::default(),
             owner,
+            samples: Mutex::default(),
             activity: Mutex::new(Activity {
                 last: started,
                 sessions: None,
@@ -87,6 +90,14 @@ impl Run {
                 kept.read_lag().await;
                 tokio::time::sleep(UPKEEP).await;
                 kept.tend_pooler().await;
+            }
+        }));
+        let sampled = run.clone();
+        tokio::spawn(run.over.clone().run_until_cancelled_owned(async move {
+            loop {
+                tokio::time::sleep(samples::INTERVAL).await;
+                let with_statistics = lock(&sampled.samples).take_login();
+                sampled.sample(with_statistics).await;
             }
         }));
         run
@@ -250,19 +261,64 @@ impl Run {
         }
     }
 
+    /// A path of the compute's admin service.
+    async fn admin(&self, path: &str) -> anyhow::Result<String> {
+        let client = reqwest::Client::builder()
+            .no_proxy()
+            .tls_certs_only([])
+            .timeout(UPKEEP)
+            .build()?;
+        let url = format!("http://{}{path}", self.process.info().admin);
+        Ok(client.get(url).send().await?.error_for_status()?.text().await?)
+    }
+
+    /// Records the compute's counters, and returns its LSNs.
+    async fn sample(&self, with_statistics: bool) -> v1::ComputeInspection {
+        let (mut seen, mut blocks_used) = (v1::ComputeInspection::default(), None);
+        if with_statistics {
+            match self.monitor.statistics(&self.options().admin_role).await {
+                Ok((blocks, lsn)) => (blocks_used, seen.insert_lsn) = (Some(blocks), lsn),
+                Err(error) => seen.error = format!("{error:#}"),
+            }
+        }
+        match self.admin("/metrics").await {
+            Ok(text) => {
+                seen.commit_lsn = metric(&text, "commit_lsn");
+                let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+                lock(&self.samples).add(v1::ComputeSample {
+                    unix_micros: since_1970.map_or(0, |since| since.as_micros() as i64),
+                    flushes: metric(&text, "flush_waits_total"),
+                    flush_micros: metric(&text, "flush_wait_us_total"),
+                    blocks_fetched: metric(&text, "blocks_waited_for_total"),
+                    blocks_used,
+                });
+            }
+            Err(error) => seen.error = format!("cannot read the compute's metrics: {error:#}"),
+        }
+        seen
+    }
+
+    /// The names of `relations`, or without any, the compute's LSNs and recent counters.
+    pub async fn inspect(&self, relations: &[v1::Relation]) -> v1::ComputeInspection {
+        if relations.is_empty() {
+            let seen = self.sample(true).await;
+            let samples = lock(&self.samples).list();
+            return v1::ComputeInspection { samples, ..seen };
+        }
+        let mut seen = v1::ComputeInspection::default();
+        match self.monitor.names(&self.options().admin_role, relations).await {
+            Ok(names) => seen.names = names,
+            Err(error) => seen.error = format!("{error:#}"),
+        }
+        seen
+    }
+
     pub async fn read_lag(&self) {
         if self.endpoint().mode() == EndpointMode::Primary {
             return;
         }
         let read = async {
-            let client = reqwest::Client::builder()
-                .no_proxy()
-                .tls_certs_only([])
-                .timeout(UPKEEP)
-                .build()?;
-            let url = format!("http://{}/v1/status", self.process.info().admin);
-            let mut status: serde_json::Value =
-                serde_json::from_slice(&client.get(url).send().await?.bytes().await?)?;
+            let mut status: serde_json::Value = serde_json::from_str(&self.admin("/v1/status").await?)?;
             anyhow::Ok(status["replica"].take())
         };
         let replica = read.await.unwrap_or_default();

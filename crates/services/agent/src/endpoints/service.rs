@@ -180,6 +180,17 @@ impl v1::agent_server::Agent for Service {
         ))
     }
 
+    async fn inspect_compute(
+        &self,
+        request: Request<v1::InspectComputeRequest>,
+    ) -> Result<Response<v1::ComputeInspection>, Status> {
+        let v1::InspectComputeRequest { endpoint, relations } = request.into_inner();
+        let run = self.0.known(&endpoint).and_then(|slot| slot.run());
+        let run =
+            run.ok_or_else(|| Status::failed_precondition(format!("endpoint {endpoint} is not running")))?;
+        Ok(Response::new(run.inspect(&relations).await))
+    }
+
     async fn control(
         &self,
         request: Request<v1::ControlRequest>,

@@ -1,9 +1,12 @@
-//! Tokens and the audit log.
+//! The caller, tokens and the audit log.
 
-use axum::Json;
-use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
+use axum::extract::{ConnectInfo, Path, Query, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::{Extension, Json};
+use lakebed_admin::Client;
+use lakebed_auth::{Grant, Role};
 use lakebed_proto::v1;
+use lakebed_transport::Caller;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -11,17 +14,64 @@ use utoipa_axum::routes;
 
 use super::problem::Problem;
 use super::values::{self, NewName, Page};
-use super::{Answer, Api};
+use super::{Answer, Api, guard};
 use crate::rfc3339;
 
 const DEFAULT_TTL_SECONDS: u64 = 30 * 86_400;
 
 pub(super) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
+        .routes(routes!(get_caller))
         .routes(routes!(list_tokens, create_token))
         .routes(routes!(revoke_token))
         .routes(routes!(rotate_key))
         .routes(routes!(list_audit))
+}
+
+/// The sender of a request.
+#[derive(Serialize, ToSchema)]
+struct Identity {
+    /// As in the audit log.
+    name: String,
+    /// False if it was admitted without a credential.
+    authenticated: bool,
+    roles: Vec<HeldRole>,
+    /// Why changes are refused from where it connects, whatever its roles.
+    read_only_because: Option<&'static str>,
+}
+
+/// A role, and where it applies.
+#[derive(Serialize, ToSchema)]
+struct HeldRole {
+    /// Such as `admin`, `tenant-admin` or `viewer`.
+    role: String,
+    /// ID of the tenant; null for the whole cluster.
+    tenant: Option<String>,
+}
+
+/// Show the caller's name and roles.
+#[utoipa::path(get, path = "/v1/whoami", tag = "access", responses((status = 200, description = "The caller", body = Identity)))]
+async fn get_caller(
+    ConnectInfo(Client(peer)): ConnectInfo<Client>,
+    Extension(Caller { principal, .. }): Extension<Caller>,
+    headers: HeaderMap,
+) -> Json<Identity> {
+    let role = |grant: &Grant| HeldRole {
+        // Without credentials every caller has a controller's rights, which in this API are an admin's.
+        role: if grant.role == Role::Controller {
+            Role::Admin
+        } else {
+            grant.role
+        }
+        .to_string(),
+        tenant: grant.tenant.map(|tenant| tenant.to_string()),
+    };
+    Json(Identity {
+        name: principal.name.clone(),
+        authenticated: principal.authenticated,
+        roles: principal.grants.iter().map(role).collect(),
+        read_only_because: guard::check_source(&peer, &headers).err(),
+    })
 }
 
 /// What is known of a token.

@@ -40,12 +40,17 @@ struct Branch {
     /// `importing`, `creating`, `active` or `deleted` (it can be restored).
     state: String,
     parent: Option<String>,
+    /// ID of its parent's timeline. The name of a deleted parent is not unique.
+    parent_timeline: Option<String>,
     /// Name of its primary endpoint, which has its connection string.
     endpoint: Option<String>,
     detaching: bool,
     start_lsn: String,
     /// The oldest LSN of its own history that is retained.
     history_lsn: String,
+    /// The time of that LSN; null while all of its history is retained.
+    #[schema(format = DateTime)]
+    history_since: Option<String>,
     /// Size of its relations; only in lists, and null if its pageserver did not answer in time.
     logical_bytes: Option<u64>,
     safekeepers: Vec<u64>,
@@ -77,6 +82,9 @@ impl From<v1::BranchInfo> for Branch {
             detaching: info.detaching,
             start_lsn: Lsn(info.start_lsn).to_string(),
             history_lsn: Lsn(info.horizon_lsn.max(info.start_lsn)).to_string(),
+            history_since: values::time(info.horizon_unix_micros)
+                .filter(|_| info.horizon_lsn > info.start_lsn),
+            parent_timeline: values::text(values::hex(&info.parent)),
             logical_bytes: info.logical_bytes,
             protected: info.protected,
             created: values::time(info.created_unix_micros),
@@ -163,20 +171,7 @@ async fn create_branch(
 /// Show a branch.
 #[utoipa::path(get, path = "/v1/tenants/{tenant}/branches/{branch}", tag = "branches", params(BranchPath), responses((status = 200, description = "The branch", body = Branch)))]
 async fn get_branch(State(api): State<Api>, Path(path): Path<BranchPath>) -> Answer<Branch> {
-    let (tenant, branch) = path.names()?;
-    let request = v1::ResolveBranchRequest {
-        tenant,
-        branch,
-        read_only: true,
-    };
-    Ok(Json(
-        api.client()
-            .await?
-            .resolve_branch(request)
-            .await?
-            .into_inner()
-            .into(),
-    ))
+    Ok(Json(api.branch(path).await?.into()))
 }
 
 /// Settings of a branch to replace.

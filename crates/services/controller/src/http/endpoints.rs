@@ -131,10 +131,10 @@ impl From<v1::EndpointInfo> for Endpoint {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-struct EndpointPath {
+pub(super) struct EndpointPath {
     /// Name of the endpoint.
     #[param(min_length = 1, example = "acme-dev")]
-    endpoint: String,
+    pub endpoint: String,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -145,6 +145,8 @@ struct Selection {
     tenant: Option<String>,
     /// Only those of this branch of the tenant.
     branch: Option<String>,
+    /// Leave out those that are suspended.
+    awake: Option<bool>,
     /// The most items in the response.
     #[param(minimum = 1, maximum = 1000, default = 100)]
     page_size: Option<u32>,
@@ -160,6 +162,7 @@ async fn list_endpoints(State(api): State<Api>, Query(query): Query<Selection>) 
         branch: query.branch.unwrap_or_default(),
         page_size: values::page_size(query.page_size)?,
         page_token: query.page_token.unwrap_or_default(),
+        awake: query.awake.unwrap_or_default(),
     };
     let page = api.client().await?.list_endpoints(request).await?.into_inner();
     Ok(Json(Page::of(page.endpoints, page.next_page_token)))

@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use lakebed_admin::Client;
-use lakebed_transport::on_behalf_of;
+use lakebed_transport::{Peer, on_behalf_of};
 use serde_json::Value;
 
 use super::problem::Problem;
@@ -30,8 +30,7 @@ pub(super) async fn admit(
     // Postgres settings can hold passwords.
     let origin = match parts.method.is_safe() && !parts.uri.path().ends_with("/settings") {
         true => Ok(()),
-        false if peer.has_tls() => check_origin("https://", &parts.headers),
-        false => check_local(peer.address.ip(), &parts.headers),
+        false => check_source(&peer, &parts.headers),
     };
     let caller = rules::authorize(&api.controller, &peer, &mut parts, origin).await?;
     let busy = |_| {
@@ -58,6 +57,7 @@ pub(super) async fn admit(
     if let Ok(json) = serde_json::from_slice(&body) {
         check_values(&json).map_err(|detail| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail))?;
     }
+    parts.extensions.insert(caller.clone());
     // The calls behind a route check the caller again, against the leader's state, and record it in the audit log.
     let caller = peer.has_tls().then_some(caller);
     Ok(on_behalf_of(caller, next.run(Request::from_parts(parts, body.into()))).await)
@@ -76,6 +76,14 @@ fn check_values(value: &Value) -> Result<(), &'static str> {
         Value::Array(_) => Err("the body has an array where none is expected"),
         Value::Number(number) if number.is_u64() && !number.is_i64() => Err("an integer is at most 2^63 - 1"),
         _ => Ok(()),
+    }
+}
+
+/// Whether changes are accepted from where a request comes from.
+pub(super) fn check_source(peer: &Peer, headers: &HeaderMap) -> Result<(), &'static str> {
+    match peer.has_tls() {
+        true => check_origin("https://", headers),
+        false => check_local(peer.address.ip(), headers),
     }
 }
 

@@ -4,10 +4,13 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{HeaderName, StatusCode, header};
-use lakebed_proto::v1;
+use axum::{Extension, Json};
+use futures::future::join_all;
+use lakebed_control_client::listing;
+use lakebed_proto::v1::{self, EncryptionPhase};
+use lakebed_transport::Caller;
 use lakebed_types::TenantId;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -17,8 +20,13 @@ use utoipa_axum::routes;
 use super::problem::Problem;
 use super::{Answer, Api, cluster, values};
 
+/// Each listed operation costs a few calls.
+const MAX_LISTED: usize = 50;
+
 pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(get_operation))
+    OpenApiRouter::new()
+        .routes(routes!(list_operations))
+        .routes(routes!(get_operation))
 }
 
 /// The goal of an operation. Tenants and timelines are IDs.
@@ -42,6 +50,9 @@ pub(super) enum Target {
         timeline: String,
         nodes: BTreeSet<u64>,
     },
+    Encrypt {
+        tenant: String,
+    },
     Drain {
         node: u64,
     },
@@ -62,6 +73,7 @@ impl fmt::Display for Target {
                 write!(out, "safekeepers-{tenant}-{timeline}")?;
                 nodes.iter().try_for_each(|node| write!(out, "-{node}"))
             }
+            Target::Encrypt { tenant } => write!(out, "encrypt-{tenant}"),
             Target::Drain { node } => write!(out, "drain-{node}"),
             Target::Rebalance => out.write_str("rebalance"),
         }
@@ -74,6 +86,7 @@ pub(super) fn tenant_of(id: &str) -> Option<String> {
         Target::Split { tenant, .. }
         | Target::Move { tenant, .. }
         | Target::Detach { tenant, .. }
+        | Target::Encrypt { tenant }
         | Target::Safekeepers { tenant, .. } => Some(tenant),
         Target::Drain { .. } | Target::Rebalance => None,
     }
@@ -104,6 +117,7 @@ impl Target {
                     .map(|node| node.parse().ok())
                     .collect::<Option<_>>()?,
             },
+            ["encrypt", tenant] => Target::Encrypt { tenant: id(tenant)? },
             ["drain", node] => Target::Drain {
                 node: node.parse().ok()?,
             },
@@ -117,6 +131,8 @@ impl Target {
 #[derive(Serialize, ToSchema)]
 pub(super) struct Operation {
     id: String,
+    /// Its goal, for people.
+    title: String,
     state: OperationState,
     /// Null when it is not known.
     remaining: Option<Remaining>,
@@ -137,8 +153,18 @@ enum OperationState {
 #[derive(Serialize, ToSchema)]
 struct Remaining {
     count: u64,
-    /// `pages`, `layers`, `bytes`, `shards` or `timelines`.
+    /// The work that is known so far, done or not; null if only the rest is known.
+    total: Option<u64>,
+    /// `pages`, `layers`, `bytes`, `files`, `shards` or `timelines`.
     unit: String,
+}
+
+fn left(count: u64, unit: &str) -> Remaining {
+    Remaining {
+        count,
+        total: None,
+        unit: unit.to_owned(),
+    }
 }
 
 pub(super) type Accepted = Result<(StatusCode, [(HeaderName, String); 1], Json<Operation>), Problem>;
@@ -148,7 +174,7 @@ pub(super) async fn accepted(api: &Api, target: Target) -> Accepted {
     Ok((
         StatusCode::ACCEPTED,
         [(header::LOCATION, format!("/v1/operations/{target}"))],
-        Json(observe(api, &target).await?),
+        Json(observe(api, &leader_status(api).await?, &target).await?),
     ))
 }
 
@@ -157,7 +183,108 @@ pub(super) async fn accepted(api: &Api, target: Target) -> Accepted {
 async fn get_operation(State(api): State<Api>, Path(id): Path<String>) -> Answer<Operation> {
     let target =
         Target::parse(&id).ok_or_else(|| Problem::not_found("this is not the ID of an operation"))?;
-    Ok(Json(observe(&api, &target).await?))
+    Ok(Json(observe(&api, &leader_status(&api).await?, &target).await?))
+}
+
+/// The operations that are running.
+#[derive(Serialize, ToSchema)]
+struct Operations {
+    /// At most 50; those of the whole cluster come first.
+    items: Vec<Operation>,
+    /// The number of further ones.
+    omitted: usize,
+}
+
+/// List the running operations that the caller may see, including those that the controllers have started.
+#[utoipa::path(get, path = "/v1/operations", tag = "cluster", responses((status = 200, description = "The operations", body = Operations)))]
+async fn list_operations(State(api): State<Api>, Extension(caller): Extension<Caller>) -> Answer<Operations> {
+    let status = leader_status(&api).await?;
+    let tenants = listing::tenants(&mut api.client().await?, false).await?;
+    let mut targets = cluster_targets(&status);
+    targets.extend(tenants.iter().flat_map(tenant_targets));
+    targets.extend(branch_targets(&api, &caller));
+    let omitted = targets.len().saturating_sub(MAX_LISTED);
+    targets.truncate(MAX_LISTED);
+    let observations: Vec<_> = targets
+        .iter()
+        .map(|target| observe(&api, &status, target))
+        .collect();
+    let mut items = Vec::new();
+    for observed in join_all(observations).await {
+        match observed {
+            Ok(operation) if operation.state == OperationState::Running => items.push(operation),
+            // It has just ended, or its subject was deleted.
+            Ok(_) => {}
+            Err(problem) if problem.is_not_found() => {}
+            Err(problem) => return Err(problem),
+        }
+    }
+    Ok(Json(Operations { items, omitted }))
+}
+
+fn cluster_targets(status: &v1::ControllerStatus) -> Vec<Target> {
+    let draining = status
+        .nodes
+        .iter()
+        .filter(|node| node.draining && node.load > node.leftovers);
+    draining
+        .filter_map(|node| {
+            Some(Target::Drain {
+                node: node.node.as_ref()?.node_id,
+            })
+        })
+        .chain(status.rebalancing.then_some(Target::Rebalance))
+        .collect()
+}
+
+fn tenant_targets(info: &v1::TenantInfo) -> Vec<Target> {
+    let tenant = || values::hex(&info.tenant);
+    let unattached = info.shards.iter().filter(|shard| !shard.attached);
+    let moves = unattached.map(|shard| Target::Move {
+        tenant: tenant(),
+        shard: shard.index,
+        node: shard.node.as_ref().map_or(0, |node| node.node_id),
+    });
+    let split = (!info.split.is_empty()).then(|| Target::Split {
+        tenant: tenant(),
+        shards: info.split.len() as u32,
+    });
+    let encryption = info
+        .encryption
+        .as_ref()
+        .filter(|it| it.phase() != EncryptionPhase::Encrypted);
+    let encryption = encryption.map(|_| Target::Encrypt { tenant: tenant() });
+    moves.chain(split).chain(encryption).collect()
+}
+
+/// From this controller's own state, which may lag a moment: listing every branch at the leader would cost too much.
+fn branch_targets(api: &Api, caller: &Caller) -> Vec<Target> {
+    let (state, mut targets) = (api.controller.raft.state(), Vec::new());
+    for (id, tenant) in state
+        .tenants
+        .iter()
+        .filter(|(id, _)| caller.principal.sees(Some(**id)))
+    {
+        for (timeline, known) in tenant
+            .branches
+            .values()
+            .filter_map(|id| tenant.timelines.get_key_value(id))
+        {
+            targets.extend(known.detaching.then(|| Target::Detach {
+                tenant: id.to_string(),
+                timeline: timeline.to_string(),
+            }));
+            let joining = known.joining.as_ref().map(|joining| &joining.safekeepers);
+            let unsettled = (!known.has_settled()).then_some(&known.safekeepers.current);
+            let goal = joining.or(known.safekeepers.next.as_ref()).or(unsettled);
+            targets.extend(goal.map(|nodes| Target::Safekeepers {
+                tenant: id.to_string(),
+                timeline: timeline.to_string(),
+                nodes: nodes.iter().map(|node| node.0).collect(),
+            }));
+        }
+    }
+    targets
 }
 
 fn state(is_running: bool, is_reached: bool) -> OperationState {
@@ -168,14 +295,19 @@ fn state(is_running: bool, is_reached: bool) -> OperationState {
     }
 }
 
-async fn observe(api: &Api, target: &Target) -> Result<Operation, Problem> {
-    let (client, status) = (api.client().await?, cluster::status(api).await?);
+async fn leader_status(api: &Api) -> Result<v1::ControllerStatus, Problem> {
+    let status = cluster::status(api).await?;
     if status.leader_id != status.node_id {
         return Err(Problem::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "the controllers have no leader at the moment; retry",
         ));
     }
+    Ok(status)
+}
+
+async fn observe(api: &Api, status: &v1::ControllerStatus, target: &Target) -> Result<Operation, Problem> {
+    let client = api.client().await?;
     let tenant_info = |tenant: &String| {
         let (mut client, request) = (
             client.clone(),
@@ -208,15 +340,17 @@ async fn observe(api: &Api, target: &Target) -> Result<Operation, Problem> {
                 .iter()
                 .filter(|step| values::hex(&step.tenant) == tenant && values::hex(&step.timeline) == timeline)
         };
-        Some((
-            steps().map(|step| step.total.saturating_sub(step.done)).sum(),
-            steps().next()?.unit.clone(),
-        ))
+        Some(Remaining {
+            count: steps().map(|step| step.total.saturating_sub(step.done)).sum(),
+            total: Some(steps().map(|step| step.total).sum()),
+            unit: steps().next()?.unit.clone(),
+        })
     };
-    let (state, remaining, subject): (_, Option<(u64, String)>, String) = match target {
+    let (title, state, remaining, subject) = match target {
         Target::Split { tenant, shards } => {
             let info = tenant_info(tenant).await?;
             (
+                format!("Split {} into {shards} shards", info.name),
                 state(
                     info.split.len() == *shards as usize,
                     info.shards.len() >= *shards as usize,
@@ -232,6 +366,7 @@ async fn observe(api: &Api, target: &Target) -> Result<Operation, Problem> {
                 .get(*shard as usize)
                 .filter(|placed| placed.node.as_ref().is_some_and(|owner| owner.node_id == *node));
             (
+                format!("Attach shard {shard} of {} to pageserver {node}", info.name),
                 state(placed.is_some_and(|placed| !placed.attached), placed.is_some()),
                 None,
                 tenant.clone(),
@@ -240,6 +375,7 @@ async fn observe(api: &Api, target: &Target) -> Result<Operation, Problem> {
         Target::Detach { tenant, timeline } => {
             let info = branch_info(tenant, timeline).await?;
             (
+                format!("Detach {}/{} from its parent", info.tenant_name, info.name),
                 state(info.detaching, info.parent.is_empty()),
                 on_pageservers(tenant, timeline),
                 timeline.clone(),
@@ -271,10 +407,44 @@ async fn observe(api: &Api, target: &Target) -> Result<Operation, Problem> {
                 .iter()
                 .filter(|node| node.flush_lsn > 0 && !node.leaving);
             let behind = started.map(|node| commit.saturating_sub(node.flush_lsn)).max();
+            let ids: Vec<String> = nodes.iter().map(u64::to_string).collect();
             (
+                format!(
+                    "Move {}/{} to safekeepers {}",
+                    info.tenant_name,
+                    info.name,
+                    ids.join(", ")
+                ),
                 state(is_next || is_reached && !info.settled, is_reached),
-                behind.map(|bytes| (bytes, "bytes".to_owned())),
+                behind.map(|bytes| left(bytes, "bytes")),
                 timeline.clone(),
+            )
+        }
+        Target::Encrypt { tenant } => {
+            let info = tenant_info(tenant).await?;
+            let phase = info.encryption.as_ref().map(v1::TenantEncryption::phase);
+            let plaintext = info
+                .encryption
+                .and_then(|encryption| encryption.plaintext_remaining);
+            let is_rotating = phase == Some(EncryptionPhase::Rotating);
+            (
+                format!(
+                    "{} {}",
+                    if is_rotating {
+                        "Rotate the key of"
+                    } else {
+                        "Encrypt"
+                    },
+                    info.name
+                ),
+                state(
+                    phase.is_some_and(|phase| phase != EncryptionPhase::Encrypted),
+                    phase.is_some(),
+                ),
+                plaintext
+                    .filter(|_| !is_rotating)
+                    .map(|files| left(files, "files")),
+                tenant.clone(),
             )
         }
         Target::Drain { node } => match status
@@ -288,14 +458,20 @@ async fn observe(api: &Api, target: &Target) -> Result<Operation, Problem> {
                 } else {
                     "timelines"
                 };
-                let left = known.load - known.leftovers;
+                let load = known.load - known.leftovers;
                 (
-                    state(known.draining && left > 0, known.draining),
-                    Some((left, unit.to_owned())),
+                    format!("Drain {} {node}", values::word(known.role().as_str_name())),
+                    state(known.draining && load > 0, known.draining),
+                    Some(left(load, unit)),
                     format!(" {node} "),
                 )
             }
-            None => (OperationState::Done, None, String::new()),
+            None => (
+                format!("Drain node {node}"),
+                OperationState::Done,
+                None,
+                String::new(),
+            ),
         },
         Target::Rebalance => {
             let plan = client
@@ -304,8 +480,9 @@ async fn observe(api: &Api, target: &Target) -> Result<Operation, Problem> {
                 .await?
                 .into_inner();
             (
+                "Rebalance the shards".to_owned(),
                 state(status.rebalancing, true),
-                Some((plan.moves.len() as u64, "shards".to_owned())),
+                Some(left(plan.moves.len() as u64, "shards")),
                 "attach shard".to_owned(),
             )
         }
@@ -317,10 +494,9 @@ async fn observe(api: &Api, target: &Target) -> Result<Operation, Problem> {
         .map(|problem| format!("{}; {}", problem.what, problem.action));
     Ok(Operation {
         id: target.to_string(),
+        title,
         state,
-        remaining: remaining
-            .filter(|_| is_running)
-            .map(|(count, unit)| Remaining { count, unit }),
+        remaining: remaining.filter(|_| is_running),
         waiting_for: status
             .waiting_for
             .iter()
@@ -356,6 +532,9 @@ mod tests {
                 tenant,
                 timeline,
                 nodes: [1, 2, 14].into(),
+            },
+            Target::Encrypt {
+                tenant: "c".repeat(32),
             },
             Target::Drain { node: 3 },
             Target::Rebalance,

@@ -19,10 +19,11 @@ fn roles(method: &str, route: &str) -> Option<&'static [Role]> {
     let of_tenant = route.strip_prefix("/tenants/{tenant}");
     let of_endpoint = route.strip_prefix("/endpoints/{endpoint}");
     Some(match (method, of_branch, of_tenant, of_endpoint) {
-        ("GET", Some("" | "/safekeepers"), ..)
-        | ("GET", _, Some("" | "/branches" | "/encryption"), _)
-        | ("GET", .., Some("")) => VIEWERS,
+        ("GET", Some("" | "/safekeepers" | "/wal" | "/layers" | "/pages/hot"), ..)
+        | ("GET", _, Some("" | "/branches" | "/encryption" | "/storage"), _)
+        | ("GET", .., Some("" | "/activity")) => VIEWERS,
         ("GET" | "PATCH", Some("/settings"), ..)
+        | ("GET", Some("/pages/explain"), ..)
         | ("PATCH" | "DELETE", Some(""), ..)
         | ("POST", Some("/undelete" | "/restore" | "/reset" | "/detach"), ..)
         | ("PATCH", _, Some(""), _)
@@ -38,7 +39,7 @@ fn roles(method: &str, route: &str) -> Option<&'static [Role]> {
             (
                 "GET",
                 "/cluster" | "/nodes" | "/nodes/{id}" | "/rebalance" | "/operations/{id}" | "/tenants"
-                | "/endpoints" | "/audit",
+                | "/endpoints" | "/audit" | "/operations" | "/whoami",
             ) => VIEWERS,
             ("POST", "/endpoints") => MANAGERS,
             (
@@ -61,7 +62,7 @@ fn roles(method: &str, route: &str) -> Option<&'static [Role]> {
 fn subject(route: &str, parameters: &RawPathParams) -> Subject {
     let named = |tenant: String| Subject::Named(tenant, String::new());
     match (route, parameters.iter().next()) {
-        ("/tenants" | "/endpoints" | "/audit", _) => Subject::Visible,
+        ("/tenants" | "/endpoints" | "/audit" | "/operations" | "/whoami", _) => Subject::Visible,
         ("/operations/{id}", Some((_, id))) => operations::tenant_of(id).map_or(Subject::Cluster, named),
         (_, Some(("tenant", tenant))) => named(tenant.to_owned()),
         (_, Some(("endpoint", name))) => Subject::Endpoint(name.to_owned()),

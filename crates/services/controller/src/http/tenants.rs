@@ -20,7 +20,7 @@ use utoipa_axum::routes;
 
 use super::encryption::Encryption;
 use super::operations::{Accepted, Operation, Target, accepted};
-use super::problem::Problem;
+use super::problem::{Problem, internal};
 use super::values::{self, Deletion, Listing, NewName, Page, TenantPath, Undelete};
 use super::{Answer, Api, MAX_CREATIONS};
 use crate::{random, wire};
@@ -313,10 +313,6 @@ async fn has_other_branch(api: &Api, tenant: &bootstrap::NewTenant) -> Result<bo
         Err(status) if status.code() == Code::NotFound => Ok(true),
         Err(status) => Err(status.into()),
     }
-}
-
-fn internal(error: impl std::fmt::Display) -> Problem {
-    Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
 }
 
 /// Returns whether the tenant existed.

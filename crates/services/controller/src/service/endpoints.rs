@@ -6,7 +6,7 @@ use std::time::Duration;
 use lakebed_auth::Principal;
 use lakebed_pghost::installed;
 use lakebed_pghost::programs::version_of;
-use lakebed_placement::endpoint::{EndpointChange, Mode};
+use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
 use lakebed_placement::{Rejection, State, TimelineState};
 use lakebed_proto::v1::agent_client::AgentClient;
 use lakebed_proto::v1::control_request::Action;
@@ -174,6 +174,7 @@ impl Service {
                 tenant.is_none_or(|(id, _)| id == found.tenant.0)
                     && timeline.is_none_or(|id| id == found.timeline.0)
                     && reader.sees(Some(found.tenant.0))
+                    && !(request.awake && self.is_suspended(found))
             });
             let items = selected.map(|found| (found.name.to_string(), found)).collect();
             let (endpoints, next_page_token) =
@@ -186,6 +187,12 @@ impl Service {
             })
         })
         .await
+    }
+
+    fn is_suspended(&self, found: &Located<'_>) -> bool {
+        let (hosts, now) = self.0.endpoints.hosts();
+        let status = hosts.status(found.endpoint.agent.as_ref(), found.name.as_str(), now);
+        status.state() == EndpointState::Suspended
     }
 
     pub(super) async fn update_endpoint(

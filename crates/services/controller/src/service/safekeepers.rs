@@ -216,6 +216,7 @@ impl Service {
                 term: status.term,
                 commit_lsn: status.commit_lsn,
                 flush_lsn: status.flush_lsn,
+                backup_lsn: status.backup_lsn,
                 proposers: status.proposers,
                 ..known
             },

@@ -1,0 +1,44 @@
+// The pages of the console. To add one, write a module in pages/ and list it here.
+
+import { seesCluster } from "./lib/session.js";
+import { auditPage } from "./pages/audit.js";
+import { branchPage } from "./pages/branch.js";
+import { operationsPage } from "./pages/operations.js";
+import { overviewPage } from "./pages/overview.js";
+import { storagePage } from "./pages/storage.js";
+import { tenantPage } from "./pages/tenant.js";
+import { tenantsPage } from "./pages/tenants.js";
+
+/**
+ * @typedef {object} Route
+ * @property {string} path
+ * @property {(visit: Visit) => Child} page
+ * @property {{ label: string, icon: import("./ui/icons.js").IconName, isShown?: () => boolean }} [menu]
+ */
+
+/** @type {Route[]} */
+export const ROUTES = [
+  { path: "/overview", page: overviewPage, menu: { label: "Overview", icon: "overview", isShown: seesCluster } },
+  { path: "/tenants", page: tenantsPage, menu: { label: "Tenants", icon: "tenants" } },
+  { path: "/tenants/:tenant", page: tenantPage },
+  { path: "/tenants/:tenant/branches/:branch", page: branchPage },
+  { path: "/tenants/:tenant/branches/:branch/storage", page: storagePage },
+  { path: "/operations", page: operationsPage, menu: { label: "Operations", icon: "operations" } },
+  { path: "/audit", page: auditPage, menu: { label: "Audit log", icon: "audit" } },
+];
+
+/** The routes in this user's menu. */
+export const menuRoutes = () => ROUTES.filter(({ menu }) => menu && (menu.isShown?.() ?? true));
+
+/**
+ * @param {string} path
+ * @returns {{ route: Route, params: Record<string, string> } | undefined}
+ */
+export function match(path) {
+  for (const route of ROUTES) {
+    // Names need no escapes, and cannot be "." or "..", which would lead to another route of the API.
+    const found = new RegExp(`^${route.path.replace(/:(\w+)/g, "(?<$1>[A-Za-z0-9][\\w.-]*)")}/?$`).exec(path);
+    if (found) return { route, params: { ...found.groups } };
+  }
+  return undefined;
+}

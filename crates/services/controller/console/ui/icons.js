@@ -1,0 +1,30 @@
+import { svg } from "../lib/dom.js";
+
+/** Outlines on a grid of 16 by 16. */
+const OUTLINES = {
+  alert: "M8 2.2 14.3 13.3H1.7zM8 6.5v3M8 11.4v.1",
+  arrow: "M2.5 8h11M9.5 4l4 4-4 4",
+  audit: "M3.5 1.8h9v12.4h-9zM6 5h4M6 8h4M6 11h2",
+  branch: "M4.5 2v12M4.5 10.5c0-3 7-1.5 7-5V2.5M9.5 4.3l2-2 2 2",
+  check: "M3 8.5 6.5 12 13 4.5",
+  chevron: "m6 4 4 4-4 4",
+  close: "m4 4 8 8M12 4l-8 8",
+  copy: "M5.5 5.5h8v8h-8zM10.5 3v-.5h-8v8H3",
+  info: "M8 1.8a6.2 6.2 0 1 0 0 12.4 6.2 6.2 0 0 0 0-12.4M8 7.5V11M8 5v.1",
+  layers: "M8 2 14 5.3 8 8.6 2 5.3zM2 8.2l6 3.3 6-3.3M2 11l6 3.3 6-3.3",
+  lock: "M3.5 7h9v6.5h-9zM5.5 7V4.8a2.5 2.5 0 0 1 5 0V7",
+  operations: "M1.5 8h3l2-5 3 10 2-5h3",
+  overview: "M2.2 2.2h4.6v4.6H2.2zM9.2 2.2h4.6v4.6H9.2zM2.2 9.2h4.6v4.6H2.2zM9.2 9.2h4.6v4.6H9.2z",
+  plus: "M8 3v10M3 8h10",
+  search: "M7 2.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9M10.4 10.4 14 14",
+  signOut: "M6.5 2.5h-4v11h4M6.5 8H14M11 5l3 3-3 3",
+  tenants: "M2.5 4c0-2.7 11-2.7 11 0s-11 2.7-11 0v8c0 2.7 11 2.7 11 0V4M2.5 8c0 2.7 11 2.7 11 0",
+  theme: "M8 1.8a6.2 6.2 0 1 0 0 12.4A6.2 6.2 0 0 0 8 1.8v12.4M8 5l4-1.5M8 8.5l6-2.3M8 12l6-2.4",
+};
+
+/** @typedef {keyof typeof OUTLINES} IconName */
+
+/** @param {IconName} name */
+export function icon(name) {
+  return svg("svg", { class: "icon", viewBox: "0 0 16 16", "aria-hidden": "true" }, svg("path", { d: OUTLINES[name] }));
+}
