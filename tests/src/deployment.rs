@@ -294,13 +294,14 @@ impl Deployment {
         fs::remove_dir_all(self.path(name)).expect("its directory");
     }
 
+    /// The faults of a node, which need [`Settings::faults`].
+    pub fn faults(&self, name: &str) -> &Faults {
+        self.nodes[name].faults.as_ref().expect("faults")
+    }
+
     /// Cuts a node off from the network, or connects it again.
     pub fn cut_off(&self, name: &str, is_cut: bool) {
-        self.nodes[name]
-            .faults
-            .as_ref()
-            .expect("faults")
-            .cut_off(is_cut, is_cut);
+        self.faults(name).cut_off(is_cut, is_cut);
     }
 
     /// Connection string of `TENANT`, `TENANT/BRANCH` or, if empty, the cluster.

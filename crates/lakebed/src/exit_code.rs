@@ -20,6 +20,11 @@ pub struct Differs;
 #[error("cannot compare the schemas")]
 pub struct NotCompared;
 
+/// A command has printed its result, and ends with this code.
+#[derive(Debug, thiserror::Error)]
+#[error("exit code {0}")]
+pub struct Reported(pub u8);
+
 /// Makes a command whose output is closed, as by `head`, end like other programs. `println!` panics then, and restoring SIGPIPE
 /// would also end the process at a closed socket.
 pub fn end_quietly_without_reader() {

@@ -14,6 +14,7 @@
 //! * `roles`: a daemon each, with a TOML file.
 //! * `up`: all of them on one machine, as child processes.
 //! * `client`: commands that ask a running tier.
+//! * `doctor`: checks of a deployment.
 //! * `certs`: a CA and certificates.
 //! * `recover`: a cluster from object storage.
 //! * `wal`: WAL in object storage.
@@ -24,9 +25,12 @@ mod certs;
 mod cli;
 mod client;
 mod connection;
+mod doctor;
 mod draw;
 mod exit_code;
+mod names;
 mod open_files;
+mod progress;
 mod recover;
 #[cfg(test)]
 mod reference;
@@ -78,6 +82,9 @@ pub fn run(managers: Managers) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<exit_code::Differs>() => ExitCode::FAILURE,
         Err(error) => {
+            if let Some(exit_code::Reported(code)) = error.downcast_ref() {
+                return ExitCode::from(*code);
+            }
             eprintln!("error: {error:#}");
             exit_code::of(&error)
         }
@@ -143,7 +150,8 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
         Command::Explain(args) => client::explain::run(args.command, cli.json).await,
         Command::Completions { shell } => cli::print_completions(shell),
         Command::Man { directory } => cli::write_man_pages(&directory),
-        Command::Draw(args) => draw::run(&args.command),
+        Command::Draw(args) => draw::run(&args.command).await,
+        Command::Doctor(args) => doctor::run(args, cli.json).await,
         Command::Status(args) => client::status::run(args, cli.json).await,
         Command::Bench(args) => lakebed_bench::run(args, cli.json).await,
         Command::Wal(args) => wal::run(args.command, cli.json).await,

@@ -26,11 +26,14 @@ use serde_json::json;
 
 use crate::cli::RecoverArgs;
 use crate::client::{controller, status, table, told};
+use crate::names;
+use crate::progress::{Progress, during};
 use survey::{Source, Survey};
 
 const POLL: Duration = Duration::from_millis(500);
 /// Every running node has sent a heartbeat after this long.
 const HEARTBEATS: Duration = Duration::from_millis(2500);
+const SURVEY: &str = "finding the last LSN of each branch";
 
 type Name = (TenantId, TimelineId);
 
@@ -63,7 +66,7 @@ pub async fn run(args: RecoverArgs, as_json: bool) -> anyhow::Result<()> {
             .iter()
             .flat_map(|(id, tenant)| tenant.timelines.keys().map(|timeline| (*id, *timeline)))
             .collect();
-        let survey = survey::run(&store, backup, &all).await?;
+        let survey = during(SURVEY, survey::run(&store, backup, &all)).await?;
         report(&survey, &newest, "dry_run", as_json);
         return Ok(());
     }
@@ -80,13 +83,15 @@ pub async fn run(args: RecoverArgs, as_json: bool) -> anyhow::Result<()> {
         return Ok(());
     };
     rivals::check_safekeepers(&backup, &adapted, &restored).await?;
-    let survey = survey::run(&store, adapted, &restored).await?;
+    let survey = during(SURVEY, survey::run(&store, adapted, &restored)).await?;
     rivals::check_controllers(&store, &newest.cluster).await?;
     if args.dry_run {
         report(&survey, &newest, "dry_run", as_json);
         return Ok(());
     }
+    let progress = Progress::reading("restoring WAL on the safekeepers", &store);
     wal::restore(&store, &backup, &survey).await?;
+    drop(progress);
     let version = survey.state.version().context("the backup has no version")?;
     let written = backups::write(&store, version, &survey.state.encode()?).await;
     written.context("cannot store the recovered state; if another recovery is running, let it finish")?;
@@ -107,17 +112,23 @@ async fn read_backup(store: &BlobStore, args: &RecoverArgs) -> anyhow::Result<(S
         "{} has no backup of the controllers' state: check the bucket and prefix. The first release made none; restore its controller's directory instead",
         args.from
     );
-    versions.retain(|version| {
-        args.cluster
-            .as_ref()
-            .is_none_or(|wanted| *wanted == version.cluster)
-    });
+    let is_id = |wanted: &String| versions.iter().any(|version| version.cluster == *wanted);
+    let (id, tenant) = match &args.cluster {
+        Some(wanted) if is_id(wanted) => (Some(wanted), None),
+        other => (None, other.as_ref()),
+    };
+    versions.retain(|version| id.is_none_or(|id| *id == version.cluster));
     let mut found = Vec::new();
     for of_cluster in versions.chunk_by(|a, b| a.cluster == b.cluster) {
         let state = newest_readable(store, of_cluster).await?;
         found.extend(of_cluster.last().cloned().map(|newest| (newest, state)));
     }
-    ensure!(!found.is_empty(), "{} has no cluster with that ID", args.from);
+    found.retain(|(_, state)| tenant.is_none_or(|name| state.find_tenant(name).is_some()));
+    ensure!(
+        !found.is_empty(),
+        "{} has no cluster with that ID or tenant",
+        args.from
+    );
     found.retain(|(_, state)| !state.tenants.is_empty());
     if found.len() > 1 {
         let describe = |(version, state): &(StateVersion, State)| {
@@ -163,7 +174,12 @@ async fn meet_nodes(
     newest: &StateVersion,
     backup: &State,
 ) -> anyhow::Result<Option<(Client, State, BTreeSet<Name>)>> {
-    let (began, lost) = (Instant::now(), args.lost.iter().copied().map(NodeId).collect());
+    let lost = args
+        .lost
+        .iter()
+        .map(|name| names::safekeeper(backup, name).map(NodeId));
+    let (began, lost) = (Instant::now(), lost.collect::<anyhow::Result<_>>()?);
+    let _progress = Progress::begin("waiting for the controllers and nodes");
     let mut listening_since = None;
     loop {
         let obstacle = match find_leader(args).await {

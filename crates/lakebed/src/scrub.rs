@@ -6,28 +6,37 @@ use std::time::Duration;
 use anyhow::bail;
 use lakebed_blobstore::BlobStore;
 use lakebed_keys::BucketKeys;
-use lakebed_scrub::{Kind, Options, Report, State, scrub_with_keyring};
+use lakebed_scrub::{Kind, Options, Report, State, scrub_with_progress};
 
 use crate::cli::ScrubArgs;
+use crate::names::Stored;
+use crate::progress::Progress;
 
 /// Runs the command; an error also when something is found.
 pub async fn run(args: ScrubArgs, as_json: bool) -> anyhow::Result<()> {
     let store = BlobStore::open(&args.store)?;
+    let tenant = match &args.tenant {
+        Some(name) => Some(Stored::new(&store).tenant(name).await?),
+        None => None,
+    };
     let options = Options {
-        tenant: args.tenant,
+        tenant,
         deep: args.deep,
         delete_orphans: args.delete_orphans,
         grace: Duration::from_secs(args.grace_s),
     };
     let keyring = match BucketKeys::load(&store).await {
-        Ok(keys) => keys.keyring(args.tenant).await,
+        Ok(keys) => keys.keyring(tenant).await,
         // The report names what could not be checked without them.
         Err(error) => {
             eprintln!("warning: cannot read tenant keys from the controllers' backups: {error:#}");
             Default::default()
         }
     };
-    let report = scrub_with_keyring(&store, &options, &keyring).await?;
+    let progress = Progress::reading("listing objects", &store);
+    let on_progress = |done, total| progress.set(format!("checked {done} of {total} timeline directories"));
+    let report = scrub_with_progress(&store, &options, &keyring, &on_progress).await?;
+    drop(progress);
     match as_json {
         true => println!("{}", serde_json::to_string(&report)?),
         false => print(&report, args.deep),

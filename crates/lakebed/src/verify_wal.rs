@@ -1,12 +1,12 @@
 //! `lakebed verify-wal`: shows what the crate `verify` finds.
 //!
-//! Data goes to standard output: tables, or with `--json` one object per line, the last one the summary. A progress bar
-//! is on standard error when that is a terminal.
+//! Data goes to standard output: tables, or with `--json` one object per line, the last one the summary. Progress
+//! is on standard error.
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use indicatif::{ProgressBar, ProgressStyle};
 use lakebed_redo::Managers;
 use lakebed_types::Lsn;
 use lakebed_verify::fields::FieldDifference;
@@ -16,6 +16,7 @@ use serde_json::json;
 
 use crate::cli::VerifyWalArgs;
 use crate::client::table;
+use crate::progress::{self, share};
 
 /// Runs the verification, with `managers` for records of extensions; an error is also that something differs or was
 /// skipped.
@@ -36,9 +37,19 @@ pub fn run(args: VerifyWalArgs, as_json: bool, managers: &Managers) -> anyhow::R
             .context("--memory-mib is too large")?,
         shown: args.show,
     };
-    let mut bar = Bar::new();
-    let result = verify(&request, &Native, managers, &mut |progress| bar.show(progress));
-    drop(bar);
+    let shown = progress::Progress::begin("verifying");
+    let mut next = Instant::now();
+    let result = verify(&request, &Native, managers, &mut |progress| {
+        if Instant::now() < next {
+            return;
+        }
+        next = Instant::now() + Duration::from_millis(100);
+        shown.set(match progress {
+            Progress::Wal { done, all, lsn } => format!("replaying WAL: {}, at {lsn}", share(done, all)),
+            Progress::Files { done, all } => format!("comparing files: {}", share(done, all)),
+        });
+    });
+    drop(shown);
     let mut out = std::io::stdout().lock();
     let report = match result {
         Ok(report) => report,
@@ -68,44 +79,6 @@ pub fn run(args: VerifyWalArgs, as_json: bool, managers: &Managers) -> anyhow::R
             .map(|skipped| format!("; {skipped}"))
             .collect::<String>()
     )
-}
-
-/// The progress bar, if there is a terminal to show it.
-struct Bar(Option<ProgressBar>);
-
-impl Bar {
-    fn new() -> Bar {
-        if !std::io::stderr().is_terminal() {
-            return Bar(None);
-        }
-        let bar = ProgressBar::no_length();
-        let template = "{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec} {eta}";
-        if let Ok(style) = ProgressStyle::with_template(template) {
-            bar.set_style(style);
-        }
-        Bar(Some(bar))
-    }
-
-    fn show(&mut self, progress: Progress) {
-        let Some(bar) = &self.0 else {
-            return;
-        };
-        let (message, done, all) = match progress {
-            Progress::Wal { done, all, lsn } => (format!("WAL {lsn}"), done, all),
-            Progress::Files { done, all } => ("files".to_owned(), done, all),
-        };
-        bar.set_message(message);
-        bar.set_length(all.max(done));
-        bar.set_position(done);
-    }
-}
-
-impl Drop for Bar {
-    fn drop(&mut self) {
-        if let Some(bar) = &self.0 {
-            bar.finish_and_clear();
-        }
-    }
 }
 
 /// A value as JSON with its kind in front.

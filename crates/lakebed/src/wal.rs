@@ -23,6 +23,8 @@ use lakebed_types::{Lsn, TenantId, TimelineId};
 use serde_json::json;
 
 use crate::cli::{WalCommand, WalRestoreArgs};
+use crate::names::Stored;
+use crate::progress::Progress;
 use crate::roles::safekeeper::incarnation_path;
 
 /// Runs a command.
@@ -34,31 +36,40 @@ pub async fn run(command: WalCommand, as_json: bool) -> anyhow::Result<()> {
 
 async fn restore_wal(args: WalRestoreArgs, as_json: bool) -> anyhow::Result<()> {
     let store = BlobStore::open(&args.from)?;
+    let mut names = Stored::new(&store);
+    let tenant = names.tenant(&args.tenant).await?;
+    let timeline = names.timeline(tenant, &args.timeline).await?;
+    let safekeeper = match &args.safekeeper {
+        Some(name) => Some(names.safekeeper(tenant, name).await?),
+        None => None,
+    };
     // A tenant without encryption is restored even if the backups are unreadable.
     let keys = BucketKeys::load(&store).await.unwrap_or_else(|error| {
         eprintln!("warning: {error:#}");
         BucketKeys::default()
     });
-    let keyring = keys.keyring(Some(args.tenant)).await;
-    keyring.check(args.tenant)?;
-    let archive = Archive::new(store.clone(), (args.tenant, args.timeline)).with_keyring(keyring);
-    let restored = match args.safekeeper {
+    let keyring = keys.keyring(Some(tenant)).await;
+    keyring.check(tenant)?;
+    let archive = Archive::new(store.clone(), (tenant, timeline)).with_keyring(keyring);
+    let progress = Progress::reading("restoring WAL", &store);
+    let restored = match safekeeper {
         None => {
             make_empty(&args.to)?;
             restore(&archive, &args.to, args.until).await?
         }
-        Some(node_id) => as_safekeeper(&archive, &keys, &args, node_id).await?,
+        Some(node_id) => as_safekeeper(&archive, &keys, &args, (tenant, timeline), node_id).await?,
     };
+    progress.set("comparing layers with the restored WAL");
     let end = restored.state.commit;
-    let (ahead, emptied) = match args.safekeeper {
+    let (ahead, emptied) = match safekeeper {
         Some(_) => {
-            let objects = store.list(&format!("tenants/{}/shards", args.tenant)).await?;
-            manifests_beyond(&store, &objects, args.timeline, end).await?
+            let objects = store.list(&format!("tenants/{tenant}/shards")).await?;
+            manifests_beyond(&store, &objects, timeline, end).await?
         }
         None => (Vec::new(), Vec::new()),
     };
-    let lost = match args.safekeeper {
-        Some(_) => lost_branches(&parents(&store, args.tenant).await?, args.timeline, end),
+    let lost = match safekeeper {
+        Some(_) => lost_branches(&parents(&store, tenant).await?, timeline, end),
         None => Vec::new(),
     };
     if let (Some(shard), true) = (emptied.first(), args.rewind_layers) {
@@ -72,6 +83,7 @@ async fn restore_wal(args: WalRestoreArgs, as_json: bool) -> anyhow::Result<()> 
             .delete_all(ahead.iter().map(|beyond| beyond.path.clone()).collect())
             .await?;
     }
+    drop(progress);
     report(&args, &restored, (&ahead, &lost), as_json);
     if !ahead.is_empty() && !args.rewind_layers {
         let furthest = ahead.iter().map(|beyond| beyond.reached).max().unwrap_or(end);
@@ -146,10 +158,10 @@ async fn as_safekeeper(
     archive: &Archive,
     keys: &BucketKeys,
     args: &WalRestoreArgs,
+    name: (TenantId, TimelineId),
     node_id: u64,
 ) -> anyhow::Result<Restored> {
     let data_dir = DataDir::open(&args.to, node_id)?;
-    let name = (args.tenant, args.timeline);
     let place = data_dir.path(name);
     if place.exists() {
         bail!(
@@ -168,7 +180,7 @@ async fn as_safekeeper(
         std::fs::remove_dir_all(&beside).with_context(|| format!("removing {}", beside.display()))?;
     }
     let restored = restore_for_safekeeper(archive, &beside, args.until).await?;
-    let installed = keys.install(&args.to, args.tenant);
+    let installed = keys.install(&args.to, name.0);
     installed.with_context(|| format!("storing the tenant's wrapped key in {}", args.to.display()))?;
     data_dir.create::<Moving>(name, |directory| {
         for entry in std::fs::read_dir(&beside)? {

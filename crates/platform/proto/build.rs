@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "controller",
         "raft",
         "supervisor",
+        "vitals",
     ]
     .map(|n| format!("{dir}/{n}.proto"));
     println!("cargo:rerun-if-changed={dir}");

@@ -26,6 +26,9 @@ fn the_packaged_program_serves_by_itself() {
         "bin/lakebed",
         "lib/systemd/system/lakebed-safekeeper.service",
         "share/doc/lakebed/examples/compute.toml",
+        "share/doc/lakebed/deploy/monitoring/alerts.yml",
+        "share/doc/lakebed/deploy/monitoring/dashboard.json",
+        "share/doc/lakebed/docs/runbook.md",
         "share/man/man1/lakebed-branch-create.1.gz",
         "share/bash-completion/completions/lakebed",
     ] {

@@ -58,6 +58,8 @@ pub struct Report {
     pub timelines: u64,
     /// Committed WAL that a pageserver has yet to ingest, or a safekeeper to upload, on its slowest timeline.
     pub lag_bytes: u64,
+    /// What the process has measured about itself.
+    pub vitals: Option<v1::Vitals>,
 }
 
 /// Why a registration cannot succeed, however often it is repeated: the daemon should stop.
@@ -222,6 +224,7 @@ impl Sender {
             timelines: report.timelines,
             lag_bytes: report.lag_bytes,
             seen: self.seen.clone(),
+            vitals: report.vitals,
         };
         let answer = first_success(
             &registration.controllers,

@@ -26,8 +26,8 @@ pub enum ControllerCommand {
     /// Refused if the others that are running would be no majority. To add a controller, start it with an
     /// empty directory and `peers`.
     Remove {
-        /// Node ID of the controller. It does not have to be running.
-        node: u64,
+        /// ID, name or address of the controller. It does not have to be running.
+        node: String,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -54,8 +54,8 @@ pub enum NodeCommand {
         "node drain 101 --undo",
     ]))]
     Drain {
-        /// ID of a safekeeper or pageserver. It does not have to be running.
-        node: u64,
+        /// ID, name or address of a safekeeper or pageserver. It does not have to be running.
+        node: String,
         /// End a drain or a decommissioning, so that the node is used again.
         #[arg(long)]
         undo: bool,
@@ -71,8 +71,8 @@ pub enum NodeCommand {
         "node decommission 3 --lost",
     ]))]
     Decommission {
-        /// ID of a safekeeper or pageserver. It does not have to be running.
-        node: u64,
+        /// ID, name or address of a safekeeper or pageserver. It does not have to be running.
+        node: String,
         /// Declare it permanently lost: do not wait for it, and never accept a safekeeper with its ID again.
         #[arg(long)]
         lost: bool,
@@ -103,12 +103,12 @@ pub struct RecoverArgs {
     /// Show what would be recovered, and change nothing. Needs no running controller.
     #[arg(long)]
     pub dry_run: bool,
-    /// ID of the cluster, if the store holds several.
-    #[arg(long, value_name = "ID")]
+    /// ID of the cluster, or the name of one of its tenants, if the store holds several.
+    #[arg(long, value_name = "ID|TENANT")]
     pub cluster: Option<String>,
-    /// IDs of safekeepers that are permanently lost and have not been started again, separated by commas.
+    /// IDs or names of safekeepers that are permanently lost and have not been started again, separated by commas.
     #[arg(long, value_delimiter = ',', value_name = "NODES")]
-    pub lost: Vec<u64>,
+    pub lost: Vec<String>,
     /// Leave out a tenant that cannot be recovered; repeatable. Its objects are not touched.
     #[arg(long, value_name = "TENANT")]
     pub without: Vec<String>,

@@ -31,7 +31,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ),
     (
         "Diagnostics and recovery",
-        &["scrub", "wal", "verify-wal", "explain", "bench", "draw"],
+        &["doctor", "scrub", "wal", "verify-wal", "explain", "bench", "draw"],
     ),
 ];
 

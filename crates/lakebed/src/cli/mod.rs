@@ -6,6 +6,7 @@ mod cluster;
 mod common;
 mod compute;
 mod config;
+mod doctor;
 mod endpoint;
 mod explain;
 mod help;
@@ -30,6 +31,7 @@ pub use self::cluster::*;
 pub use self::common::*;
 pub use self::compute::*;
 pub use self::config::*;
+pub use self::doctor::*;
 pub use self::endpoint::*;
 pub use self::explain::*;
 pub use self::help::{command, examples, print_completions, write_man_pages};
@@ -155,6 +157,16 @@ pub enum Command {
         "status --connect lakebed://controller:7000/acme --json",
     ]))]
     Status(ClientArgs),
+    /// Check a deployment, and say what to fix.
+    ///
+    /// Checks the nodes, the object store, clocks, disks, shared memory, versions, certificates, the spread over zones and the
+    /// age of backups. It needs to reach only a controller. The exit status is 1 if a check fails, otherwise 3 if one
+    /// could not be completed, and otherwise 0.
+    #[command(after_help = examples(&[
+        "doctor",
+        "doctor --connect lakebed://controller:7000 --store s3://lakebed/production --strict --json",
+    ]))]
+    Doctor(DoctorArgs),
     /// Make a CA, and TLS certificates for nodes and administrators.
     ///
     /// A later run uses the same CA, and replaces the certificates that it names.
@@ -173,6 +185,7 @@ pub enum Command {
     Explain(ExplainArgs),
     /// Render a layer map or benchmark results as SVG.
     #[command(after_help = examples(&[
+        "draw layers --branch acme/main --shard 0",
         "draw layers layers.json",
     ]))]
     Draw(DrawArgs),

@@ -51,9 +51,9 @@ pub enum SafekeeperCommand {
     Change {
         #[command(flatten)]
         of: SafekeepersOf,
-        /// Node IDs of the complete new set, separated by commas.
+        /// IDs, names or addresses of the complete new set, separated by commas.
         #[arg(long, value_delimiter = ',', required = true, value_name = "NODES")]
-        to: Vec<u64>,
+        to: Vec<String>,
         /// Promote a learner to voter once it is within this distance of the commit LSN.
         #[arg(long, default_value = "1MiB", value_name = "SIZE")]
         within: Bytes,
@@ -97,8 +97,8 @@ pub enum SafekeeperCommand {
         "safekeeper decommission 3 --lost",
     ]))]
     Decommission {
-        /// Node ID of the safekeeper. It does not have to be running.
-        node: u64,
+        /// ID, name or address of the safekeeper. It does not have to be running.
+        node: String,
         /// Allow new branches on the safekeeper again. Moved branches are not moved back.
         #[arg(long)]
         undo: bool,

@@ -57,7 +57,8 @@ pub enum TokenCommand {
     },
     /// Revoke a token. Connections that use it end within seconds.
     Revoke {
-        /// Its ID, as `lakebed token list` shows it.
+        /// Its ID, or its name if no other valid token has that. `lakebed token list` shows both.
+        #[arg(value_name = "ID|NAME")]
         id: String,
         #[command(flatten)]
         client: ClientArgs,

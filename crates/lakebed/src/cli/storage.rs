@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use lakebed_input as input;
-use lakebed_types::{Lsn, TenantId, TimelineId};
+use lakebed_types::Lsn;
 
 use super::examples;
 
@@ -12,9 +12,9 @@ use super::examples;
 pub struct ScrubArgs {
     /// Object storage URL, such as `file:///directory` or `s3://bucket/prefix?region=REGION`.
     pub store: String,
-    /// Check only the tenant with this ID.
-    #[arg(long, value_name = "ID")]
-    pub tenant: Option<TenantId>,
+    /// Check only the tenant with this name or ID.
+    #[arg(long)]
+    pub tenant: Option<String>,
     /// Read and verify all layer and WAL data, not only sizes, manifests and WAL footers.
     #[arg(long)]
     pub deep: bool,
@@ -36,7 +36,7 @@ pub struct WalArgs {
 pub enum WalCommand {
     /// Rebuild a timeline's WAL from object storage.
     #[command(after_help = examples(&[
-        "wal restore --from s3://bucket/prefix --tenant $TENANT_ID --timeline $TIMELINE_ID --to wal",
+        "wal restore --from s3://bucket/prefix --tenant acme --branch main --to wal",
     ]))]
     Restore(WalRestoreArgs),
 }
@@ -46,12 +46,12 @@ pub struct WalRestoreArgs {
     /// Object storage URL, as in the safekeepers' configuration.
     #[arg(long, value_name = "URL")]
     pub from: String,
-    /// Tenant ID, as shown by `lakebed tenant list`.
-    #[arg(long, value_name = "ID")]
-    pub tenant: TenantId,
-    /// Timeline ID, as shown by `lakebed branch list --json`.
-    #[arg(long, value_name = "ID")]
-    pub timeline: TimelineId,
+    /// Name or ID of the tenant. Names are read from the controllers' backup in the store.
+    #[arg(long)]
+    pub tenant: String,
+    /// Name of the branch, or ID of its timeline. `--branch` is an alias.
+    #[arg(long, alias = "branch", value_name = "BRANCH")]
+    pub timeline: String,
     /// New directory for the WAL segments and control file; with --safekeeper, that node's data directory.
     #[arg(long, value_name = "DIR")]
     pub to: PathBuf,
@@ -62,8 +62,8 @@ pub struct WalRestoreArgs {
     pub until: Option<Lsn>,
     /// Rebuild the timeline for this safekeeper after a disk loss. Stop all of the timeline's safekeepers
     /// first.
-    #[arg(long, value_name = "NODE_ID")]
-    pub safekeeper: Option<u64>,
+    #[arg(long, value_name = "NODE")]
+    pub safekeeper: Option<String>,
     /// Also roll back layers that are newer than the restored WAL.
     ///
     /// Stop the tenant's pageservers first, and restart them with empty data directories.

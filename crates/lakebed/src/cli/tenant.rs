@@ -155,8 +155,8 @@ pub enum TenantCommand {
         name: String,
         /// Shard number, starting at 0.
         shard: u32,
-        /// Node ID of the pageserver, as shown by `lakebed status`.
-        node: u64,
+        /// ID, name or address of the pageserver.
+        node: String,
         #[command(flatten)]
         client: ClientArgs,
     },

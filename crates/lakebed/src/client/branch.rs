@@ -1,6 +1,6 @@
 //! `lakebed branch …`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use indicatif::HumanBytes;
@@ -15,11 +15,10 @@ use super::tenant::window_text;
 use super::{Tier, deletion, endpoint, in_time, table, tier, tier_of, told};
 use crate::cli::BranchCommand;
 use crate::connection::Connection;
+use crate::progress::Progress;
 
 /// The pause between two looks at something that takes longer.
 const LOOK: Duration = Duration::from_millis(200);
-/// So often it is said how far that is.
-const SAY_EVERY: Duration = Duration::from_secs(5);
 
 /// Runs one of them.
 pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
@@ -183,17 +182,14 @@ async fn detach(tier: &mut Tier, name: String, wait: bool) -> anyhow::Result<v1:
         );
         return Ok(begun);
     }
-    let (mut said, mut say) = (String::new(), Instant::now() + SAY_EVERY);
+    let progress = Progress::begin(format!("detaching branch {name}"));
     loop {
         tokio::time::sleep(LOOK).await;
         let now = match look(tier, &begun).await {
             Ok(now) => now,
             // A controller that starts again goes on where it was.
             Err(error) => {
-                if Instant::now() >= say {
-                    (said, say) = (format!("{error:#}"), Instant::now() + SAY_EVERY);
-                    eprintln!("{said}");
-                }
+                progress.set(format!("{error:#}"));
                 continue;
             }
         };
@@ -201,13 +197,11 @@ async fn detach(tier: &mut Tier, name: String, wait: bool) -> anyhow::Result<v1:
             bail!("branch {name} was deleted while it was being detached");
         };
         if !branch.detaching {
+            drop(progress);
             eprintln!("branch {} is detached from {}", branch.name, begun.parent_name);
             return Ok(branch);
         }
-        if Instant::now() >= say && !waiting_for.is_empty() && waiting_for != said {
-            eprintln!("{waiting_for}");
-            (said, say) = (waiting_for, Instant::now() + SAY_EVERY);
-        }
+        progress.set(waiting_for);
     }
 }
 

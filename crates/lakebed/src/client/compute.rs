@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use super::branch::position;
 use super::{controller, in_time, table, told, with_slash_hint};
 use crate::cli::{ClientArgs, ComputeCommand};
+use crate::progress::Progress;
 
 async fn supervisor(args: &ClientArgs) -> anyhow::Result<SupervisorClient<Channel>> {
     if args.connect.is_some() && args.dir.is_none() {
@@ -65,11 +66,13 @@ pub async fn run(command: ComputeCommand, as_json: bool) -> anyhow::Result<()> {
                 pg_bin: pg_bin.display().to_string(),
                 read_only,
             };
+            let progress = Progress::begin("starting Postgres");
             let started = supervisor(&client)
                 .await?
                 .start_compute(request)
                 .await
                 .map_err(told)?;
+            drop(progress);
             let info = started.into_inner();
             print_notices(&info);
             match as_json {
@@ -79,11 +82,13 @@ pub async fn run(command: ComputeCommand, as_json: bool) -> anyhow::Result<()> {
         }
         ComputeCommand::Stop { branch, client } => {
             let request = v1::StopComputeRequest { branch };
+            let progress = Progress::begin("stopping Postgres");
             let stopped = supervisor(&client)
                 .await?
                 .stop_compute(request)
                 .await
                 .map_err(told)?;
+            drop(progress);
             let info = stopped.into_inner();
             // Not an error: scripts stop a compute after deleting its branch.
             if info.port == 0

@@ -15,6 +15,7 @@ use similar::{Algorithm, TextDiff};
 use super::{endpoint, tier_of, told};
 use crate::cli::{ClientArgs, DiffArgs};
 use crate::exit_code::{Differs, NotCompared};
+use crate::progress::Progress;
 use programs::Programs;
 
 /// After this long, the diff of a database is completed with larger hunks than necessary.
@@ -83,10 +84,12 @@ async fn compare(args: DiffArgs, as_json: bool) -> anyhow::Result<bool> {
     // One pg_dump for both sides, because versions format the same schema differently.
     let version = version(&branch)?.max(version(&resolve(&args.client, &other).await?)?);
     let programs = Programs::find(version, args.pg_bin).await?;
+    let progress = Progress::begin("connecting to both branches");
     let (old, new) = tokio::try_join!(
         Side::open(&args.client, other, &programs),
         Side::open(&args.client, args.branch, &programs),
     )?;
+    drop(progress);
     let mut databases = &old.databases | &new.databases;
     if let Some(missing) = args.databases.iter().find(|name| !databases.contains(*name)) {
         bail!(
@@ -98,8 +101,10 @@ async fn compare(args: DiffArgs, as_json: bool) -> anyhow::Result<bool> {
     databases.retain(|name| args.databases.is_empty() || args.databases.contains(name));
     let mut differs = false;
     for database in &databases {
+        let progress = Progress::begin(format!("dumping the schemas of database {database:?}"));
         let (before, after) =
             tokio::try_join!(old.schema(database, &programs), new.schema(database, &programs))?;
+        drop(progress);
         let status = match (&before, &after) {
             (None, _) => "added",
             (_, None) => "removed",

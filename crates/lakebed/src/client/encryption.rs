@@ -1,7 +1,7 @@
 //! `lakebed key …`, `lakebed tenant encrypt` and `lakebed tenant rotate-key`.
 
 use std::io::ErrorKind;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lakebed_control_client::controller::Client;
@@ -14,10 +14,9 @@ use tonic::Code;
 
 use super::{controller, table, told};
 use crate::cli::{ClientArgs, KeyCommand};
+use crate::progress::Progress;
 
 const POLL: Duration = Duration::from_millis(200);
-/// The shortest time between two lines of progress.
-const PROGRESS: Duration = Duration::from_secs(2);
 
 /// Runs `lakebed key …`.
 pub async fn run(command: KeyCommand, as_json: bool) -> anyhow::Result<()> {
@@ -97,13 +96,14 @@ async fn finish(
     as_json: bool,
 ) -> anyhow::Result<()> {
     let id = TenantId::from_slice(&tenant.tenant)?.to_string();
-    let (mut said, mut next_line) = (String::new(), Instant::now() + PROGRESS);
+    let progress = Progress::begin("waiting for the nodes");
     loop {
         let now = tenant
             .encryption
             .as_ref()
             .context("the tenant is not encrypted")?;
         if no_wait || now.phase() == EncryptionPhase::Encrypted {
+            drop(progress);
             show(&[tenant], as_json);
             return Ok(());
         }
@@ -120,10 +120,7 @@ async fn finish(
             }
             Err(status) => return Err(told(status)),
         }
-        if line != said && Instant::now() >= next_line {
-            eprintln!("{line}");
-            (said, next_line) = (line, Instant::now() + PROGRESS);
-        }
+        progress.set(line);
     }
 }
 

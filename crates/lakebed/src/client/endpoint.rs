@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use super::branch::position;
 use super::{Tier, addresses, controller, table, tier_of, told};
 use crate::cli::{ClientArgs, EndpointCommand, EndpointOptions, EndpointTarget, IdlePolicy, PsqlArgs};
+use crate::progress::Progress;
 
 const NO_GATEWAY: &str =
     "no gateway is running, so there is no connection string; start one with `lakebed gateway`";
@@ -31,6 +32,7 @@ const MAX_PASSWORD_BYTES: u64 = 1024;
 pub async fn run(command: EndpointCommand, as_json: bool) -> anyhow::Result<()> {
     let act = async |target: EndpointTarget, action| {
         let request = endpoints::control(&target.name, action);
+        let _progress = Progress::begin(format!("waiting for endpoint {}", target.name));
         let done = controller(&target.client)
             .await?
             .1

@@ -1,23 +1,20 @@
 //! `lakebed tenant create --from`: imports a stopped cluster, with progress and a list of changes on standard error.
 
 use std::convert::Infallible;
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use indicatif::{HumanBytes, ProgressBar};
+use indicatif::HumanBytes;
 use lakebed_agent::tenant::PATIENCE;
 use lakebed_control_client::bootstrap::{
     Bootstrapped, DataDirectory, ImportNote, NewTenant, create_tenant_with_key,
 };
 
+use crate::progress::{Progress, share};
 use crate::roles::shutdown_on_signals;
 
-/// Interval between progress updates on a terminal.
-const REDRAW: Duration = Duration::from_millis(100);
-/// Interval between progress lines elsewhere.
-const LOG_LINE: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(100);
 
 /// Flags shared by `tenant create --from` and `wal-client`.
 #[derive(Debug, Args)]
@@ -69,24 +66,13 @@ pub async fn create(
 }
 
 async fn show_progress(source: &DataDirectory) -> Infallible {
-    let spinner = std::io::stderr().is_terminal().then(ProgressBar::new_spinner);
+    eprintln!("importing: {} in all", HumanBytes(source.progress().1));
+    let progress = Progress::begin("importing");
     loop {
-        let line = match source.progress() {
-            (sent, total) if sent < total => format!(
-                "importing: {} of {} ({}%)",
-                HumanBytes(sent),
-                HumanBytes(total),
-                sent * 100 / total
-            ),
+        progress.set(match source.progress() {
+            (sent, total) if sent < total => format!("importing: {}", share(sent, total)),
             _ => "importing: waiting for the pageservers to store the data".to_owned(),
-        };
-        match &spinner {
-            Some(spinner) => {
-                spinner.set_message(line);
-                spinner.tick();
-            }
-            None => eprintln!("{line}"),
-        }
-        tokio::time::sleep(if spinner.is_some() { REDRAW } else { LOG_LINE }).await;
+        });
+        tokio::time::sleep(POLL).await;
     }
 }

@@ -31,6 +31,7 @@ use tonic::{Code, Status};
 
 use crate::cli::ClientArgs;
 use crate::connection::Connection;
+use crate::progress::Progress;
 
 const SLOW: Duration = Duration::from_secs(10);
 const BRANCH_TIMEOUT: Duration = Duration::from_secs(90);
@@ -132,9 +133,10 @@ pub fn with_slash_hint(status: Status, branch: &str) -> anyhow::Error {
 
 /// Waits for a request that creates a branch.
 pub async fn in_time<T>(request: impl Future<Output = T>) -> anyhow::Result<T> {
+    let progress = Progress::begin("waiting for the branch");
     let explain = async {
         tokio::time::sleep(SLOW).await;
-        eprintln!("still waiting; `lakebed status` shows for what");
+        progress.set("still waiting; `lakebed status` shows for what");
         tokio::time::sleep(BRANCH_TIMEOUT - SLOW).await;
     };
     tokio::select! {

@@ -10,8 +10,11 @@ use serde_json::json;
 use super::status::{self, node_json};
 use super::{controller, table, told};
 use crate::cli::{ClientArgs, NodeCommand};
+use crate::names;
+use crate::progress::Progress;
 
 const POLL: Duration = Duration::from_millis(500);
+const STORAGE_ROLES: &[&str] = &["safekeeper", "pageserver"];
 
 /// Runs one of them.
 pub async fn run(command: NodeCommand, as_json: bool) -> anyhow::Result<()> {
@@ -34,6 +37,7 @@ pub async fn run(command: NodeCommand, as_json: bool) -> anyhow::Result<()> {
             wait,
             client,
         } => {
+            let node = names::node(&client, STORAGE_ROLES, node).await?;
             let (_, mut grpc) = controller(&client).await?;
             let begun = grpc
                 .drain_node(v1::DrainNodeRequest {
@@ -55,6 +59,7 @@ pub async fn run(command: NodeCommand, as_json: bool) -> anyhow::Result<()> {
             wait,
             client,
         } => {
+            let node = names::node(&client, STORAGE_ROLES, node).await?;
             let (_, mut grpc) = controller(&client).await?;
             let begun = grpc
                 .decommission_node(v1::DecommissionNodeRequest { node_id: node, lost })
@@ -81,7 +86,8 @@ pub async fn run(command: NodeCommand, as_json: bool) -> anyhow::Result<()> {
 }
 
 /// Removes a controller from its group.
-pub async fn remove_controller(client: &ClientArgs, node_id: u64, as_json: bool) -> anyhow::Result<()> {
+pub async fn remove_controller(client: &ClientArgs, node: String, as_json: bool) -> anyhow::Result<()> {
+    let node_id = names::node(client, &["controller"], node).await?;
     let (_, mut client) = controller(client).await?;
     let was_member = status::get(&mut client)
         .await?
@@ -120,7 +126,7 @@ async fn poll(
     seconds: u64,
     mut look: impl AsyncFnMut(Client) -> anyhow::Result<Option<String>>,
 ) -> anyhow::Result<()> {
-    let (began, mut said) = (Instant::now(), String::new());
+    let (began, progress) = (Instant::now(), Progress::begin("waiting for the controllers"));
     loop {
         let waiting = match async { look(controller(args).await?.1).await }.await {
             Ok(None) => return Ok(()),
@@ -130,10 +136,7 @@ async fn poll(
         if began.elapsed().as_secs() >= seconds {
             bail!("{waiting}; the work continues in the background");
         }
-        if waiting != said {
-            eprintln!("{waiting}");
-            said = waiting;
-        }
+        progress.set(waiting);
         tokio::time::sleep(POLL).await;
     }
 }

@@ -16,6 +16,8 @@ use tonic::transport::Channel;
 
 use super::{addresses, controller, table, told};
 use crate::cli::{ClientArgs, SafekeeperCommand, SafekeepersOf};
+use crate::names;
+use crate::progress::Progress;
 
 /// Pause between two looks at a change.
 const LOOK: Duration = Duration::from_millis(200);
@@ -42,7 +44,7 @@ pub async fn run(command: SafekeeperCommand, as_json: bool) -> anyhow::Result<()
             let request = v1::ChangeSafekeepersRequest {
                 tenant: of.tenant.clone(),
                 branch: of.branch.clone(),
-                safekeepers: to,
+                safekeepers: names::nodes(&of.client, &["safekeeper"], &to).await?,
                 replace: 0,
                 within_bytes: within.0,
                 deadline_seconds: deadline,
@@ -56,7 +58,10 @@ pub async fn run(command: SafekeeperCommand, as_json: bool) -> anyhow::Result<()
             lost,
             wait,
             client,
-        } => return decommission(&client, node, undo, lost, wait, as_json).await,
+        } => {
+            let node = names::node(&client, &["safekeeper"], node).await?;
+            return decommission(&client, node, undo, lost, wait, as_json).await;
+        }
         SafekeeperCommand::Finish { of, wait, fence } => finish(&of, wait, fence).await?,
         SafekeeperCommand::Abort { of, wait } => {
             let (_, mut client) = controller(&of.client).await?;
@@ -265,13 +270,8 @@ async fn wait_until_finished(
     wait: u64,
 ) -> anyhow::Result<bool> {
     let deadline = Instant::now() + Duration::from_secs(wait);
-    let mut said = String::new();
+    let progress = Progress::begin("changing safekeepers");
     while !is_finished(info) {
-        let now = unfinished(info);
-        if now != said {
-            eprintln!("{now}");
-            said = now;
-        }
         if Instant::now() >= deadline {
             return Ok(false);
         }
@@ -279,9 +279,12 @@ async fn wait_until_finished(
         tokio::time::sleep(LOOK).await;
         let (tenant, branch) = (info.tenant_name.clone(), info.name.clone());
         match look(client, &tenant, &branch).await {
-            Ok(now) => *info = now,
+            Ok(now) => {
+                *info = now;
+                progress.set(unfinished(info));
+            }
             // A controller that starts again goes on where it was.
-            Err(error) => eprintln!("{error:#}"),
+            Err(error) => progress.set(format!("{error:#}")),
         }
         if joined && info.timed_out.is_some() {
             return Ok(false);

@@ -1,6 +1,6 @@
 //! `lakebed tenant …`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lakebed_control_client::bootstrap::{DataDirectory, ImportNote, NewTenant, Retention};
@@ -15,11 +15,11 @@ use tonic::transport::Channel;
 
 use super::{controller, deletion, encryption, import, table, told};
 use crate::cli::{ProgramArgs, TenantCommand};
+use crate::names;
+use crate::progress::{Progress, during};
 
 /// Pause between two looks at something that goes on.
 const LOOK: Duration = Duration::from_millis(200);
-/// What it waits for is said so often.
-const SAY_EVERY: Duration = Duration::from_secs(5);
 
 /// Runs one of them.
 pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
@@ -55,6 +55,7 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
             let (made, changes) = match from {
                 Some(from) => import::run(&address, &tenant, key, &from, &import).await?,
                 None => {
+                    let progress = Progress::begin("running initdb");
                     let home = std::env::temp_dir().join(format!("lakebed-initdb-{}", std::process::id()));
                     let initial = Initial::make(
                         &pg_bin.unwrap_or_else(lakebed_pghost::installed::default),
@@ -62,6 +63,7 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
                         owner_of(&run_as)?,
                     )?;
                     let source = DataDirectory::open(&initial.data(), None)?;
+                    progress.set(format!("creating tenant {}", tenant.name));
                     (import::create(&address, &tenant, key, &source).await?, Vec::new())
                 }
             };
@@ -159,13 +161,15 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
             node,
             client,
         } => {
-            let (_, mut client) = controller(&client).await?;
             let request = v1::MoveShardRequest {
                 tenant: name,
                 shard,
-                node_id: node,
+                node_id: names::node(&client, &["pageserver"], node).await?,
             };
-            let moved = client.move_shard(request).await.map_err(told)?;
+            let (_, mut client) = controller(&client).await?;
+            let moved = during("moving the shard", client.move_shard(request))
+                .await
+                .map_err(told)?;
             show(&[moved.into_inner()], as_json);
         }
         TenantCommand::List { deleted, client } => {
@@ -232,7 +236,7 @@ async fn split(
         );
         return Ok(begun);
     }
-    let (mut said, mut say) = (String::new(), Instant::now() + SAY_EVERY);
+    let progress = Progress::begin(format!("splitting tenant {name}"));
     loop {
         tokio::time::sleep(LOOK).await;
         let now = match look(client, &id).await {
@@ -240,6 +244,7 @@ async fn split(
                 if now.shards.len() as u64 != u64::from(shards) {
                     bail!("the split of tenant {name} was aborted");
                 }
+                drop(progress);
                 eprintln!("tenant {name} has {shards} shards");
                 return Ok(now);
             }
@@ -247,10 +252,7 @@ async fn split(
             // A controller that starts again goes on where it was.
             Err(error) => format!("{error:#}"),
         };
-        if Instant::now() >= say && !now.is_empty() && now != said {
-            eprintln!("{now}");
-            (said, say) = (now, Instant::now() + SAY_EVERY);
-        }
+        progress.set(now);
     }
 }
 

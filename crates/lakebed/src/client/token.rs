@@ -63,9 +63,16 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
             list(&tokens, as_json);
         }
         TokenCommand::Revoke { id, client } => {
-            let info = controller(&client)
-                .await?
-                .1
+            let (_, mut client) = controller(&client).await?;
+            let listed = client.list_tokens(v1::ListTokensRequest {}).await;
+            // The revocation reports, and records, whatever keeps this caller from listing.
+            let id = find(
+                &listed
+                    .map(|listed| listed.into_inner().tokens)
+                    .unwrap_or_default(),
+                id,
+            )?;
+            let info = client
                 .revoke_token(v1::RevokeTokenRequest { id })
                 .await
                 .map_err(told)?
@@ -92,6 +99,28 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// The ID of the token with this name. Anything else is passed on as an ID, and never printed: it may be a token itself.
+fn find(tokens: &[v1::TokenInfo], given: String) -> anyhow::Result<String> {
+    if tokens.iter().any(|token| token.id == given) {
+        return Ok(given);
+    }
+    let (revoked, valid): (Vec<_>, Vec<_>) = tokens
+        .iter()
+        .filter(|token| token.name == given)
+        .partition(|token| token.revoked);
+    if valid.len() > 1 {
+        let ids: Vec<&str> = valid.iter().map(|token| token.id.as_str()).collect();
+        anyhow::bail!(
+            "several tokens are named {given}; give one of the IDs {}",
+            ids.join(", ")
+        );
+    }
+    Ok(valid
+        .first()
+        .or(revoked.first())
+        .map_or(given, |token| token.id.clone()))
 }
 
 fn scope_text(info: &v1::TokenInfo) -> &str {

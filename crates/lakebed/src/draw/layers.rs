@@ -3,12 +3,11 @@
 //! Pages are not to scale: the ends of layers follow each other at equal distances, since a relation's pages have nothing to
 //! do with the next one's.
 
-use anyhow::{Context, bail};
-use lakebed_layer::{LayerDesc, LayerKind, LayerMap};
+use anyhow::Context;
+use lakebed_layer::{LayerDesc, LayerKind};
 use lakebed_types::{Lsn, PageKey};
-use serde::Deserialize;
 
-use super::LayersArgs;
+use super::layer_source::Layers;
 use super::svg::{Anchor, Area, Svg};
 
 const WIDTH: f64 = 960.0;
@@ -18,45 +17,6 @@ const TOP: f64 = 40.0;
 const BOTTOM: f64 = 50.0;
 const RIGHT: f64 = 20.0;
 
-#[derive(Debug, Deserialize)]
-struct Told {
-    timelines: Vec<OneTimeline>,
-}
-
-#[derive(Debug, Deserialize)]
-struct OneTimeline {
-    timeline: String,
-    shard: String,
-    map: LayerMap,
-}
-
-/// The picture of what `/v1/layers` says.
-///
-/// # Errors
-/// It is not that, or the timeline is not there or not the only one.
-pub fn draw(json: &str, args: &LayersArgs) -> anyhow::Result<String> {
-    let told: Told = serde_json::from_str(json).context("the input is not a /v1/layers response")?;
-    let timeline = args.timeline.map(|id| id.to_string());
-    let wanted = |one: &&OneTimeline| {
-        timeline.as_ref().is_none_or(|id| *id == one.timeline)
-            && args.shard.as_ref().is_none_or(|shard| *shard == one.shard)
-    };
-    let found: Vec<_> = told.timelines.iter().filter(wanted).collect();
-    match found[..] {
-        [one] => picture(one),
-        [] => bail!("the input has no matching timeline"),
-        _ => {
-            let names = found
-                .iter()
-                .map(|one| format!("--timeline {} --shard {}", one.timeline, one.shard));
-            bail!(
-                "several timelines match; select one with --timeline and --shard:\n{}",
-                names.collect::<Vec<_>>().join("\n")
-            )
-        }
-    }
-}
-
 /// From pages and LSNs to places.
 struct Scale {
     ends: Vec<PageKey>,
@@ -64,13 +24,13 @@ struct Scale {
 }
 
 impl Scale {
-    fn of(map: &LayerMap) -> anyhow::Result<Scale> {
-        let spans = map.layers().filter_map(|desc| desc.pages_span);
+    fn of(layers: &[LayerDesc]) -> anyhow::Result<Scale> {
+        let spans = layers.iter().filter_map(|desc| desc.pages_span);
         let mut ends: Vec<PageKey> = spans.flat_map(|(low, high)| [low, high]).collect();
         ends.sort_unstable();
         ends.dedup();
-        let first = map.layers().map(|desc| desc.first).min();
-        let last = map.layers().map(|desc| desc.last).max();
+        let first = layers.iter().map(|desc| desc.first).min();
+        let last = layers.iter().map(|desc| desc.last).max();
         let lsns = first.zip(last).context("the timeline has no layers")?;
         Ok(Scale { ends, lsns })
     }
@@ -100,11 +60,11 @@ impl Scale {
     }
 }
 
-fn picture(one: &OneTimeline) -> anyhow::Result<String> {
-    let scale = Scale::of(&one.map)?;
+/// The SVG; an error if there are no layers.
+pub fn picture(one: &Layers) -> anyhow::Result<String> {
+    let scale = Scale::of(&one.layers)?;
     let mut svg = Svg::new(WIDTH, HEIGHT);
-    let heading = format!("timeline {}, shard {}", one.timeline, one.shard);
-    svg.text((LEFT, 20.0), Anchor::Start, &heading);
+    svg.text((LEFT, 20.0), Anchor::Start, &one.title);
     let (first, last) = scale.lsns;
     let middle = Lsn(first.0 + (last.0 - first.0) / 2);
     for lsn in [first, middle, last] {
@@ -118,7 +78,7 @@ fn picture(one: &OneTimeline) -> anyhow::Result<String> {
         (LayerKind::Level0, "level0"),
     ] {
         let (mut layers, mut bytes) = (0, 0);
-        for desc in one.map.layers().filter(|desc| desc.kind == kind) {
+        for desc in one.layers.iter().filter(|desc| desc.kind == kind) {
             let Some(area) = scale.area(desc) else { continue };
             (layers, bytes) = (layers + 1, bytes + desc.bytes);
             svg.area(area, class, &says(desc));
@@ -155,10 +115,11 @@ fn says(desc: &LayerDesc) -> String {
 
 #[cfg(test)]
 mod tests {
-    use lakebed_layer::{Edit, LayerId};
+    use lakebed_layer::{Edit, LayerId, LayerMap};
     use lakebed_types::{ForkNumber, Generation, RelTag, TimelineId};
 
     use super::*;
+    use crate::draw::layer_source::select;
 
     fn key(block: u32) -> PageKey {
         let rel = RelTag {
@@ -196,12 +157,7 @@ mod tests {
 
     #[test]
     fn each_layer_is_an_area_that_says_which_it_is() {
-        let args = LayersArgs {
-            file: None,
-            timeline: Some(TimelineId([2; 16])),
-            shard: None,
-        };
-        let svg = draw(&json(), &args).unwrap();
+        let svg = picture(&select(&json(), Some(TimelineId([2; 16])), None).unwrap()).unwrap();
         let areas: Vec<_> = svg.lines().filter(|line| line.contains("pages, ")).collect();
         assert_eq!(areas.len(), 2, "{svg}");
         // The later one is above the earlier one and to the right.
@@ -223,18 +179,12 @@ mod tests {
 
     #[test]
     fn one_of_several_has_to_be_chosen() {
-        let mut args = LayersArgs {
-            file: None,
-            timeline: None,
-            shard: Some("0/1".to_owned()),
-        };
-        let error = draw(&json(), &args).unwrap_err().to_string();
+        let error = select(&json(), None, Some("0/1")).unwrap_err().to_string();
         assert!(
             error.contains(&format!("--timeline {}", TimelineId([1; 16]))),
             "{error}"
         );
-        args.shard = Some("1/2".to_owned());
-        assert!(draw(&json(), &args).is_err());
-        assert!(draw("{}", &args).is_err());
+        assert!(select(&json(), None, Some("1/2")).is_err());
+        assert!(select("{}", None, None).is_err());
     }
 }

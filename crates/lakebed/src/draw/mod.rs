@@ -2,6 +2,7 @@
 
 mod chains;
 mod chart;
+mod layer_source;
 mod layers;
 mod sql;
 mod svg;
@@ -12,7 +13,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use lakebed_types::TimelineId;
+
+use crate::cli::ClientArgs;
 
 /// What is drawn.
 #[derive(Debug, Args)]
@@ -23,7 +25,7 @@ pub struct DrawArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum DrawCommand {
-    /// Draw a timeline's layers by key and LSN, from a pageserver's /v1/layers response.
+    /// Draw a branch's layers by key and LSN, from a running tier or a pageserver's /v1/layers response.
     Layers(LayersArgs),
     /// Draw the number of records replayed per page, from `lakebed bench getpage --json`.
     Chains(ResultsArgs),
@@ -35,14 +37,19 @@ pub enum DrawCommand {
 
 #[derive(Debug, Args)]
 pub struct LayersArgs {
-    /// JSON file. Default: standard input.
+    /// File with a /v1/layers response. Default: standard input, or the running tier if --branch is given.
     pub file: Option<PathBuf>,
-    /// Timeline ID; required if the input has several timelines.
+    /// The branch, as BRANCH or TENANT/BRANCH.
+    #[arg(long, conflicts_with = "timeline")]
+    pub branch: Option<String>,
+    /// Timeline ID or branch to select, if the input has several.
     #[arg(long)]
-    pub timeline: Option<TimelineId>,
-    /// Shard, as named in the input; required if the input has several shards.
+    pub timeline: Option<String>,
+    /// Shard, such as `0` or `0of4`; required if there are several.
     #[arg(long)]
     pub shard: Option<String>,
+    #[command(flatten)]
+    pub client: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -55,9 +62,9 @@ pub struct ResultsArgs {
 ///
 /// # Errors
 /// The input cannot be read, or does not have what is drawn.
-pub fn run(command: &DrawCommand) -> anyhow::Result<()> {
+pub async fn run(command: &DrawCommand) -> anyhow::Result<()> {
     let svg = match command {
-        DrawCommand::Layers(args) => layers::draw(&text(args.file.as_deref())?, args)?,
+        DrawCommand::Layers(args) => layers::picture(&layer_source::load(args).await?)?,
         DrawCommand::Chains(args) => chains::draw(&results(args)?)?,
         DrawCommand::Images(args) => sweep::draw(&results(args)?)?,
         DrawCommand::Sql(args) => sql::draw(&results(args)?)?,

@@ -2,6 +2,7 @@
 
 mod cli;
 mod configuration;
+mod metrics;
 
 use std::fs;
 use std::path::Path;
@@ -47,6 +48,11 @@ fn the_command_line_reference_is_current() {
 #[test]
 fn the_configuration_reference_is_current() {
     check("configuration.md", &configuration::page());
+}
+
+#[test]
+fn the_metrics_reference_is_current() {
+    check("metrics.md", &metrics::page());
 }
 
 #[test]

@@ -4,8 +4,7 @@ use std::fs::File;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use lakebed_admin::axum::Router;
-use lakebed_admin::{Health, telemetry};
+use lakebed_admin::{AdminServer, Health, telemetry};
 use lakebed_agent::computes::Common;
 use lakebed_agent::config::AgentConfig;
 use lakebed_agent::endpoints::Agent;
@@ -87,7 +86,10 @@ pub async fn run(path: &Path) -> anyhow::Result<()> {
         move || status.status_json(),
     );
     let admin = config.admin_listen.unwrap_or_else(any_local_port);
-    let admin = serve_admin(admin, source, registry, Router::new(), serving.clone()).await?;
+    let server = AdminServer::new(source, registry)
+        .with_process(agent.process())
+        .with_routes(agent.metrics_routes());
+    let admin = serve_admin(admin, server, serving.clone()).await?;
     let mut served = tokio::spawn(agent.clone().serve(listener, false));
     say_ready(address, admin);
     let result = tokio::select! {

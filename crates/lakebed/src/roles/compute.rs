@@ -110,7 +110,11 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
     let (follower, placement, members) = Follower::new(named.clone(), &branch);
     let meant = branch.clone();
     let key = KeyWatch::new(&branch, &placement);
-    let (admin, if_unused) = (config.admin_listen, config.if_unused);
+    let (admin, if_unused, process) = (
+        config.admin_listen,
+        config.if_unused,
+        super::compute_process(&config),
+    );
     // What starting again cures, which takes the branch from nobody if that looks first.
     let cured = move |error: anyhow::Error| match if_unused {
         true if !error.is::<Unanswered>() => error.context(Unanswered),
@@ -134,14 +138,10 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
     let trouble = inspect.clone();
     let health = move || trouble.trouble().map_or(Health::Ok, Health::Unavailable);
     let serving = CancellationToken::new();
-    let admin = serve_admin(
-        admin,
-        (health, move || status.status_json()),
-        registry,
-        page_images::routes(inspect.page_images().clone()),
-        serving.clone(),
-    )
-    .await?;
+    let server = lakebed_admin::AdminServer::new((health, move || status.status_json()), registry)
+        .with_process(process)
+        .with_routes(page_images::routes(inspect.page_images().clone()));
+    let admin = serve_admin(admin, server, serving.clone()).await?;
     say_ready_with(address, admin, &inspect.notices());
     let renamed = {
         let shutdown = shutdown.clone();

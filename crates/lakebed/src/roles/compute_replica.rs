@@ -1,7 +1,7 @@
 //! `lakebed compute --replica`, `--at-lsn` and `--at-time`.
 
 use anyhow::{Context, anyhow, bail};
-use lakebed_admin::Health;
+use lakebed_admin::{AdminServer, Health};
 use lakebed_compute::control_plane::Named;
 use lakebed_compute::key_watch::{KeyRevoked, KeyWatch};
 use lakebed_compute::replica::{Position, Replica, Target};
@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use super::compute::unless_revoked;
-use super::{say_ready_with, serve_admin};
+use super::{compute_process, say_ready_with, serve_admin};
 
 /// Context of an error that a new start cures. A replica fences nothing, so a supervisor may always restart it.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +43,7 @@ pub async fn run(
     (named, target): (Named, Target),
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
-    let (admin, name) = (config.admin_listen, named.name.clone());
+    let (admin, name, process) = (config.admin_listen, named.name.clone(), compute_process(&config));
     let address = format!("{}:{}", config.pg_listen, config.pg_port);
     let key = async { anyhow::Ok(KeyWatch::of(&named.first_answer_as(true).await?.0)) };
     let Some(key) = shutdown.run_until_cancelled(key).await.transpose()? else {
@@ -67,7 +67,8 @@ pub async fn run(
     registry.register_collector(Box::new(status.clone()));
     let serving = CancellationToken::new();
     let source = (|| Health::Ok, move || status.json());
-    let admin = serve_admin(admin, source, registry, Default::default(), serving.clone()).await?;
+    let server = AdminServer::new(source, registry).with_process(process);
+    let admin = serve_admin(admin, server, serving.clone()).await?;
     say_ready_with(address, admin, &notices);
     let ended = replica.run(shutdown).await;
     serving.cancel();

@@ -6,13 +6,13 @@ use anyhow::Context;
 use lakebed_admin::{AdminServer, StatusSource, telemetry};
 use lakebed_auth::Role;
 use lakebed_controller::oidc::Oidc;
-use lakebed_controller::{Controller, ControllerConfig, Identity, http};
+use lakebed_controller::{Controller, ControllerConfig, Identity, http, monitoring};
 use lakebed_fs::permissions::make_private;
 use lakebed_transport::Security;
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 
-use super::{any_local_port, read_config, say_ready, serve_admin_with, shutdown_on_signals};
+use super::{any_local_port, node_process, read_config, say_ready, serve_admin, shutdown_on_signals};
 
 /// Runs until a signal.
 pub async fn run(config: &Path) -> anyhow::Result<()> {
@@ -43,7 +43,12 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
     let source =
         (move || health.health(), move || status.status_json()).with_readiness(move || ready.readiness());
     let server = AdminServer::new(source, registry).with_guarded_routes(http::routes(controller.clone()));
-    let admin = serve_admin_with(admin, server, shutdown.clone()).await?;
+    let sampled = controller.clone();
+    let server = server
+        .with_process(node_process(&config.data_dir))
+        .with_samples(move |samples| monitoring::sample(&sampled, samples))
+        .with_routes(monitoring::routes(controller.clone()));
+    let admin = serve_admin(admin, server, shutdown.clone()).await?;
     let (ready, listening) = oneshot::channel();
     let serving = tokio::spawn(controller.serve(shutdown, ready));
     if let Ok(address) = listening.await {

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use anyhow::ensure;
-use lakebed_admin::axum::Router;
-use lakebed_admin::{Health, StatusSource, telemetry};
+use lakebed_admin::vitals::Process;
+use lakebed_admin::{AdminServer, Health, StatusSource, telemetry};
 use lakebed_auth::Role;
 use lakebed_gateway::{Controllers, Gateway, GatewayConfig, Node};
 use prometheus_client::registry::Registry;
 
-use super::{read_config, say_ready, serve_admin, shutdown_on_signals};
+use super::{read_config, say_ready, serve_admin, shutdown_on_signals, this_process};
 use crate::cli::RoleArgs;
 use crate::connection::is_host_and_port;
 
@@ -32,13 +32,19 @@ pub async fn run(args: RoleArgs) -> anyhow::Result<()> {
         zone: node.zone()?,
         advertise: node.advertise,
     };
+    let process = Process {
+        postgres_certificate: config.tls_certificate.clone(),
+        has_heartbeats: true,
+        ..this_process()
+    };
     let (admin, mut registry) = (config.admin_listen, Registry::default());
     let gateway = Gateway::start(config, node, controllers, &mut registry, shutdown.clone()).await?;
     let (health, status) = (gateway.monitor(), gateway.monitor());
     // It stays ready without controllers: a load balancer must not drop every gateway during their outage.
     let source =
         (move || Health::from(health.problem()), move || status.status()).with_readiness(|| Health::Ok);
-    let admin = serve_admin(admin, source, registry, Router::new(), shutdown).await?;
+    let server = AdminServer::new(source, registry).with_process(process);
+    let admin = serve_admin(admin, server, shutdown).await?;
     say_ready(gateway.address(), admin);
     gateway.serve().await;
     Ok(())

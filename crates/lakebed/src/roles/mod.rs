@@ -20,13 +20,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use lakebed_admin::axum::Router;
+use lakebed_admin::AdminServer;
 pub use lakebed_admin::signals::shutdown_on_signals;
 use lakebed_admin::telemetry::LogFormat;
-use lakebed_admin::{AdminServer, StatusSource};
+use lakebed_admin::vitals::Process;
 use lakebed_control_client::registration::Report;
 use lakebed_transport::security::Mode;
-use prometheus_client::registry::Registry;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -151,24 +150,34 @@ pub fn stop_with_parent() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Serves the admin pages, and the role's own, in the background and returns their address.
-pub async fn serve_admin(
-    listen: SocketAddr,
-    source: impl StatusSource,
-    registry: Registry,
-    more: Router,
-    shutdown: CancellationToken,
-) -> anyhow::Result<SocketAddr> {
-    serve_admin_with(
-        listen,
-        AdminServer::new(source, registry).with_routes(more),
-        shutdown,
-    )
-    .await
+/// This process, with nothing to measure but what every role has.
+fn this_process() -> Process {
+    Process {
+        version: env!("LAKEBED_VERSION").to_owned(),
+        ..Process::default()
+    }
 }
 
-/// As [`serve_admin`], with a server that is set up already.
-pub async fn serve_admin_with(
+/// The process of a node with a data directory and heartbeats.
+fn node_process(data_dir: &Path) -> Process {
+    Process {
+        data_dir: Some(data_dir.to_owned()),
+        has_heartbeats: true,
+        ..this_process()
+    }
+}
+
+/// The process of a compute.
+fn compute_process(config: &lakebed_compute::ComputeConfig) -> Process {
+    Process {
+        data_dir: Some(config.dir.clone()),
+        runs_postgres: true,
+        ..this_process()
+    }
+}
+
+/// Serves the admin pages in the background and returns their address.
+pub async fn serve_admin(
     listen: SocketAddr,
     server: AdminServer,
     shutdown: CancellationToken,

@@ -1,12 +1,16 @@
 //! `lakebed pageserver`.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use lakebed_admin::axum::extract::Query;
 use lakebed_admin::axum::routing::get;
 use lakebed_admin::axum::{Json, Router};
-use lakebed_admin::{Health, StatusSource, telemetry};
+use lakebed_admin::metrics::{OTHER_TENANTS, Samples, largest_tenants};
+use lakebed_admin::vitals::{self, Process};
+use lakebed_admin::{AdminServer, Health, StatusSource, telemetry};
 use lakebed_auth::Role;
 use lakebed_blobstore::BlobStore;
 use lakebed_control_client::registration::{Registration, Report, fresh_incarnation, keep_reporting};
@@ -14,11 +18,12 @@ use lakebed_fs::permissions::make_private;
 use lakebed_keys::{NodeKeys, Providers};
 use lakebed_pageserver::config::PageserverConfig;
 use lakebed_pageserver::daemon::{HotQuery, Managers, Pageserver, hot_json, layers_json, status_json};
+use lakebed_pageserver::node::Node;
 use lakebed_proto::v1;
 use prometheus_client::registry::Registry;
 
 use super::keys::OfPageserver;
-use super::{read_config, say_ready, serve_admin, shutdown_on_signals};
+use super::{node_process, read_config, say_ready, serve_admin, shutdown_on_signals};
 use crate::cli::RoleArgs;
 
 /// Controllers hear of a start at once. Those that take longer are down, or just starting too.
@@ -76,20 +81,20 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
         });
         Health::from(stopped.or_else(&node_problem).or_else(|| keys.problem()))
     };
-    let admin = serve_admin(
-        admin,
-        (health, move || status_json(&status)).with_readiness(move || unready().into()),
-        registry,
-        Router::new()
-            .route("/v1/layers", get(async move || Json(layers_json(&layers))))
-            .route(
-                "/v1/pages/hot",
-                get(async move |Query(query): Query<HotQuery>| Json(hot_json(&hot, &query))),
-            )
-            .merge(super::compaction::routes(server.node())),
-        shutdown.clone(),
-    )
-    .await?;
+    let source = (health, move || status_json(&status)).with_readiness(move || unready().into());
+    let routes = Router::new()
+        .route("/v1/layers", get(async move || Json(layers_json(&layers))))
+        .route(
+            "/v1/pages/hot",
+            get(async move |Query(query): Query<HotQuery>| Json(hot_json(&hot, &query))),
+        )
+        .merge(super::compaction::routes(server.node()));
+    let sampled = server.node();
+    let pages = AdminServer::new(source, registry)
+        .with_process(process(server.node(), store_problem.clone()))
+        .with_samples(move |samples| sample(&sampled, samples))
+        .with_routes(routes);
+    let admin = serve_admin(admin, pages, shutdown.clone()).await?;
     let loaded = server.node();
     let report = move || {
         let (timelines, lag_bytes) = loaded.load();
@@ -97,6 +102,7 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
             problem: store_problem(),
             timelines,
             lag_bytes,
+            vitals: vitals::current(),
             ..constant.clone()
         }
     };
@@ -122,5 +128,43 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
             registered?;
             serving.await.context("serving")?
         }
+    }
+}
+
+fn process(node: Arc<Node>, failed_probe: impl Fn() -> Option<String> + Send + Sync + 'static) -> Process {
+    let process = node_process(&node.config.data_dir);
+    let details = move |vitals: &mut v1::Vitals| {
+        vitals.store = Some(v1::StoreHealth {
+            address: node.config.store.clone(),
+            problem: failed_probe()
+                .or_else(|| node.store_failure())
+                .unwrap_or_default(),
+        });
+        for filesystem in &mut vitals.filesystems {
+            filesystem.reserve_bytes = node.config.disk_reserve_bytes;
+        }
+    };
+    Process {
+        details: Some(Arc::new(details)),
+        ..process
+    }
+}
+
+fn sample(node: &Node, samples: &mut Samples) {
+    samples.add("lakebed_pageserver_ingest_lag_bytes", &[], node.load().1 as f64);
+    let mut sizes = BTreeMap::new();
+    for timeline in node.timelines() {
+        *sizes.entry(timeline.identity.tenant).or_insert(0) += timeline.sizes().layer_bytes;
+    }
+    let (largest, others) = largest_tenants(sizes);
+    let largest = largest
+        .into_iter()
+        .map(|(tenant, bytes)| (tenant.to_string(), bytes));
+    for (tenant, bytes) in largest.chain(others.map(|bytes| (OTHER_TENANTS.to_owned(), bytes))) {
+        samples.add(
+            "lakebed_pageserver_tenant_layer_bytes",
+            &[("tenant_id", &tenant)],
+            bytes as f64,
+        );
     }
 }

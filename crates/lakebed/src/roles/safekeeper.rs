@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
-use lakebed_admin::{Health, StatusSource, telemetry};
+use lakebed_admin::vitals::{self, Process};
+use lakebed_admin::{AdminServer, Health, StatusSource, telemetry};
 use lakebed_auth::Role;
 use lakebed_blobstore::{BlobStore, paths};
 use lakebed_control_client::registration::{Registration, Report, keep_negotiating, stored_incarnation};
@@ -19,7 +20,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 
 use super::keys::OfSafekeeper;
-use super::{any_local_port, read_config, say_ready, scrub, serve_admin, shutdown_on_signals};
+use super::{any_local_port, node_process, read_config, say_ready, scrub, serve_admin, shutdown_on_signals};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const SUPERSEDED: &str = "a recovery has restored the branches of this data directory from object storage, so its WAL is obsolete; move it aside, and start a safekeeper with a new node_id";
@@ -84,7 +85,10 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
     let source = (health, move || status.status_json()).with_readiness(readiness);
     let admin = config.admin_listen.unwrap_or_else(any_local_port);
     let routes = scrub::routes(safekeeper.clone());
-    let admin = serve_admin(admin, source, registry, routes, shutdown.clone()).await?;
+    let server = AdminServer::new(source, registry)
+        .with_process(process(&safekeeper))
+        .with_routes(routes);
+    let admin = serve_admin(admin, server, shutdown.clone()).await?;
     let loaded = safekeeper.clone();
     let report = move || {
         let (timelines, lag_bytes) = loaded.load();
@@ -92,6 +96,7 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
             problem: store_problem(),
             timelines,
             lag_bytes,
+            vitals: vitals::current(),
             ..constant.clone()
         }
     };
@@ -139,6 +144,25 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
             registered?;
             serving.await.context("serving")?
         }
+    }
+}
+
+fn process(safekeeper: &Safekeeper) -> Process {
+    let backup = safekeeper.backup().cloned();
+    let details = move |vitals: &mut v1::Vitals| {
+        let Some(backup) = &backup else { return };
+        vitals.store = Some(v1::StoreHealth {
+            address: backup.config.store.clone(),
+            problem: backup.store.failing().unwrap_or_default(),
+        });
+        vitals.wal_upload = Some(v1::WalUpload {
+            interval_ms: backup.config.upload_interval_ms,
+            wait_ms: backup.longest_wait_ms(),
+        });
+    };
+    Process {
+        details: Some(Arc::new(details)),
+        ..node_process(&safekeeper.config().data_dir)
     }
 }
 

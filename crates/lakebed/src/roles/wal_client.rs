@@ -1,15 +1,14 @@
 //! `lakebed wal-client --from …`.
 
 use anyhow::{Context, bail};
-use lakebed_admin::Health;
-use lakebed_admin::axum::Router;
 use lakebed_admin::telemetry::{self, LogFormat};
+use lakebed_admin::{AdminServer, Health};
 use lakebed_control_client::bootstrap::{Layout, NewTenant};
 use lakebed_walclient::{ClientConfig, Ended, WalClient, target_from_environment};
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
-use super::{say_ready, serve_admin, shutdown_on_signals};
+use super::{say_ready, serve_admin, shutdown_on_signals, this_process};
 use crate::cli::WalClientArgs;
 use crate::client::addresses;
 
@@ -55,14 +54,8 @@ pub async fn run(args: WalClientArgs) -> anyhow::Result<()> {
     let health = move || inspect.trouble().map_or(Health::Ok, Health::Unavailable);
     let serving = CancellationToken::new();
     let source = (health, move || status.status_json());
-    let admin = serve_admin(
-        args.admin_listen,
-        source,
-        registry,
-        Router::new(),
-        serving.clone(),
-    )
-    .await?;
+    let pages = AdminServer::new(source, registry).with_process(this_process());
+    let admin = serve_admin(args.admin_listen, pages, serving.clone()).await?;
     say_ready(server, admin);
     let ended = client.run(shutdown).await;
     serving.cancel();

@@ -5,11 +5,13 @@
 //! | `GET /livez` | 200 `ok` while the daemon's runtime responds |
 //! | `GET /readyz` | 200 `ok` while the daemon can take traffic, else 503 with the reason |
 //! | `GET /healthz` | 200 `ok` while the daemon has no problem at all, else 503 with the reason |
-//! | `GET /metrics` | the daemon's own registry in the OpenMetrics text format |
+//! | `GET /metrics` | the daemon's metrics; with `?legacy=false`, only under their conventional names |
 //! | `GET /v1/status` | JSON of the daemon's own making |
 //!
 //! * [`server`]: the HTTP service, with orderly shutdown.
 //! * [`error`]: the one form of error answers.
+//! * [`metrics`]: names, units and descriptions of metrics.
+//! * [`vitals`]: disks, certificates and health of the process.
 //! * [`telemetry`]: structured logs on standard error.
 //!
 //! Registries and status are handed in, never global: several daemons run in one test process. In a process with
@@ -18,9 +20,11 @@
 
 mod access;
 pub mod error;
+pub mod metrics;
 pub mod server;
 pub mod signals;
 pub mod telemetry;
+pub mod vitals;
 
 pub use access::Client;
 pub use axum;

@@ -4,21 +4,30 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::State;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router, middleware};
 use lakebed_transport::{Protocol, Security};
 use prometheus_client::registry::Registry;
+use serde::Deserialize;
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::{Client, Listener, authorize};
 use crate::error::{ApiError, ErrorCode};
+use crate::metrics::{Samples, process, render};
+use crate::vitals::Process;
 
 /// How long requests under way may take once shutdown began, in milliseconds.
 pub const DRAIN_MS: u64 = 2_000;
+/// Scrapes in progress. On a file system that hangs, each keeps a thread.
+const MAX_SCRAPES: usize = 4;
+/// How long a further scrape waits for its turn.
+const SCRAPE_WAIT: Duration = Duration::from_secs(10);
 
 /// Whether the daemon can do its work.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +44,7 @@ impl From<Option<String>> for Health {
     }
 }
 
-/// What a daemon reports about itself. The methods are called on the runtime: they must not block.
+/// What a daemon reports about itself. The methods may be called on the runtime: they must not block.
 pub trait StatusSource: Send + Sync + 'static {
     /// Any problem that needs an operator's attention, even if it affects only one timeline.
     fn health(&self) -> Health;
@@ -100,7 +109,7 @@ where
 
 /// The service of one daemon, before it listens.
 pub struct AdminServer {
-    shared: Arc<Shared>,
+    shared: Shared,
     more: Router,
     guarded: Router,
 }
@@ -108,6 +117,33 @@ pub struct AdminServer {
 struct Shared {
     source: Box<dyn StatusSource>,
     registry: Registry,
+    process: Process,
+    samplers: Vec<Box<Sampler>>,
+    scrapes: Arc<Semaphore>,
+}
+
+type Sampler = dyn Fn(&mut Samples) + Send + Sync;
+
+impl Shared {
+    fn problem(&self) -> Option<String> {
+        match self.source.health() {
+            Health::Ok => Security::installed().and_then(|security| security.problem()),
+            Health::Unavailable(problem) => Some(problem),
+        }
+    }
+
+    /// Blocks on the file system.
+    fn scrape(&self, legacy: bool) -> Result<String, std::fmt::Error> {
+        let (mut registered, mut samples) = (String::new(), Samples::default());
+        prometheus_client::encoding::text::encode(&mut registered, &self.registry)?;
+        for sampler in &self.samplers {
+            sampler(&mut samples);
+        }
+        samples.flag("lakebed_ready", self.source.readiness() == Health::Ok);
+        process::add_vitals(&mut samples, &self.process.measure(None, self.problem()));
+        process::add_usage(&mut samples);
+        Ok(render(&registered, &samples, legacy))
+    }
 }
 
 impl AdminServer {
@@ -115,10 +151,28 @@ impl AdminServer {
     pub fn new(source: impl StatusSource, registry: Registry) -> AdminServer {
         let source = Box::new(source);
         AdminServer {
-            shared: Arc::new(Shared { source, registry }),
+            shared: Shared {
+                source,
+                registry,
+                process: Process::default(),
+                samplers: Vec::new(),
+                scrapes: Arc::new(Semaphore::new(MAX_SCRAPES)),
+            },
             more: Router::new(),
             guarded: Router::new(),
         }
+    }
+
+    /// Says what there is to measure in this process.
+    pub fn with_process(mut self, process: Process) -> AdminServer {
+        self.shared.process = process;
+        self
+    }
+
+    /// Adds metrics that are computed at each scrape, on a thread that may block.
+    pub fn with_samples(mut self, sampler: impl Fn(&mut Samples) + Send + Sync + 'static) -> AdminServer {
+        self.shared.samplers.push(Box::new(sampler));
+        self
     }
 
     /// Adds the daemon's own paths.
@@ -139,15 +193,24 @@ impl AdminServer {
 
     /// Serves until `shutdown`, then lets requests under way finish for at most [`DRAIN_MS`].
     pub async fn serve(self, listener: TcpListener, shutdown: CancellationToken) -> io::Result<()> {
+        let (shared, address) = (Arc::new(self.shared), listener.local_addr()?);
+        let watched = shared.clone();
+        let watching = async move {
+            if watched.process.has_heartbeats {
+                let process = watched.process.clone();
+                process.watch(Some(address), move || watched.problem()).await;
+            }
+            std::future::pending::<()>().await;
+        };
         let probes = Router::new()
             .route("/livez", get(async || respond(Health::Ok)))
             .route("/readyz", get(readyz))
-            .with_state(self.shared.clone());
+            .with_state(shared.clone());
         let router = Router::new()
             .route("/healthz", get(healthz))
             .route("/metrics", get(metrics))
             .route("/v1/status", get(status))
-            .with_state(self.shared)
+            .with_state(shared)
             .merge(self.more)
             .route_layer(middleware::from_fn(authorize))
             .merge(probes)
@@ -168,6 +231,7 @@ impl AdminServer {
         tokio::select! {
             result = serving.into_future() => result,
             () = drained => Ok(()),
+            () = watching => Ok(()),
         }
     }
 }
@@ -177,12 +241,7 @@ async fn readyz(State(shared): State<Arc<Shared>>) -> Response {
 }
 
 async fn healthz(State(shared): State<Arc<Shared>>) -> Response {
-    respond(match shared.source.health() {
-        Health::Ok => Security::installed()
-            .and_then(|security| security.problem())
-            .into(),
-        unavailable => unavailable,
-    })
+    respond(shared.problem().into())
 }
 
 fn respond(health: Health) -> Response {
@@ -194,14 +253,37 @@ fn respond(health: Health) -> Response {
     }
 }
 
-async fn metrics(State(shared): State<Arc<Shared>>) -> Response {
-    const TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    let mut text = String::new();
-    match prometheus_client::encoding::text::encode(&mut text, &shared.registry) {
-        Ok(()) => ([(header::CONTENT_TYPE, TEXT)], text).into_response(),
-        Err(error) => {
-            ApiError::new(ErrorCode::Internal, format!("encoding metrics: {error}")).into_response()
-        }
+#[derive(Deserialize)]
+struct Scrape {
+    /// Whether to serve the earlier names too. Default: true.
+    legacy: Option<bool>,
+}
+
+async fn metrics(
+    State(shared): State<Arc<Shared>>,
+    query: Result<Query<Scrape>, QueryRejection>,
+) -> Result<Response, ApiError> {
+    let Query(scrape) =
+        query.map_err(|_| ApiError::new(ErrorCode::InvalidRequest, "`legacy` must be true or false"))?;
+    let legacy = scrape.legacy.unwrap_or(true);
+    let format = match legacy {
+        true => "application/openmetrics-text; version=1.0.0; charset=utf-8",
+        false => "text/plain; version=0.0.4; charset=utf-8",
+    };
+    let turn = tokio::time::timeout(SCRAPE_WAIT, shared.scrapes.clone().acquire_owned()).await;
+    let turn = turn.map_err(|_| {
+        ApiError::new(
+            ErrorCode::Unavailable,
+            "earlier scrapes have not finished; check whether a disk hangs",
+        )
+    })?;
+    let scrape = move || {
+        let _turn = turn;
+        shared.scrape(legacy)
+    };
+    match tokio::task::spawn_blocking(scrape).await {
+        Ok(Ok(text)) => Ok(([(header::CONTENT_TYPE, format)], text).into_response()),
+        _ => Err(ApiError::new(ErrorCode::Internal, "cannot encode the metrics")),
     }
 }
 

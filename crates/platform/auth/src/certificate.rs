@@ -12,6 +12,23 @@ use crate::{Grant, Principal, Refusal, Role};
 /// A certificate states its role by the URI name `spiffe://lakebed/ROLE` or `spiffe://lakebed/ROLE/NAME`.
 pub const URI_PREFIX: &str = "spiffe://lakebed/";
 
+/// Start and end of a certificate's validity, in seconds since 1970.
+pub type Validity = (u64, u64);
+
+/// The validity of any certificate in DER.
+///
+/// # Errors
+/// It cannot be parsed.
+pub fn validity(der: &[u8]) -> Result<Validity, Refusal> {
+    let parsed = Certificate::from_der(der)
+        .map_err(|error| Refusal(format!("the certificate cannot be parsed: {error}")))?;
+    let validity = parsed.tbs_certificate.validity;
+    Ok((
+        validity.not_before.to_unix_duration().as_secs(),
+        validity.not_after.to_unix_duration().as_secs(),
+    ))
+}
+
 /// The holder of a certificate.
 #[derive(Clone, Debug)]
 pub struct Holder {
@@ -69,15 +86,11 @@ impl Holder {
                 "the role {role} needs a token, not a certificate"
             )));
         }
-        let validity = certificate.validity;
         Ok(Holder {
             role,
             name: name.to_owned(),
             host,
-            valid: (
-                validity.not_before.to_unix_duration().as_secs(),
-                validity.not_after.to_unix_duration().as_secs(),
-            ),
+            valid: validity(der)?,
         })
     }
 

@@ -18,6 +18,7 @@ mod directory;
 pub mod file_address;
 mod listing;
 mod metrics;
+mod outage;
 mod parts;
 mod probe;
 mod put;
@@ -132,6 +133,7 @@ pub struct BlobStore {
     limits: Limits,
     turns: Arc<Semaphore>,
     budget: Arc<Budget>,
+    outage: Arc<outage::Outage>,
     metrics: Metrics,
 }
 
@@ -144,6 +146,16 @@ enum Attempt<T> {
     Unclear(object_store::Error),
     /// Not even that, within the time of an attempt.
     Silent,
+}
+
+/// A missing or existing object is an answer of a store that works.
+fn is_fault(error: &object_store::Error) -> bool {
+    use object_store::Error::{AlreadyExists, NotModified, Precondition};
+    !cause::is_missing_object(error)
+        && !matches!(
+            error,
+            AlreadyExists { .. } | NotModified { .. } | Precondition { .. }
+        )
 }
 
 impl BlobStore {
@@ -206,6 +218,7 @@ impl BlobStore {
             limits,
             turns: Arc::new(Semaphore::new(limits.concurrency)),
             budget: Arc::default(),
+            outage: Arc::default(),
             metrics: Metrics::default(),
         }
     }
@@ -379,6 +392,12 @@ impl BlobStore {
         Err(self.timeout(path))
     }
 
+    /// As [`problem`](Self::problem), or else why requests have kept failing lately. Makes no request.
+    pub fn failing(&self) -> Option<String> {
+        self.problem()
+            .or_else(|| self.outage.describe(Instant::now().into_std()))
+    }
+
     /// One attempt, once it is its turn.
     async fn attempt<T>(
         &self,
@@ -393,6 +412,15 @@ impl BlobStore {
         let until = deadline.min(begin + self.limits.attempt);
         let done = tokio::time::timeout_at(until, attempt).await;
         self.metrics.attempt(operation, begin.elapsed());
+        let failure = match &done {
+            Ok(Err(error)) if is_fault(error) => {
+                Some(cause::advice(error).map_or_else(|| error.to_string(), str::to_owned))
+            }
+            Ok(_) => None,
+            Err(_) => Some("no response".to_owned()),
+        };
+        self.outage
+            .record(operation, (begin.into_std(), Instant::now().into_std()), failure);
         match done {
             Ok(Ok(value)) => {
                 self.budget.earn();

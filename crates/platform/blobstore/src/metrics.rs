@@ -64,6 +64,11 @@ impl Metrics {
         r.register("read_bytes", "Bytes of objects read", self.read.clone());
     }
 
+    /// Bytes of objects read so far.
+    pub fn read_bytes(&self) -> u64 {
+        self.read.get()
+    }
+
     pub(crate) fn attempt(&self, operation: &'static str, took: Duration) {
         let label = Label { operation };
         self.attempts.get_or_create(&label).inc();

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use lakebed_auth::certificate::Holder;
+use lakebed_auth::certificate::{Holder, Validity};
 use lakebed_auth::token::{Claims, MAX_TOKEN_BYTES, own_claims};
 use lakebed_auth::{Authority, Credential, Principal, Refusal, Role, unix_seconds};
 use rustls::pki_types::ServerName;
@@ -26,7 +26,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-pub use self::files::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TOKEN_FILE};
+pub use self::files::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TOKEN_FILE, first_expiry};
 use self::files::{Configs, Files};
 use crate::connect::CONNECT_TIMEOUT;
 use crate::listener::Protocol;
@@ -175,6 +175,16 @@ impl Security {
             .files
             .ca
             .clone()
+    }
+
+    /// Whether it is a daemon's, and so accepts TLS connections.
+    pub fn is_node(&self) -> bool {
+        self.node.is_some()
+    }
+
+    /// The validity of the certificate in use, or of an intermediate one that expires earlier.
+    pub fn own_validity(&self) -> Option<Validity> {
+        self.configs().validity()
     }
 
     /// What this client's token claims.

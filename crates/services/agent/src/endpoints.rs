@@ -8,6 +8,7 @@ pub(crate) mod credentials;
 mod heartbeat;
 mod idle;
 mod monitor;
+mod monitoring;
 mod pooler;
 mod run;
 mod samples;

@@ -314,6 +314,7 @@ mod tests {
                 })
                 .collect(),
             stopping: false,
+            vitals: None,
         };
         hosts.heard(&name(agent), request, at(now))
     }

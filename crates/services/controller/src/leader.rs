@@ -56,6 +56,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
             return;
         };
         controller.heartbeats.reset();
+        *lock(&controller.roster) = Default::default();
         controller.writers.reset();
         controller.endpoints.reset();
         controller.standing.send_replace(Standing::Checking);

@@ -13,6 +13,7 @@
 //! * `access`: who may make a call; [`oidc`]: tokens of an identity provider; `audit`: the record of calls.
 //! * `leader`: the background work of the member that leads. `heartbeats` and `writers` are what it knows of nodes and computes.
 //! * `reconciler`: calls on nodes until they are what the state says. `nodes`: connections.
+//! * [`monitoring`]: the cluster's metrics and scrape targets. `roster`: the last vitals of each process.
 //! * `branch_point`: which LSN a new branch starts from. `in_use`: whether a compute is connected.
 //!
 //! [`registration`], [`bootstrap`] and [`rfc3339`] are re-exported from the crates that clients use.
@@ -33,11 +34,13 @@ mod in_use;
 mod join;
 mod leader;
 pub mod metrics;
+pub mod monitoring;
 mod nodes;
 pub mod oidc;
 mod peers;
 pub mod raft_node;
 mod reconciler;
+mod roster;
 pub mod server;
 mod service;
 mod wire;

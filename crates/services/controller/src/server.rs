@@ -37,6 +37,7 @@ use crate::nodes::Nodes;
 use crate::peers::{self, Peers, RaftService};
 use crate::raft_node::{RaftConfig, RaftNode, RaftStatus};
 use crate::reconciler::Waiting;
+use crate::roster::Roster;
 use crate::service::Service;
 use crate::writers::Writers;
 use crate::{access, join, lock, random, wire};
@@ -76,6 +77,7 @@ pub struct Controller {
     /// What the reconciler could not do yet, and why.
     pub(crate) waiting: Mutex<Waiting>,
     pub(crate) heartbeats: Heartbeats,
+    pub(crate) roster: Mutex<Roster>,
     /// Follows `heartbeats` for the background work.
     pub(crate) conditions: watch::Sender<Conditions>,
     pub(crate) writers: Writers,
@@ -138,6 +140,7 @@ impl Controller {
             standing: watch::Sender::new(Standing::Follower),
             observed: watch::Sender::default(),
             waiting: Mutex::default(),
+            roster: Mutex::default(),
             conditions: watch::Sender::default(),
             writers: Writers::default(),
             keys: Keys::default(),

@@ -6,6 +6,7 @@ mod branches;
 mod deletion;
 mod encryption;
 mod endpoints;
+mod inventory;
 mod lists;
 mod members;
 mod nodes;
@@ -388,13 +389,15 @@ impl v1::controller_server::Controller for Service {
         Ok(Response::new(self.register_gateway(request.into_inner()).await?))
     }
 
-    async fn get_member(&self, _: Request<v1::GetMemberRequest>) -> Answer<v1::MemberInfo> {
+    async fn get_member(&self, request: Request<v1::GetMemberRequest>) -> Answer<v1::MemberInfo> {
+        let sees_cluster = caller(&request).is_ok_and(|caller| caller.principal.sees(None));
         let raft = self.0.raft_status();
         Ok(Response::new(v1::MemberInfo {
             node_id: self.0.config.node_id,
             process: self.0.process,
             empty: raft.voters.is_empty(),
             leader_id: self.0.known_leader(),
+            vitals: lakebed_admin::vitals::current().filter(|_| sees_cluster),
         }))
     }
 
@@ -402,10 +405,14 @@ impl v1::controller_server::Controller for Service {
         &self,
         request: Request<v1::GetControllerStatusRequest>,
     ) -> Answer<v1::ControllerStatus> {
-        let (reader, status) = (
+        let (reader, mut status) = (
             caller(&request)?.principal,
             self.status(request.get_ref().addresses_only),
         );
+        if request.get_ref().inventory && reader.sees(None) && status.leader_id == status.node_id {
+            self.hear_controllers(&status.controllers).await;
+            status.inventory = self.inventory(&status);
+        }
         Ok(Response::new(if reader.sees(None) {
             status
         } else {

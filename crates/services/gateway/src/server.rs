@@ -110,6 +110,7 @@ impl Gateway {
                 domain: config.domain.clone().unwrap_or_default(),
                 tls: tls.is_some(),
                 zone: node.zone,
+                vitals: None,
             };
             let stop_workers = CancellationToken::new();
             let _stop_workers = stop_workers.clone().drop_guard();
@@ -334,6 +335,7 @@ impl Shared {
     async fn register(&self, limit: Duration) {
         let info = v1::GatewayInfo {
             id: self.cancels.gateway_id(),
+            vitals: lakebed_admin::vitals::current(),
             ..self.info.clone()
         };
         let problem = match timeout(limit, self.environment.directory.register(info)).await {

@@ -292,6 +292,11 @@ impl Node {
         (timelines.sum(), self.lags.largest())
     }
 
+    /// Why its requests to object storage keep failing.
+    pub fn store_failure(&self) -> Option<String> {
+        self.store.failing()
+    }
+
     /// Has the gauges of what is kept brought up to date within a few seconds.
     pub fn tell_kept(&self) {
         self.kept_news.notify_one();

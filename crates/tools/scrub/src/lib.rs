@@ -91,6 +91,19 @@ pub async fn scrub_with_keyring(
     options: &Options,
     keyring: &Keyring,
 ) -> Result<Report, ScrubError> {
+    scrub_with_progress(store, options, keyring, &|_, _| {}).await
+}
+
+/// As [`scrub_with_keyring`]. Calls `on_progress` with the number of directories checked, and the number of all.
+///
+/// # Errors
+/// As [`scrub`].
+pub async fn scrub_with_progress(
+    store: &BlobStore,
+    options: &Options,
+    keyring: &Keyring,
+    on_progress: &(dyn Fn(usize, usize) + Sync),
+) -> Result<Report, ScrubError> {
     let prefix = options
         .tenant
         .map_or(String::new(), |tenant| format!("tenants/{tenant}"));
@@ -125,7 +138,9 @@ pub async fn scrub_with_keyring(
         false => now(),
     };
     let mut all: BTreeMap<Directory, Stored> = BTreeMap::new();
+    let total = timelines.len() + wals.len();
     for directory in timelines {
+        on_progress(all.len(), total);
         let mut stored = Stored::read(store, &directory).await?;
         let mut judged = judge::timeline(&directory, &stored, (clock, grace));
         if options.delete_orphans {
@@ -153,7 +168,8 @@ pub async fn scrub_with_keyring(
     for (directory, stored) in &all {
         report.findings.extend(judge::parent(directory, stored, &all));
     }
-    for directory in wals {
+    for (done, directory) in (all.len()..).zip(wals) {
+        on_progress(done, total);
         wal::look(store, keyring, &directory, options.deep, &mut report).await?;
     }
     Ok(report)

@@ -421,8 +421,14 @@ fn safekeeper_calls(method: &str) -> Option<Rule> {
 fn pageserver_calls(method: &str) -> Option<Rule> {
     Some(match method {
         "AttachShard" | "SetSecondaryShards" | "CreateTimeline" | "DeleteTimeline" | "DetachTimeline"
-        | "FillShard" | "RetireShard" | "TakeOverShard" | "DropShard" | "FindHorizon" | "GetSizes"
-        | "InspectShard" => rule!(CONTROLLERS),
+        | "FillShard" | "RetireShard" | "TakeOverShard" | "DropShard" | "FindHorizon" | "GetSizes" => {
+            rule!(CONTROLLERS)
+        }
+        // For `lakebed draw layers`.
+        "InspectShard" => rule!(MANAGERS, Never, |r: InspectShardRequest| shard(
+            &r.shard,
+            &r.timeline
+        )),
         // For `lakebed recover` and `lakebed tenant import`.
         "ListShards" | "ReleaseShard" | "ImportTimeline" => rule!(ADMINS),
         "ExplainPage" => rule!(MANAGERS, Never, |r: ExplainPageRequest| shard(

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use lakebed_auth::Role;
-use lakebed_auth::certificate::Holder;
+use lakebed_auth::certificate::{Holder, Validity, validity};
 use lakebed_auth::token::key_of;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -157,6 +157,10 @@ impl Configs {
         self.servers.as_ref().expect("a node has a certificate")[protocol as usize].clone()
     }
 
+    pub fn validity(&self) -> Option<Validity> {
+        earliest(&self.chain)
+    }
+
     pub fn check_name(&self, name: &ServerName<'_>) -> Result<(), String> {
         let (own, intermediates) = self
             .chain
@@ -172,6 +176,19 @@ impl Configs {
             )
         })
     }
+}
+
+/// The validity of the certificate that expires first in a PEM file.
+///
+/// # Errors
+/// The file has no certificate that can be parsed.
+pub fn first_expiry(pem: &[u8]) -> Result<Validity, String> {
+    earliest(&certificates("the file", pem)?).ok_or_else(|| "a certificate cannot be parsed".to_owned())
+}
+
+fn earliest(certificates: &[CertificateDer<'_>]) -> Option<Validity> {
+    let all: Option<Vec<Validity>> = certificates.iter().map(|der| validity(der).ok()).collect();
+    all?.into_iter().min_by_key(|(_, end)| *end)
 }
 
 /// At least one.

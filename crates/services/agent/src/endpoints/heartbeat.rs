@@ -38,6 +38,7 @@ impl Agent {
             process: self.process,
             endpoints,
             stopping,
+            vitals: lakebed_admin::vitals::current(),
         };
         self.controllers
             .call(async |mut client| client.register_agent(request).await)

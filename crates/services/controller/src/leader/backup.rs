@@ -30,6 +30,8 @@ pub(crate) struct BackupStatus {
     pub checked: bool,
     /// The newest backup.
     pub stored: Option<StateVersion>,
+    /// When the newest backup was last found to be current.
+    pub confirmed: Option<Instant>,
     /// Why the last attempt failed.
     pub error: Option<String>,
     /// Why the store shows that the state is empty or outdated.
@@ -163,6 +165,9 @@ async fn attempt_backup(
     let is_done = matches!(result, Ok(None));
     controller.backup.send_modify(|backup| {
         backup.checked = true;
+        if is_done && backup.stored.is_some() {
+            backup.confirmed = Some(Instant::now());
+        }
         match result {
             Ok(objection) => (backup.objection, backup.error) = (objection, None),
             Err(error) => {

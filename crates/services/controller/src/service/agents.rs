@@ -11,6 +11,7 @@ use super::Service;
 use crate::in_use::Members;
 use crate::raft_node::unix_micros;
 use crate::wire::{self, endpoints};
+use crate::{lock, roster};
 
 /// For this long after a takeover, a start fences any other writer of the branch.
 const FENCE_MICROS: i64 = 60_000_000;
@@ -18,8 +19,9 @@ const FENCE_MICROS: i64 = 60_000_000;
 impl Service {
     pub(super) async fn register_agent(
         &self,
-        request: v1::RegisterAgentRequest,
+        mut request: v1::RegisterAgentRequest,
     ) -> Result<v1::RegisterAgentResponse, Status> {
+        let (vitals, received) = (request.vitals.take(), unix_micros());
         let info = request.agent.clone().unwrap_or_default();
         let name = wire::name(&info.name)?;
         wire::address(&info.address)?;
@@ -43,7 +45,6 @@ impl Service {
                 .collect::<Vec<_>>())
         });
         let (own, stopping) = (own.await?, request.stopping);
-        let mut request = request;
         request
             .endpoints
             .retain(|report| own.iter().any(|info| info.name == report.name));
@@ -56,6 +57,7 @@ impl Service {
             own.iter().for_each(|info| hosts.settle(&info.name));
             hosts.heard(&name, request, now)?;
         }
+        lock(&self.0.roster).record(roster::name("agent", &name), vitals, received);
         if stopping {
             return self.agent_stopped(name).await;
         }
@@ -151,7 +153,7 @@ impl Service {
 
     pub(super) async fn register_gateway(
         &self,
-        info: v1::GatewayInfo,
+        mut info: v1::GatewayInfo,
     ) -> Result<v1::RegisterGatewayResponse, Status> {
         wire::address(&info.address)?;
         wire::address(&info.public_address)?;
@@ -159,7 +161,9 @@ impl Service {
             wire::address(&format!("{}:1", info.domain))?;
         }
         wire::zone(&info.zone)?;
+        let (vitals, received) = (info.vitals.take(), unix_micros());
         self.0.active().await?;
+        lock(&self.0.roster).record(roster::name("gateway", &info.address), vitals, received);
         let (mut hosts, now) = self.0.endpoints.hosts();
         let id = hosts.heard_gateway(info, now)?;
         Ok(v1::RegisterGatewayResponse {

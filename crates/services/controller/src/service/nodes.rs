@@ -9,9 +9,11 @@ use lakebed_types::NodeId;
 use tonic::Status;
 
 use super::Service;
+use super::inventory::role_name;
 use crate::heartbeats::{self, MAX_NODES};
 use crate::leader::Standing;
-use crate::wire;
+use crate::raft_node::unix_micros;
+use crate::{lock, roster, wire};
 
 /// The longest store address or problem in a heartbeat.
 const MAX_TEXT_BYTES: usize = 2048;
@@ -25,6 +27,7 @@ impl Service {
             return Err(Status::invalid_argument("node_id is 0"));
         }
         let (node, incarnation) = (NodeId(report.node_id), report.incarnation);
+        let (vitals, received) = (report.vitals.take(), unix_micros());
         let (role, address, zone) = (
             wire::role(report.role)?,
             wire::address(&report.address)?,
@@ -88,6 +91,9 @@ impl Service {
             return Err(Status::resource_exhausted(format!(
                 "a cluster has at most {MAX_NODES} nodes"
             )));
+        }
+        if !is_impostor {
+            lock(&controller.roster).record(roster::name(role_name(report.role()), node), vitals, received);
         }
         if is_first {
             controller.store_checked().await;

@@ -72,7 +72,7 @@ impl Service {
     }
 
     /// Also without a leader: this is what one looks at then.
-    pub(super) fn status(&self, addresses_only: bool) -> v1::ControllerStatus {
+    pub(crate) fn status(&self, addresses_only: bool) -> v1::ControllerStatus {
         let (controller, raft) = (&self.0, self.0.raft_status());
         let mut status = v1::ControllerStatus {
             node_id: controller.config.node_id,

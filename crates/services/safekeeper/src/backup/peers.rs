@@ -197,7 +197,10 @@ async fn list(controller: &str) -> Option<BTreeMap<NodeId, String>> {
         .await
         .ok()?;
     let status = client
-        .get_status(v1::GetControllerStatusRequest { addresses_only: true })
+        .get_status(v1::GetControllerStatusRequest {
+            addresses_only: true,
+            ..Default::default()
+        })
         .await
         .ok()?;
     let safekeepers = status.into_inner().nodes.into_iter().filter_map(|registered| {

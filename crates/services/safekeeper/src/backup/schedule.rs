@@ -95,6 +95,8 @@ pub(super) struct Schedule {
     /// The active timelines, each with whether it has changed since its last visit.
     active: BTreeMap<Name, bool>,
     expiries: BTreeSet<(Instant, Name)>,
+    /// The timelines with WAL to upload: where their archive ends, and since when.
+    waiting: BTreeMap<Name, (u64, Instant)>,
 }
 
 impl Schedule {
@@ -102,7 +104,7 @@ impl Schedule {
     pub(super) fn walk(&mut self, safekeeper: &Safekeeper, backup: &Backup, turns: &mut Turns) -> (u64, u64) {
         let changed = safekeeper.activities().take_changed();
         self.active.extend(changed.into_iter().map(|name| (name, true)));
-        let (mut total, mut largest) = (0, 0);
+        let (mut total, mut largest, waited) = (0, 0, std::mem::take(&mut self.waiting));
         for (name, changed) in std::mem::take(&mut self.active) {
             let view = safekeeper
                 .timeline(name)
@@ -110,6 +112,12 @@ impl Schedule {
             let view = view.unwrap_or_default();
             total += lag(&view);
             largest = largest.max(lag(&view));
+            if lag(&view) > 0 {
+                let end = view.commit.0 - lag(&view);
+                let unchanged = waited.get(&name).copied().filter(|(before, _)| *before == end);
+                self.waiting
+                    .insert(name, unchanged.unwrap_or_else(|| (end, Instant::now())));
+            }
             if turns.has(name) {
                 self.active.insert(name, changed);
                 continue;
@@ -135,6 +143,15 @@ impl Schedule {
             self.known.insert(name, known);
         }
         (total, largest)
+    }
+
+    /// The longest time for which a timeline has had WAL to upload and its archive has not grown.
+    pub(super) fn longest_wait(&self) -> Duration {
+        self.waiting
+            .values()
+            .map(|(_, since)| since.elapsed())
+            .max()
+            .unwrap_or_default()
     }
 
     /// The idle timeline whose expiry check is most overdue.

@@ -55,6 +55,7 @@ pub struct Backup {
     /// The other safekeepers.
     pub peers: Arc<Peers>,
     largest_lag: AtomicU64,
+    longest_wait_ms: AtomicU64,
     /// The object by which a recovery marks this data directory as replaced.
     marker: OnceLock<String>,
     superseded: CancellationToken,
@@ -70,6 +71,7 @@ impl Backup {
             store: BlobStore::open(&config.store)?,
             peers: Arc::default(),
             largest_lag: AtomicU64::default(),
+            longest_wait_ms: AtomicU64::default(),
             marker: OnceLock::new(),
             superseded: CancellationToken::new(),
             config,
@@ -107,6 +109,11 @@ impl Backup {
     /// The most bytes that one timeline had still to upload at the last walk.
     pub(crate) fn largest_lag(&self) -> u64 {
         self.largest_lag.load(Ordering::Relaxed)
+    }
+
+    /// The longest time for which a timeline has had WAL to upload and no upload has completed, as of the last walk.
+    pub fn longest_wait_ms(&self) -> u64 {
+        self.longest_wait_ms.load(Ordering::Relaxed)
     }
 
     pub(super) fn interval(&self) -> Duration {
@@ -164,6 +171,7 @@ pub(crate) async fn run(safekeeper: Arc<Safekeeper>, backup: Arc<Backup>) {
                 let (total, largest) = schedule.walk(&safekeeper, &backup, &mut turns);
                 safekeeper.metrics().backup_lag_bytes.set(total as i64);
                 backup.largest_lag.store(largest, Ordering::Relaxed);
+                backup.longest_wait_ms.store(schedule.longest_wait().as_millis() as u64, Ordering::Relaxed);
                 // One idle timeline at a time, so that thousands of them cannot delay uploads.
                 if expiring.is_none_or(|name| !turns.has(name))
                     && let Some(name) = schedule.next_expiry()

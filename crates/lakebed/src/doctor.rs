@@ -1,0 +1,148 @@
+//! `lakebed doctor`: gathers facts about a deployment, has the pure [`checks`] judge them, and prints the report.
+//!
+//! Nodes measure their own hosts and report in their heartbeats, so the command needs to reach only a controller.
+
+mod checks;
+mod hosts;
+mod report;
+mod storage;
+#[cfg(test)]
+mod tests;
+mod zones;
+
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use anyhow::{Context, ensure};
+use lakebed_blobstore::{BlobStore, Limits, file_address};
+use lakebed_control_client::backups;
+use lakebed_control_client::controller::connect_any;
+use lakebed_proto::v1;
+
+use self::checks::{Facts, StoreProbe};
+use self::report::Report;
+pub use self::report::Topic;
+use crate::cli::DoctorArgs;
+use crate::client::{addresses, told};
+use crate::exit_code::Reported;
+use crate::progress::Progress;
+
+/// Time for a new leader to hear from every node.
+const SETTLE: Duration = Duration::from_secs(6);
+const POLL: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
+
+/// Runs the checks.
+pub async fn run(args: DoctorArgs, as_json: bool) -> anyhow::Result<()> {
+    let controllers = addresses(&args.client)?.0;
+    let progress = Progress::begin("asking the controllers");
+    let status = settled_status(&controllers)
+        .await
+        .map_err(|error| format!("{error:#}"));
+    let mut facts = Facts {
+        status,
+        own_version: env!("LAKEBED_VERSION").to_owned(),
+        own_clock_micros: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as i64),
+        probe: None,
+    };
+    if let Some(address) = &args.store {
+        progress.set("testing the object store");
+        let state = facts
+            .status
+            .as_ref()
+            .ok()
+            .and_then(|status| status.state.as_ref());
+        facts.probe = Some(probe(address, state.map(|state| state.cluster.as_str())).await);
+    }
+    drop(progress);
+    let report = Report::new(checks::run(&facts, &args.skip));
+    match as_json {
+        true => println!("{}", serde_json::to_string(&report)?),
+        false => print!("{report}"),
+    }
+    match report.exit_code(args.strict) {
+        0 => Ok(()),
+        code => Err(Reported(code).into()),
+    }
+}
+
+async fn settled_status(controllers: &[String]) -> anyhow::Result<v1::ControllerStatus> {
+    let mut client = connect_any(controllers)
+        .await?
+        .1
+        .max_decoding_message_size(MAX_RESPONSE_BYTES);
+    let began = Instant::now();
+    loop {
+        let request = v1::GetControllerStatusRequest {
+            inventory: true,
+            ..Default::default()
+        };
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, client.get_status(request)).await;
+        let status = response
+            .context("the controller does not respond")?
+            .map_err(told)?
+            .into_inner();
+        let is_settled = status.inventory.as_ref().is_some_and(|inventory| {
+            let has_reported =
+                |process: &v1::ProcessInfo| process.up == Some(false) || process.vitals.is_some();
+            let knows_backup = inventory.backup_age_ms.is_some() || !inventory.backup_error.is_empty();
+            inventory.complete && knows_backup && inventory.processes.iter().all(has_reported)
+        });
+        if is_settled || status.limited || began.elapsed() >= SETTLE {
+            return Ok(status);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn probe(address: &str, cluster: Option<&str>) -> StoreProbe {
+    let text = |error: anyhow::Error| format!("{error:#}");
+    match open(address) {
+        Err(error) => StoreProbe {
+            access: Err(text(error)),
+            backup: None,
+        },
+        Ok(store) => {
+            let access = use_store(&store).await.map_err(text);
+            let backup = match cluster.filter(|_| access.is_ok()) {
+                Some(cluster) => Some(read_backup(&store, cluster).await.map_err(text)),
+                None => None,
+            };
+            StoreProbe { access, backup }
+        }
+    }
+}
+
+fn open(address: &str) -> anyhow::Result<BlobStore> {
+    // Opening it would create it.
+    let exists = file_address::directory(address).is_none_or(|directory| directory.is_dir());
+    ensure!(exists, "the directory does not exist");
+    let limits = Limits {
+        deadline: REQUEST_TIMEOUT,
+        attempts: 2,
+        ..Limits::default()
+    };
+    Ok(BlobStore::open_with(address, limits)?)
+}
+
+async fn use_store(store: &BlobStore) -> anyhow::Result<()> {
+    // `lakebed scrub` ignores this directory, so an interrupted test leaves no finding.
+    let path = format!("scrub/probe-{:016x}", lakebed_control_client::random::number()?);
+    store.put(&path, "doctor".into()).await?;
+    let (read, listed) = (store.get(&path).await, store.list("scrub").await);
+    store.delete(&path).await?;
+    ensure!(read? == "doctor", "an object was read back with other content");
+    ensure!(
+        listed?.contains(&path),
+        "an object was not listed after it was written"
+    );
+    Ok(store.probe().await?)
+}
+
+async fn read_backup(store: &BlobStore, cluster: &str) -> anyhow::Result<()> {
+    let versions = backups::list(store).await?;
+    let newest = versions.iter().rfind(|version| version.cluster == cluster);
+    backups::read(store, newest.context("it has no backup of this cluster")?)
+        .await
+        .map(drop)
+}

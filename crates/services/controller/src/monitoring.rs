@@ -1,0 +1,193 @@
+//! What Prometheus gets from a controller beyond its counters: the state of the cluster, and the list of scrape targets.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::routing::get;
+use axum::{Json, Router};
+use lakebed_admin::ApiError;
+use lakebed_admin::error::ErrorCode;
+use lakebed_admin::metrics::{OTHER_TENANTS, Samples, largest_tenants};
+use lakebed_control_client::controller::Client;
+use lakebed_proto::v1;
+use serde_json::{Value, json};
+
+use crate::server::Controller;
+use crate::service::Service;
+
+/// The metrics of the whole cluster. Only the leader has them, so that no series is reported twice.
+pub fn sample(controller: &Arc<Controller>, samples: &mut Samples) {
+    let service = Service::new(controller.clone());
+    let status = service.status(false);
+    let Some(inventory) = service.inventory(&status) else {
+        return;
+    };
+    for process in &inventory.processes {
+        let Some(up) = process.up else { continue };
+        let labels = [
+            ("node", process.name.as_str()),
+            ("node_role", &process.role),
+            ("node_zone", &process.zone),
+        ];
+        samples.add("lakebed_node_up", &labels, u8::from(up).into());
+        if let Some(offset) = process.clock_offset_micros.filter(|_| up) {
+            samples.add(
+                "lakebed_node_clock_offset_seconds",
+                &labels[..1],
+                offset as f64 / 1e6,
+            );
+        }
+    }
+    samples.add("lakebed_cluster_problems", &[], status.problems.len() as f64);
+    if let Some(age_ms) = inventory.backup_age_ms {
+        let at = inventory.clock_unix_micros as f64 / 1e6 - age_ms as f64 / 1e3;
+        samples.add("lakebed_cluster_backup_timestamp_seconds", &[], at.round());
+    }
+    let state = controller.raft.state();
+    let conditions = controller.heartbeats.conditions(&state);
+    let tenants = || {
+        state
+            .tenants
+            .iter()
+            .filter(|(_, tenant)| tenant.purge_unix_micros.is_none())
+    };
+    let branches =
+        tenants().flat_map(|(_, tenant)| tenant.branches.values().map(move |id| &tenant.timelines[id]));
+    let stalled = branches.filter(|branch| {
+        !branch
+            .safekeepers
+            .is_quorum(|node| !conditions.of(node).is_down())
+    });
+    samples.add(
+        "lakebed_cluster_branches_without_quorum",
+        &[],
+        stalled.count() as f64,
+    );
+    let counts = tenants().map(|(id, tenant)| ((tenant.name.as_str(), *id), tenant.branches.len() as u64));
+    let (largest, others) = largest_tenants(counts);
+    let largest = largest
+        .into_iter()
+        .map(|((name, id), count)| (name, id.to_string(), count));
+    for (name, id, count) in
+        largest.chain(others.map(|count| (OTHER_TENANTS, OTHER_TENANTS.to_owned(), count)))
+    {
+        samples.add(
+            "lakebed_tenant_branches",
+            &[("tenant", name), ("tenant_id", &id)],
+            count as f64,
+        );
+    }
+}
+
+/// `GET /metrics/targets`, in the format of Prometheus's HTTP service discovery.
+pub fn routes(controller: Arc<Controller>) -> Router {
+    Router::new()
+        .route("/metrics/targets", get(list_targets))
+        .with_state(controller)
+}
+
+/// After an error Prometheus keeps its targets, which is better than a partial list.
+async fn list_targets(State(controller): State<Arc<Controller>>) -> Result<Json<Vec<Value>>, ApiError> {
+    let unavailable = |reason: &str| ApiError::new(ErrorCode::Unavailable, reason);
+    let own = controller
+        .peers
+        .connections
+        .channel(&controller.own_address().to_string())
+        .await;
+    let mut client = Client::new(own.map_err(|error| unavailable(&error.to_string()))?)
+        .max_decoding_message_size(usize::MAX);
+    let request = v1::GetControllerStatusRequest {
+        inventory: true,
+        ..Default::default()
+    };
+    let status = client
+        .get_status(request)
+        .await
+        .map_err(|status| unavailable(status.message()))?;
+    let inventory = status
+        .into_inner()
+        .inventory
+        .filter(|inventory| inventory.complete);
+    let inventory = inventory.ok_or_else(|| unavailable("no leader knows all nodes at the moment; retry"))?;
+    Ok(Json(inventory.processes.iter().flat_map(targets).collect()))
+}
+
+/// A process and its computes. One that is down stays a target.
+fn targets(process: &v1::ProcessInfo) -> Vec<Value> {
+    let Some(vitals) = &process.vitals else {
+        return Vec::new();
+    };
+    let admin = admin_address(&process.address, vitals);
+    let target = |address: &str, instance: &str, role: &str| {
+        let scheme = if vitals.admin_tls && admin.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        json!({
+            "targets": [address],
+            "labels": { "__scheme__": scheme, "instance": instance, "role": role, "zone": process.zone },
+        })
+    };
+    let mut all: Vec<Value> = admin
+        .iter()
+        .map(|admin| target(admin, &process.name, &process.role))
+        .collect();
+    for compute in &process.computes {
+        // The agent of `lakebed up` has no admin service to pass scrapes on.
+        let address = admin.as_ref().unwrap_or(&compute.admin);
+        let mut target = target(address, &format!("compute-{}", compute.endpoint), "compute");
+        let labels = &mut target["labels"];
+        if admin.is_some() {
+            labels["__metrics_path__"] = json!(format!("/metrics/computes/{}", compute.endpoint));
+        }
+        labels["tenant"] = json!(compute.tenant);
+        labels["branch"] = json!(compute.branch);
+        labels["endpoint"] = json!(compute.endpoint);
+        all.push(target);
+    }
+    all
+}
+
+/// Where other hosts reach an admin service. The advertised host is preferred, since it is in the node's certificate.
+fn admin_address(advertised: &str, vitals: &v1::Vitals) -> Option<String> {
+    let admin: SocketAddr = vitals.admin.parse().ok()?;
+    let host = advertised.rsplit_once(':').map_or(advertised, |(host, _)| host);
+    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    // A remote node's loopback address would lead Prometheus to another process on its own host.
+    let is_usable = match admin.ip() {
+        own if own.is_loopback() => ip.is_some_and(|ip| ip.is_loopback() || ip.is_unspecified()),
+        own => !own.is_unspecified() && ip.is_some(),
+    };
+    Some(match ip {
+        _ if is_usable => admin.to_string(),
+        Some(ip) if ip.is_unspecified() => format!("{}:{}", vitals.host, admin.port()),
+        _ => format!("{host}:{}", admin.port()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_is_an_address_that_other_hosts_can_use() {
+        for (advertised, admin, expected) in [
+            ("node.example:7001", "0.0.0.0:7101", Some("node.example:7101")),
+            ("[2001:db8::1]:7001", "[::]:7101", Some("[2001:db8::1]:7101")),
+            ("192.0.2.1:7001", "198.51.100.1:7101", Some("198.51.100.1:7101")),
+            ("192.0.2.1:7001", "127.0.0.1:7101", Some("192.0.2.1:7101")),
+            ("127.0.0.1:7001", "127.0.0.1:7101", Some("127.0.0.1:7101")),
+            ("0.0.0.0:6432", "0.0.0.0:7104", Some("own:7104")),
+            ("127.0.0.1:7005", "", None),
+        ] {
+            let vitals = v1::Vitals {
+                host: "own".to_owned(),
+                admin: admin.to_owned(),
+                ..Default::default()
+            };
+            assert_eq!(admin_address(advertised, &vitals).as_deref(), expected);
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The last vitals of each process, as the leader received them. They are kept in memory and start empty with each leader.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
+use lakebed_proto::v1;
+use prost::Message;
+
+/// Safekeepers and pageservers, agents and gateways at their limits.
+const MAX_PROCESSES: usize = 25_000;
+const MAX_VITALS_BYTES: usize = 32 << 10;
+/// When the roster is full, processes that were silent for this long make room.
+const MEMORY: Duration = Duration::from_secs(3600);
+/// How many readings of a clock are kept.
+const READINGS: usize = 3;
+
+/// How a process is named in metrics and in `lakebed doctor`.
+pub(crate) fn name(role: &str, id: impl Display) -> String {
+    format!("{role}-{id}")
+}
+
+struct Entry {
+    heard: Instant,
+    vitals: v1::Vitals,
+    offsets: VecDeque<i64>,
+}
+
+#[derive(Default)]
+pub(crate) struct Roster(BTreeMap<String, Entry>);
+
+impl Roster {
+    /// Records a report that arrived at `unix_micros`. A process without usable vitals is shown as not reporting any.
+    pub fn record(&mut self, name: String, vitals: Option<v1::Vitals>, unix_micros: i64) {
+        let before = self.0.remove(&name);
+        if self.0.len() >= MAX_PROCESSES {
+            self.0.retain(|_, entry| entry.heard.elapsed() < MEMORY);
+        }
+        let fits =
+            |vitals: &v1::Vitals| vitals.encoded_len() <= MAX_VITALS_BYTES && self.0.len() < MAX_PROCESSES;
+        let Some(vitals) = vitals.filter(fits) else { return };
+        let mut offsets = before.map(|entry| entry.offsets).unwrap_or_default();
+        offsets.push_front(vitals.clock_unix_micros.saturating_sub(unix_micros));
+        offsets.truncate(READINGS);
+        self.0.insert(
+            name,
+            Entry {
+                heard: Instant::now(),
+                vitals,
+                offsets,
+            },
+        );
+    }
+
+    /// Adds what is known about a process.
+    pub fn complete(&self, process: &mut v1::ProcessInfo) {
+        let Some(entry) = self.0.get(&process.name) else {
+            return;
+        };
+        // Transit only makes a clock look slow, so the largest reading is the best.
+        process.clock_offset_micros = entry.offsets.iter().copied().max();
+        process.version.clone_from(&entry.vitals.version);
+        process.vitals = Some(v1::Vitals {
+            age_ms: entry
+                .vitals
+                .age_ms
+                .saturating_add(entry.heard.elapsed().as_millis() as u64),
+            ..entry.vitals.clone()
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delayed_heartbeat_is_not_a_slow_clock() {
+        let mut roster = Roster::default();
+        let mut hear = |sent, received| {
+            let vitals = v1::Vitals {
+                clock_unix_micros: sent,
+                ..Default::default()
+            };
+            roster.record("a".to_owned(), Some(vitals), received);
+            let mut process = v1::ProcessInfo {
+                name: "a".to_owned(),
+                ..Default::default()
+            };
+            roster.complete(&mut process);
+            process.clock_offset_micros.unwrap()
+        };
+        let offsets = [hear(0, 1), hear(10, 900), hear(20, 920), hear(30, 930)];
+        assert_eq!(offsets, [-1, -1, -1, -890]);
+    }
+}

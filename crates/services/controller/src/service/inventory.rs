@@ -1,0 +1,185 @@
+//! The processes of the cluster with their vitals: the input of `lakebed doctor`, service discovery and the cluster's metrics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use lakebed_admin::vitals;
+use lakebed_placement::State;
+use lakebed_proto::v1::{self, EndpointState, Liveness};
+use lakebed_types::NodeId;
+
+use super::Service;
+use crate::leader::Standing;
+use crate::raft_node::unix_micros;
+use crate::{lock, roster};
+
+const MAX_GROUPS: usize = 10_000;
+
+pub(crate) fn role_name(role: v1::NodeRole) -> &'static str {
+    match role {
+        v1::NodeRole::Safekeeper => "safekeeper",
+        _ => "pageserver",
+    }
+}
+
+impl Service {
+    /// Asks the other controllers for their vitals, which Raft's messages do not carry.
+    pub(super) async fn hear_controllers(&self, members: &[v1::ControllerMember]) {
+        let others = members
+            .iter()
+            .filter(|member| member.node_id != self.0.config.node_id);
+        let hear = async |member: &v1::ControllerMember| {
+            if let Ok(info) = self.0.probe(&member.address).await
+                && info.node_id == member.node_id
+            {
+                lock(&self.0.roster).record(
+                    roster::name("controller", info.node_id),
+                    info.vitals,
+                    unix_micros(),
+                );
+            }
+        };
+        let mut asked = Vec::new();
+        for member in others {
+            asked.push(hear(member));
+        }
+        futures::future::join_all(asked).await;
+    }
+
+    /// None unless this controller manages the cluster.
+    pub(crate) fn inventory(&self, status: &v1::ControllerStatus) -> Option<v1::Inventory> {
+        let controller = &self.0;
+        if !matches!(*controller.standing.borrow(), Standing::Active(_)) {
+            return None;
+        }
+        let mut processes = processes(status);
+        let state = controller.raft.state();
+        let (hosts, now) = controller.endpoints.hosts();
+        let mut computes: BTreeMap<String, Vec<v1::RunningCompute>> = BTreeMap::new();
+        for found in state.endpoints() {
+            let Some(agent) = &found.endpoint.agent else {
+                continue;
+            };
+            let running = hosts.status(Some(agent), found.name.as_str(), now);
+            if running.state() == EndpointState::Running {
+                let branch = found.tenant.1.name_of(found.timeline.0);
+                computes
+                    .entry(roster::name("agent", agent))
+                    .or_default()
+                    .push(v1::RunningCompute {
+                        tenant: found.tenant.1.name.to_string(),
+                        branch: branch.map(ToString::to_string).unwrap_or_default(),
+                        endpoint: found.name.to_string(),
+                        admin: running.admin,
+                    });
+            }
+        }
+        let complete = !hosts.is_new(now) && processes.iter().all(|process| process.up.is_some());
+        drop(hosts);
+        let mut safekeeper_groups = groups(&state);
+        drop(state);
+        let omitted_groups = safekeeper_groups.len().saturating_sub(MAX_GROUPS) as u64;
+        safekeeper_groups.truncate(MAX_GROUPS);
+        let mut known = lock(&controller.roster);
+        known.record(
+            roster::name("controller", status.node_id),
+            vitals::current(),
+            unix_micros(),
+        );
+        for process in &mut processes {
+            known.complete(process);
+            process.computes = computes.remove(&process.name).unwrap_or_default();
+        }
+        drop(known);
+        let backup = controller.backup.borrow().clone();
+        Some(v1::Inventory {
+            processes,
+            safekeeper_groups,
+            omitted_groups,
+            clock_unix_micros: unix_micros(),
+            backup_age_ms: backup.confirmed.map(|at| at.elapsed().as_millis() as u64),
+            backup_error: backup.error.unwrap_or_default(),
+            complete,
+        })
+    }
+}
+
+/// All but the nodes that were declared lost.
+fn processes(status: &v1::ControllerStatus) -> Vec<v1::ProcessInfo> {
+    let process = |role: &str, id: &dyn std::fmt::Display, address: &str, zone: &str, up| v1::ProcessInfo {
+        role: role.to_owned(),
+        name: roster::name(role, id),
+        address: address.to_owned(),
+        zone: zone.to_owned(),
+        up,
+        ..Default::default()
+    };
+    let up = |liveness: Liveness| (liveness != Liveness::Unspecified).then_some(liveness == Liveness::Up);
+    let mut all = Vec::new();
+    for member in &status.controllers {
+        all.push(process(
+            "controller",
+            &member.node_id,
+            &member.address,
+            &member.zone,
+            up(member.liveness()),
+        ));
+    }
+    for node in status.nodes.iter().filter(|node| !node.lost) {
+        let place = node.node.clone().unwrap_or_default();
+        all.push(v1::ProcessInfo {
+            version: node.version.clone(),
+            ..process(
+                role_name(node.role()),
+                &place.node_id,
+                &place.address,
+                &node.zone,
+                up(node.liveness()),
+            )
+        });
+    }
+    for agent in &status.agents {
+        all.push(v1::ProcessInfo {
+            version: agent.version.clone(),
+            ..process(
+                "agent",
+                &agent.name,
+                &agent.address,
+                &agent.zone,
+                Some(agent.alive),
+            )
+        });
+    }
+    for gateway in &status.gateways {
+        all.push(process(
+            "gateway",
+            &gateway.address,
+            &gateway.address,
+            &gateway.zone,
+            Some(true),
+        ));
+    }
+    all
+}
+
+/// The largest first. During a membership change, a branch counts with the set that is to stay.
+fn groups(state: &State) -> Vec<v1::SafekeeperGroup> {
+    let mut groups: BTreeMap<&BTreeSet<NodeId>, v1::SafekeeperGroup> = BTreeMap::new();
+    for tenant in state
+        .tenants
+        .values()
+        .filter(|tenant| tenant.purge_unix_micros.is_none())
+    {
+        for (branch, timeline) in &tenant.branches {
+            let members = tenant.timelines[timeline].safekeepers.to_stay();
+            let group = groups.entry(members).or_insert_with(|| v1::SafekeeperGroup {
+                safekeepers: members.iter().map(|id| roster::name("safekeeper", id)).collect(),
+                branches: 0,
+                example: format!("{}/{branch}", tenant.name),
+            });
+            group.branches += 1;
+        }
+    }
+    let mut groups: Vec<_> = groups.into_values().collect();
+    groups.sort_by_key(|group| std::cmp::Reverse(group.branches));
+    groups
+}
