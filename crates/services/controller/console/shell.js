@@ -20,7 +20,7 @@ function menu(current) {
 /** @param {() => void} signOut */
 function account(signOut) {
   const roles = [...new Set(identity.roles.map(({ role }) => role))].join(", ");
-  const name = identity.authenticated ? identity.name : "No sign-in";
+  const name = identity.authenticated ? identity.name : "Anonymous";
   const iconOnly = { iconOnly: true, kind: "quiet" };
   return h(
     "div",

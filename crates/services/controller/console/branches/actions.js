@@ -34,7 +34,7 @@ function pointFields(label, branch, { time, allowsNow }) {
   ];
   const kind = choice("kind", kinds.slice(allowsNow ? 0 : 1));
   if (time) kind.value = "time";
-  const value = time ? dateTime(time).replace(" ", "T") : "";
+  const value = dateTime(time ?? Date.now()).replace(" ", "T");
   const since = branch.history_since ? ` History is retained since ${dateTime(branch.history_since)}.` : "";
   const hint = `In ${timeZone}. The last commit at or before this time is included.${since}`;
   const fields = {

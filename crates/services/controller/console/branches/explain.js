@@ -92,7 +92,7 @@ function explanation(page) {
       mono(page.page),
       " at ",
       mono(page.lsn),
-      `, shard ${page.shard} starts from `,
+      `, shard ${Number.parseInt(page.shard, 10)} starts from `,
       start,
       ` and replays ${count(page.deltas, "change")}.`,
     ),

@@ -5,7 +5,7 @@ import { bytes, UNKNOWN } from "../lib/format.js";
 import { icon } from "../ui/icons.js";
 import { badge, mono, muted, notice, prose } from "../ui/widgets.js";
 
-/** A greater lag is highlighted. WAL is uploaded by the segment, so some is normal. */
+/** A greater lag is highlighted; some is normal under load. */
 const HIGH_LAG_BYTES = 64 * 2 ** 20;
 
 /** @param {number | null} lag */

@@ -53,6 +53,7 @@ export class TreeView {
   /** @param {() => void} onSelect */
   constructor(onSelect) {
     this.#onSelect = onSelect;
+    new ResizeObserver(() => this.draw()).observe(this.#head);
   }
 
   /** Call this after changing `nodes` or `search`. */

@@ -6,10 +6,10 @@ import { TimeAxis } from "./time-axis.js";
 
 /** @typedef {{ from: number, to: number, value: number }} Step */
 
-const MIN_SPAN_MS = 60_000;
+const MIN_SPAN_MS = 30_000;
 
 /**
- * The next round number: 1, 2, 4 or 8 times a power of ten, so that its half is round too.
+ * The next round number: its half is round too.
  * @param {number} value
  */
 function ceiling(value) {

@@ -77,8 +77,3 @@ export function lsnToNumber(lsn) {
   const [high = "0", low = "0"] = lsn.split("/");
   return Number.parseInt(high, 16) * 2 ** 32 + Number.parseInt(low, 16);
 }
-
-/** @param {number} number */
-export function numberToLsn(number) {
-  return `${Math.floor(number / 2 ** 32).toString(16)}/${Math.floor(number % 2 ** 32).toString(16)}`.toUpperCase();
-}

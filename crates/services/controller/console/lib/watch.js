@@ -3,7 +3,7 @@
 import { events, hasStatus } from "./api.js";
 
 /** The pause after a load is at least this many times its duration, so that a large list does not load the controller. */
-const SLOWDOWN = 8;
+const SLOWDOWN = 5;
 const MAX_PAUSE_MS = 60_000;
 
 /** @template T */

@@ -16,9 +16,9 @@ const MAX_STEPS_SHOWN = 10;
 /** @param {Visit} visit */
 export function overviewPage({ signal }) {
   const load = async () => {
-    /** @type {Api.Cluster} */
-    const cluster = await get("/cluster", signal);
-    return { cluster, nodes: /** @type {Api.Node[]} */ (await getAll("/nodes", signal)) };
+    /** @type {[Api.Cluster, Api.Node[]]} */
+    const [cluster, nodes] = await Promise.all([get("/cluster", signal), getAll("/nodes", signal)]);
+    return { cluster, nodes };
   };
   const watch = new Watch(signal, 2000, load);
   return [

@@ -156,7 +156,11 @@ function layers(tenant, branch, { query, signal }) {
       remember("shard", value);
       watch.restart();
     });
-  return card("Layer map", { hint: "Pages from left to right, LSNs from bottom to top.", tools }, live(watch, render));
+  return card(
+    "Layer map",
+    { hint: "Pages from left to right, LSNs from bottom to top. Not to scale.", tools },
+    live(watch, render),
+  );
 }
 
 /**

@@ -60,7 +60,7 @@ function summary(tenant, branches, { data: storage, error }) {
         existing ? integer(existing.length) : UNKNOWN,
         deleted ? `${integer(deleted)} more can be undeleted` : "None deleted",
       ],
-      ["Storage used", bytes(storage?.stored_bytes), `Layers, of which ${bytes(storage?.history_bytes)} history`],
+      ["Storage used", bytes(storage?.stored_bytes), `${bytes(storage?.history_bytes)} of it is history`],
       ["Size as full copies", bytes(logical), "Sum of all branches"],
       [
         "Retention",

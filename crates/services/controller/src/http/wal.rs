@@ -148,7 +148,8 @@ fn steps(
         uploaded: WalStep::behind(commit, highest(|safekeeper| safekeeper.backup_lsn)),
         compute: compute.map(|(endpoint, seen)| WalCompute {
             endpoint,
-            insert_lsn: inserted.map(|lsn| Lsn(lsn).to_string()),
+            // What is committed by now has been generated.
+            insert_lsn: inserted.map(|lsn| Lsn(lsn.max(commit.unwrap_or(0))).to_string()),
             error: seen.map_or_else(Some, |seen| values::text(seen.error)),
         }),
     }
