@@ -362,7 +362,11 @@ fn nothing_opens_without_the_right_credential() {
         case(
             "the tenant's admin",
             &manager.directory,
-            &[FILTERED, TENANT_READS, "GetConfiguration ExplainPage"],
+            &[
+                FILTERED,
+                TENANT_READS,
+                "GetConfiguration ExplainPage InspectShard",
+            ],
             TENANT_CHANGES,
         ),
         case("a replica", &replica.directory, &[BRANCH_READS], ""),

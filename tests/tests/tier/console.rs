@@ -1,0 +1,75 @@
+//! The web console, driven by headless Chromium against a real tier. The steps are in `tests/console`.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use lakebed_pgtest::{Installation, free_port, temp_dir, wait_until};
+use lakebed_tests::deployment::{Deployment, Settings};
+use lakebed_tests::http_get;
+use serde_json::{Value, json};
+
+use crate::up::Up;
+
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/console");
+
+/// Runs a script, which reads `context` from its environment.
+fn drive(script: &str, context: &Value) {
+    let modules = lakebed_pgtest::run(&mut Command::new(format!("{SCRIPTS}/install")));
+    let status = Command::new("node")
+        .arg(format!("{SCRIPTS}/{script}"))
+        .env("NODE_PATH", modules.trim())
+        .env("LAKEBED_CONSOLE_TEST", context.to_string())
+        .status();
+    assert!(status.expect("Node.js").success(), "{script} failed");
+}
+
+fn settings(tls: Option<&'static str>) -> Settings {
+    Settings {
+        controllers: 1,
+        controller: "default_safekeepers = 1\n".to_owned(),
+        tls,
+        ..Settings::default()
+    }
+}
+
+#[test]
+fn an_operator_branches_restores_finds_a_hot_page_and_sees_a_failover() {
+    let cluster = Deployment::start(settings(None), &["s1", "p101", "p102", "a1", "g1"]);
+    cluster.create_tenant("acme", 2);
+    let context = json!({
+        "url": format!("http://{}", cluster.process("c1").admin),
+        "psql": Installation::default_15().bin_dir.join("psql"),
+        "pageservers": { "101": cluster.process("p101").id(), "102": cluster.process("p102").id() },
+    });
+    drive("operator.js", &context);
+}
+
+#[test]
+fn sign_in_shows_each_role_only_what_it_may_do() {
+    let cluster = Deployment::start(settings(Some("require")), &["s1", "p101", "a1", "g1"]);
+    cluster.create_tenant("acme", 1);
+    cluster.create_tenant("rival", 1);
+    let token = cluster.json(&["token", "create", "alice", "--role", "admin"]);
+    let url = format!("https://{}", cluster.process("c1").admin);
+    drive("access.js", &json!({ "url": url, "token": token[0]["token"] }));
+}
+
+#[test]
+fn up_prints_the_address_on_standard_error() {
+    let home = temp_dir();
+    fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let directory = home.path().join("up");
+    let up = Up::start(&directory, free_port());
+    let mut address = None;
+    wait_until("the console's address", || {
+        let log = fs::read_to_string(directory.with_extension("err")).unwrap();
+        address = log
+            .lines()
+            .find_map(|line| line.strip_prefix("console: http://")?.strip_suffix("/console/"))
+            .map(str::to_owned);
+        address.is_some()
+    });
+    assert!(http_get(&address.unwrap(), "/console/").contains("<title>Lakebed</title>"));
+    up.interrupt();
+}
