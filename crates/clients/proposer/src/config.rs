@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WireWal {
-    /// Compressed where the link is slow, and in a backlog.
+    /// Compressed where the link is slow.
     #[default]
     Auto,
     /// In as few bytes as possible.

@@ -5,7 +5,8 @@
 //! the longer the more bytes are on the way, and the slope of that [`Line`] is the link's (and the receiver's) time for a byte,
 //! whatever the disk takes. On a fast link commits are therefore sent as they are. A *large* batch is a backlog: it goes in
 //! the way that gets most WAL per second through the slower of coder and link, so that a link that is faster than the coder
-//! carries plain bytes; of ways about as fast, the one with the fewest bytes.
+//! carries plain bytes; of ways about as fast, the one with the fewest bytes. Small batches go that way too while the link is known to
+//! be saturated.
 //!
 //! Rates are averages that lean to the newest, and start from what was measured on one machine. A way that
 //! is not used drifts back to that, so that one slow moment does not rule it out for ever.
@@ -30,6 +31,9 @@ const EXPLORE: u64 = 16;
 /// A measurement counts for one part in this many of the average.
 const MEMORY: u64 = 8;
 const DRIFT: u64 = 64;
+/// A link that takes less for a KiB, about 50 MB/s, gets plain bytes. The limit may then be a disk, and compression would
+/// take processor time from Postgres for nothing.
+pub const FAST_LINK_NS_PER_KIB: u64 = 20_000;
 /// Ways whose speed differs by less than one part in this many are alike.
 const ALIKE: u64 = 10;
 
@@ -141,19 +145,10 @@ impl Choice {
     /// How to send a batch of this many bytes.
     pub fn choose(&mut self, length: usize) -> Method {
         let costs = *self.costs(length);
-        let chosen = if length < LARGE_BYTES {
-            Some(self.commit(costs))
-        } else {
-            let link = self.link_ns_per_kib.unwrap_or_default();
-            let slower = |cost: Cost| cost.ns_per_kib.max(cost.bytes_per_kib * link / 1024);
-            let best = costs.into_iter().map(slower).min().unwrap_or_default();
-            let ways = METHODS.into_iter().zip(costs);
-            let alike = ways.filter(|(_, cost)| slower(*cost) <= best + best / ALIKE);
-            alike
-                .min_by_key(|(_, cost)| cost.bytes_per_kib)
-                .map(|(method, _)| method)
+        let chosen = match (length < LARGE_BYTES).then(|| self.commit(costs)) {
+            None | Some(Method::Plain) => self.backlog(costs),
+            Some(method) => method,
         };
-        let chosen = chosen.unwrap_or(Method::Plain);
         for ((method, start), cost) in METHODS.into_iter().zip(START).zip(self.costs(length)) {
             if method != chosen {
                 cost.ns_per_kib = towards(cost.ns_per_kib, start.ns_per_kib, DRIFT);
@@ -161,6 +156,18 @@ impl Choice {
             }
         }
         chosen
+    }
+
+    fn backlog(&self, costs: [Cost; 3]) -> Method {
+        let Some(link) = self.link_ns_per_kib.filter(|link| *link >= FAST_LINK_NS_PER_KIB) else {
+            return Method::Plain;
+        };
+        let slower = |cost: Cost| cost.ns_per_kib.max(cost.bytes_per_kib * link / 1024);
+        let best = costs.into_iter().map(slower).min().unwrap_or_default();
+        let ways = METHODS.into_iter().zip(costs);
+        let alike = ways.filter(|(_, cost)| slower(*cost) <= best + best / ALIKE);
+        let smallest = alike.min_by_key(|(_, cost)| cost.bytes_per_kib);
+        smallest.map_or(Method::Plain, |(method, _)| method)
     }
 
     fn commit(&mut self, costs: [Cost; 3]) -> Method {
@@ -205,6 +212,16 @@ impl Choice {
                 .map_or(now, |known| towards(known, now, MEMORY)),
         );
     }
+
+    /// The link has not been saturated for so long that its last rate says nothing.
+    pub fn forget_link(&mut self) {
+        self.link_ns_per_kib = None;
+    }
+
+    /// The link has proved to be fast, so whatever made replies slow was something else.
+    pub fn forget(&mut self) {
+        (self.link_ns_per_kib, self.answers) = (None, Line::default());
+    }
 }
 
 #[cfg(test)]
@@ -221,11 +238,12 @@ mod tests {
     #[test]
     fn the_decision_for_a_backlog_as_a_table() {
         const LARGE: usize = 1 << 20;
-        // Link in ns a KiB: unknown, 1 GB/s, 80 MB/s and 1 MB/s.
+        // Link in ns a KiB: unknown, 1 GB/s, 80 MB/s, 40 MB/s and 1 MB/s.
         let table = [
             (None, Method::Plain),
             (Some(1_000), Method::Plain),
-            (Some(14_000), Method::Zstd),
+            (Some(14_000), Method::Plain),
+            (Some(25_000), Method::Zstd),
             (Some(1_000_000), Method::Records),
         ];
         for (link, right) in table {

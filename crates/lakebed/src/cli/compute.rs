@@ -61,7 +61,7 @@ pub struct ComputeRunArgs {
     /// Limit on WAL not yet ingested by pageservers, or `none`. Writes are throttled from half the limit.
     #[arg(long, default_value = "1GiB", value_name = "SIZE")]
     pub pageserver_lag: Bound<Bytes>,
-    /// WAL compression on the way to safekeepers: auto (on slow links and in a backlog), compact (always) or
+    /// WAL compression on the way to safekeepers: auto (on slow links), compact (always) or
     /// plain (never).
     #[arg(long, default_value = "auto", value_name = "MODE")]
     pub wire_wal: WireWal,

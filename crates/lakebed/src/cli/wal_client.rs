@@ -51,7 +51,7 @@ pub struct WalClientArgs {
     /// Restart streaming after this long without a safekeeper quorum; a bare number is milliseconds.
     #[arg(long, default_value = "10s", value_name = "DURATION", value_parser = input::milliseconds)]
     pub lease_ms: u64,
-    /// WAL compression on the way to safekeepers: auto (on slow links and in a backlog), compact (always) or
+    /// WAL compression on the way to safekeepers: auto (on slow links), compact (always) or
     /// plain (never).
     #[arg(long, default_value = "auto", value_name = "MODE")]
     pub wire_wal: WireWal,

@@ -9,6 +9,7 @@
 
 mod executor;
 mod handover;
+mod in_flight;
 mod link;
 mod links;
 mod members;

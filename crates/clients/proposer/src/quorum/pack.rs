@@ -3,7 +3,6 @@
 //! Each stream has an encoder of its own: what a batch leaves out is what that safekeeper has seen on that stream. The
 //! way that a batch goes is chosen from what was measured on the stream ([`lakebed_walcodec::choice`]).
 
-use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -17,23 +16,11 @@ use lakebed_walcodec::choice::{Choice, LARGE_BYTES};
 use lakebed_walcodec::stream::{CodecError, Encoder, MAX_BATCH_BYTES, Method, VERSION};
 use v1::proposer_message::Message;
 
+use super::in_flight::{InFlight, nanoseconds};
 use crate::config::WireWal;
 
 /// Level of zstd: the next ones are slower than they are smaller.
 const ZSTD_LEVEL: i32 = 1;
-/// Appends whose answers are timed; further ones are not.
-const TIMED: usize = 256;
-
-/// An append on its way.
-#[derive(Clone, Copy, Debug)]
-struct Sent {
-    end: Lsn,
-    bytes: usize,
-    /// With what was on the way before it.
-    on_the_way: usize,
-    small: bool,
-    at: Instant,
-}
 
 /// The sending half of a stream.
 #[derive(Debug)]
@@ -46,10 +33,7 @@ pub(super) struct Pack {
     /// Made for the first batch.
     encoder: Option<Encoder>,
     choice: Choice,
-    on_the_way: VecDeque<Sent>,
-    /// Of all of these.
-    bytes_on_the_way: usize,
-    last_answer: Option<Instant>,
+    in_flight: InFlight,
 }
 
 impl Pack {
@@ -61,9 +45,7 @@ impl Pack {
             appends: Appends::default(),
             encoder: None,
             choice: Choice::default(),
-            on_the_way: VecDeque::new(),
-            bytes_on_the_way: 0,
-            last_answer: None,
+            in_flight: InFlight::default(),
         }
     }
 
@@ -90,7 +72,13 @@ impl Pack {
                     commit,
                     truncate,
                 };
-                match self.batch(begin, &bytes) {
+                let method = self.method(bytes.len());
+                if method == Method::Plain && bytes.len() >= LARGE_BYTES {
+                    // A batch would only add a checksum and two copies.
+                    self.sent(begin, bytes.len(), bytes.len());
+                    return self.plain(head.request(bytes), branch);
+                }
+                match self.batch(begin, &bytes, method) {
                     Ok(batch) => self.appends.to_wire(head, bytes.len(), batch),
                     Err(error) => {
                         tracing::error!(%begin, %error, "WAL compression failed; sending uncompressed WAL");
@@ -118,15 +106,18 @@ impl Pack {
         message
     }
 
-    fn batch(&mut self, begin: Lsn, wal: &[u8]) -> Result<Bytes, CodecError> {
+    fn method(&mut self, length: usize) -> Method {
+        match self.wire {
+            WireWal::Auto if length > 0 => self.choice.choose(length),
+            WireWal::Compact => Method::Records,
+            WireWal::Auto | WireWal::Plain => Method::Plain,
+        }
+    }
+
+    fn batch(&mut self, begin: Lsn, wal: &[u8], method: Method) -> Result<Bytes, CodecError> {
         if wal.is_empty() {
             return Ok(Bytes::new());
         }
-        let method = match self.wire {
-            WireWal::Compact => Method::Records,
-            WireWal::Plain => Method::Plain,
-            WireWal::Auto => self.choice.choose(wal.len()),
-        };
         let encoder = match &mut self.encoder {
             Some(encoder) => encoder,
             None => self.encoder.insert(Encoder::new(self.format, ZSTD_LEVEL)?),
@@ -134,43 +125,19 @@ impl Pack {
         let began = Instant::now();
         let batch = encoder.encode(begin, wal, method)?;
         self.choice
-            .encoded(method, wal.len(), batch.len(), nanoseconds(began));
-        if self.on_the_way.len() < TIMED {
-            self.bytes_on_the_way += batch.len();
-            self.on_the_way.push_back(Sent {
-                end: Lsn(begin.0 + wal.len() as u64),
-                bytes: batch.len(),
-                on_the_way: self.bytes_on_the_way,
-                small: wal.len() < LARGE_BYTES,
-                at: Instant::now(),
-            });
-        }
+            .encoded(method, wal.len(), batch.len(), nanoseconds(began.elapsed()));
+        self.sent(begin, wal.len(), batch.len());
         Ok(batch.into())
+    }
+
+    fn sent(&mut self, begin: Lsn, length: usize, bytes: usize) {
+        let end = Lsn(begin.0 + length as u64);
+        self.in_flight.sent((begin, end), bytes, Instant::now());
     }
 
     /// The safekeeper has everything below `flush`.
     pub(super) fn answered(&mut self, flush: Lsn) {
-        let mut carried = 0;
-        while let Some(sent) = self.on_the_way.front().copied().filter(|sent| sent.end <= flush) {
-            self.on_the_way.pop_front();
-            self.bytes_on_the_way -= sent.bytes;
-            carried += sent.bytes;
-            if sent.small {
-                self.choice.answered(sent.on_the_way, nanoseconds(sent.at));
-            }
-        }
-        // Of a link that was never idle meanwhile, time and bytes tell its rate.
-        if let Some(last) = self.last_answer.take()
-            && carried >= LARGE_BYTES
-        {
-            self.choice.carried(carried, nanoseconds(last));
-        }
-        if !self.on_the_way.is_empty() {
-            self.last_answer = Some(Instant::now());
-        }
+        self.in_flight
+            .acknowledged(flush, Instant::now(), &mut self.choice);
     }
-}
-
-fn nanoseconds(since: Instant) -> u64 {
-    u64::try_from(since.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }

@@ -38,6 +38,8 @@ use crate::spans::Spans;
 const LOOK: Duration = Duration::from_millis(100);
 /// Ring entries taken at a time.
 const MAX_ENTRIES: usize = 256;
+/// Records are checked in a buffer of this size, instead of an allocation each.
+const BLOCK_BYTES: usize = 64 << 10;
 
 /// Why the source stopped.
 #[derive(Debug, thiserror::Error)]
@@ -114,7 +116,7 @@ impl WalSource {
     /// See [`SourceError`]; the compute must stop then.
     pub fn run(self) -> Result<(), SourceError> {
         let mut reader = Reader {
-            decoder: WalDecoder::new(self.format, self.start, self.previous),
+            decoder: WalDecoder::new(self.format, self.start, self.previous).with_blocks(BLOCK_BYTES),
             open: None,
             written: self.start,
             commits: Vec::new(),

@@ -11,6 +11,7 @@ use lakebed_walframe::{Header, ObjectBuilder, TARGET_FRAME_BYTES};
 
 use super::BackupError;
 use crate::control_file;
+use crate::intake::BLOCK_BYTES;
 use crate::timeline::wal_format;
 use crate::wal_files::WalFiles;
 
@@ -42,8 +43,8 @@ fn part<'a>(wal: &'a [u8], begin: Lsn, cut: &Cut) -> &'a [u8] {
 
 /// The bytes of a range, and where its records end.
 fn read_records(files: &WalFiles, begin: Lsn, end: Lsn) -> Result<(Vec<u8>, Vec<Lsn>), BackupError> {
-    let mut decoder = WalDecoder::new(files.format(), begin, Lsn::INVALID);
-    let (mut wal, mut ends) = (Vec::new(), Vec::new());
+    let mut decoder = WalDecoder::new(files.format(), begin, Lsn::INVALID).with_blocks(BLOCK_BYTES);
+    let (mut wal, mut ends) = (Vec::with_capacity((end.0 - begin.0) as usize), Vec::new());
     while decoder.fed_to() < end {
         let from = decoder.fed_to();
         let bytes = files.read(from, (end.0 - from.0).min(READ_BYTES) as usize)?;

@@ -16,6 +16,7 @@ use tokio::sync::Mutex;
 
 use crate::backup::BackupError;
 use crate::backup::archive::{Archive, Reader};
+use crate::intake::BLOCK_BYTES;
 use crate::metrics::Metrics;
 use crate::recovery::Boundary;
 use crate::wal_files::WalFiles;
@@ -171,7 +172,7 @@ pub(crate) async fn from_archive(
 }
 
 fn decode(files: &WalFiles, at: Boundary, commit: Lsn, count: ShardCount) -> Result<Decoded, WalStoreError> {
-    let mut decoder = WalDecoder::new(files.format(), at.lsn, at.record_start);
+    let mut decoder = WalDecoder::new(files.format(), at.lsn, at.record_start).with_blocks(BLOCK_BYTES);
     let mut records = Vec::new();
     let mut bytes = 0;
     'fill: while decoder.fed_to() < commit {

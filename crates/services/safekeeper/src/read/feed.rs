@@ -35,7 +35,7 @@ use crate::wire::{self, FeedStart};
 pub const BATCHES_AHEAD: usize = 2;
 /// A shard that has everything gets what comes next in batches this far apart: under load one for many commits. Reads
 /// of computes do not wait for it, as they depend on nothing newer than the start of their term.
-pub const GATHER: Duration = Duration::from_millis(5);
+pub const GATHER: Duration = Duration::from_millis(20);
 /// A shard hears from its feed at least this often.
 pub const HEARTBEAT: Duration = Duration::from_secs(2);
 

@@ -14,6 +14,8 @@ use crate::recovery::Boundary;
 
 /// Record ends that are remembered to round a commit position down.
 const MAX_ENDS: usize = 1 << 16;
+/// Records are checked in a buffer of this size, instead of an allocation each.
+pub(crate) const BLOCK_BYTES: usize = 16 << 10;
 
 /// Why bytes were not accepted.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,7 +47,7 @@ impl Intake {
     pub fn new(format: WalFormat, at: Boundary) -> Intake {
         Intake {
             format,
-            decoder: WalDecoder::new(format, at.lsn, at.record_start),
+            decoder: decoder(format, at),
             pending: BytesMut::new(),
             ends: VecDeque::from([at.lsn]),
         }
@@ -105,7 +107,7 @@ impl Intake {
 
     /// Forgets all after `at`, which is the boundary of an earlier time, or where the WAL was cut.
     pub fn restart(&mut self, at: Boundary) {
-        self.decoder = WalDecoder::new(self.format, at.lsn, at.record_start);
+        self.decoder = decoder(self.format, at);
         self.pending.clear();
         while self.ends.back().is_some_and(|end| *end > at.lsn) {
             self.ends.pop_back();
@@ -117,7 +119,7 @@ impl Intake {
     pub(crate) fn release_buffers(&mut self) {
         let at = self.boundary();
         if self.expected() == at.lsn {
-            self.decoder = WalDecoder::new(self.format, at.lsn, at.record_start);
+            self.decoder = decoder(self.format, at);
             self.pending = BytesMut::new();
             self.ends.shrink_to_fit();
         }
@@ -164,6 +166,10 @@ impl Intake {
         }
         Ok(())
     }
+}
+
+fn decoder(format: WalFormat, at: Boundary) -> WalDecoder {
+    WalDecoder::new(format, at.lsn, at.record_start).with_blocks(BLOCK_BYTES)
 }
 
 #[cfg(test)]
