@@ -49,6 +49,7 @@ mod package;
 mod pageserver_loss;
 mod pageserver_outage;
 mod prewarm;
+mod ranged_reads;
 mod regression_suite;
 mod released_data;
 mod replica;

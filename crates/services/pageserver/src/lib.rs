@@ -36,6 +36,7 @@ use maintenance::{background, compaction};
 use read::readers;
 pub use read::{block_cache, hot, page_cache, reconstruct};
 pub use split::{fill, former_files};
+use storage::partial_layer;
 pub use storage::{deletion, layer_disk, layer_handle, layer_store, local_file, manifest};
 pub use write::{data_directory, import, ingest};
 use write::{feed, receive, spool_cipher};

@@ -7,3 +7,4 @@ mod layer_sink;
 pub mod layer_store;
 pub mod local_file;
 pub mod manifest;
+pub(crate) mod partial_layer;

@@ -12,13 +12,17 @@ use tonic::Status;
 
 use super::{invalid, read_point, timeline_id};
 use crate::hot::PageName;
-use crate::local_file::without_waiting;
+use crate::local_file::{scanning, without_waiting};
 use crate::node::{Node, NodeError};
+use crate::page_cache::PageCache;
 use crate::timeline::read::Cost;
 use crate::timeline::{Timeline, TimelineError};
 
 /// Pages that are built before others of the same thread have a turn: some hundred microseconds.
 const PAGES_A_TURN: usize = 32;
+
+/// A request for so many pages belongs to a scan. The compute keeps those, so caching them here would only cost copies.
+const SCAN_PAGES: usize = 32;
 
 /// Answers one request.
 pub(super) async fn get(
@@ -72,7 +76,10 @@ pub(super) async fn get(
         if !pages.is_empty() {
             tokio::task::yield_now().await;
         }
-        let reads = without_waiting(|| timeline.pages_with(&node.pages, keys, lsn));
+        let reads = match count >= SCAN_PAGES {
+            true => scanning(|| timeline.pages_with(&PageCache::new(0), keys, lsn)),
+            false => without_waiting(|| timeline.pages_with(&node.pages, keys, lsn)),
+        };
         let costs = keys.iter().zip(&reads);
         let costs = costs.filter_map(|(key, read)| Some((*key, read.as_ref().ok()?.1)));
         served(node, &timeline, lsn, &costs.collect::<Vec<_>>());

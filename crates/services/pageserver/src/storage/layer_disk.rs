@@ -84,6 +84,8 @@ pub struct DiskMetrics {
     pub repair_failures: Counter,
     /// Layers that were fetched before anybody asked.
     pub warmed: Counter,
+    ranged_reads: Counter,
+    ranged_bytes: Counter,
     local_layers: Gauge,
     local_bytes: Gauge,
 }
@@ -103,6 +105,8 @@ impl Default for DiskMetrics {
             repairs: Counter::default(),
             repair_failures: Counter::default(),
             warmed: Counter::default(),
+            ranged_reads: Counter::default(),
+            ranged_bytes: Counter::default(),
             local_layers: Gauge::default(),
             local_bytes: Gauge::default(),
         }
@@ -131,6 +135,16 @@ impl DiskMetrics {
                 &self.repair_failures,
             ),
             ("warmed", "Layers prefetched", &self.warmed),
+            (
+                "ranged_reads",
+                "Ranged reads of layers in object storage",
+                &self.ranged_reads,
+            ),
+            (
+                "ranged_bytes",
+                "Bytes fetched by ranged reads of layers",
+                &self.ranged_bytes,
+            ),
         ];
         for (name, help, counter) in counters {
             r.register(name, help, counter.clone());
@@ -279,6 +293,20 @@ impl LayerDisk {
         self.metrics.local_layers.dec();
     }
 
+    /// A chunk of a partial layer was fetched.
+    pub(crate) fn range_came(&self, bytes: u64) {
+        self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.metrics.local_bytes.inc_by(bytes as i64);
+        self.metrics.ranged_reads.inc();
+        self.metrics.ranged_bytes.inc_by(bytes);
+    }
+
+    /// A partial layer was dropped.
+    pub(crate) fn ranges_went(&self, bytes: u64) {
+        self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.metrics.local_bytes.dec_by(bytes as i64);
+    }
+
     /// What is there now.
     pub fn used(&self) -> DiskUse {
         let directory = self.policy.as_ref().map(|policy| policy.directory.as_path());
@@ -327,7 +355,9 @@ impl LayerDisk {
             let handles = self.handles.lock().unwrap_or_else(PoisonError::into_inner);
             handles.iter().filter_map(Weak::upgrade).collect()
         };
-        let local = handles.iter().filter(|handle| handle.is_local());
+        let local = handles
+            .iter()
+            .filter(|handle| handle.is_local() || handle.is_partial());
         let mut local: Vec<(u64, &Arc<LayerHandle>)> =
             local.map(|handle| (handle.last_read(), handle)).collect();
         local.sort_by_key(|(read, handle)| (!handle.is_secondary(), *read, handle.desc.id));
@@ -336,6 +366,7 @@ impl LayerDisk {
             if freed >= needed {
                 break;
             }
+            freed += handle.evict_partial();
             if handle.evict() {
                 freed += handle.desc.bytes;
                 self.metrics.evictions.inc();

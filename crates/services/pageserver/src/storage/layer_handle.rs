@@ -13,12 +13,16 @@
 //! [`LayerHandle::obtain`] and reads again ([`crate::timeline::obtain`]). So no lock is held across IO, and the way of a
 //! read is the same whether its layers are local or not.
 //!
+//! A page read does not wait for all of a large layer: see [`ranged`].
+//!
 //! **One download at a time**: it runs as a task of its own, and all who miss the layer wait for the same one.
 //!
 //! **Damage**: a miss says so, with the version of the file that was found damaged, so that of many readers who meet the same
 //! damage the first one has it fetched, and the others find a newer version. What comes is read completely and checked before
 //! it takes the place of the file. If the object is no better, that is remembered for [`REMEMBERED`]: what of the local file is
 //! whole is served on, and the rest is told to be damaged at once.
+
+mod ranged;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -33,6 +37,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::layer_disk::Urgency;
 use crate::layer_store::{Layer, LayerStore, LayerStoreError};
+use crate::partial_layer::{NotFetched, PartialLayer};
 
 /// For so long it is not tried again to repair what could not be.
 const REMEMBERED: Duration = Duration::from_secs(60);
@@ -65,6 +70,8 @@ type Outcome = Result<Option<Arc<Layer>>, Arc<LayerStoreError>>;
 #[derive(Debug)]
 struct State {
     local: Local,
+    /// Only while the layer is absent.
+    partial: Option<Arc<PartialLayer>>,
     /// Counts up with each file.
     version: u64,
     /// No manifest of this owner names it any more.
@@ -89,6 +96,8 @@ pub struct Miss {
     damage: Option<Arc<LayerStoreError>>,
     /// The file is intact, and is to be replaced by an encrypted one.
     plaintext: bool,
+    /// Set if it is enough to open the layer by ranged reads and to fetch these bytes.
+    range: Option<NotFetched>,
 }
 
 impl fmt::Debug for LayerHandle {
@@ -147,6 +156,7 @@ impl LayerHandle {
         }
         let state = State {
             local,
+            partial: None,
             version: 0,
             retired: false,
             beyond_repair: None,
@@ -190,6 +200,7 @@ impl LayerHandle {
             version,
             damage,
             plaintext: false,
+            range: None,
         };
         match found {
             Ok(layer) => Ok(layer),
@@ -210,11 +221,13 @@ impl LayerHandle {
 
     /// What a reader says who could not read the layer that it got.
     pub fn miss(self: &Arc<Self>, error: ReadError) -> Miss {
+        let range = NotFetched::of(&error);
         Miss {
             handle: self.clone(),
             version: self.look(|state| state.version),
-            damage: Some(Arc::new(error.into())),
+            damage: range.is_none().then(|| Arc::new(error.into())),
             plaintext: false,
+            range,
         }
     }
 
@@ -238,13 +251,14 @@ impl LayerHandle {
 
     /// Closes its file unless a reader holds it; the next read opens it again. Returns whether it is closed.
     pub(crate) fn close(&self) -> bool {
+        self.evict_partial();
         self.change(|state| match &state.local {
             Local::Open(layer) if Arc::strong_count(layer) > 1 => false,
             Local::Open(_) => {
                 state.local = Local::File;
                 true
             }
-            Local::File | Local::Absent => true,
+            Local::File | Local::Absent => state.partial.is_none(),
         })
     }
 
@@ -276,7 +290,7 @@ impl LayerHandle {
     /// The manifest does not name it any more: its file goes. Whoever reads it goes on.
     pub fn retire(&self) {
         let was = self.change(|state| {
-            state.retired = true;
+            (state.retired, state.partial) = (true, None);
             std::mem::replace(&mut state.local, Local::Absent)
         });
         if !matches!(was, Local::Absent) {
@@ -414,7 +428,7 @@ impl LayerHandle {
         }
         let was = self.change(|state| {
             state.version += 1;
-            state.beyond_repair = None;
+            (state.beyond_repair, state.partial) = (None, None);
             match state.retired {
                 true => None,
                 false => Some(std::mem::replace(&mut state.local, Local::Open(layer.clone()))),
@@ -481,6 +495,7 @@ impl Miss {
             version: 0,
             damage: None,
             plaintext: false,
+            range: None,
         }
     }
 
@@ -501,6 +516,11 @@ impl Miss {
         urgency: Urgency,
         deadline: tokio::time::Instant,
     ) -> Result<Option<Arc<Layer>>, Arc<LayerStoreError>> {
+        if let Some(range) = &self.range
+            && let Some(layer) = self.handle.obtain_range(range, deadline).await?
+        {
+            return Ok(Some(layer));
+        }
         self.handle.obtain(self, urgency, deadline).await
     }
 

@@ -29,6 +29,7 @@ use crate::layer_handle::Fetched;
 use crate::local_file::LocalFile;
 
 mod encryption;
+mod ranges;
 
 pub(crate) use encryption::{is_plaintext, open_container};
 
@@ -185,7 +186,7 @@ impl LayerStore {
         format!("{}/{id}", self.remote)
     }
 
-    fn failed(&self, id: LayerId) -> impl Fn(io::Error) -> LayerStoreError + use<> {
+    pub(crate) fn failed(&self, id: LayerId) -> impl Fn(io::Error) -> LayerStoreError + use<> {
         let path = self.path(id);
         move |source| LayerStoreError::Io {
             path: path.clone(),
@@ -450,7 +451,9 @@ fn read_part(file: &File, range: Range<u64>) -> io::Result<Bytes> {
 }
 
 /// Runs what works with files where it may take its time.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(io::Error::other).and_then(|done| done)
 }

@@ -13,6 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use lakebed_crypto::container;
@@ -20,6 +21,7 @@ use lakebed_layer::format::ReadAt;
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
 use crate::block_cache::BlocksOfFile;
+use crate::partial_layer::Chunks;
 
 /// Blocks up to here are read into memory that is used again.
 const SCRATCH_BYTES: usize = 128 << 10;
@@ -29,11 +31,21 @@ thread_local! {
     static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
     /// Whether reads may wait for the disk.
     static MAY_WAIT: Cell<bool> = const { Cell::new(true) };
+    /// Whether reads that may not wait put their blocks into the cache.
+    static KEEPS: Cell<bool> = const { Cell::new(true) };
 }
 
 /// Does something in which reads of local files fail with [`io::ErrorKind::WouldBlock`] instead of waiting for the disk.
 pub fn without_waiting<T>(work: impl FnOnce() -> T) -> T {
     in_scope(false, work)
+}
+
+/// As [`without_waiting`], for a scan: its blocks are read once, and are not cached.
+pub(crate) fn scanning<T>(work: impl FnOnce() -> T) -> T {
+    let before = KEEPS.replace(false);
+    let done = without_waiting(work);
+    KEEPS.set(before);
+    done
 }
 
 /// The opposite, inside of that.
@@ -59,6 +71,8 @@ pub struct LocalFile {
     kept: Option<BlocksOfFile>,
     /// Set for an encrypted file. Offsets and cached blocks are then those of its plaintext.
     container: Option<container::Reader>,
+    /// Set for a [partial](crate::partial_layer) file.
+    chunks: Option<Arc<Chunks>>,
 }
 
 impl From<File> for LocalFile {
@@ -67,6 +81,7 @@ impl From<File> for LocalFile {
             file,
             kept: None,
             container: None,
+            chunks: None,
         }
     }
 }
@@ -78,12 +93,18 @@ impl LocalFile {
             file,
             kept: Some(blocks),
             container: None,
+            chunks: None,
         }
     }
 
     /// Reads the content of `container`, if the file is one.
     pub(crate) fn decrypting(self, container: Option<container::Reader>) -> LocalFile {
         LocalFile { container, ..self }
+    }
+
+    /// Reads only these chunks, if any are given.
+    pub(crate) fn having(self, chunks: Option<Arc<Chunks>>) -> LocalFile {
+        LocalFile { chunks, ..self }
     }
 
     /// Reads and decrypts only the chunks that hold a range.
@@ -112,6 +133,9 @@ impl LocalFile {
     }
 
     fn read(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        if let Some(chunks) = &self.chunks {
+            chunks.require(offset..offset.saturating_add(bytes.len() as u64))?;
+        }
         if MAY_WAIT.get() || bytes.is_empty() {
             return self.file.read_exact_at(bytes, offset);
         }
@@ -156,7 +180,7 @@ impl ReadAt for LocalFile {
         if length > SCRATCH_BYTES {
             return self.read_at(offset, length).map(|bytes| look(&bytes));
         }
-        if let Some(kept) = self.kept.as_ref().filter(|_| !MAY_WAIT.get()) {
+        if let Some(kept) = self.kept.as_ref().filter(|_| !MAY_WAIT.get() && KEEPS.get()) {
             if let Some(seen) = kept.look(offset, length, &look) {
                 return Ok(seen);
             }
@@ -178,7 +202,6 @@ impl ReadAt for LocalFile {
 #[cfg(test)]
 mod tests {
     use std::io::Write;
-    use std::sync::Arc;
 
     use super::*;
     use crate::block_cache::BlockCache;

@@ -258,8 +258,10 @@ impl Timeline {
                 let cache = IndexCache::new(DEAD_INDEX_BYTES);
                 for (lsn, pages) in &ended {
                     for desc in layers.map.passed_by(*lsn, pages) {
-                        let bytes =
-                            || Ok::<_, TimelineError>(layers.reader(desc.id)?.bytes_of(pages, &cache)?);
+                        let bytes = || {
+                            let counted = layers.page_reader(desc.id)?.bytes_of(pages, &cache);
+                            counted.map_err(|error| layers.blame(error.into()))
+                        };
                         found.add(desc.id, timeline.obtaining_here(bytes)?);
                     }
                 }

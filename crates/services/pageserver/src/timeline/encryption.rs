@@ -41,6 +41,9 @@ impl Timeline {
         if self.plaintext_objects() == 0 {
             return Ok(());
         }
+        for handle in self.handles() {
+            handle.drop_plaintext_partial();
+        }
         // Uploads hold this lock, and those that begin after it are encrypted.
         drop(self.commits.lock().await);
         let objects = self.files.plaintext_objects(&self.layer_map()).await?;

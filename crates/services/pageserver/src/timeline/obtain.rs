@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::{Layers, Timeline, TimelineError};
 use crate::layer_disk::Urgency;
-use crate::layer_handle::Miss;
+use crate::layer_handle::{LayerHandle, Miss};
 use crate::layer_store::{Layer, LayerStoreError};
 
 /// How long a read waits for all layers that it misses together.
@@ -54,9 +54,22 @@ impl TimelineError {
 impl Layers {
     /// An open layer.
     pub(super) fn reader(&self, id: LayerId) -> Result<Arc<Layer>, TimelineError> {
+        self.opened(id, LayerHandle::local)
+    }
+
+    /// A layer for reads of single pages, which may fetch only the ranges that they need.
+    pub(super) fn page_reader(&self, id: LayerId) -> Result<Arc<Layer>, TimelineError> {
+        self.opened(id, LayerHandle::for_pages)
+    }
+
+    fn opened(
+        &self,
+        id: LayerId,
+        open: impl FnOnce(&Arc<LayerHandle>) -> Result<Arc<Layer>, Miss>,
+    ) -> Result<Arc<Layer>, TimelineError> {
         let found = self.open.get(&id);
         let handle = found.ok_or_else(|| TimelineError::Internal(format!("layer {id} is not known")))?;
-        handle.local().map_err(|miss| match miss.key_error() {
+        open(handle).map_err(|miss| match miss.key_error() {
             Some(error) => TimelineError::Key(error),
             None => TimelineError::Missing(miss),
         })

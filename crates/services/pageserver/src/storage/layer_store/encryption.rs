@@ -4,7 +4,8 @@
 //! plaintext either way, so a layer can be encrypted under its own name without a change to any manifest.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use lakebed_layer::{LayerId, LayerMap};
 
 use super::{Layer, LayerSink, LayerStore, LayerStoreError, Temporary, blocking};
 use crate::local_file::{self, LocalFile};
+use crate::partial_layer::Chunks;
 
 /// Whether a local file exists and does not begin as a container.
 pub(crate) fn is_plaintext(path: &Path) -> io::Result<bool> {
@@ -35,11 +37,10 @@ pub(super) fn encrypt_file(path: &Path, beside: PathBuf, key: &TenantKey, object
     std::fs::rename(sink.finish()?.path(), path)
 }
 
-/// The first bytes of a file that was just opened, up to the length of a container's header.
+/// The first bytes of a file, up to the length of a container's header.
 fn header(file: &File) -> io::Result<Vec<u8>> {
-    let mut header = Vec::with_capacity(container::HEADER_BYTES);
-    file.take(container::HEADER_BYTES as u64)
-        .read_to_end(&mut header)?;
+    let mut header = vec![0; file.metadata()?.len().min(container::HEADER_BYTES as u64) as usize];
+    file.read_exact_at(&mut header, 0)?;
     Ok(header)
 }
 
@@ -75,17 +76,30 @@ impl LayerStore {
 
     /// Opens a file with a layer's content, encrypted or not.
     pub(super) fn open_file(&self, path: &Path, id: LayerId) -> Result<Layer, LayerStoreError> {
-        let access = self.access()?;
-        let failed = |source| LayerStoreError::Io {
+        // A missing key is not a fault of the file.
+        self.access()?;
+        let file = File::open(path).map_err(|source| LayerStoreError::Io {
             path: path.to_owned(),
             source,
-        };
-        let file = File::open(path).map_err(failed)?;
-        let stored = file.metadata().map_err(failed)?.len();
+        })?;
+        self.open_reader(file, id, None)
+    }
+
+    /// `chunks` are those that the file has, if it is incomplete.
+    pub(super) fn open_reader(
+        &self,
+        file: File,
+        id: LayerId,
+        chunks: Option<Arc<Chunks>>,
+    ) -> Result<Layer, LayerStoreError> {
+        let (access, failed) = (self.access()?, self.failed(id));
+        let stored = file.metadata().map_err(&failed)?.len();
         let header = header(&file).map_err(failed)?;
         let container = open_container(&access, (id, &self.object(id)), &header, stored)?;
         let bytes = container.as_ref().map_or(stored, container::Reader::plain_len);
-        let file = LocalFile::kept(file, self.disk.blocks()).decrypting(container);
+        let file = LocalFile::kept(file, self.disk.blocks())
+            .decrypting(container)
+            .having(chunks);
         // What an open layer has in memory is read once; a file that cannot be opened counts as damaged.
         Ok(local_file::waiting(|| LayerReader::open(file, id, bytes))?)
     }

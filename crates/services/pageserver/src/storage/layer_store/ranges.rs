@@ -1,0 +1,67 @@
+//! What a [partial layer](crate::partial_layer) needs of the disk and of object storage.
+
+use std::fs::{self, File};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lakebed_crypto::container;
+use lakebed_layer::{LayerDesc, LayerId};
+
+use super::{Layer, LayerStore, LayerStoreError};
+use crate::partial_layer::Chunks;
+
+impl LayerStore {
+    /// A sparse file without a name, and its length: that of the object, in the form that the tenant's layers should have.
+    pub(crate) fn sparse_file(&self, desc: &LayerDesc) -> Result<(File, u64), LayerStoreError> {
+        let bytes = match self.access()?.key() {
+            Some(_) => container::sealed_len(desc.bytes),
+            None => desc.bytes,
+        };
+        let create = || {
+            fs::create_dir_all(&self.directory)?;
+            let path = self.temporary_path(desc.id);
+            let file = File::options()
+                .read(true)
+                .write(true)
+                .create_new(true)
+                .open(&path)?;
+            fs::remove_file(path)?;
+            file.set_len(bytes).map(|()| (file, bytes))
+        };
+        create().map_err(self.failed(desc.id))
+    }
+
+    pub(crate) async fn get_range(&self, id: LayerId, range: Range<u64>) -> Result<Bytes, LayerStoreError> {
+        Ok(self.store.get_range(&self.object(id), range).await?)
+    }
+
+    /// Fails unless an object that begins with `start` has the form that [`LayerStore::sparse_file`] expected. It does not
+    /// while its tenant is being encrypted, and its plaintext must not reach the disk then.
+    pub(crate) fn check_form(
+        &self,
+        desc: &LayerDesc,
+        start: &[u8],
+        bytes: u64,
+    ) -> Result<(), LayerStoreError> {
+        match container::is_sealed(start) == (bytes != desc.bytes) {
+            true => Ok(()),
+            false => Err(LayerStoreError::Other(desc.id)),
+        }
+    }
+
+    /// Opens a file that has only `chunks`, the first among them.
+    pub(crate) fn open_partial(
+        &self,
+        desc: &LayerDesc,
+        file: &File,
+        chunks: &Arc<Chunks>,
+    ) -> Result<Arc<Layer>, LayerStoreError> {
+        let file = file.try_clone().map_err(self.failed(desc.id))?;
+        let layer = self.open_reader(file, desc.id, Some(chunks.clone()))?;
+        match layer.desc() == desc {
+            true => Ok(Arc::new(layer)),
+            false => Err(LayerStoreError::Other(desc.id)),
+        }
+    }
+}
