@@ -16,9 +16,6 @@ use crate::iov::{MAX_BLOCKS, Transfer, blocks};
 use crate::socket::{Reply, ask_until_interrupt, now_us, tell};
 use crate::{death, errno, fds, real};
 
-/// Blocks asked for ahead of a sequential reader, and how often it is looked whether to.
-const AHEAD_BLOCKS: u32 = 64;
-const AHEAD_EVERY: u32 = 16;
 /// Most blocks of one question.
 const MAX_FILL: usize = 64;
 
@@ -45,9 +42,8 @@ pub(crate) fn read(file: File, into: &impl Transfer, offset: off_t) -> ssize_t {
     if offset < 0 || first == end || !file.region.is_current(file.of) {
         return transfer_in(file.fd, into, offset);
     }
-    let run = fds::note_read(file.fd, first, end);
-    if run >= AHEAD_EVERY && end % AHEAD_EVERY < end - first {
-        ask_ahead(file, end, AHEAD_BLOCKS);
+    if let Some(ahead) = fds::note_read(file.fd, first, end) {
+        ask_ahead(file, ahead.start, ahead.end - ahead.start);
     }
     // Nearly every read is of one block: the small array costs nothing to clear.
     if end - first <= 4 {
@@ -336,34 +332,42 @@ fn fill(file: File, first: u32, count: u32, call: Option<Call>) -> Result<(), Un
     }
 }
 
-/// Waiting for another process that holds a block: microseconds as a rule.
+/// Waiting for another process that holds a block: microseconds as a rule, or as long as a fetch by the sidecar takes.
 struct Patience {
     rounds: u32,
+    slept_us: i64,
 }
 
 impl Patience {
-    /// Short pauses, about 300 ms in all, after which the holder is probably waiting for a pageserver.
-    const SHORT_ROUNDS: u32 = 4000;
+    const YIELDS: u32 = 4;
+    /// After so long, the holder is probably waiting for an unavailable pageserver.
+    const STALLED_US: i64 = 300_000;
 
     fn new() -> Patience {
-        Patience { rounds: 0 }
+        Patience {
+            rounds: 0,
+            slept_us: 0,
+        }
     }
 
     fn is_stalled(&self) -> bool {
-        self.rounds >= Patience::SHORT_ROUNDS
+        self.slept_us >= Patience::STALLED_US
     }
 
     fn wait(&mut self, word: Word) {
         let _kept = errno::Kept::now();
         self.rounds = self.rounds.wrapping_add(1);
-        if self.rounds < 50 {
+        if self.rounds <= Patience::YIELDS {
             // SAFETY: no arguments.
             unsafe { libc::sched_yield() };
             return;
         }
+        // Frequent wake-ups would take the processor from the holder.
+        let pause_us = (self.slept_us / 2).clamp(50, 2000);
+        self.slept_us += pause_us;
         let pause = libc::timespec {
             tv_sec: 0,
-            tv_nsec: if self.is_stalled() { 2_000_000 } else { 20_000 },
+            tv_nsec: pause_us * 1000,
         };
         // SAFETY: a valid structure.
         unsafe { libc::nanosleep(&raw const pause, core::ptr::null_mut()) };

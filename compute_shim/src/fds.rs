@@ -3,9 +3,11 @@
 //! An entry lives from `open` to `close`. Whoever closes a descriptor clears its entry *first*, so that a number that
 //! the kernel gives to another file never carries the old meaning. A fork copies the table with the descriptors.
 
+use core::ops::Range;
 use core::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use lakebed_shim_abi::path::WalSegment;
+use lakebed_shim_abi::read_ahead::Scan;
 use lakebed_shim_abi::region::SlotRef;
 use libc::c_int;
 
@@ -27,9 +29,10 @@ pub(crate) enum Meaning {
 struct Entry {
     head: AtomicU64,
     tail: AtomicU64,
-    /// Where a sequential reader will read next, and for how many blocks it has been sequential.
+    /// These three are a [`Scan`].
     next: AtomicU32,
     run: AtomicU32,
+    scanned: AtomicU32,
 }
 
 const KIND_MANAGED: u64 = 1;
@@ -41,6 +44,7 @@ static TABLE: [Entry; MAX_FDS] = [const {
         tail: AtomicU64::new(0),
         next: AtomicU32::new(0),
         run: AtomicU32::new(0),
+        scanned: AtomicU32::new(0),
     }
 }; MAX_FDS];
 
@@ -88,6 +92,7 @@ pub(crate) fn set(fd: c_int, meaning: Meaning) -> bool {
     };
     entry.next.store(0, Ordering::Relaxed);
     entry.run.store(0, Ordering::Relaxed);
+    entry.scanned.store(0, Ordering::Relaxed);
     entry.head.store(head, Ordering::Relaxed);
     true
 }
@@ -99,17 +104,17 @@ pub(crate) fn clear(fd: c_int) {
     }
 }
 
-/// Notes a read of these blocks; returns for how many blocks this descriptor has been read in sequence.
-pub(crate) fn note_read(fd: c_int, first: u32, end: u32) -> u32 {
-    let Some(entry) = entry(fd) else {
-        return 0;
+/// Notes a read of these blocks; returns the blocks to fetch ahead of it, if any.
+pub(crate) fn note_read(fd: c_int, first: u32, end: u32) -> Option<Range<u32>> {
+    let entry = entry(fd)?;
+    let mut scan = Scan {
+        next: entry.next.load(Ordering::Relaxed),
+        run: entry.run.load(Ordering::Relaxed),
+        scanned: entry.scanned.load(Ordering::Relaxed),
     };
-    let sequential = entry.next.swap(end, Ordering::Relaxed) == first;
-    let run = if sequential {
-        entry.run.load(Ordering::Relaxed).saturating_add(end - first)
-    } else {
-        0
-    };
-    entry.run.store(run, Ordering::Relaxed);
-    run
+    let ahead = scan.read(first, end);
+    entry.next.store(scan.next, Ordering::Relaxed);
+    entry.run.store(scan.run, Ordering::Relaxed);
+    entry.scanned.store(scan.scanned, Ordering::Relaxed);
+    ahead
 }

@@ -96,7 +96,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             pg_bin,
             run_as,
             shim,
-            local_cache_bytes: local_cache.some().map(|bytes| bytes.0),
+            local_cache_bytes: local_cache.0,
             encrypt_scratch,
             settings,
         },

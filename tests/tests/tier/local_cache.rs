@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use lakebed_pgtest::{Installation, is_full_run, temp_dir, wait_until};
+use lakebed_pgtest::{Installation, SmallDisk, is_full_run, temp_dir, wait_until};
 use lakebed_tests::{Compute, Shape, Tier};
 
 /// Much less than what is worked on, and than Postgres would like to have in memory.
@@ -109,6 +109,38 @@ fn come_back(shape: Shape, more: &[&str]) {
     let compute = tier.compute_with("main", "second", &settings);
     assert_eq!(compute.sql(&[history]), expected);
     check_indexes(&compute);
+    compute.stop();
+}
+
+#[test]
+fn a_database_larger_than_the_disk_needs_no_option() {
+    const DISK_BYTES: u64 = 160 << 20;
+    let tier = Tier::start(&Shape {
+        safekeepers: 1,
+        shards: 1,
+        ..Shape::default()
+    });
+    let writer = tier.compute_with("main", "writer", &["--local-cache=none"]);
+    assert!(writer.status()["local_cache"].is_null());
+    // One row in each page, so that the table is large and its WAL small.
+    writer.sql(&[
+        "create table t (n int, v char(500)) with (fillfactor = 10, autovacuum_enabled = off)",
+        "insert into t select n, '' from generate_series(1, 40000) n",
+    ]);
+    let bytes: u64 = writer.sql(&["select pg_relation_size('t')"]).parse().unwrap();
+    assert!(bytes > DISK_BYTES * 3 / 2, "{bytes}");
+    writer.stop();
+
+    let _disk = SmallDisk::ext4(&tier.home().join("disk"), DISK_BYTES);
+    let compute = tier.compute_with("main", "disk/compute", &["--set=shared_buffers=8MB"]);
+    assert_eq!(compute.sql(&["select sum(n) from t"]), "800020000");
+    compute.sql(&["update t set n = -n where n % 20 = 0"]);
+    assert_eq!(compute.sql(&["select count(*) from t where n < 0"]), "2000");
+    let cache = &compute.status()["local_cache"];
+    assert!(
+        cache["bound_bytes"].as_u64().unwrap() <= DISK_BYTES / 2,
+        "{cache}"
+    );
     compute.stop();
 }
 

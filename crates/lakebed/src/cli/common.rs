@@ -1,11 +1,28 @@
 //! Arguments shared by several commands.
 
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use clap::Args;
 pub use lakebed_agent::ProgramArgs;
 
-use lakebed_input::{Bound, Bytes};
+use lakebed_input::{Bound, Bytes, UNLIMITED_BYTES};
+
+/// The value of `local_cache_bytes`; `None` leaves it to the compute.
+#[derive(Clone, Copy, Debug)]
+pub struct CacheLimit(pub Option<u64>);
+
+impl FromStr for CacheLimit {
+    type Err = <Bytes as FromStr>::Err;
+
+    fn from_str(text: &str) -> Result<CacheLimit, Self::Err> {
+        if text.trim().eq_ignore_ascii_case("auto") {
+            return Ok(CacheLimit(None));
+        }
+        let limit = text.parse::<Bound<Bytes>>()?.some();
+        Ok(CacheLimit(Some(limit.map_or(UNLIMITED_BYTES, |bytes| bytes.0))))
+    }
+}
 
 /// A Postgres that is served from the tier.
 #[derive(Clone, Debug, Args)]
@@ -15,9 +32,10 @@ pub struct ServerArgs {
     /// Postgres setting; repeatable.
     #[arg(long = "set", value_name = "NAME=VALUE")]
     pub settings: Vec<String>,
-    /// Limit on pages cached on a compute's local disk, such as 50GiB, or `none` for no limit.
-    #[arg(long, default_value = "none", value_name = "SIZE")]
-    pub local_cache: Bound<Bytes>,
+    /// Limit on pages cached on a compute's local disk, such as 50GiB. `auto` is half of the space that the cache
+    /// could take, and `none` is no limit.
+    #[arg(long, default_value = "auto", value_name = "SIZE")]
+    pub local_cache: CacheLimit,
     /// Encrypt a compute's local files under a random key that only the kernel keeps. Needs fscrypt.
     #[arg(long)]
     pub encrypt_scratch: bool,

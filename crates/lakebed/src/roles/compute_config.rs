@@ -85,7 +85,11 @@ pub fn resolve(args: ComputeRunArgs) -> anyhow::Result<Resolved> {
             Some(args.spare_safekeeper.into()),
         ),
         ("prewarm", "prewarm", Some(args.prewarm.into())),
-        ("local_cache", "local_cache_bytes", size(server.local_cache)),
+        (
+            "local_cache",
+            "local_cache_bytes",
+            server.local_cache.0.map(number),
+        ),
     ];
     for (option, key, value) in options {
         if args.given.has(option) || !table.contains_key(key) {

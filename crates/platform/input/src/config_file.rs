@@ -5,9 +5,12 @@ use toml::{Table, Value};
 
 use super::{bytes, milliseconds, seconds};
 
+/// Stands for `"none"` where an unset limit has a default. It is the largest integer of TOML.
+pub const UNLIMITED_BYTES: u64 = i64::MAX as u64;
+
 /// Replaces such strings, also in nested tables, by integers in the unit of their key.
 pub fn resolve_units(table: &mut Table) -> anyhow::Result<()> {
-    let mut unlimited = Vec::new();
+    let mut unset = Vec::new();
     for (key, value) in table.iter_mut() {
         let text = match value {
             Value::String(text) => text,
@@ -19,8 +22,13 @@ pub fn resolve_units(table: &mut Table) -> anyhow::Result<()> {
         };
         let none = text.trim().eq_ignore_ascii_case("none");
         let number = match key.as_str() {
-            "local_cache_bytes" | "disk_budget_bytes" if none => {
-                unlimited.push(key.clone());
+            "local_cache_bytes" if none => Ok(UNLIMITED_BYTES),
+            "local_cache_bytes" if text.trim().eq_ignore_ascii_case("auto") => {
+                unset.push(key.clone());
+                continue;
+            }
+            "disk_budget_bytes" if none => {
+                unset.push(key.clone());
                 continue;
             }
             "pageserver_lag_bytes" if none => Ok(0),
@@ -33,7 +41,7 @@ pub fn resolve_units(table: &mut Table) -> anyhow::Result<()> {
         let number = number.and_then(|number| i64::try_from(number).ok().context("it is too large"));
         *value = Value::Integer(number.with_context(|| format!("invalid value for `{key}`"))?);
     }
-    for key in unlimited {
+    for key in unset {
         table.remove(&key);
     }
     Ok(())
@@ -55,7 +63,12 @@ mod tests {
             ("lease_ms = '1.5s'", "lease_ms = 1500"),
             ("a.b.retention_s = '7 days'", "a.b.retention_s = 604800"),
             ("bytes_per_second = '1kB/s'", "bytes_per_second = 1000"),
-            ("local_cache_bytes = 'none'", ""),
+            ("local_cache_bytes = 'auto'", ""),
+            (
+                "local_cache_bytes = 'none'",
+                "local_cache_bytes = 9223372036854775807",
+            ),
+            ("disk_budget_bytes = 'none'", ""),
             ("pageserver_lag_bytes = 'none'", "pageserver_lag_bytes = 0"),
             ("run_as = '1s'", "run_as = '1s'"),
         ] {

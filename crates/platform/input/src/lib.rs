@@ -6,6 +6,6 @@ mod quantity;
 pub mod rfc3339;
 mod time;
 
-pub use config_file::resolve_units;
+pub use config_file::{UNLIMITED_BYTES, resolve_units};
 pub use quantity::*;
 pub use time::unix_micros;

@@ -19,6 +19,7 @@
 pub mod frame;
 pub mod message;
 pub mod path;
+pub mod read_ahead;
 pub mod region;
 pub mod ring;
 pub mod word;

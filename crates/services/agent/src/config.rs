@@ -29,7 +29,8 @@ pub struct AgentConfig {
     /// Operating system user for Postgres and PgBouncer when lakebed runs as root.
     #[serde(default = "default_run_as")]
     pub run_as: String,
-    /// Limit on the pages that each compute caches on local disk. If unset or `"none"`, there is no limit.
+    /// Limit on the pages that each compute caches on local disk. If unset or `"auto"`, it is half of the
+    /// space that its cache could take. `"none"` is no limit.
     #[serde(default)]
     pub local_cache_bytes: Option<NonZeroU64>,
     /// Encrypt each compute's local files under a random key that only the kernel keeps. Needs fscrypt.

@@ -63,13 +63,14 @@ pub struct ComputeConfig {
     /// disables throttling.
     #[serde(default = "default_pageserver_lag_bytes")]
     pub pageserver_lag_bytes: u64,
-    /// WAL compression: `auto` (on slow links and in a backlog), `compact` (always) or `plain` (never).
+    /// WAL compression: `auto` (on slow links), `compact` (always) or `plain` (never).
     #[serde(default)]
     pub wire_wal: WireWal,
     /// Under load, delay WAL by a few milliseconds for a safekeeper that the quorum does not need.
     #[serde(default = "default_spare_safekeeper")]
     pub spare_safekeeper: bool,
-    /// Limit on pages cached on local disk. The oldest are evicted. If unset or `"none"`, there is no limit.
+    /// Limit on pages cached on local disk. The oldest are evicted. If unset or `"auto"`, it is half of the space
+    /// that the cache could take. `"none"` is no limit.
     #[serde(default)]
     pub local_cache_bytes: Option<NonZeroU64>,
     /// libpq connection string, for any role, with which the compute queries its own Postgres, for example
@@ -141,6 +142,12 @@ impl ComputeConfig {
     /// Postgres cannot run there.
     pub fn check_directory(&self) -> anyhow::Result<()> {
         check_compute_directory(&self.dir, self.pg_port)
+    }
+
+    /// Whether pages are ever evicted from local files.
+    pub(crate) fn has_cache_limit(&self) -> bool {
+        self.local_cache_bytes
+            .is_none_or(|bytes| bytes.get() < lakebed_input::UNLIMITED_BYTES)
     }
 
     /// What its proposer is told.

@@ -18,12 +18,16 @@
 //! A transaction that stays open holds up step 3: the files may then exceed their bound, and [`LocalCache::status_json`] says what is waited for.
 //! Pages that were only read need none of this, for the tier has them as they are.
 //!
+//! Unless it is configured, the bound is half of what the files could take: their size plus the free space. It shrinks as
+//! others fill the disk, so computes that share one end up with equal parts, and as much again stays free.
+//!
 //! Postgres is asked over SQL, on a connection that lasts for one such round.
 //!
 //! On a replica only replay changes pages, so steps 2 to 4 are: take the end of the WAL that was sent to Postgres, and wait
 //! until it is replayed. Reading at an LSN ahead of replay would make redo skip records.
 
 use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -43,8 +47,13 @@ use crate::history_lease::HistoryLease;
 use crate::pace::Pace;
 use crate::replica::progress::Progress;
 
-/// How often it is looked how much there is.
+/// The longest and shortest time between two measurements of the files.
 const LOOK: Duration = Duration::from_secs(1);
+const SHORTEST_LOOK: Duration = Duration::from_millis(20);
+/// Bytes per second at which scans may fill the files. They are measured before that rate could fill the disk.
+const FILL_RATE: f64 = (4u64 << 30) as f64;
+/// The smallest automatic bound. With less, pages would be evicted before Postgres has read them.
+const SMALLEST_BOUND: u64 = 32 << 20;
 /// How often it is asked whether transactions and pageservers are so far.
 const ASK: Duration = Duration::from_millis(200);
 /// Pause after a round that failed or found nothing.
@@ -61,8 +70,12 @@ const FREED: u64 = 8;
 /// What is known of it.
 #[derive(Debug, Default)]
 pub struct LocalCache {
-    /// Bytes that it may have; 0: as many as it likes.
+    /// The configured bound in bytes; 0 if there is none or it is automatic.
     pub bound: u64,
+    /// The directory whose file system sets an automatic bound.
+    disk: Option<PathBuf>,
+    /// The free space of that file system, as was seen last.
+    free: AtomicU64,
     /// Bytes that it has, as was seen last; only with a bound.
     pub bytes: AtomicU64,
     /// Those of them that never go.
@@ -73,10 +86,42 @@ pub struct LocalCache {
 impl LocalCache {
     /// With the bound of a configuration.
     pub fn new(config: &ComputeConfig) -> LocalCache {
+        let configured = config.local_cache_bytes.filter(|_| config.has_cache_limit());
+        let disk = config.local_cache_bytes.is_none().then(|| config.data_dir());
         LocalCache {
-            bound: config.local_cache_bytes.map_or(0, NonZeroU64::get),
+            bound: configured.map_or(0, NonZeroU64::get),
+            free: AtomicU64::new(disk.as_deref().map_or(u64::MAX, free_bytes)),
+            disk,
             ..LocalCache::default()
         }
+    }
+
+    /// The bound in bytes that applies now; 0 if there is none.
+    pub fn limit(&self) -> u64 {
+        match self.disk {
+            Some(_) => automatic_bound(
+                self.bytes.load(Ordering::Relaxed),
+                self.free.load(Ordering::Relaxed),
+            ),
+            None => self.bound,
+        }
+    }
+
+    /// Measures the files and their disk. Blocks.
+    fn measure(&self, files: &Files) -> LocalBytes {
+        let bytes = files.local_bytes();
+        self.bytes.store(bytes.all, Ordering::Relaxed);
+        self.stay.store(bytes.stay, Ordering::Relaxed);
+        if let Some(disk) = &self.disk {
+            self.free.store(free_bytes(disk), Ordering::Relaxed);
+        }
+        bytes
+    }
+
+    /// The time until the next measurement.
+    fn pause(&self) -> Duration {
+        let until_full = self.free.load(Ordering::Relaxed) as f64 / FILL_RATE;
+        Duration::from_secs_f64(until_full.min(LOOK.as_secs_f64())).max(SHORTEST_LOOK)
     }
 
     fn wait_for(&self, what: Option<String>) {
@@ -90,14 +135,15 @@ impl LocalCache {
 
     /// For status, with what was counted of the files.
     pub fn status_json(&self, files: &FileCounters) -> serde_json::Value {
-        if self.bound == 0 {
+        if self.limit() == 0 {
             return serde_json::Value::Null;
         }
         let waits_for = self.waits_for.lock().unwrap_or_else(PoisonError::into_inner);
         serde_json::json!({
             "bytes": self.bytes.load(Ordering::Relaxed),
             "bytes_that_stay": self.stay.load(Ordering::Relaxed),
-            "bound_bytes": self.bound,
+            "bound_bytes": self.limit(),
+            "bound_is_automatic": self.disk.is_some(),
             "pages_evicted": files.evicted.load(Ordering::Relaxed),
             "waits_for": waits_for.as_ref().map(|(what, _)| what),
             "waits_s": waits_for.as_ref().map(|(_, since)| since.elapsed().as_secs()),
@@ -152,7 +198,7 @@ impl Evictor {
         let (mut safe, mut hand, mut complained) = (Safe::default(), Hand::default(), false);
         let work = async {
             loop {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(self.cache.pause()).await;
                 match self.keep_bound(&mut safe, &mut hand, &stop).await {
                     Ok(()) => complained = false,
                     Err(error) => {
@@ -164,7 +210,11 @@ impl Evictor {
                             complained = true;
                         }
                         self.cache.wait_for(Some(format!("{error:#}")));
-                        tokio::time::sleep(REST).await;
+                        let rest = tokio::time::Instant::now() + REST;
+                        let rested = self.evict_until(tokio::time::sleep_until(rest), safe.epoch, &mut hand);
+                        if rested.await.is_err() {
+                            tokio::time::sleep_until(rest).await;
+                        }
                     }
                 }
             }
@@ -180,22 +230,10 @@ impl Evictor {
         stop: &CancellationToken,
     ) -> anyhow::Result<()> {
         // What was only read, and what has been safe for long.
-        let wanted = self.too_many().await?;
-        if wanted > 0 && self.evict(safe.epoch, wanted, hand).await? < wanted {
-            let next = {
-                let next = self.next_epoch(stop);
-                tokio::pin!(next);
-                loop {
-                    // What is read meanwhile may go at any time.
-                    tokio::select! {
-                        next = &mut next => break next?,
-                        () = tokio::time::sleep(LOOK) => {
-                            let wanted = self.too_many().await?;
-                            self.evict(safe.epoch, wanted, hand).await?;
-                        }
-                    }
-                }
-            };
+        if !self.evict_excess(safe.epoch, hand).await? {
+            let next = self
+                .evict_until(self.next_epoch(stop), safe.epoch, hand)
+                .await??;
             match next.lease {
                 Some(_) => std::mem::replace(safe, next).release().await,
                 None => safe.epoch = next.epoch,
@@ -209,13 +247,42 @@ impl Evictor {
         Ok(())
     }
 
+    /// Evicts until the files are within the bound. False if too few pages can go.
+    async fn evict_excess(&self, safe: u32, hand: &mut Hand) -> anyhow::Result<bool> {
+        loop {
+            let wanted = self.too_many().await?;
+            if wanted > 0 && self.evict(safe, wanted, hand).await? < wanted {
+                return Ok(false);
+            }
+            if wanted < AT_ONCE {
+                return Ok(true);
+            }
+        }
+    }
+
+    /// Waits for `event`. Pages that are read meanwhile may go at any time.
+    async fn evict_until<T>(
+        &self,
+        event: impl Future<Output = T>,
+        safe: u32,
+        hand: &mut Hand,
+    ) -> anyhow::Result<T> {
+        tokio::pin!(event);
+        loop {
+            tokio::select! {
+                done = &mut event => return Ok(done),
+                () = tokio::time::sleep(self.cache.pause()) => {
+                    self.evict_excess(safe, hand).await?;
+                }
+            }
+        }
+    }
+
     /// Bytes that are to go now.
     async fn too_many(&self) -> anyhow::Result<u64> {
-        let files = self.files.clone();
-        let bytes = spawn_blocking(move || files.local_bytes()).await?;
-        self.cache.bytes.store(bytes.all, Ordering::Relaxed);
-        self.cache.stay.store(bytes.stay, Ordering::Relaxed);
-        Ok(too_many(bytes, self.cache.bound))
+        let (cache, files) = (self.cache.clone(), self.files.clone());
+        let bytes = spawn_blocking(move || cache.measure(&files)).await?;
+        Ok(too_many(bytes, self.cache.limit()))
     }
 
     async fn evict(&self, safe: u32, wanted: u64, hand: &mut Hand) -> anyhow::Result<u64> {
@@ -288,6 +355,16 @@ impl Evictor {
             complained: false,
         }
     }
+}
+
+/// Space that is available on the file system of `directory`. One that cannot tell counts as large.
+fn free_bytes(directory: &Path) -> u64 {
+    let found = rustix::fs::statvfs(directory);
+    found.map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize))
+}
+
+fn automatic_bound(used: u64, free: u64) -> u64 {
+    (used.saturating_add(free) / 2).max(SMALLEST_BOUND)
 }
 
 /// Bytes that are to go now, with this bound. Where large unlogged tables leave nothing of it, the others keep a part all the same:
@@ -385,6 +462,17 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn computes_that_share_a_disk_leave_a_share_free() {
+        const DISK: u64 = 100 << 30;
+        let mut used = [DISK, 0, 0];
+        for turn in 0..60 {
+            used[turn % 3] = automatic_bound(used[turn % 3], DISK - used.iter().sum::<u64>());
+        }
+        assert_eq!(used.map(|bytes| (bytes + (1 << 29)) >> 30), [25; 3]);
+        assert_eq!(automatic_bound(0, 0), SMALLEST_BOUND);
+    }
 
     #[test]
     fn what_never_goes_leaves_a_part_to_the_others() {

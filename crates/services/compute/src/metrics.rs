@@ -187,7 +187,7 @@ impl Collector for Metrics {
             (
                 "local_cache_bound_bytes",
                 "Size limit of the local page cache in bytes; 0 if unlimited",
-                number(self.local_cache.bound),
+                number(self.local_cache.limit()),
             ),
             (
                 "files_with_state",

@@ -197,7 +197,7 @@ impl Shared {
 
     /// Pages that may be local before prewarming ends. The rest of the cache is for pages that the list lacks.
     fn limit(&self) -> usize {
-        match self.local_cache.bound {
+        match self.local_cache.limit() {
             0 => usize::MAX,
             bytes => usize::try_from(bytes / 4 * 3 / PAGE_SIZE as u64).unwrap_or(usize::MAX),
         }

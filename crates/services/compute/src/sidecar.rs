@@ -302,7 +302,7 @@ async fn boot(
         PageClient::start(&branch, won.start, &placement, &stop).context("the branch has no shards")?;
     let files = Arc::new(
         Files::new(
-            (data.clone(), on_demand, config.local_cache_bytes.is_some()),
+            (data.clone(), on_demand, config.has_cache_limit()),
             owner,
             won.term,
             region,
@@ -382,7 +382,7 @@ async fn boot(
         local_cache: Arc::new(LocalCache::new(&config)),
         standing: standing.clone(),
     };
-    if config.local_cache_bytes.is_some() {
+    if config.has_cache_limit() {
         let evictor = Evictor {
             cache: metrics.local_cache.clone(),
             files: metrics.files.clone(),

@@ -12,6 +12,9 @@ use lakebed_pgconf::syntax::assignment;
 use crate::data_dir::{OWN_CONFIG, Owner, write_file};
 use crate::postgres::Postgres;
 
+/// Pages that a bitmap scan, `ANALYZE` or `VACUUM` requests ahead.
+const IO_CONCURRENCY: u32 = 128;
+
 /// What it says.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OwnSettings {
@@ -29,6 +32,9 @@ impl fmt::Display for OwnSettings {
         )?;
         let on = if self.full_page_writes { "on" } else { "off" };
         writeln!(f, "full_page_writes = {on}")?;
+        // A cold page is a network round trip away, and hints for cached pages cost no system call.
+        writeln!(f, "effective_io_concurrency = {IO_CONCURRENCY}")?;
+        writeln!(f, "maintenance_io_concurrency = {IO_CONCURRENCY}")?;
         writeln!(f, "commit_delay = {}", self.commit_delay_us)?;
         if self.commit_delay_us > 0 {
             // Also without another open transaction: the first of those whom a flush released would else leave the others behind.

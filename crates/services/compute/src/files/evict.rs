@@ -154,7 +154,7 @@ impl Slots {
         // What cannot be read stays: the file has been cut meanwhile, or its disk fails, which Postgres will hear of by itself.
         file.file.read_exact_at(&mut page, offset(block)).ok()?;
         // Exactly this word: nothing was written since the page was looked at.
-        let evicting = word.next(State::Evicting, std::process::id());
+        let evicting = word.next(State::Evicting, self.pid);
         let taken = is_replaceable(&page)
             && place
                 .compare_exchange(bits, evicting.bits(), Ordering::AcqRel, Ordering::Relaxed)

@@ -13,6 +13,7 @@
 
 mod carried;
 pub mod evict;
+mod fill;
 mod free_space;
 mod save;
 pub mod server;
@@ -22,14 +23,12 @@ mod warm;
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use lakebed_shim_abi::SEGMENT_BLOCKS;
-use lakebed_shim_abi::message::{Blocks, Outcome};
+use lakebed_shim_abi::message::Outcome;
 use lakebed_shim_abi::path::{self as shim_path, PathKind, WalSegment};
 use lakebed_shim_abi::region::{Region, SlotRef};
 use lakebed_types::data_directory::{FileKind, RELATION_SEGMENT_BLOCKS, SLRU_SEGMENT_PAGES, classify};
@@ -47,8 +46,6 @@ use slots::{Pages, SlotFile, Slots};
 
 /// Pages fetched at a time when a file is made whole.
 const WHOLE_BATCH: u32 = 256;
-/// Prefetches under way.
-const PREFETCHES: usize = 32;
 
 /// Why a question is refused.
 #[derive(Debug, thiserror::Error)]
@@ -149,7 +146,7 @@ impl Files {
             libraries: Libraries::new(region),
             paths: Mutex::default(),
             listed: AsyncMutex::default(),
-            prefetches: Arc::new(Semaphore::new(PREFETCHES)),
+            prefetches: Arc::new(Semaphore::new(fill::PREFETCH_PAGES)),
             counters: FileCounters::default(),
         }
     }
@@ -367,10 +364,7 @@ impl Files {
         for batch in (0..blocks).step_by(WHOLE_BATCH as usize) {
             let until = blocks.min(batch + WHOLE_BATCH);
             let keys: Vec<PageKey> = (batch..until).map(|block| pages.key(block)).collect();
-            for (block, page) in (batch..).zip(self.read(&keys).await?) {
-                let offset = u64::from(block) * PAGE_SIZE as u64;
-                file.write_all_at(&page, offset).map_err(self.io(path))?;
-            }
+            fill::write_pages(file, batch, &self.read(&keys).await?).map_err(self.io(path))?;
         }
         self.counters.whole.fetch_add(1, Ordering::Relaxed);
         self.counters
@@ -513,67 +507,6 @@ impl Files {
         let put = self.catalogue.put_file(self.term, path, content.clone());
         let stored = self.carried.change(path, content.as_deref(), put).await;
         stored.map_err(|status| FileError::Catalogue(path.to_owned(), status.message().to_owned()))
-    }
-
-    /// Puts pages into a local file; the asker holds their words.
-    ///
-    /// # Errors
-    /// See [`FileError`].
-    pub async fn fill(&self, blocks: Blocks) -> Result<(), FileError> {
-        let Some(file) = self.slots.get(blocks.of) else {
-            return Ok(()); // Removed meanwhile: what the asker reads does not matter.
-        };
-        self.fetch(&file, blocks.first, blocks.count).await
-    }
-
-    async fn fetch(&self, file: &SlotFile, first: u32, count: u32) -> Result<(), FileError> {
-        let end = first.saturating_add(count).min(SEGMENT_BLOCKS);
-        let keys: Vec<PageKey> = (first..end).map(|block| file.pages.key(block)).collect();
-        let pages = self.read(&keys).await?;
-        for (block, page) in (first..).zip(&pages) {
-            let written = file.file.write_all_at(page, u64::from(block) * PAGE_SIZE as u64);
-            written.map_err(|source| FileError::Io {
-                path: file.pages.key(block).to_string(),
-                source,
-            })?;
-        }
-        self.counters
-            .filled
-            .fetch_add(pages.len() as u64, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Fetches absent blocks that will be asked for soon. When many prefetches are under way this one is dropped.
-    pub fn prefetch(self: &Arc<Self>, blocks: Blocks) {
-        let Ok(permit) = self.prefetches.clone().try_acquire_owned() else {
-            return;
-        };
-        let files = self.clone();
-        tokio::spawn(async move {
-            let _permit = permit;
-            let Some(file) = files.slots.get(blocks.of) else {
-                return;
-            };
-            let end = blocks.first.saturating_add(blocks.count).min(SEGMENT_BLOCKS);
-            let claimed: Vec<u32> = (blocks.first..end)
-                .filter(|block| files.slots.claim(blocks.of, *block))
-                .collect();
-            for run in claimed.chunk_by(|a, b| a + 1 == *b) {
-                let (Some(first), count) = (run.first().copied(), run.len() as u32) else {
-                    continue;
-                };
-                let fetched = files.fetch(&file, first, count).await;
-                if fetched.is_ok() {
-                    files
-                        .counters
-                        .prefetched
-                        .fetch_add(u64::from(count), Ordering::Relaxed);
-                }
-                for block in run {
-                    files.slots.release(blocks.of, *block, fetched.is_ok());
-                }
-            }
-        });
     }
 }
 

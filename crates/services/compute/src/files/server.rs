@@ -12,7 +12,7 @@ use lakebed_shim_abi::frame::{HEADER_BYTES, Header};
 use lakebed_shim_abi::message::{Answer, Question};
 use lakebed_shim_abi::{MAGIC, VERSION};
 use lakebed_types::data_directory::is_inside;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -23,6 +23,9 @@ use crate::pages::PageError;
 
 /// How long a process may take to say who it is.
 const HELLO: Duration = Duration::from_secs(10);
+
+/// One read takes a whole request, or several prefetches.
+const READ_BYTES: usize = 2048;
 
 /// Binds the socket, open to Postgres alone.
 ///
@@ -73,7 +76,7 @@ pub fn serve(
 }
 
 /// Reads one frame; none at the end of the connection.
-async fn receive(stream: &mut UnixStream, body: &mut Vec<u8>) -> io::Result<Option<Header>> {
+async fn receive(stream: &mut BufReader<UnixStream>, body: &mut Vec<u8>) -> io::Result<Option<Header>> {
     let mut header = [0; HEADER_BYTES];
     match stream.read_exact(&mut header).await {
         Ok(_) => {}
@@ -90,7 +93,7 @@ async fn receive(stream: &mut UnixStream, body: &mut Vec<u8>) -> io::Result<Opti
 
 /// Waits for `Cancel` or the end of the connection. Nothing is lost when this is dropped, because `Cancel` is a bare
 /// header, which arrives whole.
-async fn cancellation(stream: &mut UnixStream) -> io::Result<()> {
+async fn cancellation(stream: &mut BufReader<UnixStream>) -> io::Result<()> {
     let mut body = Vec::new();
     match receive(stream, &mut body).await? {
         Some(header) if Question::decode(header.kind, &body) != Ok(Question::Cancel) => Err(
@@ -100,9 +103,9 @@ async fn cancellation(stream: &mut UnixStream) -> io::Result<()> {
     }
 }
 
-async fn converse(mut stream: UnixStream, files: &Arc<Files>, connected: &Notify) -> io::Result<()> {
+async fn converse(stream: UnixStream, files: &Arc<Files>, connected: &Notify) -> io::Result<()> {
     let bad = |what: &str| io::Error::other(what.to_owned());
-    let mut body = Vec::new();
+    let (mut stream, mut body) = (BufReader::with_capacity(READ_BYTES, stream), Vec::new());
     let hello = tokio::time::timeout(HELLO, receive(&mut stream, &mut body)).await;
     let hello = hello.map_err(|_| bad("the handshake timed out"))??;
     let Some(hello) = hello else { return Ok(()) };

@@ -77,6 +77,8 @@ pub struct Slots {
     pub(super) most: usize,
     /// Somebody went without, and the log says so.
     told: AtomicBool,
+    /// This process, as the holder of blocks.
+    pub(super) pid: u32,
 }
 
 /// Files by slot.
@@ -99,6 +101,7 @@ impl Slots {
                 usize::try_from(files / 2).unwrap_or(usize::MAX)
             }),
             told: AtomicBool::new(false),
+            pid: std::process::id(),
         }
     }
 
@@ -204,7 +207,7 @@ impl Slots {
         }
         let place = self.region.word(of.slot, block);
         let word = Word::from_bits(place.load(Ordering::Acquire));
-        let busy = word.next(State::Busy, std::process::id());
+        let busy = word.next(State::Busy, self.pid);
         word.state() == State::Absent
             && place
                 .compare_exchange(word.bits(), busy.bits(), Ordering::AcqRel, Ordering::Relaxed)

@@ -113,7 +113,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     let limits = configuration::pin_limits(&mut settings, control.standby_limits(), in_progress.xids.len());
 
     let files = Arc::new(Files::new(
-        (data.clone(), on_demand, config.local_cache_bytes.is_some()),
+        (data.clone(), on_demand, config.has_cache_limit()),
         owner,
         Term(0),
         region,
@@ -172,7 +172,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     }
     let local_cache = Arc::new(LocalCache::new(&config));
     let prewarm = Prewarm::start(&config, branch.version, (region, &files, &local_cache), &stop);
-    if config.local_cache_bytes.is_some() {
+    if config.has_cache_limit() {
         let evictor = Evictor {
             cache: local_cache.clone(),
             files: files.clone(),

@@ -112,7 +112,7 @@ impl Collector for ReplicaStatus {
             (
                 "local_cache_bound_bytes",
                 "Size limit of the local page cache in bytes; 0 if unlimited",
-                Some(cache.bound as f64),
+                Some(cache.limit() as f64),
             ),
         ];
         for (name, help, value) in gauges {
