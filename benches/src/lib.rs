@@ -74,6 +74,8 @@ pub enum BenchCommand {
     Gateway(gateway::GatewayArgs),
     /// Compare SQL workloads with replicated stock Postgres, with processor time and memory for each role.
     Sql(sql::SqlArgs),
+    /// Run TPC-B on a database larger than every cache, and report throughput, memory and layers over time.
+    Soak(sql::soak::SoakArgs),
     /// Compare single-row commits with stock Postgres and three synchronous WAL receivers.
     Commit(commit::CommitArgs),
     /// Compare commits and page reads with and without TLS and encryption at rest.
@@ -111,6 +113,7 @@ impl BenchCommand {
             BenchCommand::Replica(args) => &args.tier,
             BenchCommand::Gateway(args) => &args.tier,
             BenchCommand::Sql(args) => &args.tier,
+            BenchCommand::Soak(args) => &args.tier,
             BenchCommand::Commit(args) => &args.tier,
             BenchCommand::Security(args) => &args.tier,
             BenchCommand::Links(args) => &args.tier,
@@ -200,6 +203,9 @@ pub fn run(args: BenchArgs, as_json: bool) -> LocalBoxFuture<'static, anyhow::Re
                     gateway::run(args, &tier, &Report::begin("gateway", as_json)).await
                 }
                 BenchCommand::Sql(args) => sql::run(args, &mut tier, &Report::begin("sql", as_json)).await,
+                BenchCommand::Soak(args) => {
+                    sql::soak::run(args, &mut tier, &Report::begin("soak", as_json)).await
+                }
                 BenchCommand::Commit(args) => {
                     commit::run(args, &mut tier, &Report::begin("commit", as_json)).await
                 }

@@ -10,6 +10,7 @@ mod page_cache;
 mod remote_store;
 mod rounds;
 mod s3;
+pub mod soak;
 mod usage;
 
 use std::fs;
@@ -233,15 +234,15 @@ impl Bench<'_> {
         Ok(turn)
     }
 
-    /// Starts the tier and fills its first branch at the large scale. No compute is left running. Returns the sizes.
-    fn start_large(&self) -> anyhow::Result<Value> {
+    /// Starts the tier and fills its first branch at the large scale, then runs `sql`. No compute is left running. Returns the sizes.
+    fn start_large(&self, sql: &str) -> anyhow::Result<Value> {
         wait(self.tier.start())?;
         let compute = self.compute(BRANCH, Cache::Prewarmed)?;
         self.pgbench(compute.port).initialize(self.args.large_scale)?;
-        let bytes = number(
-            &mut connect(compute.port)?,
-            "select pg_relation_size('pgbench_accounts')",
-        )?;
+        let mut client = connect(compute.port)?;
+        client.batch_execute(sql)?;
+        let bytes = number(&mut client, "select pg_relation_size('pgbench_accounts')")?;
+        drop(client);
         compute.stop()?;
         Ok(json!({ "scale": self.args.large_scale, "table_bytes": bytes }))
     }

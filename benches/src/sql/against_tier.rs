@@ -16,7 +16,7 @@ use super::{Bench, Cache, accounts, connect, expect, wait};
 use crate::compute::Compute;
 use crate::proxy::Proxy;
 
-/// A bitmap scan reads every so many rows, which is about every 16th page.
+/// A bitmap scan reads every so many rows by a secondary index, which is about every 16th page.
 const BITMAP_STEP: u64 = 997;
 const ROWS_PER_PAGE: u64 = 61;
 
@@ -48,11 +48,10 @@ impl Scanner {
             Scan::Sequential => (count.to_owned(), all, "Seq Scan"),
             Scan::Bitmap => {
                 client.batch_execute("set enable_seqscan = off; set enable_indexscan = off")?;
-                let first = 1 + number * ROWS_PER_PAGE % BITMAP_STEP;
-                let keys = format!("array(select generate_series({first}, {all}, {BITMAP_STEP}))");
-                let rows = (all - first) / BITMAP_STEP + 1;
+                let rest = 1 + number * ROWS_PER_PAGE % (BITMAP_STEP - 1);
+                let rows = (all - rest) / BITMAP_STEP + 1;
                 (
-                    format!("{count} where aid = any({keys})"),
+                    format!("{count} where aid % {BITMAP_STEP} = {rest}"),
                     rows,
                     "Bitmap Heap Scan",
                 )
@@ -81,15 +80,18 @@ impl Scanner {
     }
 }
 
-fn start_for_scans(bench: &Bench) -> anyhow::Result<Value> {
-    let mut conditions = bench.start_large()?;
+fn start_for_scans(bench: &Bench, scan: Scan) -> anyhow::Result<Value> {
+    let mut conditions = bench.start_large(&match scan {
+        Scan::Sequential => String::new(),
+        Scan::Bitmap => format!("create index on pgbench_accounts ((aid % {BITMAP_STEP})); analyze"),
+    })?;
     conditions["prewarm"] = json!(false);
     conditions["page_cache_evicted"] = json!(false);
     Ok(conditions)
 }
 
 pub fn first_scan(bench: &Bench) -> anyhow::Result<Comparison> {
-    let (conditions, mut rounds) = (start_for_scans(bench)?, Vec::new());
+    let (conditions, mut rounds) = (start_for_scans(bench, Scan::Sequential)?, Vec::new());
     for round in 1..=bench.args.rounds {
         eprintln!("round {round}");
         let mut scanner = Scanner::start(bench, Scan::Sequential, round.into())?;
@@ -126,7 +128,7 @@ pub fn far_scan(bench: &mut Bench, scan: Scan) -> anyhow::Result<Comparison> {
             .map(|(_, bytes)| bytes)
             .sum()
     };
-    let (mut conditions, mut number) = (start_for_scans(bench)?, 0);
+    let (mut conditions, mut number) = (start_for_scans(bench, scan)?, 0);
     conditions["round_trip_us"] = json!(bench.args.round_trip_us);
     let rounds = alternate(bench.args.rounds, |side| {
         for proxy in &proxies {

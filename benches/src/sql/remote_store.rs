@@ -2,8 +2,8 @@
 //!
 //! The pageservers reach the tier's store through [`S3Server`], which delays each request and does not limit bandwidth. The clock
 //! runs from the start of the pageservers, through the start of a compute, to the result of one point select: both starts read
-//! layers too, and a pageserver prefetches as soon as it runs. `fetched_bytes` and `store_requests` cover the same time, and
-//! `query_seconds` the select alone.
+//! layers too. `fetched_bytes` and `store_requests` cover the same time, and `query_seconds` the select alone. The lists of
+//! recently read layers are removed first, so that nothing is prefetched and every byte is one that a read waited for.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use lakebed_agent::tenant::BRANCH;
-use lakebed_blobstore::BlobStore;
+use lakebed_blobstore::{BlobStore, paths};
 use serde_json::{Value, json};
 
 use super::rounds::{Comparison, Side, Work, alternate};
@@ -23,7 +23,7 @@ use crate::tier::PrivateTier;
 use crate::{admin, merges};
 
 pub fn first_query(bench: &mut Bench) -> anyhow::Result<Comparison> {
-    let mut conditions = bench.start_large()?;
+    let mut conditions = bench.start_large("")?;
     bench.settle()?;
     // Pageservers store what is in memory when they stop.
     wait(bench.tier.pause());
@@ -34,7 +34,17 @@ pub fn first_query(bench: &mut Bench) -> anyhow::Result<Comparison> {
     resumed?;
     let (args, tier) = (bench.args, &*bench.tier);
     let latency = Duration::from_millis(args.store_latency_ms);
-    let server = S3Server::start(BlobStore::open(&tier.directory.store())?, latency)?;
+    let store = BlobStore::open(&tier.directory.store())?;
+    let server = S3Server::start(store.clone(), latency)?;
+    // The last flush may have made a compaction due, which would download its inputs during a measurement.
+    let mut pageservers = Pageservers::default();
+    pageservers.start(tier, &server)?;
+    bench.compute(BRANCH, Cache::Empty)?.stop()?;
+    bench.settle()?;
+    drop(pageservers);
+    let mut lists = wait(store.list("tenants"))?;
+    lists.retain(|path| path.rsplit('/').next() == Some(paths::RECENT));
+    wait(store.delete_all(lists))?;
     let key = accounts(args.large_scale) / 2;
     let query = format!("select aid::bigint + abalance from pgbench_accounts where aid = {key}");
     let rounds = alternate(args.rounds, |side| {
@@ -52,6 +62,8 @@ pub fn first_query(bench: &mut Bench) -> anyhow::Result<Comparison> {
             let (before, mut query_time) = (server.counts(), Duration::ZERO);
             let mut work = Work::timed(1, || {
                 pageservers.start(tier, &server)?;
+                // Compaction would change the layers between rounds.
+                wait(merges::tell(tier, "pause"))?;
                 let port = compute.insert(bench.compute(BRANCH, Cache::Empty)?).port;
                 let (mut client, began) = (connect(port)?, Instant::now());
                 expect(&mut client, &query, key)?;
@@ -77,6 +89,7 @@ pub fn first_query(bench: &mut Bench) -> anyhow::Result<Comparison> {
     })?;
     conditions["store_latency_ms"] = json!(args.store_latency_ms);
     conditions["prewarm"] = json!(false);
+    conditions["layer_prefetch"] = json!(false);
     conditions["page_cache_evicted"] = json!(false);
     Ok(Comparison {
         against: "layers on local disk",
@@ -146,8 +159,7 @@ impl Pageservers {
                 "a pageserver failed to start with the S3 server"
             );
         }
-        // Compaction would change the layers between rounds.
-        wait(merges::tell(tier, "pause"))
+        Ok(())
     }
 }
 

@@ -70,7 +70,7 @@ pub fn measure<T>(
         });
         let done = work()?;
         let at_end = stable_snapshot()?;
-        let settled = settle(limit)?;
+        let settled = !limit.is_zero() && settle(limit)?;
         let after = stable_snapshot()?;
         drop(stop);
         let peaks = sampler
