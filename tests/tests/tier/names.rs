@@ -88,10 +88,7 @@ fn names_stand_for_ids() {
         .try_run(&["node", "drain", "pageserver-101", "--wait=3"])
         .unwrap_err();
     assert!(
-        waited
-            .lines()
-            .next()
-            .is_some_and(|line| line.starts_with("3 shards left") && line.ends_with(" s]")),
+        waited.contains(" s]\n") && waited.contains("3 shards left"),
         "{waited}"
     );
     cluster.run(&["node", "drain", &cluster.address("p101"), "--undo"]);

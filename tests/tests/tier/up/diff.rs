@@ -34,8 +34,10 @@ fn compare(postgres: &Installation) {
         let mut command = Command::new(build_dir().join("lakebed"));
         command.args(["branch", "diff", &dir]).args(arguments);
         let output = command.env("PATH", &postgres.bin_dir).output().unwrap();
-        let text = [output.stdout, output.stderr].concat();
-        (output.status.code().unwrap(), String::from_utf8(text).unwrap())
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        // A busy machine adds lines of progress.
+        let lines = text.split_inclusive('\n').filter(|line| !line.ends_with(" s]\n"));
+        (output.status.code().unwrap(), lines.collect::<String>())
     };
     up.sql("create table orders (id int primary key)");
     up.sql("create database old");
