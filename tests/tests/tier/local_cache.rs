@@ -126,6 +126,8 @@ fn a_database_larger_than_the_disk_needs_no_option() {
     writer.sql(&[
         "create table t (n int, v char(500)) with (fillfactor = 10, autovacuum_enabled = off)",
         "insert into t select n, '' from generate_series(1, 40000) n",
+        // Otherwise the update would write hint bits to every page, and hold them all until it commits.
+        "vacuum t",
     ]);
     let bytes: u64 = writer.sql(&["select pg_relation_size('t')"]).parse().unwrap();
     assert!(bytes > DISK_BYTES * 3 / 2, "{bytes}");
