@@ -4,7 +4,7 @@ import { h } from "../lib/dom.js";
 import { bytes, dateTime } from "../lib/format.js";
 import { branchLink } from "../lib/links.js";
 import { skeleton } from "../ui/live.js";
-import { badge, button, copyable, empty, facts, mono, muted, notice, when } from "../ui/widgets.js";
+import { badge, button, copyable, empty, facts, mono, muted, notice, prose, when } from "../ui/widgets.js";
 import { branchActions, createBranch } from "./actions.js";
 import { endpointStatus } from "./endpoints.js";
 
@@ -69,6 +69,6 @@ export function branchDetails(node, { time, endpoint, mayManage, done }) {
 function connection(branch, endpoint) {
   if (!branch.endpoint) return muted("It has no primary endpoint.");
   if (endpoint === undefined) return skeleton();
-  if (typeof endpoint === "string") return muted(endpoint);
+  if (typeof endpoint === "string") return muted(prose(endpoint));
   return endpoint.connection ? copyable(endpoint.connection, "connection string") : muted("No gateway is running.");
 }

@@ -36,6 +36,8 @@ export function branchExplorer(tenant, branches, storage, { query, signal }) {
   let expected;
   const panel = h("section", { class: "card details", "aria-label": "Selected branch" });
   const tree = new TreeView(() => {
+    // It was about the previous branch.
+    endpoint.error = undefined;
     showDetails();
     clearTimeout(settling);
     settling = setTimeout(settle, SETTLE_MS);
