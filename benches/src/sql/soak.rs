@@ -17,7 +17,7 @@ use crate::compute::Compute;
 use crate::pgbench::Pgbench;
 use crate::stats::round;
 use crate::tier::{PrivateTier, TierArgs};
-use crate::{Report, admin};
+use crate::{Report, admin, metrics};
 
 /// The size of pgbench's tables and indexes per unit of scale.
 const BYTES_PER_SCALE: u64 = 15 << 20;
@@ -126,6 +126,13 @@ fn layers(tier: &PrivateTier) -> anyhow::Result<Vec<Value>> {
             .map(|name| (name.to_owned(), timeline[name].clone()))
             .collect();
         fields.insert("local_bytes".to_owned(), status["disk"]["local_bytes"].clone());
+        let counters = wait(metrics::values(port))?;
+        for name in ["download_bytes", "ranged_bytes"] {
+            fields.insert(
+                name.to_owned(),
+                json!(counters.get(&format!("pageserver_local_{name}_total"))),
+            );
+        }
         Ok(Value::Object(fields))
     };
     tier.pageserver_admin_ports().map(of).collect()

@@ -34,6 +34,9 @@ const BACKGROUND_REQUESTS: usize = 12;
 /// How often the free space is looked at, and the length of a tick.
 const TICK: Duration = Duration::from_secs(1);
 
+/// A layer that was read within this many ticks is in use.
+const IN_USE_TICKS: u64 = 60;
+
 /// Ticks below it are of reads before the start.
 const FIRST_TICK: u64 = 1 << 32;
 
@@ -184,6 +187,8 @@ pub struct LayerDisk {
     blocks: Arc<BlockCache>,
     keyring: Keyring,
     tick: AtomicU64,
+    /// The newest tick at which a layer was read that has since been evicted.
+    evicted_read: AtomicU64,
     next_download: AtomicU64,
     used_bytes: AtomicU64,
     used_layers: AtomicUsize,
@@ -222,6 +227,7 @@ impl LayerDisk {
             keyring: Keyring::default(),
             metrics: DiskMetrics::default(),
             tick: AtomicU64::new(FIRST_TICK),
+            evicted_read: AtomicU64::new(0),
             next_download: AtomicU64::new(0),
             used_bytes: AtomicU64::new(0),
             used_layers: AtomicUsize::new(0),
@@ -327,6 +333,11 @@ impl LayerDisk {
         self.too_much(bytes) == 0
     }
 
+    /// Whether layers in use are being evicted, so that a download would only displace another.
+    pub(crate) fn is_thrashing(&self) -> bool {
+        self.evicted_read.load(Ordering::Relaxed) + IN_USE_TICKS > self.tick()
+    }
+
     /// Bytes that have to go before `bytes` more may come.
     fn too_much(&self, bytes: u64) -> u64 {
         let Some(policy) = &self.policy else { return 0 };
@@ -362,10 +373,11 @@ impl LayerDisk {
             local.map(|handle| (handle.last_read(), handle)).collect();
         local.sort_by_key(|(read, handle)| (!handle.is_secondary(), *read, handle.desc.id));
         let mut freed = 0;
-        for (_, handle) in local {
+        for (read, handle) in local {
             if freed >= needed {
                 break;
             }
+            self.evicted_read.fetch_max(read, Ordering::Relaxed);
             freed += handle.evict_partial();
             if handle.evict() {
                 freed += handle.desc.bytes;

@@ -53,7 +53,7 @@ impl LayerHandle {
         };
         let (disk, begin) = (self.files.disk(), Instant::now());
         let _reading = disk.reading();
-        if partial.wants_whole() {
+        if partial.wants_whole() && !disk.is_thrashing() {
             // In the background: this read does not wait for the outcome.
             drop(self.join_or_begin(&Miss::before_it_is_missed(self), Urgency::Read));
         }
