@@ -70,20 +70,27 @@ pub async fn run(args: &LinksArgs, tier: &mut PrivateTier, report: &Report) -> a
     block_in_place(|| {
         stock.receive(ports)?;
         let wire_wal = format!("--wire-wal={}", args.wire_wal);
-        let mut compute = Compute::spawn_with(tier, BRANCH, &SETTINGS, &[wire_wal])?;
-        drop(compute.first_answer()?);
-        let systems = [("lakebed", compute.port), ("stock-any-2-of-3", stock.port)].map(|(name, port)| {
-            let pgbench = Pgbench {
-                pg_bin: tier.pg_bin.clone(),
-                port,
-                scratch: tier.home().to_owned(),
-            };
-            (name, pgbench)
-        });
-        for (name, pgbench) in &systems {
-            eprintln!("loading, {name}");
-            pgbench.initialize(args.scale)?;
+        let pgbench = |port| Pgbench {
+            pg_bin: tier.pg_bin.clone(),
+            port,
+            scratch: tier.home().to_owned(),
+        };
+        let start = || Compute::spawn_with(tier, BRANCH, &SETTINGS, std::slice::from_ref(&wire_wal));
+        // Not by the measured compute, which would remember that the links were fast.
+        let mut loader = start()?;
+        drop(loader.first_answer()?);
+        eprintln!("loading");
+        for port in [loader.port, stock.port] {
+            pgbench(port).initialize(args.scale)?;
         }
+        loader.stop()?;
+        let mut compute = start()?;
+        let warm_up = "select sum(abalance) from pgbench_accounts";
+        compute.first_answer()?.0.batch_execute(warm_up)?;
+        let systems = [
+            ("lakebed", pgbench(compute.port)),
+            ("stock-any-2-of-3", pgbench(stock.port)),
+        ];
         let to_safekeepers = tier.directory.layout.safekeeper_ports.iter();
         let limited: Vec<_> = to_safekeepers
             .map(|port| ("dport", *port))

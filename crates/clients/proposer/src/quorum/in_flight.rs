@@ -18,8 +18,8 @@ const QUEUED: Duration = Duration::from_millis(50);
 const REMEMBERED: Duration = Duration::from_secs(60);
 /// A transfer of this size cannot pass in the burst that a rate limiter allows.
 const PROOF_BYTES: usize = 256 << 10;
-/// How long a fast transfer outweighs slow replies.
-const PROOF_LASTS: Duration = Duration::from_secs(2);
+/// How long a fast transfer outweighs slow replies. A disk can be saturated for minutes; a link seldom changes.
+const PROOF_LASTS: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, Debug)]
 struct Sent {
@@ -129,6 +129,13 @@ mod tests {
         assert_ne!(choice.choose(1 << 20), Method::Plain);
         flight.sent((Lsn(0), Lsn(1 << 20)), 1 << 20, start);
         flight.acknowledged(Lsn(1 << 20), start + Duration::from_millis(10), &mut choice);
+        assert_eq!(choice.choose(1 << 20), Method::Plain);
+        // A minute of a saturated disk: each batch waits for four seconds.
+        for second in 1..60 {
+            let now = start + Duration::from_secs(second);
+            flight.sent((Lsn(second << 20), Lsn((second + 1) << 20)), 1 << 20, now);
+            flight.acknowledged(Lsn(second.saturating_sub(3) << 20), now, &mut choice);
+        }
         assert_eq!(choice.choose(1 << 20), Method::Plain);
     }
 
