@@ -27,6 +27,11 @@ pub fn first_query(bench: &mut Bench) -> anyhow::Result<Comparison> {
     bench.settle()?;
     // Pageservers store what is in memory when they stop.
     wait(bench.tier.pause());
+    // That flush may have made a compaction due, which would download its inputs during a measurement.
+    wait(bench.tier.resume())?;
+    bench.compute(BRANCH, Cache::Empty)?.stop()?;
+    bench.settle()?;
+    wait(bench.tier.pause());
     // This row starts them itself, with another store and its credentials.
     let ports = std::mem::take(&mut bench.tier.directory.layout.pageserver_ports);
     let resumed = wait(bench.tier.resume());
@@ -36,12 +41,6 @@ pub fn first_query(bench: &mut Bench) -> anyhow::Result<Comparison> {
     let latency = Duration::from_millis(args.store_latency_ms);
     let store = BlobStore::open(&tier.directory.store())?;
     let server = S3Server::start(store.clone(), latency)?;
-    // The last flush may have made a compaction due, which would download its inputs during a measurement.
-    let mut pageservers = Pageservers::default();
-    pageservers.start(tier, &server)?;
-    bench.compute(BRANCH, Cache::Empty)?.stop()?;
-    bench.settle()?;
-    drop(pageservers);
     let mut lists = wait(store.list("tenants"))?;
     lists.retain(|path| path.rsplit('/').next() == Some(paths::RECENT));
     wait(store.delete_all(lists))?;
