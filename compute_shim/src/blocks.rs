@@ -5,10 +5,10 @@
 
 use core::sync::atomic::{AtomicU32, Ordering, fence};
 
-use lakebed_shim_abi::PAGE_SIZE;
 use lakebed_shim_abi::message::{Blocks, Question};
 use lakebed_shim_abi::region::{Region, SlotRef};
 use lakebed_shim_abi::word::{State, Word};
+use lakebed_shim_abi::{PAGE_SIZE, hints};
 use libc::{c_int, off_t, ssize_t};
 
 use crate::interrupt::{self, Call};
@@ -108,10 +108,17 @@ fn write_sized<const N: usize>(file: File, from: &impl Transfer, offset: off_t) 
             }
         }
     }
+    // Postgres writes buffers back one at a time. A word of 0 belongs to a block that is new.
+    let is_one_page = from.bytes() == PAGE_SIZE && begin.is_multiple_of(page) && first < end;
+    let was_present = before[0].state() == State::Present && before[0].bits() != 0;
+    let sets_hints = is_one_page && was_present && sets_only_hints(file.fd, from, offset);
     let result = transfer_out(file.fd, from, offset);
     let kept = errno::Kept::now();
     let written = begin + u64::try_from(result).unwrap_or(0);
-    let epoch = file.region.control().epoch.load(Ordering::SeqCst);
+    let epoch = match sets_hints {
+        true => before[0].epoch(),
+        false => file.region.control().epoch.load(Ordering::SeqCst),
+    };
     for block in first..end {
         let old = before[(block - first) as usize];
         let complete = (u64::from(block) + 1) * page <= written;
@@ -123,6 +130,19 @@ fn write_sized<const N: usize>(file: File, from: &impl Transfer, offset: off_t) 
     }
     drop(kept);
     result
+}
+
+/// Compares the page that is about to be written with the one in the file, whose block this process holds.
+fn sets_only_hints(fd: c_int, from: &impl Transfer, offset: off_t) -> bool {
+    let _kept = errno::Kept::now();
+    let mut old = hints::Header::default();
+    let [buffer] = from.buffers() else { return false };
+    // SAFETY: room on the stack, and the start of the caller's buffer, which is a whole page.
+    unsafe {
+        let read = real::pread()(fd, old.as_mut_ptr().cast(), old.len(), offset);
+        read == old.len() as ssize_t
+            && hints::only_hints_differ(&old, &buffer.iov_base.cast::<hints::Header>().read())
+    }
 }
 
 /// Cuts the file: the blocks that go are local, so that the file grows again with local ones.

@@ -126,8 +126,6 @@ fn a_database_larger_than_the_disk_needs_no_option() {
     writer.sql(&[
         "create table t (n int, v char(500)) with (fillfactor = 10, autovacuum_enabled = off)",
         "insert into t select n, '' from generate_series(1, 40000) n",
-        // Otherwise the update would write hint bits to every page, and hold them all until it commits.
-        "vacuum t",
     ]);
     let bytes: u64 = writer.sql(&["select pg_relation_size('t')"]).parse().unwrap();
     assert!(bytes > DISK_BYTES * 3 / 2, "{bytes}");
@@ -135,7 +133,9 @@ fn a_database_larger_than_the_disk_needs_no_option() {
 
     let _disk = SmallDisk::ext4(&tier.home().join("disk"), DISK_BYTES);
     let compute = tier.compute_with("main", "disk/compute", &["--set=shared_buffers=8MB"]);
-    assert_eq!(compute.sql(&["select sum(n) from t"]), "800020000");
+    // A writing transaction, whose scan sets hint bits on every page.
+    compute.sql(&["create index on t (n)"]);
+    assert_eq!(compute.sql(&["select sum(length(v) + n) from t"]), "800020000");
     compute.sql(&["update t set n = -n where n % 20 = 0"]);
     assert_eq!(compute.sql(&["select count(*) from t where n < 0"]), "2000");
     let cache = &compute.status()["local_cache"];

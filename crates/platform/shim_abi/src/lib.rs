@@ -17,6 +17,7 @@
 //! Without [`ENV_SHM`] the shim does nothing at all.
 
 pub mod frame;
+pub mod hints;
 pub mod message;
 pub mod path;
 pub mod read_ahead;

@@ -52,8 +52,8 @@ const LOOK: Duration = Duration::from_secs(1);
 const SHORTEST_LOOK: Duration = Duration::from_millis(20);
 /// Bytes per second at which scans may fill the files. They are measured before that rate could fill the disk.
 const FILL_RATE: f64 = (4u64 << 30) as f64;
-/// The smallest automatic bound. With less, pages would be evicted before Postgres has read them.
-const SMALLEST_BOUND: u64 = 32 << 20;
+/// The smallest automatic bound. With less, read-ahead would be evicted before Postgres has read it.
+const SMALLEST_BOUND: u64 = 8 << 20;
 /// How often it is asked whether transactions and pageservers are so far.
 const ASK: Duration = Duration::from_millis(200);
 /// Pause after a round that failed or found nothing.
