@@ -43,7 +43,7 @@ fn find_node(nodes: &[Node], name: &str) -> anyhow::Result<u64> {
         [] => {
             let example = nodes.first().map(|node| format!(", such as {}", describe(node)));
             bail!(
-                "no suitable node is named '{name}': give an ID, a name, an address or a host{}",
+                "no suitable node is named '{name}': give a safekeeper or pageserver by its ID, name, address or host{}",
                 example.unwrap_or_default()
             )
         }

@@ -16,6 +16,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::{ProgramArgs, ServerArgs, UpArgs};
+use crate::roles;
 use crate::roles::shutdown_on_signals;
 
 /// Runs until a signal.
@@ -109,6 +110,8 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             eprintln!("the service that starts computes failed: {error:#}");
         }
     });
+    let admin = roles::agent::admin_server(&agent);
+    roles::serve_admin(roles::any_local_port(), admin, service.clone()).await?;
     tokio::spawn(log_files::bound(directory.logs(), service.clone()));
     let started = async {
         start_daemons(&directory, &daemons, &told).await?;

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use lakebed_admin::{AdminServer, Health, telemetry};
@@ -78,18 +79,8 @@ pub async fn run(path: &Path) -> anyhow::Result<()> {
     };
     let (agent, serving) = (Agent::new(info, common)?, CancellationToken::new());
     tokio::spawn(log_files::bound(home.join("log"), serving.clone()));
-    let mut registry = Registry::default();
-    agent.register_metrics(&mut registry);
-    let (health, status) = (agent.clone(), agent.clone());
-    let source = (
-        move || Health::from(health.trouble()),
-        move || status.status_json(),
-    );
     let admin = config.admin_listen.unwrap_or_else(any_local_port);
-    let server = AdminServer::new(source, registry)
-        .with_process(agent.process())
-        .with_routes(agent.metrics_routes());
-    let admin = serve_admin(admin, server, serving.clone()).await?;
+    let admin = serve_admin(admin, admin_server(&agent), serving.clone()).await?;
     let mut served = tokio::spawn(agent.clone().serve(listener, false));
     say_ready(address, admin);
     let result = tokio::select! {
@@ -99,6 +90,20 @@ pub async fn run(path: &Path) -> anyhow::Result<()> {
     agent.stop().await;
     serving.cancel();
     result
+}
+
+/// An agent's probes and metrics, and those of its computes.
+pub(crate) fn admin_server(agent: &Arc<Agent>) -> AdminServer {
+    let mut registry = Registry::default();
+    agent.register_metrics(&mut registry);
+    let (health, status) = (agent.clone(), agent.clone());
+    let source = (
+        move || Health::from(health.trouble()),
+        move || status.status_json(),
+    );
+    AdminServer::new(source, registry)
+        .with_process(agent.process())
+        .with_routes(agent.metrics_routes())
 }
 
 fn take_directory(home: &Path, run_as: &str) -> anyhow::Result<File> {

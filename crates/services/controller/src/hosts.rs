@@ -65,6 +65,7 @@ pub(crate) struct Hosts {
     last_tick: Duration,
     agents: BTreeMap<Name, Agent>,
     gateways: BTreeMap<u32, (Duration, v1::GatewayInfo)>,
+    last_gateway: Option<Duration>,
     /// Endpoints that were running when their agent was lost, and since when.
     orphans: BTreeMap<String, Duration>,
 }
@@ -77,6 +78,7 @@ impl Hosts {
             last_tick: now,
             agents: BTreeMap::new(),
             gateways: BTreeMap::new(),
+            last_gateway: None,
             orphans: BTreeMap::new(),
         }
     }
@@ -271,7 +273,26 @@ impl Hosts {
         })?;
         let id = info.id;
         self.gateways.insert(id, (now, info));
+        self.last_gateway = Some(now);
         Ok(id)
+    }
+
+    /// Whether there is no gateway, although there was one within [`MEMORY`].
+    pub fn lost_gateways(&self, now: Duration) -> bool {
+        self.gateways.is_empty()
+            && self
+                .last_gateway
+                .is_some_and(|last| now.saturating_sub(last) < MEMORY)
+    }
+
+    /// The endpoints that live agents report as failed, with the reasons.
+    pub fn failed(&self, now: Duration) -> impl Iterator<Item = (&String, &String)> {
+        let agents = self.agents.iter();
+        agents
+            .filter(move |(name, _)| self.presence(name, now) == Presence::Alive)
+            .flat_map(|(_, agent)| &agent.reports)
+            .filter(|(_, status)| status.state() == EndpointState::Failed)
+            .map(|(name, status)| (name, &status.message))
     }
 
     /// The gateways by address, so that connection strings name the same one each time.
@@ -288,6 +309,22 @@ mod tests {
 
     fn at(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn the_loss_of_the_last_gateway_and_failed_endpoints_are_noticed() {
+        let mut hosts = Hosts::new(at(5), at(0));
+        assert!(!hosts.lost_gateways(at(0)), "a cluster may have none");
+        hosts.heard_gateway(v1::GatewayInfo::default(), at(0)).unwrap();
+        assert!(!hosts.lost_gateways(at(1)));
+        hosts.gateways.clear();
+        assert!(hosts.lost_gateways(at(20)) && !hosts.lost_gateways(at(3600)));
+
+        beat(&mut hosts, "a", 1, &["e", "f"], 1).unwrap();
+        let reports = &mut hosts.agents.get_mut(&name("a")).unwrap().reports;
+        reports.get_mut("f").unwrap().set_state(EndpointState::Failed);
+        let failed: Vec<_> = hosts.failed(at(1)).map(|(name, _)| name.as_str()).collect();
+        assert_eq!(failed, ["f"]);
     }
 
     fn name(text: &str) -> Name {

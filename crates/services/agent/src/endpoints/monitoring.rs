@@ -35,11 +35,6 @@ impl Agent {
             .route("/metrics/computes/{endpoint}", get(scrape))
             .with_state(self.clone())
     }
-
-    /// For an agent without an admin service, which would otherwise do this. Never returns.
-    pub(super) async fn watch_vitals(self: Arc<Self>) {
-        self.process().watch(None, move || self.trouble()).await;
-    }
 }
 
 async fn scrape(

@@ -54,7 +54,6 @@ impl Agent {
             served = GrpcServer::with_connections(connections).serve(protect(routes, MAX_REQUEST_BYTES)) => Ok(served?),
             () = self.clone().send_heartbeats() => Ok(()),
             () = self.renew_credentials() => Ok(()),
-            () = self.clone().watch_vitals(), if by_hand => Ok(()),
         }
     }
 

@@ -67,7 +67,7 @@ export const clock = (time) => dateTime(time).slice(11);
 export const timeZone = Intl.DateTimeFormat().resolvedOptions().timeZone;
 
 /** @param {string} text */
-export const capitalized = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+export const capitalized = (text) => text.replace(/^[a-z](?=[a-z]*(?:[ ,.]|$))/, (first) => first.toUpperCase());
 
 /**
  * Exact up to 8 PiB of WAL, which is enough for drawing.

@@ -5,6 +5,8 @@ import { events, hasStatus } from "./api.js";
 /** The pause after a load is at least this many times its duration, so that a large list does not load the controller. */
 const SLOWDOWN = 5;
 const MAX_PAUSE_MS = 60_000;
+/** Data is marked as outdated when a reload takes this long, and twice as long as the last one. */
+const OVERDUE_MS = 6000;
 
 /** @template T */
 export class Watch {
@@ -16,6 +18,7 @@ export class Watch {
   /** @type {(() => void)[]} */
   #listeners = [];
   #round = 0;
+  #tookMs = 0;
   #timer = 0;
   #signal;
   #everyMs;
@@ -56,14 +59,24 @@ export class Watch {
     for (const listener of this.#listeners) listener();
   }
 
+  /** @param {number} round */
+  #markOverdue(round) {
+    if (round !== this.#round || this.#signal.aborted || this.data === undefined) return;
+    this.error ??= new Error("The controller is not responding.");
+    this.notify();
+  }
+
   async reload() {
     clearTimeout(this.#timer);
     if (this.#signal.aborted) return;
     const round = ++this.#round;
     const began = performance.now();
+    const overdue = setTimeout(() => this.#markOverdue(round), Math.max(OVERDUE_MS, 2 * this.#tookMs));
     const [result] = await Promise.allSettled([this.#load()]);
+    clearTimeout(overdue);
     if (round !== this.#round || this.#signal.aborted) return;
     if (result.status === "fulfilled") {
+      this.#tookMs = performance.now() - began;
       this.data = result.value;
       this.error = undefined;
       this.loadedAt = Date.now();

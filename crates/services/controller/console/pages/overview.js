@@ -24,7 +24,7 @@ export function overviewPage({ signal }) {
   return [
     pageHeader("Overview"),
     live(watch, ({ cluster, nodes }) => [
-      problems(cluster),
+      problems(cluster, !watch.error),
       summary(cluster, nodes),
       zones(cluster, nodes),
       details(cluster),
@@ -32,9 +32,13 @@ export function overviewPage({ signal }) {
   ];
 }
 
-/** @param {Api.Cluster} cluster */
-function problems({ problems, waiting_for }) {
+/**
+ * @param {Api.Cluster} cluster
+ * @param {boolean} isCurrent
+ */
+function problems({ problems, waiting_for }, isCurrent) {
   if (problems.length === 0 && waiting_for.length === 0) {
+    if (!isCurrent) return null;
     return notice("good", h("strong", {}, "No problems. "), "The controllers report nothing that needs attention.");
   }
   const problem = (/** @type {Api.Cluster["problems"][0]} */ { what, action }) =>

@@ -175,7 +175,15 @@ pub(super) async fn from_plain_errors(response: Response) -> Response {
     let detail = if text.is_empty() {
         meaning.to_owned()
     } else {
-        String::from_utf8_lossy(&text).into_owned()
+        let text = String::from_utf8_lossy(&text);
+        // A field's own message says what is wrong with it, and where.
+        match text.strip_prefix("Failed to deserialize the JSON body into the target type: ") {
+            Some(field) => field
+                .rsplit_once(" at line ")
+                .map_or(field, |(what, _)| what)
+                .to_owned(),
+            None => text.into_owned(),
+        }
     };
     let mut problem = Problem::new(status, detail).into_response();
     problem.headers_mut().extend(

@@ -16,6 +16,8 @@ use crate::leader::Standing;
 use crate::{lock, wire};
 
 const MAX_PROBLEMS: usize = 100;
+/// Many would crowd out the problems that caused them.
+const MAX_FAILED_ENDPOINTS: usize = 10;
 
 fn problem(what: impl Into<String>, action: impl Into<String>) -> v1::Problem {
     v1::Problem {
@@ -144,6 +146,23 @@ impl Service {
             Standing::Active(_) => {
                 let (hosts, now) = controller.endpoints.hosts();
                 (status.agents, status.gateways) = (hosts.agents(now), hosts.gateways());
+                if hosts.lost_gateways(now) {
+                    problems.push(problem(
+                        "no gateway is running, so applications cannot connect to endpoints",
+                        "start one; if that is intended, this is forgotten after an hour",
+                    ));
+                }
+                problems.extend(
+                    hosts
+                        .failed(now)
+                        .take(MAX_FAILED_ENDPOINTS)
+                        .map(|(name, reason)| {
+                            problem(
+                                format!("endpoint {name} has failed: {reason}"),
+                                format!("remove the cause, and run `lakebed endpoint start {name}`"),
+                            )
+                        }),
+                );
                 drop(hosts);
                 problems.extend(status.agents.iter().filter(|agent| !agent.alive).map(|agent| {
                     problem(
