@@ -132,7 +132,7 @@ async fn compare(args: DiffArgs, as_json: bool) -> anyhow::Result<bool> {
     Ok(differs)
 }
 
-async fn resolve(client: &ClientArgs, name: &str) -> anyhow::Result<v1::BranchInfo> {
+pub(crate) async fn resolve(client: &ClientArgs, name: &str) -> anyhow::Result<v1::BranchInfo> {
     let (mut tier, branch) = tier_of(client, name).await?;
     let request = v1::ResolveBranchRequest {
         tenant: tier.tenant,

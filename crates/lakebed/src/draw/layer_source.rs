@@ -10,8 +10,8 @@ use lakebed_types::{Lsn, PageKey, TimelineId};
 use serde::Deserialize;
 
 use super::LayersArgs;
-use crate::cli::ClientArgs;
-use crate::client::{tier_of, told};
+use crate::client::diff::resolve;
+use crate::client::told;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -52,21 +52,6 @@ pub async fn load(args: &LayersArgs) -> anyhow::Result<Layers> {
         }
     };
     select(&json, Some(timeline), shard)
-}
-
-async fn resolve(client: &ClientArgs, branch: &str) -> anyhow::Result<v1::BranchInfo> {
-    let (mut tier, branch) = tier_of(client, branch).await?;
-    let request = v1::ResolveBranchRequest {
-        tenant: tier.tenant,
-        branch,
-        read_only: true,
-    };
-    Ok(tier
-        .controller
-        .resolve_branch(request)
-        .await
-        .map_err(told)?
-        .into_inner())
 }
 
 /// `name` is such as `0of4`.
