@@ -16,7 +16,7 @@
 //! * `client`: commands that ask a running tier.
 //! * `doctor`: checks of a deployment.
 //! * `certs`: a CA and certificates.
-//! * `recover`: a cluster from object storage.
+//! * `recover`: a cluster from object storage, and drills of that.
 //! * `wal`: WAL in object storage.
 //! * `scrub`: whether object storage has all that it should.
 //! * `verify_wal`: redo against stock Postgres, on anybody's WAL.
@@ -106,6 +106,7 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
         },
         Command::Node(args) => client::node::run(args.command, cli.json).await,
         Command::Recover(args) => recover::run(args, cli.json).await,
+        Command::Drill(args) => recover::drill::run(args, cli.json).await,
         Command::Safekeeper(args) => match args.command {
             Some(command) => client::safekeepers::run(command, cli.json).await,
             None => {

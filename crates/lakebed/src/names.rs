@@ -159,7 +159,8 @@ impl<'a> Stored<'a> {
         }
     }
 
-    async fn cluster_of(&mut self, tenant: TenantId) -> anyhow::Result<&State> {
+    /// The state of the cluster that has a tenant.
+    pub async fn cluster_of(&mut self, tenant: TenantId) -> anyhow::Result<&State> {
         let found = self
             .states()
             .await?

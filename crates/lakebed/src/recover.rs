@@ -1,336 +1,274 @@
 //! `lakebed recover`: a cluster from its object store.
 //!
 //! ```text
-//!  newest backup + running nodes ─► adapt ─► survey WAL and layers ─► restore WAL ─► store the new state ─► controllers
+//!  backup + site ─► survey ─► claim an epoch ─► copy into it ─► record ─► complete on the nodes ─► controllers
+//!  └──────────────────── attempt: without effect ─────────────────┘        └──── repeated by the next run ────┘
 //! ```
 //!
-//! Nothing changes until the survey has found everything usable. Each later step can be repeated, and the new state is
-//! stored last, so an interrupted recovery is completed by the next.
+//! `docs/architecture/recovery.md` explains why no request of the old site, however late, can reach the new one.
 
+mod archived;
+mod attempt;
+mod backup;
+mod complete;
+mod copy;
+mod cut;
+pub mod drill;
+mod layers;
+mod report;
 mod rivals;
+mod safekeepers;
+#[cfg(test)]
+mod simulation;
+mod site;
 mod survey;
-mod wal;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, bail, ensure};
-use lakebed_blobstore::{BlobStore, file_address};
-use lakebed_control_client::controller::{Client, version_from_wire, version_to_wire};
-use lakebed_control_client::{backups, listing};
-use lakebed_placement::recovery::{self, Obstacle};
-use lakebed_placement::{Node, NodeRole, State, StateVersion};
+use anyhow::{Context, ensure};
+use lakebed_blobstore::BlobStore;
+use lakebed_control_client::controller::version_to_wire;
+use lakebed_placement::StateVersion;
+use lakebed_placement::recovery::aftermath;
 use lakebed_proto::v1;
-use lakebed_types::{NodeId, TenantId, TimelineId};
+use lakebed_storage_format::recovery::Scope;
+use lakebed_types::{TenantId, TimelineId};
 use serde_json::json;
 
 use crate::cli::RecoverArgs;
-use crate::client::{controller, status, table, told};
-use crate::names;
+use crate::client::{controller, status, told};
 use crate::progress::{Progress, during};
-use survey::{Source, Survey};
+use attempt::{Attempt, Hold, Placement};
+use backup::Backup;
+use report::Report;
 
-const POLL: Duration = Duration::from_millis(500);
-/// Every running node has sent a heartbeat after this long.
-const HEARTBEATS: Duration = Duration::from_millis(2500);
-const SURVEY: &str = "finding the last LSN of each branch";
+/// Timelines or manifests that are handled at a time.
+const AT_A_TIME: usize = 16;
+const SURVEY: &str = "checking the WAL and layers of each branch";
 
 type Name = (TenantId, TimelineId);
 
 /// Recovers the cluster, or shows what that would do.
 pub async fn run(args: RecoverArgs, as_json: bool) -> anyhow::Result<()> {
-    // Opening it would create it.
-    ensure!(
-        file_address::directory(&args.from).is_none_or(|directory| directory.is_dir()),
-        "{} does not exist",
-        args.from
-    );
-    let store = BlobStore::open(&args.from)?;
-    let (newest, mut backup) = read_backup(&store, &args).await?;
-    for name in &args.without {
-        let found = backup
-            .find_tenant(name)
-            .or_else(|| backup.find_deleted_tenant(name));
-        let id = found
-            .with_context(|| format!("--without: the backup has no tenant '{name}'"))?
-            .0;
-        eprintln!("warning: tenant {name} is left out; its objects stay in tenants/{id}");
-        backup.tenants.remove(&id);
+    if args.end_hold || !args.abandon.is_empty() {
+        return settle(&args, as_json).await;
     }
-    if args.dry_run
-        && let Err(error) = controller(&args.client).await
-    {
-        eprintln!("no controller is reachable, so this shows what the object store alone holds ({error:#})");
-        let all = backup
-            .tenants
-            .iter()
-            .flat_map(|(id, tenant)| tenant.timelines.keys().map(|timeline| (*id, *timeline)))
-            .collect();
-        let survey = during(SURVEY, survey::run(&store, backup, &all)).await?;
-        report(&survey, &newest, "dry_run", as_json);
-        return Ok(());
-    }
-    let Some((mut client, adapted, restored)) = meet_nodes(&args, &newest, &backup).await? else {
-        eprintln!(
+    let mut recovery = Recovery::run(&args).await?;
+    let (cluster, failures) = (&recovery.cluster, recovery.report.failures(args.dry_run));
+    let (result, summary) = if !recovery.is_needed {
+        (
+            "not_needed",
             "the controllers already manage this cluster, and their state is current; nothing was changed"
-        );
-        if as_json {
-            println!(
-                "{}",
-                json!({ "cluster": newest.cluster, "result": "not_needed", "branches": [] })
-            );
-        }
-        return Ok(());
+                .to_owned(),
+        )
+    } else if args.dry_run {
+        (
+            "dry_run",
+            format!("dry run of cluster {cluster}: nothing was changed"),
+        )
+    } else if !recovery.has_changed {
+        ("refused", "nothing was changed".to_owned())
+    } else if failures.is_empty() {
+        (
+            "recovered",
+            format!("cluster {cluster} is recovered; check `lakebed status`, then start the computes"),
+        )
+    } else {
+        ("partial", format!("the rest of cluster {cluster} is recovered"))
     };
-    rivals::check_safekeepers(&backup, &adapted, &restored).await?;
-    let survey = during(SURVEY, survey::run(&store, adapted, &restored)).await?;
-    rivals::check_controllers(&store, &newest.cluster).await?;
-    if args.dry_run {
-        report(&survey, &newest, "dry_run", as_json);
-        return Ok(());
-    }
-    let progress = Progress::reading("restoring WAL on the safekeepers", &store);
-    wal::restore(&store, &backup, &survey).await?;
-    drop(progress);
-    let version = survey.state.version().context("the backup has no version")?;
-    let written = backups::write(&store, version, &survey.state.encode()?).await;
-    written.context("cannot store the recovered state; if another recovery is running, let it finish")?;
-    let request = v1::RecoverRequest {
-        store: args.from.clone(),
-        state: Some(version_to_wire(version)),
-    };
-    client.recover(request).await.map_err(told)?;
-    report(&survey, &newest, "recovered", as_json);
+    recovery.report.print(cluster, result, as_json);
+    ensure!(failures.is_empty(), "{}\n{summary}", failures.join("\n"));
+    eprintln!("{summary}");
     Ok(())
 }
 
-/// The newest version in the store, and the newest state that can be read.
-async fn read_backup(store: &BlobStore, args: &RecoverArgs) -> anyhow::Result<(StateVersion, State)> {
-    let mut versions = backups::list(store).await?;
-    ensure!(
-        !versions.is_empty(),
-        "{} has no backup of the controllers' state: check the bucket and prefix. The first release made none; restore its controller's directory instead",
-        args.from
-    );
-    let is_id = |wanted: &String| versions.iter().any(|version| version.cluster == *wanted);
-    let (id, tenant) = match &args.cluster {
-        Some(wanted) if is_id(wanted) => (Some(wanted), None),
-        other => (None, other.as_ref()),
-    };
-    versions.retain(|version| id.is_none_or(|id| *id == version.cluster));
-    let mut found = Vec::new();
-    for of_cluster in versions.chunk_by(|a, b| a.cluster == b.cluster) {
-        let state = newest_readable(store, of_cluster).await?;
-        found.extend(of_cluster.last().cloned().map(|newest| (newest, state)));
-    }
-    found.retain(|(_, state)| tenant.is_none_or(|name| state.find_tenant(name).is_some()));
-    ensure!(
-        !found.is_empty(),
-        "{} has no cluster with that ID or tenant",
-        args.from
-    );
-    found.retain(|(_, state)| !state.tenants.is_empty());
-    if found.len() > 1 {
-        let describe = |(version, state): &(StateVersion, State)| {
-            let names: Vec<&str> = state
+/// One run of the command: the cluster if it needs a recovery, then the tenants that earlier runs left out.
+struct Recovery<'a> {
+    args: &'a RecoverArgs,
+    store: BlobStore,
+    cluster: String,
+    without: BTreeSet<TenantId>,
+    accept_loss: BTreeSet<TenantId>,
+    /// A dry run without controllers.
+    is_offline: bool,
+    is_needed: bool,
+    has_changed: bool,
+    report: Report,
+}
+
+impl<'a> Recovery<'a> {
+    async fn run(args: &'a RecoverArgs) -> anyhow::Result<Recovery<'a>> {
+        let store = backup::open(&args.from)?;
+        let backup = Backup::find(&store, &args.from, args.cluster.as_deref()).await?;
+        let mut recovery = Recovery {
+            args,
+            store,
+            cluster: backup.version.cluster.clone(),
+            without: backup.tenants("--without", &args.without)?,
+            accept_loss: backup.tenants("--accept-loss", &args.accept_loss)?,
+            is_offline: false,
+            is_needed: false,
+            has_changed: false,
+            report: Report::default(),
+        };
+        if args.dry_run
+            && let Err(error) = controller(&args.client).await
+        {
+            eprintln!(
+                "no controller is reachable, so this shows what the object store alone holds ({error:#})"
+            );
+            recovery.is_offline = true;
+        }
+        let mut handled = &recovery.without | &backup.state.tenants.keys().copied().collect();
+        let has_left_out = aftermath::left_out(&backup.state).next().is_some();
+        recovery.recover(backup).await?;
+        let is_managed = !recovery.is_needed || recovery.has_changed;
+        recovery.is_offline |= !is_managed;
+        while has_left_out && (is_managed || args.dry_run) {
+            let Some(part) = recovery.find().await?.left_out(&handled)? else {
+                break;
+            };
+            let tenants: Vec<_> = part
+                .state
                 .tenants
-                .values()
-                .take(5)
-                .map(|tenant| tenant.name.as_str())
+                .iter()
+                .map(|(id, tenant)| (*id, tenant.name.to_string()))
                 .collect();
-            format!("\n  {}: {}", version.cluster, names.join(", "))
-        };
-        bail!(
-            "{} holds several clusters; choose one with --cluster:{}",
-            args.from,
-            found.iter().map(describe).collect::<String>()
-        );
+            handled.extend(part.state.tenants.keys());
+            recovery.is_needed = true;
+            if let Err(error) = recovery.recover(part).await {
+                recovery
+                    .report
+                    .left_out
+                    .extend(tenants.into_iter().map(|(id, tenant)| report::LeftOut {
+                        tenant,
+                        id,
+                        cause: report::Cause::Unusable,
+                        reason: format!("{error:#}"),
+                    }));
+            }
+        }
+        Ok(recovery)
     }
-    found.pop().with_context(|| {
-        format!(
-            "the cluster in {} has no tenants, so there is nothing to recover",
-            args.from
+
+    async fn find(&self) -> anyhow::Result<Backup> {
+        Backup::find(&self.store, &self.args.from, Some(&self.cluster)).await
+    }
+
+    async fn recover(&mut self, mut backup: Backup) -> anyhow::Result<()> {
+        let (args, store) = (self.args, &self.store);
+        // The safekeepers may not have the timelines of an interrupted recovery yet.
+        if self.is_offline || args.dry_run && backup.interrupted.is_some() {
+            let placement = Placement::offline(&backup.state, &self.without);
+            let attempt = during(
+                SURVEY,
+                Attempt::plan(store, &backup, &placement, &self.accept_loss),
+            )
+            .await?;
+            self.report.extend(attempt.report());
+            self.is_needed = true;
+            return Ok(());
+        }
+        let Some(mut site) = site::meet(args, &backup, &self.without).await? else {
+            return Ok(());
+        };
+        self.is_needed = true;
+        let mut earlier = Report::default();
+        if let Some(record) = backup.interrupted.take() {
+            eprintln!("completing an interrupted recovery first");
+            complete::run(store, &record, &site.running).await?;
+            earlier = serde_json::from_value(record.report)?;
+            backup.listing.note_backup(&backup.version);
+        }
+        rivals::check_safekeepers(&args.from, &backup.state, &site.placement).await?;
+        if backup.scope == Scope::Cluster {
+            rivals::check_controllers(store, &self.cluster).await?;
+        }
+        let mut attempt = during(
+            SURVEY,
+            Attempt::plan(store, &backup, &site.placement, &self.accept_loss),
         )
-    })
-}
-
-async fn newest_readable(store: &BlobStore, versions: &[StateVersion]) -> anyhow::Result<State> {
-    for version in versions.iter().rev() {
-        match backups::read(store, version).await {
-            Err(error)
-                if error.downcast_ref() == Some(&lakebed_storage_format::control::BackupError::Corrupt) =>
-            {
-                eprintln!("warning: {error:#}; using the one before, which lacks the last changes");
+        .await?;
+        let progress = Progress::begin("starting a new epoch");
+        let record = match args.dry_run {
+            true => None,
+            false => {
+                attempt
+                    .execute(|| hold(args.hold), &|text| progress.set(text))
+                    .await?
             }
-            read => return read,
-        }
-    }
-    bail!("every backup of the controllers' state is corrupt")
-}
-
-/// Adapts the backup to the nodes that contact the controllers. None if they need no recovery.
-async fn meet_nodes(
-    args: &RecoverArgs,
-    newest: &StateVersion,
-    backup: &State,
-) -> anyhow::Result<Option<(Client, State, BTreeSet<Name>)>> {
-    let lost = args
-        .lost
-        .iter()
-        .map(|name| names::safekeeper(backup, name).map(NodeId));
-    let (began, lost) = (Instant::now(), lost.collect::<anyhow::Result<_>>()?);
-    let _progress = Progress::begin("waiting for the controllers and nodes");
-    let mut listening_since = None;
-    loop {
-        let obstacle = match find_leader(args).await {
-            Ok((mut client, status)) => {
-                if !is_needed(&mut client, &status, newest).await? {
-                    return Ok(None);
-                }
-                let (mut state, has_heard_all) = (
-                    backup.clone(),
-                    listening_since.get_or_insert_with(Instant::now).elapsed() >= HEARTBEATS,
-                );
-                let running = running_nodes(&status);
-                let is_complete = backup
-                    .nodes
-                    .iter()
-                    .all(|(id, node)| node.lost || running.contains_key(id));
-                match recovery::adapt(&mut state, &running, &lost, newest.epoch + 1) {
-                    Ok(restored) if is_complete || has_heard_all => {
-                        return Ok(Some((client, state, restored)));
-                    }
-                    Ok(_) => None,
-                    Err(
-                        obstacle @ (Obstacle::Silent(_)
-                        | Obstacle::NoPageserver
-                        | Obstacle::TooFewSafekeepers(_)),
-                    ) => Some(obstacle.into()),
-                    Err(obstacle) => bail!("{obstacle}. Nothing was changed"),
-                }
-            }
-            Err(error) => Some(error),
         };
-        if let Some(obstacle) = obstacle.filter(|_| began.elapsed().as_secs() >= args.wait) {
-            bail!("{obstacle:#}. Nothing was changed");
-        }
-        tokio::time::sleep(POLL).await;
+        let Some(record) = record else {
+            self.report.extend(attempt.report());
+            return Ok(());
+        };
+        self.has_changed = true;
+        progress.set("restoring the branches on the safekeepers");
+        complete::run(store, &record, &site.running).await?;
+        let version = StateVersion {
+            cluster: self.cluster.clone(),
+            epoch: record.epoch.get(),
+            revision: 0,
+        };
+        let request = v1::RecoverRequest {
+            store: args.from.clone(),
+            state: Some(version_to_wire(&version)),
+        };
+        site.leader.recover(request).await.map_err(told)?;
+        self.report.extend(serde_json::from_value(record.report)?);
+        self.report.continue_from(earlier);
+        Ok(())
     }
 }
 
-async fn find_leader(args: &RecoverArgs) -> anyhow::Result<(Client, v1::ControllerStatus)> {
+fn hold(seconds: u64) -> Hold {
+    let micros = |micros: u128| i64::try_from(micros).unwrap_or(i64::MAX);
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_micros();
+    micros(now)..micros(now + u128::from(seconds) * 1_000_000)
+}
+
+/// Ends the hold, or gives up tenants that were left out.
+async fn settle(args: &RecoverArgs, as_json: bool) -> anyhow::Result<()> {
+    let backup = Backup::find(&backup::open(&args.from)?, &args.from, args.cluster.as_deref()).await?;
     let (_, mut client) = controller(&args.client).await?;
-    let status = status::get(&mut client).await?;
-    let problem = status
-        .problems
-        .first()
-        .map_or("the controllers have no leader", |problem| &problem.what);
-    ensure!(status.leader_id == status.node_id, "{problem}");
-    Ok((client, status))
-}
-
-/// Whether the controllers are empty or outdated. Refuses to replace a state that the backup does not supersede.
-async fn is_needed(
-    client: &mut Client,
-    status: &v1::ControllerStatus,
-    newest: &StateVersion,
-) -> anyhow::Result<bool> {
-    let own = status.state.as_ref().map(version_from_wire);
-    if own.as_ref().is_some_and(|own| newest.is_after(own)) {
-        return Ok(true);
-    }
-    let is_same_cluster = own.as_ref().is_some_and(|own| own.cluster == newest.cluster);
-    if !status.needs_recovery.is_empty() {
-        ensure!(
-            !own.is_some_and(|own| own.is_after(newest)),
-            "the newest backup in this store is older than the controllers' own state; check that --from is the store in use. Nothing was changed"
-        );
-        return Ok(true);
-    }
-    if is_same_cluster {
-        return Ok(false);
-    }
-    let mut is_empty = true;
-    for deleted in [false, true] {
-        match listing::tenants(client, deleted).await {
-            Ok(tenants) => is_empty &= tenants.is_empty(),
-            // It has found out meanwhile.
-            Err(refusal) if refusal.code() == tonic::Code::FailedPrecondition => return Ok(true),
-            Err(error) => return Err(told(error)),
-        }
-    }
     ensure!(
-        is_empty,
-        "these controllers manage another cluster; check --connect and --from. Nothing was changed"
+        status::get(&mut client)
+            .await?
+            .state
+            .is_some_and(|own| own.cluster == backup.version.cluster),
+        "these controllers do not manage that cluster; check --connect and --from"
     );
-    Ok(true)
-}
-
-fn running_nodes(status: &v1::ControllerStatus) -> BTreeMap<NodeId, Node> {
-    let node = |report: &v1::RegisterNodeRequest| Node {
-        role: if report.role() == v1::NodeRole::Safekeeper {
-            NodeRole::Safekeeper
-        } else {
-            NodeRole::Pageserver
-        },
-        address: report.address.clone(),
-        incarnation: report.incarnation,
-        draining: false,
-        lost: false,
-        zone: report.zone.clone(),
-        evacuation: None,
-    };
-    status
-        .waiting_nodes
-        .iter()
-        .map(|report| (NodeId(report.node_id), node(report)))
-        .collect()
-}
-
-fn report(survey: &Survey, version: &StateVersion, result: &str, as_json: bool) {
-    let (mut rows, mut out) = (Vec::new(), table(&["TENANT", "BRANCH", "LAST LSN", "WAL"]));
-    for branch in &survey.branches {
-        let (source, words) = match branch.source {
-            Source::Safekeepers => ("safekeepers", "intact on its safekeepers"),
-            Source::Store => ("object_store", "from object storage"),
-            Source::Lost => (
-                "lost",
-                "LOST: it starts after the last uploaded WAL of its parent",
-            ),
-        };
-        let lsn = (branch.source != Source::Lost).then_some(branch.last_lsn);
-        rows.push(json!({ "tenant": branch.tenant, "branch": branch.name, "timeline": branch.id.1, "deleted": branch.deleted, "last_lsn": lsn, "wal": source }));
-        let name = if branch.deleted {
-            format!("{} (deleted)", branch.name)
-        } else {
-            branch.name.clone()
-        };
-        out.add_row([
-            branch.tenant.clone(),
-            name,
-            lsn.map(|lsn| lsn.to_string()).unwrap_or_default(),
-            words.to_owned(),
-        ]);
+    let mut leases = Vec::new();
+    for wanted in &args.abandon {
+        let found = aftermath::left_out(&backup.state).find(|(id, _)| Some(*id) == backup.tenant(wanted));
+        let (id, name) =
+            found.with_context(|| format!("--abandon: no recovery has left out a tenant '{wanted}'"))?;
+        let done =
+            format!("tenant {name} is abandoned; its objects stay in the directories named tenants/{id}");
+        leases.push((aftermath::left_out_lease(id).to_string(), name, done));
     }
-    match as_json {
-        true => println!(
+    if args.end_hold {
+        let done =
+            "the hold has ended: purges and expiry resume, and the objects that were set aside are deleted";
+        leases.push((aftermath::HOLD.to_owned(), aftermath::HOLD, done.to_owned()));
+    }
+    for (name, holder, done) in leases {
+        let holder = holder.to_owned();
+        client
+            .release_lease(v1::ReleaseLeaseRequest { name, holder })
+            .await
+            .map_err(told)?;
+        eprintln!("{done}");
+    }
+    if as_json {
+        println!(
             "{}",
-            json!({ "cluster": version.cluster, "result": result, "branches": rows })
-        ),
-        false => println!("{out}"),
+            json!({ "cluster": backup.version.cluster, "hold_ended": args.end_hold, "abandoned": args.abandon })
+        );
     }
-    if survey
-        .branches
-        .iter()
-        .any(|branch| branch.source == Source::Store)
-    {
-        eprintln!("commits after these LSNs were not uploaded; without the safekeepers' disks they are lost");
-    }
-    match result {
-        "dry_run" => eprintln!("dry run of cluster {}: nothing was changed", version.cluster),
-        _ => eprintln!(
-            "cluster {} is recovered; check `lakebed status`, then start the computes",
-            version.cluster
-        ),
-    }
+    Ok(())
 }

@@ -13,13 +13,16 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use lakebed_blobstore::{BlobError, BlobStore, paths};
+use lakebed_control_client::recoveries::ControlListing;
 use lakebed_keys::BucketKeys;
 use lakebed_pageserver::manifest::{self, Parent, Place};
+use lakebed_placement::State;
 use lakebed_safekeeper::backup::BackupError;
 use lakebed_safekeeper::backup::archive::Archive;
 use lakebed_safekeeper::backup::restore::{Restored, restore, restore_for_safekeeper};
+use lakebed_safekeeper::control_file::ControlFile;
 use lakebed_safekeeper::data_dir::{DataDir, DataDirError};
-use lakebed_types::{Lsn, TenantId, TimelineId};
+use lakebed_types::{Epoch, Lsn, NodeId, TenantId, TimelineId};
 use serde_json::json;
 
 use crate::cli::{WalCommand, WalRestoreArgs};
@@ -50,26 +53,45 @@ async fn restore_wal(args: WalRestoreArgs, as_json: bool) -> anyhow::Result<()> 
     });
     let keyring = keys.keyring(Some(tenant)).await;
     keyring.check(tenant)?;
-    let archive = Archive::new(store.clone(), (tenant, timeline)).with_keyring(keyring);
+    let (mut wal_epoch, mut layer_epoch) = (Epoch::ORIGINAL, Epoch::ORIGINAL);
+    for record in ControlListing::read(&store).await?.records(&store, None).await? {
+        if let Some(ends) = record.moved.get(&tenant) {
+            layer_epoch = record.epoch;
+            if ends.get(&timeline).is_some_and(Option::is_some) {
+                wal_epoch = record.epoch;
+            }
+        }
+    }
+    let (wal_epoch, layers) = (
+        args.epoch.map_or(wal_epoch, Epoch::new),
+        store.in_epoch(layer_epoch),
+    );
+    let archive = Archive::new(store.in_epoch(wal_epoch), (tenant, timeline)).with_keyring(keyring);
     let progress = Progress::reading("restoring WAL", &store);
     let restored = match safekeeper {
         None => {
             make_empty(&args.to)?;
             restore(&archive, &args.to, args.until).await?
         }
-        Some(node_id) => as_safekeeper(&archive, &keys, &args, (tenant, timeline), node_id).await?,
+        Some(node_id) => {
+            let recovered = match layer_epoch {
+                Epoch::ORIGINAL => None,
+                _ => Some(names.cluster_of(tenant).await?),
+            };
+            as_safekeeper(&archive, &keys, &args, (tenant, timeline), node_id, recovered).await?
+        }
     };
     progress.set("comparing layers with the restored WAL");
     let end = restored.state.commit;
     let (ahead, emptied) = match safekeeper {
         Some(_) => {
-            let objects = store.list(&format!("tenants/{tenant}/shards")).await?;
-            manifests_beyond(&store, &objects, timeline, end).await?
+            let objects = layers.list(&paths::shards(tenant)).await?;
+            manifests_beyond(&layers, &objects, timeline, end).await?
         }
         None => (Vec::new(), Vec::new()),
     };
     let lost = match safekeeper {
-        Some(_) => lost_branches(&parents(&store, tenant).await?, timeline, end),
+        Some(_) => lost_branches(&parents(&layers, tenant).await?, timeline, end),
         None => Vec::new(),
     };
     if let (Some(shard), true) = (emptied.first(), args.rewind_layers) {
@@ -79,7 +101,7 @@ async fn restore_wal(args: WalRestoreArgs, as_json: bool) -> anyhow::Result<()> 
         );
     }
     if args.rewind_layers {
-        store
+        layers
             .delete_all(ahead.iter().map(|beyond| beyond.path.clone()).collect())
             .await?;
     }
@@ -154,12 +176,16 @@ fn make_empty(directory: &Path) -> anyhow::Result<()> {
 }
 
 /// A timeline in the data directory of a safekeeper, which the controllers take for the one that was lost.
+///
+/// After a recovery, the identity of the node and its members come from the `recovered` state: the old site may have rewritten the
+/// incarnation in the store, and may have uploaded the newest object.
 async fn as_safekeeper(
     archive: &Archive,
     keys: &BucketKeys,
     args: &WalRestoreArgs,
     name: (TenantId, TimelineId),
     node_id: u64,
+    recovered: Option<&State>,
 ) -> anyhow::Result<Restored> {
     let data_dir = DataDir::open(&args.to, node_id)?;
     let place = data_dir.path(name);
@@ -172,14 +198,30 @@ async fn as_safekeeper(
     // The directory's own number is that of a start after the loss, when nothing else is in it.
     let incarnation = args.to.join("incarnation");
     if !incarnation.exists() || data_dir.list()?.is_empty() {
-        restore_incarnation(archive.store(), &incarnation, node_id).await?;
+        match recovered {
+            None => restore_incarnation(archive.store(), &incarnation, node_id).await?,
+            Some(state) => {
+                let node = state.nodes.get(&NodeId(node_id));
+                let node = node.with_context(|| format!("the cluster has no safekeeper {node_id}"))?;
+                lakebed_fs::atomic::replace(&incarnation, format!("{:016x}\n", node.incarnation).as_bytes())?;
+            }
+        }
     }
     // Beside its place first, so that a restore that was interrupted leaves no half of a timeline.
     let beside = place.with_extension("restoring");
     if beside.exists() {
         std::fs::remove_dir_all(&beside).with_context(|| format!("removing {}", beside.display()))?;
     }
-    let restored = restore_for_safekeeper(archive, &beside, args.until).await?;
+    let mut restored = restore_for_safekeeper(archive, &beside, args.until).await?;
+    if let Some(known) = recovered.and_then(|state| state.tenants.get(&name.0)?.timelines.get(&name.1)) {
+        let (members, state) = (known.safekeepers.clone(), &mut restored.state);
+        if Epoch::of(members.generation) > Epoch::of(state.membership.generation) {
+            state.term = Epoch::of(members.generation).first_term();
+            let own = &mut state.membership;
+            (own.generation, own.old, own.new) = (members.generation, members.current, members.next);
+            ControlFile::open(&beside)?.store(state)?;
+        }
+    }
     let installed = keys.install(&args.to, name.0);
     installed.with_context(|| format!("storing the tenant's wrapped key in {}", args.to.display()))?;
     data_dir.create::<Moving>(name, |directory| {
@@ -216,13 +258,13 @@ enum Moving {
 }
 
 /// A manifest of layers that reach beyond the WAL.
-pub struct Beyond {
-    pub path: String,
+struct Beyond {
+    path: String,
     reached: Lsn,
 }
 
 /// The manifests of a timeline among `objects` that reach beyond `end`, and the directories where no other would be left.
-pub async fn manifests_beyond(
+async fn manifests_beyond(
     store: &BlobStore,
     objects: &[String],
     timeline: TimelineId,

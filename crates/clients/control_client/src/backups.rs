@@ -24,7 +24,10 @@ pub fn path(version: &StateVersion) -> String {
 /// # Errors
 /// The store fails.
 pub async fn list(store: &BlobStore) -> Result<Vec<StateVersion>, BlobError> {
-    let paths = store.list(control::DIRECTORY).await?;
+    Ok(among(&store.list(control::DIRECTORY).await?))
+}
+
+pub(crate) fn among(paths: &[String]) -> Vec<StateVersion> {
     let parsed = paths.iter().filter_map(|path| control::parse_path(path));
     let mut versions: Vec<_> = parsed
         .map(|(cluster, epoch, revision)| StateVersion {
@@ -34,7 +37,7 @@ pub async fn list(store: &BlobStore) -> Result<Vec<StateVersion>, BlobError> {
         })
         .collect();
     versions.sort();
-    Ok(versions)
+    versions
 }
 
 /// The newest backup of each cluster in a [`list`].

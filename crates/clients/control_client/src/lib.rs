@@ -3,6 +3,7 @@
 //! * [`controller`]: a connection to a controller. Every caller gets its client here. [`hedge`] picks among several.
 //! * [`controllers`]: a daemon's lasting connection to any of them.
 //! * [`listing`]: paged lists. [`backups`]: the controllers' state in object storage.
+//! * [`recoveries`]: which of a leader and a recovery takes effect.
 //! * [`named`], [`branch`]: a branch by name, and what its proposers and readers need to know about it.
 //! * [`endpoint`]: connection strings and passwords.
 //! * [`registration`]: how a safekeeper or pageserver announces itself.
@@ -20,6 +21,7 @@ pub mod hedge;
 pub mod listing;
 pub mod named;
 pub mod random;
+pub mod recoveries;
 pub mod registration;
 pub mod trust;
 pub mod unanswered;

@@ -12,6 +12,7 @@ mod endpoints;
 mod history;
 mod lake;
 mod leases;
+mod recovery;
 mod safekeepers;
 mod settings;
 mod shards;

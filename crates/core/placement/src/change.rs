@@ -32,7 +32,7 @@ pub enum Change {
     },
     /// Replaces the data by a recovered state. The Raft group and its members stay.
     Recover {
-        /// The encoded state, of a later epoch.
+        /// The encoded state, of a later epoch; or see [`Change::recover_tenants`].
         state: String,
     },
     /// Raises every shard's generation above any that a lost tail of the log can have issued.

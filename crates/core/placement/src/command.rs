@@ -9,7 +9,9 @@ use crate::change::Change;
 use crate::name::Name;
 pub use crate::rejection::{Rejection, RejectionKind};
 use crate::retention::{Horizon, Retention};
-use crate::state::{BASE_FORMAT, ClusterIdentity, DecodeError, FORMAT, NodeRole, decode_versioned};
+use crate::state::{
+    BASE_FORMAT, CLUSTER_FORMAT, ClusterIdentity, DecodeError, FORMAT, NodeRole, decode_versioned,
+};
 
 /// A command with the time at which it was proposed: the only clock that the state machine knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,8 +25,10 @@ pub struct Stamped {
 impl Stamped {
     /// The stored form.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
-        let format = match self.command {
-            Command::Initialize { .. } | Command::Change(_) => FORMAT,
+        let format = match &self.command {
+            // A member of an earlier release must stop here, and not reject what the others apply.
+            Command::Change(Change::Recover { state }) if state.starts_with(&format!("[{FORMAT},")) => FORMAT,
+            Command::Initialize { .. } | Command::Change(_) => CLUSTER_FORMAT,
             _ => BASE_FORMAT,
         };
         serde_json::to_vec(&(format, self))

@@ -3,6 +3,9 @@
 //! A timeline keeps its safekeepers if a quorum of them has its disks. If none has, it restarts on other or emptied
 //! safekeepers at the end of its WAL in object storage. Anything in between needs an operator's decision.
 
+pub mod aftermath;
+pub mod relocation;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_types::{Generation, Lsn, NodeId, TenantId, TimelineId};
@@ -155,7 +158,7 @@ pub fn adapt(
         // Slots and lake tables may bear the ID of a job that the backup missed.
         cluster.lake.last_id = cluster.lake.last_id.max(epoch.saturating_mul(EPOCH_GENERATIONS));
     }
-    state.leases.clear();
+    state.leases.retain(|name, _| aftermath::is_reserved(name));
     Ok(restored)
 }
 

@@ -15,13 +15,17 @@ use crate::cluster::Cluster;
 use crate::encryption::Encryption;
 use crate::endpoint::{Endpoint, EndpointName};
 use crate::name::Name;
+use crate::recovery::{aftermath, relocation};
 use crate::retention::{Horizon, Retention};
 
 /// Version of the stored form of [`State`] and of commands. A member that does not know a new one stops, and does not guess.
 /// 2: [`Command::TimelineReady`](crate::Command::TimelineReady) names safekeepers, and tenants have bounds of images.
 /// 3: safekeepers may be lost, and [`Command::ShardDropped`](crate::Command::ShardDropped) names a generation.
 /// 4: [`State::cluster`] and everything that needs it: zones, members, deletions that can be undone, endpoints.
-pub const FORMAT: u32 = 4;
+/// 5: generations that name an epoch, and the leases of [`aftermath`]. Only a recovery introduces them.
+pub const FORMAT: u32 = 5;
+/// The format of an initialized cluster until it is recovered.
+pub(crate) const CLUSTER_FORMAT: u32 = 4;
 /// The format that is written until [`Command::Initialize`](crate::Command::Initialize), so that an upgrade can be rolled back.
 pub const BASE_FORMAT: u32 = 3;
 
@@ -561,10 +565,12 @@ impl State {
 
     /// The format in which it is stored.
     pub fn format(&self) -> u32 {
-        if self.cluster.is_some() {
+        if self.cluster.is_none() {
+            BASE_FORMAT
+        } else if relocation::uses_epochs(self) || self.leases.keys().any(aftermath::is_reserved) {
             FORMAT
         } else {
-            BASE_FORMAT
+            CLUSTER_FORMAT
         }
     }
 

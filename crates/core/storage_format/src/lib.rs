@@ -7,4 +7,5 @@ pub mod audit;
 pub mod control;
 pub mod manifest;
 pub mod paths;
+pub mod recovery;
 pub mod wal_objects;

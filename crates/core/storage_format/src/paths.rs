@@ -5,8 +5,10 @@
 //! tenants/<tenant>/shards/<index>-<count>/timelines/<timeline>/manifests/<generation>-<sequence>
 //! tenants/<tenant>/shards/<index>-<count>/timelines/<timeline>/recent       advice: which layers were read lately
 //! tenants/<tenant>/wal/<timeline>/…                                         what safekeepers upload
+//! epochs/<epoch>/tenants/…                                                  the same, once a recovery has moved it
 //! control/<cluster>/<epoch>-<revision>                                      backups of the controllers' state
 //! control/<cluster>/pulse                                                   shows that their leader is running
+//! control/<cluster>/{claim,recovery}-<epoch>, holds/…                       see `recovery`
 //! safekeepers/<id>/incarnation                                              numbers of their data directories
 //! safekeepers/<id>/superseded-<incarnation>                                 a directory that a recovery has replaced
 //! ```
@@ -15,7 +17,7 @@
 //! never overwrites what a newer one wrote. The highest manifest (by generation, then sequence) is the current one. Sequence 0
 //! ([`FENCE`]) is no manifest: a new owner stores it first, and owners of lower generations that find it stop.
 
-use lakebed_types::{Generation, ShardCount, ShardIdentity, TenantId, TimelineId};
+use lakebed_types::{Epoch, Generation, ShardCount, ShardIdentity, TenantId, TimelineId};
 
 /// Of layers, inside a timeline's directory.
 pub const LAYERS: &str = "layers";
@@ -26,15 +28,45 @@ pub const FENCE: u64 = 0;
 /// The object with the names of layers that were read lately.
 pub const RECENT: &str = "recent";
 
+/// Directory of all epochs but the original one.
+pub const EPOCHS: &str = "epochs";
+
+/// Where `path` is in an epoch.
+pub fn in_epoch(epoch: Epoch, path: &str) -> String {
+    match epoch {
+        Epoch::ORIGINAL => path.to_owned(),
+        _ => format!("{EPOCHS}/{:016x}/{path}", epoch.get()),
+    }
+}
+
+/// The inverse of [`in_epoch`].
+pub fn split_epoch(path: &str) -> (Epoch, &str) {
+    let split = || {
+        let (epoch, rest) = path.strip_prefix(EPOCHS)?.strip_prefix('/')?.split_once('/')?;
+        Some((parse_epoch(epoch)?, rest))
+    };
+    split().unwrap_or((Epoch::ORIGINAL, path))
+}
+
+pub(crate) fn parse_epoch(text: &str) -> Option<Epoch> {
+    let number = u64::from_str_radix(text, 16).ok()?;
+    (number > 0 && format!("{number:016x}") == text).then_some(Epoch::new(number))
+}
+
 /// The empty object that marks a safekeeper's data directory as replaced by a recovery.
 pub fn superseded(node_id: u64, incarnation: u64) -> String {
     format!("safekeepers/{node_id}/superseded-{incarnation:016x}")
 }
 
+/// Directory of all shards of a tenant.
+pub fn shards(tenant: TenantId) -> String {
+    format!("tenants/{tenant}/shards")
+}
+
 /// Directory of one shard.
 pub fn shard(tenant: TenantId, shard: ShardIdentity) -> String {
     let (index, count) = (shard.index(), shard.count().get());
-    format!("tenants/{tenant}/shards/{index}-{count}")
+    format!("{}/{index}-{count}", shards(tenant))
 }
 
 /// Directory of one shard's timeline.

@@ -5,6 +5,7 @@
 //!
 //! * [`lsn`]: a byte position in a timeline's WAL, and the geometry of segments and pages.
 //! * [`id`]: tenant and timeline identifiers, terms and generations.
+//! * [`epoch`]: where a disaster recovery has put a tenant's objects.
 //! * [`image_bounds`]: when pages of a tenant get images.
 //! * [`key`]: which page: a relation block, an SLRU page, or the control state.
 //! * [`shard`]: which shard owns a page.
@@ -12,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 pub mod data_directory;
+pub mod epoch;
 pub mod id;
 pub mod image_bounds;
 pub mod key;
@@ -19,6 +21,7 @@ pub mod lsn;
 pub mod shard;
 pub mod version;
 
+pub use epoch::Epoch;
 pub use id::{Generation, NodeId, TenantId, Term, TimelineId};
 pub use image_bounds::ImageBounds;
 pub use key::{ForkNumber, PageKey, RelTag, SlruKind};

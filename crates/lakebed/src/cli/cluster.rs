@@ -1,4 +1,4 @@
-//! Arguments of `lakebed controller`, `lakebed node` and `lakebed recover`.
+//! Arguments of `lakebed controller` and `lakebed node`.
 
 use std::path::PathBuf;
 
@@ -93,28 +93,4 @@ pub enum NodeCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
-}
-
-#[derive(Debug, Args)]
-pub struct RecoverArgs {
-    /// The cluster's object store, as in the nodes' configuration.
-    #[arg(long, value_name = "STORE")]
-    pub from: String,
-    /// Show what would be recovered, and change nothing. Needs no running controller.
-    #[arg(long)]
-    pub dry_run: bool,
-    /// ID of the cluster, or the name of one of its tenants, if the store holds several.
-    #[arg(long, value_name = "ID|TENANT")]
-    pub cluster: Option<String>,
-    /// IDs or names of safekeepers that are permanently lost and have not been started again, separated by commas.
-    #[arg(long, value_delimiter = ',', value_name = "NODES")]
-    pub lost: Vec<String>,
-    /// Leave out a tenant that cannot be recovered; repeatable. Its objects are not touched.
-    #[arg(long, value_name = "TENANT")]
-    pub without: Vec<String>,
-    /// Time to wait for the controllers and nodes to start; a bare number is seconds.
-    #[arg(long, default_value = "15s", value_name = "DURATION", value_parser = input::seconds)]
-    pub wait: u64,
-    #[command(flatten)]
-    pub client: ClientArgs,
 }

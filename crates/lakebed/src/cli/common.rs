@@ -55,7 +55,7 @@ pub struct RoleArgs {
 }
 
 /// Which tier a client command is about.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct ClientArgs {
     /// Data directory of a running `lakebed up`. Default: /var/lib/lakebed for root, otherwise
     /// ./lakebed-data.

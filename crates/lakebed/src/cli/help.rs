@@ -31,7 +31,17 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ),
     (
         "Diagnostics and recovery",
-        &["doctor", "scrub", "wal", "verify-wal", "explain", "bench", "draw"],
+        &[
+            "doctor",
+            "scrub",
+            "drill",
+            "recover",
+            "wal",
+            "verify-wal",
+            "explain",
+            "bench",
+            "draw",
+        ],
     ),
 ];
 

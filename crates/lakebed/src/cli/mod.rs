@@ -13,6 +13,7 @@ mod help;
 mod key;
 mod lake;
 mod parse;
+mod recovery;
 mod safekeeper;
 mod security;
 mod storage;
@@ -39,6 +40,7 @@ pub use self::help::{command, examples, print_completions, write_man_pages};
 pub use self::key::*;
 pub use self::lake::*;
 pub use self::parse::{Given, parse};
+pub use self::recovery::*;
 pub use self::safekeeper::*;
 pub use self::security::*;
 pub use self::storage::*;
@@ -148,12 +150,21 @@ pub enum Command {
     /// Recover a cluster from object storage, after losing its controllers or all disks.
     ///
     /// Start the controllers and nodes first, on empty directories where the disks are lost. The command restores
-    /// all tenants and branches, and reports the last LSN of each. Running it again does no harm.
+    /// all tenants and branches, and reports the last LSN of each. Running it again adds tenants that were left out.
     #[command(after_help = examples(&[
         "recover --from s3://lakebed/production --dry-run",
         "recover --from s3://lakebed/production --connect lakebed://controller:7000",
     ]))]
     Recover(RecoverArgs),
+    /// Rehearse a disaster recovery on this machine, and read every branch.
+    ///
+    /// The command only reads the store, and contacts no node of its cluster. It exits with 0 if every branch
+    /// was recovered and read.
+    #[command(after_help = examples(&[
+        "drill --from s3://lakebed/production",
+        "drill --from s3://lakebed/replica --tenant acme --dir /mnt/scratch --json",
+    ]))]
+    Drill(DrillArgs),
     /// Show controllers, nodes, placement and problems, and a tenant's branches.
     #[command(after_help = examples(&[
         "status",

@@ -60,6 +60,9 @@ pub struct WalRestoreArgs {
     /// To return a working tier to an earlier state, use `lakebed restore` instead.
     #[arg(long, conflicts_with = "safekeeper", value_name = "LSN")]
     pub until: Option<Lsn>,
+    /// Read the WAL that a recovery has set aside in this epoch; 0 is the one before the first recovery.
+    #[arg(long, conflicts_with = "safekeeper", value_name = "NUMBER")]
+    pub epoch: Option<u64>,
     /// Rebuild the timeline for this safekeeper after a disk loss. Stop all of the timeline's safekeepers
     /// first.
     #[arg(long, value_name = "NODE")]

@@ -1,6 +1,6 @@
 //! Refuses a recovery that would fork a cluster's history, because the cluster or its WAL still exists elsewhere.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{bail, ensure};
 use futures::{StreamExt, stream};
@@ -8,8 +8,10 @@ use lakebed_blobstore::BlobStore;
 use lakebed_control_client::backups;
 use lakebed_placement::State;
 
-use super::Name;
-use super::survey::{AT_A_TIME, timeline_status};
+use super::attempt::Placement;
+use super::safekeepers::timeline_status;
+use super::site::is_same_store;
+use super::{AT_A_TIME, Name};
 
 /// Refuses while other controllers manage the cluster.
 pub async fn check_controllers(store: &BlobStore, cluster: &str) -> anyhow::Result<()> {
@@ -17,18 +19,15 @@ pub async fn check_controllers(store: &BlobStore, cluster: &str) -> anyhow::Resu
         || eprintln!("making sure that no other controller manages this cluster; this takes 15 seconds");
     ensure!(
         !backups::has_pulse(store, cluster, explain).await?,
-        "other controllers are managing this cluster right now, and a recovery would take their data over. For a drill, recover from a copy of the bucket. Nothing was changed"
+        "other controllers are managing this cluster right now, and a recovery would take their data over. To rehearse one, run `lakebed drill`. Nothing was changed"
     );
     Ok(())
 }
 
 /// Refuses if a safekeeper has WAL of a timeline that is about to be restored without it: one of those that are to take the
 /// timeline, or a former member that still answers at its old address.
-pub async fn check_safekeepers(
-    backup: &State,
-    adapted: &State,
-    restored: &BTreeSet<Name>,
-) -> anyhow::Result<()> {
+pub async fn check_safekeepers(from: &str, backup: &State, placement: &Placement) -> anyhow::Result<()> {
+    let (adapted, restored) = (&placement.state, &placement.restored);
     let members = |state: &State, (tenant, timeline): Name| {
         state.tenants[&tenant].timelines[&timeline].safekeepers.clone()
     };
@@ -48,17 +47,20 @@ pub async fn check_safekeepers(
                 .filter_map(|node| Some(((node, backup.address(node)?), name))),
         );
     }
-    questions.extend(former);
+    // A recovery from a copy takes nothing from the original cluster, and must not contact it.
+    let recorded = backup
+        .cluster
+        .as_ref()
+        .and_then(|cluster| cluster.store.as_deref());
+    if recorded.is_some_and(|recorded| is_same_store(recorded, from) && endpoint(recorded) == endpoint(from))
+    {
+        questions.extend(former);
+    }
     let asked =
         stream::iter(questions).map(async |(node, name)| (node, name, timeline_status(node.1, name).await));
     let mut answers = asked.buffer_unordered(AT_A_TIME);
     while let Some(((node, address), name, status)) = answers.next().await {
-        // An interrupted recovery has created it with the generation that this one uses.
-        let planned = members(adapted, name).generation.0;
-        if status
-            .and_then(|status| status.membership)
-            .is_some_and(|found| found.generation != planned)
-        {
+        if status.is_some() {
             bail!(
                 "safekeeper {node} at {address} still has WAL of timeline {}, which this would replace with what object storage has. If it belongs to this cluster, point it at these controllers; if its WAL is obsolete, move its data directory aside. Nothing was changed",
                 name.1
@@ -66,4 +68,10 @@ pub async fn check_safekeepers(
         }
     }
     Ok(())
+}
+
+fn endpoint(address: &str) -> Option<&str> {
+    address
+        .split(['?', '&'])
+        .find_map(|parameter| parameter.strip_prefix("endpoint="))
 }

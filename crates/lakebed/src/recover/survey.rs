@@ -1,257 +1,311 @@
-//! Finds where each branch ends, on its safekeepers or in object storage. Changes nothing.
+//! Finds where each branch of a tenant ends, and checks that its objects reach there. Changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
-use lakebed_blobstore::{BlobStore, paths};
+use lakebed_blobstore::{BlobError, BlobStore, paths};
 use lakebed_crypto::Keyring;
-use lakebed_keys::BucketKeys;
-use lakebed_placement::{SafekeeperSet, State, TimelineState, recovery};
-use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
-use lakebed_proto::{connect, convert, v1};
-use lakebed_safekeeper::backup::archive::{Archive, Reader};
-use lakebed_storage_format::wal_objects::{covered, last_run_start};
-use lakebed_types::{Generation, Lsn, NodeId, TenantId, TimelineId};
+use lakebed_placement::recovery::relocation::layer_epoch;
+use lakebed_placement::{SafekeeperSet, State, Tenant, Timeline, TimelineState};
+use lakebed_safekeeper::backup::archive::Archive;
+use lakebed_storage_format::wal_objects::covered;
+use lakebed_types::{Epoch, Lsn, TenantId, Term, TimelineId};
 
-use super::Name;
-use crate::wal::manifests_beyond;
+use super::archived::ArchivedWal;
+use super::layers::{ShardObjects, Sound};
+use super::report::{Branch, Source};
+use super::{AT_A_TIME, Name, cut, safekeepers};
 
-/// Timelines that are looked at or restored at a time.
-pub const AT_A_TIME: usize = 16;
-const SAFEKEEPER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a tenant is surveyed or copied while running nodes replace its objects.
+pub const ATTEMPTS: usize = 4;
 
-/// Where a branch's WAL comes from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
-    Safekeepers,
-    Store,
-    Lost,
+/// What a recovery makes of one branch.
+#[derive(Debug)]
+pub struct BranchPlan {
+    pub report: Branch,
+    /// One for each shard that has stored the branch.
+    pub manifests: Vec<Sound>,
+    /// If it is restored from object storage: the paths of its WAL, and the terms that wrote it.
+    pub wal: Vec<String>,
+    pub terms: Vec<(Term, Lsn)>,
+    /// If it is intact: the newest membership on its safekeepers.
+    pub membership: Option<SafekeeperSet>,
 }
 
-/// A branch for the report.
-pub struct Found {
-    pub id: Name,
-    pub tenant: String,
-    pub name: String,
-    pub deleted: bool,
-    pub source: Source,
-    pub last_lsn: Lsn,
+impl BranchPlan {
+    fn lose(&mut self, why: String) {
+        (self.report.wal, self.report.last_lsn) = (Source::Lost, None);
+        self.report.notes.push(why);
+        self.manifests.clear();
+        self.wal.clear();
+    }
 }
 
-/// The end of a timeline's WAL.
-pub struct End {
-    pub lsn: Lsn,
-    /// The terms that wrote it; empty if the timeline has no WAL of its own.
-    pub history: Vec<v1::TermStart>,
-    membership: Option<SafekeeperSet>,
+pub type TenantPlan = BTreeMap<TimelineId, BranchPlan>;
+
+/// Whether an object was deleted between a listing and its use.
+pub fn has_vanished(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(BlobError::NotFound(_)))
 }
 
-/// What a recovery does.
-pub struct Survey {
-    /// The state to install.
-    pub state: State,
-    pub branches: Vec<Found>,
-    /// The timelines to create on their safekeepers.
-    pub restored: BTreeMap<Name, End>,
+/// What is surveyed.
+pub struct Survey<'a> {
+    pub store: &'a BlobStore,
+    /// The backup, which says where the objects are.
+    pub backup: &'a State,
+    /// The same, with the nodes' present addresses.
+    pub adapted: &'a State,
+    /// The timelines that have only object storage left.
+    pub restored: &'a BTreeSet<Name>,
+    pub keyring: Keyring,
 }
 
-/// Surveys every timeline; those in `restored` have only object storage left.
-pub async fn run(store: &BlobStore, mut state: State, restored: &BTreeSet<Name>) -> anyhow::Result<Survey> {
-    let mut branches = list(&state, restored);
-    let keyring = match restored.is_empty() {
-        true => Keyring::default(),
-        false => BucketKeys::of_state(&state).keyring(None).await,
-    };
-    let ends = stream::iter(&branches).map(async |branch| {
-        let end = match branch.source {
-            Source::Store => end_in_store(store, &keyring, branch.id, branch.last_lsn).await,
-            _ => end_on_safekeepers(&state, branch.id, branch.last_lsn).await,
+impl Survey<'_> {
+    /// Whether any timeline of a tenant is restored from object storage.
+    pub fn moves(&self, tenant: TenantId) -> bool {
+        let all = (tenant, TimelineId([0; 16]))..=(tenant, TimelineId([u8::MAX; 16]));
+        self.restored.range(all).next().is_some()
+    }
+
+    /// Fails if nothing of the tenant can be recovered.
+    pub async fn tenant(&self, id: TenantId) -> anyhow::Result<TenantPlan> {
+        for attempt in 1..ATTEMPTS {
+            match self.tenant_once(id).await {
+                Err(error) if has_vanished(&error) => {}
+                // A listing may miss both a part and the object that replaces it.
+                Ok(plan) if attempt == 1 && plan.values().any(|branch| branch.report.incomplete) => {}
+                surveyed => return surveyed,
+            }
+        }
+        self.tenant_once(id).await
+    }
+
+    async fn tenant_once(&self, id: TenantId) -> anyhow::Result<TenantPlan> {
+        let tenant = &self.backup.tenants[&id];
+        if self.moves(id) {
+            self.keyring.check(id)?;
+        }
+        let surveys = stream::iter(Branch::all_of(tenant)).map(async |branch| {
+            let (timeline, context) = (branch.timeline, format!("branch {}", branch.branch));
+            anyhow::Ok((timeline, self.branch(id, branch).await.context(context)?))
+        });
+        let mut plan: TenantPlan = surveys.buffer_unordered(AT_A_TIME).try_collect().await?;
+        if self.moves(id) {
+            lose_orphans(tenant, &mut plan);
+        }
+        let remains = |id| {
+            plan.get(id)
+                .is_none_or(|branch| branch.report.wal != Source::Lost)
         };
-        anyhow::Ok((
-            branch.id,
-            end.with_context(|| format!("{}: branch {}", unusable(&branch.tenant), branch.name))?,
-        ))
-    });
-    let mut ends: BTreeMap<Name, End> = ends.buffer_unordered(AT_A_TIME).try_collect().await?;
-    let mut lost = BTreeSet::new();
-    for (name, end) in &mut ends {
-        let timeline = state
-            .tenants
-            .get_mut(&name.0)
-            .and_then(|tenant| tenant.timelines.get_mut(&name.1));
-        if let Some((timeline, membership)) = timeline.zip(end.membership.take()) {
-            recovery::adopt_membership(timeline, membership);
+        let mut branches = plan.values().map(|branch| &branch.report);
+        if let Some(cause) = branches.find(|branch| branch.incomplete && branch.wal == Source::Lost) {
+            ensure!(
+                tenant.branches.values().any(remains),
+                "branch {}: {}",
+                cause.branch,
+                cause.notes.join("; ")
+            );
         }
-        if restored.contains(name) {
-            lost.extend(recovery::end_at(&mut state, *name, end.lsn));
-        }
+        Ok(plan)
     }
-    for branch in &mut branches {
-        branch.last_lsn = ends[&branch.id].lsn;
-        if lost.contains(&branch.id.1) {
-            branch.source = Source::Lost;
-        }
-    }
-    ends.retain(|name, _| restored.contains(name) && !lost.contains(&name.1));
-    // Fails before anything is changed, if the layers cannot be rewound.
-    layers_beyond(store, &state, &ends).await?;
-    Ok(Survey {
-        state,
-        branches,
-        restored: ends,
-    })
-}
 
-/// The branches that have WAL, each with its start as its last LSN.
-fn list(state: &State, restored: &BTreeSet<Name>) -> Vec<Found> {
-    let mut found = Vec::new();
-    for (&id, tenant) in &state.tenants {
-        let live = tenant
-            .branches
-            .iter()
-            .map(|(name, timeline)| (*timeline, name, false));
-        let deleted = tenant
-            .deleted_branches()
-            .map(|(timeline, deleted)| (timeline, &deleted.name, true));
-        for (timeline, name, deleted) in live.chain(deleted) {
-            let known = &tenant.timelines[&timeline];
-            if known.state != TimelineState::Importing {
-                found.push(Found {
-                    id: (id, timeline),
-                    tenant: tenant.name.to_string(),
-                    name: name.to_string(),
-                    deleted: deleted || tenant.is_restorable(),
-                    source: if restored.contains(&(id, timeline)) {
-                        Source::Store
-                    } else {
-                        Source::Safekeepers
-                    },
-                    last_lsn: known.start_lsn,
-                });
+    async fn branch(&self, id: TenantId, report: Branch) -> anyhow::Result<BranchPlan> {
+        let (tenant, name) = (&self.backup.tenants[&id], (id, report.timeline));
+        let known = &tenant.timelines[&name.1];
+        let layers = self.store.in_epoch(layer_epoch(tenant));
+        let directories = tenant
+            .shards_in_force()
+            .map(|(shard, _)| paths::timeline(id, shard, name.1));
+        let shards =
+            try_join_all(directories.map(|directory| ShardObjects::read(&layers, directory))).await?;
+        let archive = Archive::new(self.store.in_epoch(Epoch::of(known.safekeepers.generation)), name);
+        let wal = ArchivedWal::list(archive.with_keyring(self.keyring.clone())).await?;
+        let mut plan = BranchPlan {
+            report,
+            manifests: Vec::new(),
+            wal: Vec::new(),
+            terms: Vec::new(),
+            membership: None,
+        };
+        if self.restored.contains(&name) {
+            in_store(known, shards, wal, &mut plan).await?;
+            return Ok(plan);
+        }
+        // After the listings, since computes may be running.
+        let stored = shards.iter().map(ShardObjects::reach).fold(wal.reach, Lsn::max);
+        let held = safekeepers::held(self.adapted, name, stored).await?;
+        (plan.report.last_lsn, plan.membership) = (Some(held.commit), held.membership);
+        match current_manifests(known, shards, &wal, held.local_start) {
+            Ok(manifests) => plan.manifests = manifests,
+            Err(error) if self.moves(id) => return Err(error),
+            // The recovery does not touch this tenant's objects, and its pageservers may have the only copy.
+            Err(error) => {
+                plan.report.incomplete = true;
+                plan.report.notes.push(error.to_string());
             }
         }
+        Ok(plan)
     }
-    found.sort_by(|a, b| (&a.tenant, &a.name).cmp(&(&b.tenant, &b.name)));
-    found
 }
 
-async fn end_in_store(store: &BlobStore, keyring: &Keyring, name: Name, start: Lsn) -> anyhow::Result<End> {
-    let archive = Archive::new(store.clone(), name).with_keyring(keyring.clone());
-    let objects: Vec<_> = archive
-        .list()
-        .await?
-        .into_iter()
-        .map(|(object, _)| object)
-        .collect();
-    let lsn = last_run_start(&objects).map_or(start, |first| covered(first, objects.iter()).max(start));
-    let mut history = Vec::new();
-    if lsn > start {
-        let (uploaded, _) = archive.state_at(&mut Reader::default(), Lsn(lsn.0 - 1)).await?;
-        let terms = uploaded.term_history.entries().iter();
-        history.extend(terms.map(|(term, start)| v1::TermStart {
-            term: term.0,
-            start_lsn: start.0,
-        }));
+/// The manifests of a timeline whose safekeepers have the WAL from `local_start` on.
+fn current_manifests(
+    known: &Timeline,
+    shards: Vec<ShardObjects>,
+    wal: &ArchivedWal,
+    local_start: Lsn,
+) -> anyhow::Result<Vec<Sound>> {
+    let mut manifests = Vec::new();
+    for mut shard in shards {
+        let newest = shard.candidates.len().checked_sub(1);
+        let sound = newest.and_then(|newest| shard.check(newest, known.parent.is_some()));
+        if let Some(why) =
+            shard.rejection_after(sound.as_ref().map(|sound| sound.version).unwrap_or_default())
+        {
+            bail!("{why}");
+        }
+        let Some(sound) = sound else {
+            ensure!(
+                known.state == TimelineState::Creating,
+                "{} has no manifest",
+                shard.directory
+            );
+            continue;
+        };
+        let reached = covered(sound.manifest.disk_consistent, wal.objects.iter());
+        ensure!(
+            reached >= local_start,
+            "the WAL at {reached} is neither archived nor on the safekeepers"
+        );
+        manifests.push(sound);
     }
-    Ok(End {
-        lsn,
-        history,
-        membership: None,
-    })
+    Ok(manifests)
 }
 
-/// What a safekeeper has of a timeline; none if it has nothing or does not answer.
-pub async fn timeline_status(
-    address: &str,
-    (tenant, timeline): Name,
-) -> Option<v1::SafekeeperTimelineStatus> {
-    let ask = async {
-        let mut client = SafekeeperClient::new(connect(address).await.ok()?);
-        client
-            .get_timeline_status(convert::timeline_ref(tenant, timeline))
-            .await
-            .ok()
+/// Plans the restore of a timeline from object storage. Each round rejects an object, or ends.
+async fn in_store(
+    known: &Timeline,
+    mut shards: Vec<ShardObjects>,
+    mut wal: ArchivedWal,
+    plan: &mut BranchPlan,
+) -> anyhow::Result<()> {
+    let (start, has_parent) = (known.start_lsn, known.parent.is_some());
+    // A shard without a manifest creates the branch again from its parent.
+    let lsns = |shard: &ShardObjects| match shard.candidates.is_empty() && has_parent {
+        true => vec![start],
+        false => shard.candidates.iter().map(|(_, lsn)| *lsn).collect(),
     };
-    Some(
-        tokio::time::timeout(SAFEKEEPER_TIMEOUT, ask)
-            .await
-            .ok()??
-            .into_inner(),
-    )
-}
-
-async fn end_on_safekeepers(state: &State, (tenant, timeline): Name, start: Lsn) -> anyhow::Result<End> {
-    let known = &state.tenants[&tenant].timelines[&timeline];
-    let addresses = known.keepers().into_iter().filter_map(|node| state.address(node));
-    let answers =
-        futures::future::join_all(addresses.map(|address| timeline_status(address, (tenant, timeline))))
-            .await;
-    let answers: Vec<_> = answers.into_iter().flatten().collect();
-    ensure!(
-        !answers.is_empty() || known.state == TimelineState::Creating,
-        "none of its safekeepers answered; run this command where it can reach them"
-    );
-    let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
-    let membership = answers
-        .iter()
-        .filter_map(|status| status.membership.as_ref())
-        .max_by_key(|members| members.generation);
-    let membership = membership.map(|members| SafekeeperSet {
-        generation: Generation(members.generation),
-        current: nodes(&members.current),
-        next: (!members.next.is_empty()).then(|| nodes(&members.next)),
-    });
-    Ok(End {
-        lsn: answers
-            .iter()
-            .map(|status| Lsn(status.commit_lsn))
-            .fold(start, Lsn::max),
-        history: Vec::new(),
-        membership,
-    })
-}
-
-/// The manifests to remove so that no page is newer than the WAL.
-pub async fn layers_beyond(
-    store: &BlobStore,
-    state: &State,
-    ends: &BTreeMap<Name, End>,
-) -> anyhow::Result<Vec<String>> {
-    let mut rewound = Vec::new();
-    for tenant in ends.keys().map(|name| name.0).collect::<BTreeSet<TenantId>>() {
-        let mut objects: BTreeMap<TimelineId, Vec<String>> = BTreeMap::new();
-        let found = &state.tenants[&tenant];
-        for (shard, _) in found.shards_in_force() {
-            for path in store.list(&paths::shard(tenant, shard)).await? {
-                if let Some(timeline) = paths::timeline_in(&path) {
-                    objects.entry(timeline).or_default().push(path);
-                }
-            }
+    let cut = loop {
+        let Some(cut) = cut::last_sound(start, &wal.objects, &shards.iter().map(lsns).collect::<Vec<_>>())
+        else {
+            plan.report.incomplete = true;
+            plan.lose(why_unsound(&shards, &wal));
+            return Ok(());
+        };
+        let chosen = shards.iter_mut().zip(&cut.manifests);
+        let chosen = chosen.filter(|(shard, _)| !shard.candidates.is_empty());
+        if let Some(manifests) = chosen.map(|(shard, at)| shard.check(*at, has_parent)).collect()
+            && wal.check(cut.read_from..cut.wal.end).await?
+        {
+            plan.manifests = manifests;
+            break cut;
         }
-        for (timeline, objects) in objects {
-            let Some(end) = ends.get(&(tenant, timeline)) else {
-                continue;
-            };
-            let (beyond, emptied) = manifests_beyond(store, &objects, timeline, end.lsn)
-                .await
-                .with_context(|| unusable(found.name.as_str()))?;
-            if let Some(directory) = emptied.first() {
-                bail!(
-                    "{}: WAL was uploaded only up to {}, and all manifests in {directory} are newer; the safekeepers had no [safekeeper.backup], or their upload lagged by more than `rewind_s`",
-                    unusable(found.name.as_str()),
-                    end.lsn
-                );
+    };
+    let (end, report) = (cut.wal.end, &mut plan.report);
+    (plan.wal, plan.terms) = (wal.paths(&cut.wal), wal.terms(end));
+    assert!(
+        end == start || !plan.terms.is_empty(),
+        "the last object was checked"
+    );
+    (report.wal, report.last_lsn) = (Source::ObjectStore, Some(end));
+    let reach = shards.iter().map(ShardObjects::reach).fold(wal.reach, Lsn::max);
+    report.discarded_to_lsn = (reach > end).then_some(reach);
+    report.notes.append(&mut wal.rejected);
+    let runs = cut::runs(&wal.objects);
+    if wal.reach > end {
+        let resumes = runs.iter().map(|run| run.start).find(|begin| *begin > end);
+        report.incomplete = true;
+        report.notes.push(format!(
+            "the archive has a gap from {end} to {}, so the commits from {end} to {reach} cannot be recovered",
+            resumes.unwrap_or(wal.reach)
+        ));
+    }
+    if runs.iter().any(|run| !run.is_empty() && run.end < cut.wal.start) {
+        report.notes.push(format!(
+            "the archive has a gap before {}; no row is affected, but replication slots cannot read earlier WAL",
+            cut.wal.start
+        ));
+    }
+    for (shard, at) in shards.iter().zip(cut.manifests) {
+        match shard.candidates.get(at) {
+            Some((version, lsn)) => report.notes.extend(shard.rejection_after(*version).map(|why| {
+                format!("{why}; the pages are rebuilt from WAL, but configuration files and slots may be as of {lsn}")
+            })),
+            None if known.state == TimelineState::Creating => {}
+            None => {
+                report.incomplete = true;
+                report.notes.push(format!("{} has no usable manifest, so more of the branch may be missing", shard.directory));
             }
-            rewound.extend(beyond.into_iter().map(|beyond| beyond.path));
         }
     }
-    Ok(rewound)
+    Ok(())
 }
 
-fn unusable(tenant: &str) -> String {
-    format!(
-        "cannot recover tenant {tenant}, so nothing was changed (if this persists, --without {tenant} recovers the others)"
-    )
+fn why_unsound(shards: &[ShardObjects], wal: &ArchivedWal) -> String {
+    let of_shard = |shard: &ShardObjects| {
+        match (shard.rejection_after(Default::default()), shard.candidates.first()) {
+        (Some(why), _) => Some(why.clone()),
+        (None, None) => Some(format!("{} has no manifest", shard.directory)),
+        (None, Some((_, oldest))) => (*oldest > wal.reach).then(|| {
+            format!(
+                "all manifests in {} are newer than the archived WAL; the safekeepers had no [safekeeper.backup], or their upload lagged by more than `rewind_s`",
+                shard.directory
+            )
+        }),
+    }
+    };
+    let cause = shards.iter().find_map(of_shard).or(wal.rejected.first().cloned());
+    cause.unwrap_or_else(|| "the archive has a gap where the shards' layers end".to_owned())
+}
+
+/// Gives up the branches whose parent cannot be read at the branch point, with their descendants.
+fn lose_orphans(tenant: &Tenant, plan: &mut TenantPlan) {
+    // With whether that shows an incomplete store.
+    let cause = |plan: &TenantPlan, id: &TimelineId| {
+        let (start, parent) = (
+            tenant.timelines[id].start_lsn,
+            plan.get(&tenant.timelines[id].parent?)?,
+        );
+        let keeps =
+            |sound: &Sound| sound.manifest.horizon <= start || sound.manifest.branches.contains_key(id);
+        let own = &plan[id].manifests;
+        let is_detached =
+            own.len() == tenant.shards.len() && own.iter().all(|own| own.manifest.parent.is_none());
+        match parent.report.wal {
+            Source::Lost => Some(("its parent is lost", false)),
+            Source::ObjectStore if parent.report.last_lsn < Some(start) => {
+                Some(("it starts after the last uploaded WAL of its parent", false))
+            }
+            _ if is_detached || parent.manifests.iter().all(keeps) => None,
+            _ => Some(("its parent no longer has the history at the branch point", true)),
+        }
+    };
+    loop {
+        let alive = plan
+            .iter()
+            .filter(|(_, branch)| branch.report.wal != Source::Lost);
+        let orphans: Vec<_> = alive
+            .filter_map(|(id, _)| Some((*id, cause(plan, id)?)))
+            .collect();
+        if orphans.is_empty() {
+            return;
+        }
+        for (id, (why, is_incomplete)) in orphans {
+            let branch = plan.get_mut(&id).expect("it was just found");
+            branch.report.incomplete |= is_incomplete;
+            branch.lose(why.to_owned());
+        }
+    }
 }

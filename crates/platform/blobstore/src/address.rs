@@ -250,6 +250,18 @@ fn client(limits: &Limits) -> ClientOptions {
         .with_connect_timeout(CONNECT)
 }
 
+/// Whether two addresses name the same objects. Nodes may reach them through different endpoints.
+pub fn is_same_store(a: &str, b: &str) -> bool {
+    let [a, b] = [a, b].map(|address| {
+        address
+            .split('?')
+            .next()
+            .unwrap_or_default()
+            .trim_end_matches('/')
+    });
+    a == b
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

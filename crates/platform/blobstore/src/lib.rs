@@ -15,6 +15,7 @@ pub mod address;
 mod attempts;
 mod cause;
 mod directory;
+mod epochs;
 pub mod file_address;
 mod listing;
 mod metrics;
@@ -121,6 +122,8 @@ impl Listed {
 #[derive(Clone, Debug)]
 pub struct BlobStore {
     store: Arc<dyn ObjectStore>,
+    /// The epoch that `store`, `paged` and `directory` show. `multipart` always takes full paths.
+    epoch: lakebed_types::Epoch,
     multipart: parts::Multipart,
     paged: Option<listing::Paged>,
     skips_probe: bool,
@@ -208,6 +211,7 @@ impl BlobStore {
     fn of(opened: address::Opened, limits: Limits) -> BlobStore {
         BlobStore {
             store: opened.store,
+            epoch: lakebed_types::Epoch::ORIGINAL,
             multipart: parts::Multipart(opened.multipart),
             paged: opened.paged,
             skips_probe: false,
@@ -447,7 +451,7 @@ impl BlobStore {
             self.metrics.failure(operation);
             return Err(match attempt {
                 Attempt::Final(source) | Attempt::Unclear(source) => BlobError::Store {
-                    path: path.to_owned(),
+                    path: self.full_path(path),
                     source,
                 },
                 Attempt::Done(_) | Attempt::Silent => self.timeout(path),
@@ -463,13 +467,13 @@ impl BlobStore {
 
     fn timeout(&self, path: &str) -> BlobError {
         BlobError::Timeout {
-            path: path.to_owned(),
+            path: self.full_path(path),
             within: self.limits.deadline,
         }
     }
 
     fn final_error(&self, operation: &'static str, path: &str, source: object_store::Error) -> BlobError {
-        let path = path.to_owned();
+        let path = self.full_path(path);
         match source {
             source if cause::is_missing_object(&source) => BlobError::NotFound(path),
             object_store::Error::AlreadyExists { .. } => BlobError::Exists(path),

@@ -102,7 +102,7 @@ impl BlobStore {
         let length = PART_BYTES.max(bytes.div_ceil(MOST_PARTS));
         match &self.multipart.0 {
             Some(store) => {
-                let place = Path::from(path);
+                let place = Path::from(self.full_path(path));
                 let id = self
                     .run("create_multipart", path, || store.create_multipart(&place))
                     .await?;
@@ -156,7 +156,10 @@ impl BlobStore {
         let Some(store) = &self.multipart.0 else {
             return Ok(());
         };
-        let (place, deadline) = (Path::from(path), Instant::now() + self.limits.deadline);
+        let (place, deadline) = (
+            Path::from(self.full_path(path)),
+            Instant::now() + self.limits.deadline,
+        );
         for number in 1.. {
             let completing = store.complete_multipart(&place, id, parts.clone());
             let attempt = match self.attempt(OPERATION, deadline, completing).await {

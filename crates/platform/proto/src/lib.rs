@@ -9,6 +9,7 @@ pub mod access;
 pub mod canned;
 pub mod convert;
 pub mod differences;
+pub mod epoch;
 pub mod fed;
 pub mod outbound;
 pub mod quorum;

@@ -7,9 +7,14 @@
 //! |---|---|
 //! | 1 | the first release |
 //! | 2 | health in heartbeats, controller state format 4, folded term histories |
+//! | 3 | objects in epochs; in use from the first recovery that moves any |
 
 /// The newest version that this program speaks.
-pub const PROTOCOL: u32 = 2;
+pub const PROTOCOL: u32 = 3;
+/// The version that introduced controller state format 4.
+pub const CLUSTER_PROTOCOL: u32 = 2;
+/// The version that introduced epochs in object storage.
+pub const EPOCH_PROTOCOL: u32 = 3;
 /// The oldest.
 pub const OLDEST_PROTOCOL: u32 = 1;
 

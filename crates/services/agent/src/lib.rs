@@ -3,12 +3,13 @@
 //! * [`endpoints`]: the agent proper. It wakes, watches and suspends the endpoints that the controllers assign to it.
 //! * [`computes`]: their processes. [`target`] names their branches, [`ports`] reserves their ports, and [`cgroup`] limits them.
 //! * [`daemons`]: a controller, safekeepers, pageservers and a gateway in the directory that [`layout`] describes, with a
-//!   first [`tenant`].
+//!   first [`tenant`]. [`branch_check`] reads a branch of such a tier.
 //!
 //! The roles know nothing of the agent: each gets the TOML file or the arguments that it would get from systemd. A child
 //! that dies is restarted; a compute only with the controllers' consent, because another may have taken over its branch.
 #![forbid(unsafe_code)]
 
+pub mod branch_check;
 pub mod cgroup;
 mod child;
 pub mod computes;

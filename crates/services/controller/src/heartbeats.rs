@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use lakebed_control_client::controller::version_from_wire;
 use lakebed_placement::liveness::{Heartbeat, Liveness, Timeouts};
+use lakebed_placement::recovery::relocation::uses_epochs;
 use lakebed_placement::{Condition, Conditions, State};
 use lakebed_proto::v1::{NodeRole, RegisterNodeRequest};
-use lakebed_transport::version::{PROTOCOL, negotiate};
+use lakebed_transport::version::{CLUSTER_PROTOCOL, EPOCH_PROTOCOL, OLDEST_PROTOCOL, negotiate};
 use lakebed_types::NodeId;
 
 use crate::lock;
@@ -221,13 +222,13 @@ impl Heartbeats {
             .map(str::to_owned)
     }
 
-    /// The registered nodes that are not known to speak the newest protocol. Those that are gone do not count.
+    /// The registered nodes that are not known to work with an initialized cluster. Those that are gone do not count.
     pub fn not_upgraded(&self, state: &State) -> Vec<NodeId> {
         self.with(|inner, now| {
             let is_upgraded = |node: &NodeId| {
                 let report = inner.reports.get(node);
                 report.is_some_and(|report| {
-                    negotiate(report.oldest_protocol, report.protocol) == Some(PROTOCOL)
+                    negotiate(report.oldest_protocol, report.protocol) >= Some(CLUSTER_PROTOCOL)
                 })
             };
             let reachable = state.nodes.keys().filter(|node| state.address(**node).is_some());
@@ -239,16 +240,13 @@ impl Heartbeats {
     }
 }
 
-/// Whether two addresses name the same objects. Nodes may reach them through different endpoints.
-pub(crate) fn is_same_store(a: &str, b: &str) -> bool {
-    let [a, b] = [a, b].map(|address| {
-        address
-            .split('?')
-            .next()
-            .unwrap_or_default()
-            .trim_end_matches('/')
-    });
-    a == b
+/// The protocol version that the cluster's data needs.
+pub(crate) fn protocol_in_use(state: &State) -> u32 {
+    match state.version() {
+        None => OLDEST_PROTOCOL,
+        Some(version) if version.epoch > 0 && uses_epochs(state) => EPOCH_PROTOCOL,
+        Some(_) => CLUSTER_PROTOCOL,
+    }
 }
 
 /// What a heartbeat proves about a controller that is empty, or was restored from an old copy.

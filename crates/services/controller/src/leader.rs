@@ -13,6 +13,7 @@ pub(crate) mod maintenance;
 mod members;
 mod repair;
 mod residents;
+mod set_aside;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -118,6 +119,7 @@ async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
                 work.spawn(endpoints::run(controller.clone()));
                 work.spawn(lake::run(controller.clone()));
                 work.spawn(history::run(controller.clone()));
+                work.spawn(set_aside::run(controller.clone()));
                 work.spawn(archive::run(controller.clone()));
                 work.spawn(keys::run(controller.clone()));
             }

@@ -300,11 +300,14 @@ async fn take_step(controller: &Controller, intent: &Intent) -> Result<(), CallE
         Intent::Propose(command) => Some(command.clone()),
         Intent::Call(call) => {
             // A recovery from an older backup would look for what this deletes.
-            if call.action.is_destructive() {
+            if matches!(call.action, Action::LeaveSafekeeper { .. }) {
+                // It deletes no object, and a recovery takes the members from the safekeepers.
                 controller.backed_up().await;
+            } else if call.action.is_destructive() && !controller.is_irrevocable().await {
+                return Err(CallError::NotBackedUp);
             }
             keys::precede(controller, call).await?;
-            let not_opened = call::execute(&controller.nodes, call).await?;
+            let not_opened = call::execute(controller, call).await?;
             tracing::info!(step = call::describe(intent), "done");
             confirm(controller, &call.clone().without(&not_opened))
         }

@@ -182,6 +182,9 @@ impl v1::controller_server::Controller for Service {
     ) -> Answer<v1::AcquireLeaseResponse> {
         let request = request.into_inner();
         let name = wire::name(&request.name)?;
+        if lakebed_placement::recovery::aftermath::is_reserved(&name) {
+            return Err(Status::invalid_argument(format!("the name {name} is reserved")));
+        }
         if !(1..=MAX_LEASE_MS).contains(&request.duration_ms) {
             return Err(Status::invalid_argument(format!(
                 "duration_ms is {}; a lease lasts 1 to {MAX_LEASE_MS} milliseconds",

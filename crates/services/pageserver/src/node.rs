@@ -19,7 +19,7 @@ use lakebed_blobstore::BlobStore;
 use lakebed_crypto::Keyring;
 use lakebed_layer::{ImagePolicy, PlanPolicy};
 use lakebed_redo::Managers;
-use lakebed_types::{Generation, ImageBounds, Lsn, ShardIdentity, TenantId, TimelineId};
+use lakebed_types::{Epoch, Generation, ImageBounds, Lsn, ShardIdentity, TenantId, TimelineId};
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -120,7 +120,8 @@ pub struct Node {
     pub images: ImageQueue,
     /// Layers on local disk.
     pub disk: Arc<LayerDisk>,
-    store: BlobStore,
+    /// All epochs; see [`Node::store`].
+    root_store: BlobStore,
     /// Redo of extensions' records.
     managers: Managers,
     shards: RwLock<HashMap<ShardKey, Shard>>,
@@ -184,7 +185,7 @@ impl Node {
             images: ImageQueue::default(),
             config,
             metrics,
-            store,
+            root_store: store,
             managers,
             shards: RwLock::default(),
             changing: Mutex::default(),
@@ -294,7 +295,7 @@ impl Node {
 
     /// Why its requests to object storage keep failing.
     pub fn store_failure(&self) -> Option<String> {
-        self.store.failing()
+        self.root_store.failing()
     }
 
     /// Has the gauges of what is kept brought up to date within a few seconds.
@@ -331,12 +332,17 @@ impl Node {
         }
     }
 
-    fn storage(&self, key: ShardKey, timeline: TimelineId) -> Storage {
+    /// The objects that the owner of a generation may use.
+    fn store(&self, generation: Generation) -> BlobStore {
+        self.root_store.in_epoch(Epoch::of(generation))
+    }
+
+    fn storage(&self, key: ShardKey, generation: Generation, timeline: TimelineId) -> Storage {
         let usual = Thresholds::of_size(self.config.flush_bytes);
         Storage {
             directory: self.directory(key, timeline),
             disk: self.disk.clone(),
-            store: self.store.clone(),
+            store: self.store(generation),
             thresholds: Thresholds {
                 images: self.image_policy(ImageBounds::default()),
                 plan: PlanPolicy {
@@ -392,7 +398,7 @@ impl Node {
             last_record_start: import.last_record_start,
             consistent: import.consistent,
         };
-        let current = Place::new(&self.store, key.0, key.1, timeline)
+        let current = Place::new(&self.store(generation), key.0, key.1, timeline)
             .current(generation)
             .await;
         if current.map_err(TimelineError::from)?.is_some() {
@@ -407,7 +413,7 @@ impl Node {
             start: import.start,
             consistent: import.consistent,
         };
-        let new = Timeline::create(identity, None, self.storage(key, timeline));
+        let new = Timeline::create(identity, None, self.storage(key, generation, timeline));
         let (portions, portion_bytes) = (new.clone(), self.config.flush_bytes);
         let runtime = tokio::runtime::Handle::current();
         let (images, rest) = blocking(move || {
@@ -496,8 +502,8 @@ impl Node {
             running.stop.cancel();
         }
         // Before the parent forgets it: from then on what is left could not be read, and nobody would look for it.
-        let place = Place::new(&self.store, key.0, key.1, timeline);
-        deletion::delete(&self.store, &place, key, generation).await?;
+        let place = Place::new(&self.store(generation), key.0, key.1, timeline);
+        deletion::delete(&self.store(generation), &place, key, generation).await?;
         // Also when it did not run here: the parent remembers it over a restart.
         for other in others {
             other.remove_branch(timeline).await?;

@@ -25,7 +25,7 @@ use lakebed_quorum::history::TermHistory;
 use lakebed_quorum::membership::Membership;
 use lakebed_transport::server::GrpcServer;
 use lakebed_transport::version::PROTOCOL;
-use lakebed_types::{Generation, Lsn, NodeId, Term};
+use lakebed_types::{Epoch, Generation, Lsn, NodeId, Term};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, oneshot};
@@ -261,9 +261,8 @@ impl Safekeeper {
     }
 
     /// A timeline's WAL in object storage, if it has a way there.
-    pub(crate) fn archive(&self, name: Name) -> Option<Archive> {
-        let archive = self.backup.as_ref()?.archive(name);
-        Some(archive.with_keys(self.activities.of(name).keys.clone()))
+    pub(crate) fn archive(&self, timeline: &Timeline) -> Option<Archive> {
+        Some(self.backup.as_ref()?.archive_of(timeline))
     }
 
     /// Where a timeline's files are.
@@ -408,6 +407,7 @@ impl Safekeeper {
         }
         if let Ok(timeline) = self.timeline(name) {
             let generation = check_equal(&timeline, &state)?;
+            timeline.check_epoch(Epoch::of(state.membership.generation))?;
             if state.membership.generation > generation && !request.learner {
                 // The answer to an earlier request was lost, and the members have changed since.
                 self.change_membership(&timeline, state.membership).await?;
@@ -439,6 +439,7 @@ impl Safekeeper {
         membership: Membership,
     ) -> Result<(), Status> {
         self.check_member(&membership)?;
+        timeline.check_epoch(Epoch::of(membership.generation))?;
         let stopped = || propose::stopped_status(timeline);
         let working = timeline.working.as_ref().ok_or_else(stopped)?;
         let (answer, said) = oneshot::channel();
@@ -467,13 +468,19 @@ impl Safekeeper {
 
     /// Ends and removes a timeline that is given up for ever, and what object storage has of its WAL. Each of its safekeepers
     /// is told; what one of them uploads in its last moment is deleted by those that are told later.
-    pub(crate) async fn give_up(self: &Arc<Self>, name: Name) -> Result<(), Status> {
-        self.delete(name).await?;
+    pub(crate) async fn give_up(self: &Arc<Self>, name: Name, epoch: Epoch) -> Result<(), Status> {
+        self.delete(name, epoch).await?;
         let Some(backup) = &self.backup else {
             return Ok(());
         };
         let directory = objects::directory(name.0, name.1);
-        let delete = backup.store.delete_below(&directory);
+        let delete = async {
+            // A recovered site does not depend on this check. It spares what the recovery has set aside.
+            match backup.is_superseded().await? {
+                true => Ok(()),
+                false => backup.store.in_epoch(epoch).delete_below(&directory).await,
+            }
+        };
         delete.await.map_err(|error| {
             Status::unavailable(format!(
                 "could not delete the timeline's WAL from object storage: {error}; try again"
@@ -482,16 +489,18 @@ impl Safekeeper {
     }
 
     /// Ends and removes a timeline, if it is there; also when the caller does not wait for it.
-    pub(crate) async fn delete(self: &Arc<Self>, name: Name) -> Result<(), Status> {
+    pub(crate) async fn delete(self: &Arc<Self>, name: Name, epoch: Epoch) -> Result<(), Status> {
         let safekeeper = self.clone();
-        self.to_the_end(async move { safekeeper.remove(name).await })
+        self.to_the_end(async move { safekeeper.remove(name, epoch).await })
             .await
     }
 
-    async fn remove(&self, name: Name) -> Result<(), Status> {
+    async fn remove(&self, name: Name, epoch: Epoch) -> Result<(), Status> {
         let _changing = self.changing.lock().await;
         let timeline = self.timeline(name).ok();
         if let Some(timeline) = &timeline {
+            // A later epoch may remove what an earlier one left here.
+            timeline.check_epoch(epoch.min(timeline.epoch))?;
             timeline.end("it was deleted").await;
         }
         let data_dir = self.data_dir.clone();
@@ -523,7 +532,10 @@ fn new_state(request: &v1::CreateSafekeeperTimelineRequest) -> Result<Durable, S
     };
     Ok(Durable {
         // Rule 11: what it has of a term's WAL it has under that term's promise.
-        term: term_history.last().0,
+        term: term_history
+            .last()
+            .0
+            .max(Epoch::of(membership.generation).first_term()),
         term_history,
         membership,
         commit: begin,
@@ -613,7 +625,7 @@ mod tests {
         let timeline = safekeeper.create(name, request.clone()).await.unwrap();
         assert!(timeline.working.is_some());
 
-        give_up_at_once(safekeeper.delete(name)).await;
+        give_up_at_once(safekeeper.delete(name, Epoch::ORIGINAL)).await;
         soon(|| !safekeeper.directory(name).exists()).await;
         let timeline = safekeeper.create(name, request).await.unwrap();
         assert_eq!(timeline.view().borrow().stopped, None);

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use lakebed_proto::{convert, v1};
+use lakebed_proto::{convert, epoch, v1};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -68,7 +68,9 @@ impl v1::safekeeper_server::Safekeeper for Service {
         &self,
         request: Request<v1::DeleteTimelineRequest>,
     ) -> Result<Response<v1::DeleteTimelineResponse>, Status> {
-        self.0.delete(self.to_delete(request.get_ref())?).await?;
+        self.0
+            .delete(self.to_delete(request.get_ref())?, epoch::of(&request)?)
+            .await?;
         Ok(Response::new(v1::DeleteTimelineResponse {}))
     }
 
@@ -76,7 +78,9 @@ impl v1::safekeeper_server::Safekeeper for Service {
         &self,
         request: Request<v1::DeleteTimelineRequest>,
     ) -> Result<Response<v1::DeleteTimelineResponse>, Status> {
-        self.0.give_up(self.to_delete(request.get_ref())?).await?;
+        self.0
+            .give_up(self.to_delete(request.get_ref())?, epoch::of(&request)?)
+            .await?;
         Ok(Response::new(v1::DeleteTimelineResponse {}))
     }
 
@@ -98,7 +102,7 @@ impl v1::safekeeper_server::Safekeeper for Service {
     ) -> Result<Response<Self::ReadWalStream>, Status> {
         let request = request.into_inner();
         let timeline = self.0.timeline(name(request.timeline.as_ref())?)?;
-        let archive = self.0.archive(timeline.name);
+        let archive = self.0.archive(&timeline);
         let range = read_wal::check(&timeline, &request, archive.as_ref())?;
         let (out, chunks) = mpsc::channel(read_wal::CHUNKS_AHEAD);
         self.0
@@ -127,7 +131,7 @@ impl v1::safekeeper_server::Safekeeper for Service {
     ) -> Result<Response<v1::FindBoundaryResponse>, Status> {
         let request = request.into_inner();
         let timeline = self.0.timeline(name(request.timeline.as_ref())?)?;
-        let archive = self.0.archive(timeline.name);
+        let archive = self.0.archive(&timeline);
         let at = lakebed_types::Lsn(request.at_or_below);
         let found = read_wal::find_boundary(&timeline, at, archive.as_ref()).await?;
         Ok(Response::new(found))

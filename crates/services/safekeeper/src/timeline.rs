@@ -13,6 +13,7 @@ use std::sync::{Arc, PoisonError};
 use bytes::Bytes;
 use lakebed_proto::v1;
 use lakebed_quorum::acceptor::{Acceptor, Durable};
+use lakebed_types::Epoch;
 use lakebed_types::Lsn;
 use lakebed_wal::page::{WAL_PAGE_BYTES, WalFormat};
 use prometheus_client::metrics::gauge::Gauge;
@@ -280,6 +281,8 @@ pub struct Working {
 pub struct Timeline {
     /// Its name.
     pub name: Name,
+    /// The epoch of its archive. It accepts no membership of another.
+    pub(crate) epoch: Epoch,
     /// How far its shards are.
     pub shards: Arc<Shards>,
     pub(crate) activity: Arc<Activity>,
@@ -329,8 +332,10 @@ impl Timeline {
             locked,
             ..View::default()
         };
+        let generation = view.state.as_ref().map(|state| state.membership.generation);
         Arc::new(Timeline {
             name,
+            epoch: Epoch::of(generation.unwrap_or_default()),
             shards: activity.shards.clone(),
             activity,
             working: None,
@@ -357,6 +362,7 @@ impl Timeline {
             disk,
         } = loaded;
         let (flush, _) = acceptor.ends();
+        let epoch = Epoch::of(acceptor.state().membership.generation);
         tracing::info!(parent: &span, term = %acceptor.state().term, %flush, "timeline started");
         let (mail, mailbox) = mpsc::channel(MAILBOX_MESSAGES);
         let (questions, asked) = mpsc::channel(MAX_QUESTIONS);
@@ -395,6 +401,7 @@ impl Timeline {
         };
         Arc::new(Timeline {
             name,
+            epoch,
             shards: activity.shards.clone(),
             activity,
             working: Some(working),
@@ -408,6 +415,17 @@ impl Timeline {
             counted: AtomicBool::new(true),
             plaintext: AtomicU64::new(1),
         })
+    }
+
+    /// Refuses a caller from the other side of a disaster recovery: its WAL has the same LSNs, but other records.
+    pub(crate) fn check_epoch(&self, caller: Epoch) -> Result<(), tonic::Status> {
+        if caller == self.epoch {
+            return Ok(());
+        }
+        Err(tonic::Status::failed_precondition(format!(
+            "this safekeeper has the timeline in epoch {}, and the caller in epoch {caller}; a recovery has replaced the earlier one",
+            self.epoch
+        )))
     }
 
     /// What can be seen of it now, and when it changes.

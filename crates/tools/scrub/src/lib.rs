@@ -28,6 +28,7 @@
 #![forbid(unsafe_code)]
 
 mod deep;
+mod epochs;
 mod judge;
 mod keys;
 mod names;
@@ -39,9 +40,9 @@ mod wal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use lakebed_blobstore::{BlobError, BlobStore, PAGE_OBJECTS};
+use lakebed_blobstore::{BlobError, BlobStore, PAGE_OBJECTS, paths};
 use lakebed_crypto::Keyring;
-use lakebed_types::TenantId;
+use lakebed_types::{Epoch, TenantId};
 
 use names::{Directory, Name};
 pub use report::{Finding, Kind, Leftover, Report, State};
@@ -104,16 +105,90 @@ pub async fn scrub_with_progress(
     keyring: &Keyring,
     on_progress: &(dyn Fn(usize, usize) + Sync),
 ) -> Result<Report, ScrubError> {
+    let mut report = Report::default();
+    let recoveries = epochs::Recoveries::read(store, &mut report.findings).await?;
+    let clock = match options.delete_orphans {
+        true => orphans::clock(store).await?,
+        false => now(),
+    };
+    for epoch in store.epochs().await? {
+        let (store, first_finding, first_leftover) = (
+            store.in_epoch(epoch),
+            report.findings.len(),
+            report.leftovers.len(),
+        );
+        let directories = list(
+            &store,
+            options,
+            |path| recoveries.unused(epoch, path),
+            &mut report,
+        )
+        .await?;
+        check(
+            &store,
+            directories,
+            options,
+            keyring,
+            clock,
+            on_progress,
+            &mut report,
+        )
+        .await?;
+        let findings = report.findings[first_finding..]
+            .iter_mut()
+            .map(|finding| &mut finding.path);
+        for path in findings.chain(
+            report.leftovers[first_leftover..]
+                .iter_mut()
+                .map(|leftover| &mut leftover.path),
+        ) {
+            *path = store.full_path(path);
+        }
+    }
+    Ok(report)
+}
+
+/// The directories of one epoch that are in use.
+struct Directories {
+    timelines: BTreeSet<Directory>,
+    wals: BTreeSet<String>,
+}
+
+async fn list(
+    store: &BlobStore,
+    options: &Options,
+    unused: impl Fn(&str) -> Option<(String, &'static str)>,
+    report: &mut Report,
+) -> Result<Directories, ScrubError> {
     let prefix = options
         .tenant
         .map_or(String::new(), |tenant| format!("tenants/{tenant}"));
-    let mut report = Report::default();
     let (mut timelines, mut wals) = (BTreeSet::new(), BTreeSet::new());
+    let earlier = report.leftovers.len();
     let mut listing = store.listing(&prefix, "", PAGE_OBJECTS);
     while let Some(page) = listing.next_page().await? {
         for listed in page {
+            if paths::split_epoch(&listed.path).0 != Epoch::ORIGINAL {
+                continue;
+            }
             report.objects += 1;
             report.bytes += listed.bytes;
+            if let Some((path, why)) = unused(&listed.path) {
+                match report.leftovers[earlier..]
+                    .last_mut()
+                    .filter(|last| last.path == path)
+                {
+                    Some(directory) => directory.bytes += listed.bytes,
+                    None => report.leftovers.push(Leftover {
+                        path,
+                        bytes: listed.bytes,
+                        age_s: age(now(), listed.written_unix_s),
+                        state: State::Unfinished,
+                        why: why.to_owned(),
+                    }),
+                }
+                continue;
+            }
             match names::parse(&listed.path) {
                 Name::OfTimeline(directory) => {
                     timelines.insert(directory);
@@ -132,11 +207,19 @@ pub async fn scrub_with_progress(
             }
         }
     }
+    Ok(Directories { timelines, wals })
+}
+
+async fn check(
+    store: &BlobStore,
+    Directories { timelines, wals }: Directories,
+    options: &Options,
+    keyring: &Keyring,
+    clock: i64,
+    on_progress: &(dyn Fn(usize, usize) + Sync),
+    report: &mut Report,
+) -> Result<(), ScrubError> {
     let grace = i64::try_from(options.grace.as_secs()).unwrap_or(i64::MAX);
-    let clock = match options.delete_orphans {
-        true => orphans::clock(store).await?,
-        false => now(),
-    };
     let mut all: BTreeMap<Directory, Stored> = BTreeMap::new();
     let total = timelines.len() + wals.len();
     for directory in timelines {
@@ -156,7 +239,7 @@ pub async fn scrub_with_progress(
             }
         }
         if options.deep {
-            deep::layers(store, keyring, &directory, &stored, &mut report, &mut findings).await?;
+            deep::layers(store, keyring, &directory, &stored, report, &mut findings).await?;
         }
         report.timelines += 1;
         report.manifests += stored.manifests.len();
@@ -170,9 +253,9 @@ pub async fn scrub_with_progress(
     }
     for (done, directory) in (all.len()..).zip(wals) {
         on_progress(done, total);
-        wal::look(store, keyring, &directory, options.deep, &mut report).await?;
+        wal::look(store, keyring, &directory, options.deep, report).await?;
     }
-    Ok(report)
+    Ok(())
 }
 
 fn now() -> i64 {

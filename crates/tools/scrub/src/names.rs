@@ -73,6 +73,7 @@ pub(crate) fn parse(path: &str) -> Name {
         | ["audit", _, _]
         | ["safekeepers", _, "incarnation"]
         | ["control", _, _]
+        | ["holds", _]
         | ["scrub", _] => Name::Other,
         ["safekeepers", _, name] if name.starts_with("superseded-") => Name::Other,
         ["tenants", tenant, "wal", timeline, name]

@@ -47,7 +47,7 @@ impl State {
         match change {
             Change::SetStore { store } => set(&mut cluster.store, Some(store)),
             Change::SetController { id, member } => set_controller(cluster, id, member),
-            Change::Recover { state } => self.recover(&state),
+            Change::Recover { state } => super::recovery::apply(self, &state),
             Change::SkipGenerations => {
                 self.tenants
                     .values_mut()
@@ -188,24 +188,6 @@ impl State {
         {
             secondaries.retain(|_, node| *node != id);
         }
-        Ok(Outcome::Applied)
-    }
-
-    fn recover(&mut self, encoded: &str) -> Applied {
-        let invalid = || Rejection::Invalid("the recovered state is not valid");
-        let mut recovered = State::decode(encoded.as_bytes()).map_err(|_| invalid())?;
-        let (own, theirs) = self
-            .cluster
-            .as_ref()
-            .zip(recovered.cluster.as_mut())
-            .ok_or_else(invalid)?;
-        if own.version.cluster == theirs.version.cluster && own.version.epoch >= theirs.version.epoch {
-            return Ok(Outcome::Unchanged);
-        }
-        theirs.group.clone_from(&own.group);
-        theirs.controllers.clone_from(&own.controllers);
-        recovered.clock_unix_micros = recovered.clock_unix_micros.max(self.clock_unix_micros);
-        *self = recovered;
         Ok(Outcome::Applied)
     }
 

@@ -234,6 +234,19 @@ impl State {
         Ok(Outcome::Applied)
     }
 
+    /// Discards the unfinished masked copies from or into these tenants. Without its job, a copy would be open to clients.
+    pub(crate) fn restart_copies_of(&mut self, tenants: &std::collections::BTreeSet<TenantId>) {
+        let is_affected = |job: &Job| match job.copy {
+            CopyState::Running(target) => target.iter().chain([&job.tenant]).any(|id| tenants.contains(id)),
+            _ => false,
+        };
+        let affected = self.jobs().filter(|(_, job)| is_affected(job));
+        for id in affected.map(|(_, job)| job.id).collect::<Vec<_>>() {
+            // It is rejected only if the job's branch is gone, and `settle_lake` removes such a job.
+            self.restart_job(id).ok();
+        }
+    }
+
     /// Ends the present run of a job.
     fn restart_job(&mut self, id: u64) -> Applied {
         self.discard_copy(id)?;

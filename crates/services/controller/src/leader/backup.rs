@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::Context;
 use lakebed_blobstore::{BlobError, BlobStore, file_address};
 use lakebed_control_client::backups;
-use lakebed_placement::{Change, State, StateVersion};
+use lakebed_control_client::recoveries::{ControlListing, Incumbent};
+use lakebed_placement::{Change, State, StateVersion, TimelineState};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::server::Controller;
@@ -21,6 +22,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(2);
 /// How often the nodes' reports are searched for a store.
 const LOOK: Duration = Duration::from_secs(1);
+const SUPERSEDED: &str = "a recovery has superseded this controller's state; if other controllers now manage the cluster, stop this one";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BackupStatus {
@@ -30,6 +32,8 @@ pub(crate) struct BackupStatus {
     pub checked: bool,
     /// The newest backup.
     pub stored: Option<StateVersion>,
+    /// The newest backup that every future recovery is certain to see. Kept current while deletions are due.
+    binding: Option<StateVersion>,
     /// When the newest backup was last found to be current.
     pub confirmed: Option<Instant>,
     /// Why the last attempt failed.
@@ -68,6 +72,22 @@ impl Controller {
         }
     }
 
+    /// Waits until no recovery can return to a state before the present one. Returns false if that takes too long.
+    pub(crate) async fn is_irrevocable(&self) -> bool {
+        let version = match &self.raft.state().cluster {
+            Some(cluster) if cluster.store.is_some() => cluster.version.clone(),
+            // There is no backup to return to.
+            _ => return true,
+        };
+        let is_binding = |backup: &BackupStatus| {
+            let binding = backup.binding.as_ref();
+            binding.is_some_and(|binding| *binding == version || binding.is_after(&version))
+        };
+        let mut backup = self.backup.subscribe();
+        let known = backup.wait_for(|backup| is_binding(backup) || backup.error.is_some());
+        matches!(timeout(STORE_TIMEOUT, known).await, Ok(Ok(backup)) if is_binding(&backup))
+    }
+
     /// Waits for the first check of a store that a node has just named.
     pub(crate) async fn store_checked(&self) {
         let (store, mut backup) = (self.backup_store(), self.backup.subscribe());
@@ -88,10 +108,17 @@ impl Controller {
     }
 }
 
+/// The store in use.
+struct Opened {
+    address: String,
+    store: BlobStore,
+    incumbent: Incumbent,
+}
+
 /// Runs while this member leads.
 pub(super) async fn run(controller: Arc<Controller>) {
     let (mut applied, mut status) = (controller.raft.status(), controller.backup.subscribe());
-    let mut opened: Option<(String, BlobStore)> = None;
+    let mut opened: Option<Opened> = None;
     // The store and state of the last attempt, and when it is repeated without a change.
     let (mut attempted, mut retry, mut next_pulse) = (None, None, Instant::now());
     loop {
@@ -133,20 +160,24 @@ pub(super) async fn run(controller: Arc<Controller>) {
 async fn attempt_backup(
     controller: &Controller,
     address: &str,
-    opened: &mut Option<(String, BlobStore)>,
+    opened: &mut Option<Opened>,
     next_pulse: &mut Instant,
 ) -> bool {
     let work = async {
-        let store = match opened.take().filter(|(known, _)| known == address) {
-            Some((_, store)) => store,
-            None => open(controller, address)?,
+        let current = match opened.take().filter(|known| known.address == address) {
+            Some(known) => known,
+            None => Opened {
+                address: address.to_owned(),
+                store: open(controller, address)?,
+                incumbent: Incumbent::default(),
+            },
         };
-        let store = &opened.insert((address.to_owned(), store)).1;
-        let objection = synchronize(controller, address, store).await?;
+        let opened = opened.insert(current);
+        let objection = synchronize(controller, opened).await?;
         if objection.is_none() && Instant::now() >= *next_pulse {
             let version = controller.raft.state().version().cloned();
             if let Some(version) = version.filter(|_| controller.heartbeats.objection().is_none()) {
-                backups::pulse(store, &version.cluster).await?;
+                backups::pulse(&opened.store, &version.cluster).await?;
             }
             *next_pulse = Instant::now() + backups::PULSE;
         }
@@ -196,12 +227,10 @@ pub(crate) fn open(controller: &Controller, address: &str) -> anyhow::Result<Blo
 }
 
 /// Stores the state unless the store objects to it; returns the objection.
-async fn synchronize(
-    controller: &Controller,
-    address: &str,
-    store: &BlobStore,
-) -> anyhow::Result<Option<String>> {
-    let versions = backups::list(store).await?;
+async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Result<Option<String>> {
+    let (address, store, incumbent) = (opened.address.as_str(), &opened.store, &mut opened.incumbent);
+    let listing = ControlListing::read(store).await?;
+    let versions = listing.backups();
     let (own, recorded) = {
         let state = controller.raft.state();
         (
@@ -213,7 +242,7 @@ async fn synchronize(
     for newest in backups::newest(&versions) {
         if let Some(own) = own.as_ref().filter(|own| newest.is_after(own)) {
             if newest.epoch > own.epoch {
-                return Ok(Some("a recovery has superseded this controller's state; if other controllers now manage the cluster, stop this one".to_owned()));
+                return Ok(Some(SUPERSEDED.to_owned()));
             }
             return Ok(Some(format!(
                 "this controller has {own} of the cluster's state, but the object store has {newest}"
@@ -231,6 +260,13 @@ async fn synchronize(
             }
         }
     }
+    // A controller that the nodes have shown to be outdated is waiting for that very recovery.
+    let is_current = controller.heartbeats.objection().is_none();
+    if let Some(own) = own.as_ref().filter(|_| is_current)
+        && !incumbent.prevails(store, &listing, own).await?
+    {
+        return Ok(Some(SUPERSEDED.to_owned()));
+    }
     controller.backup.send_if_modified(|backup| {
         !std::mem::replace(&mut backup.checked, true) | backup.objection.take().is_some()
     });
@@ -246,13 +282,13 @@ async fn synchronize(
             .map_err(|status| anyhow::anyhow!("{}", status.message()))?;
     }
     let (began, mut pause) = (Instant::now(), Duration::ZERO);
-    let (version, encoded) = {
+    let (version, encoded, deletes) = {
         let state = controller.raft.state();
         let version = state.version().cloned().context("the state has no version")?;
         let encoded = (!versions.contains(&version))
             .then(|| state.encode())
             .transpose()?;
-        (version, encoded)
+        (version, encoded, has_deletions(&state))
     };
     if let Some(encoded) = encoded {
         // Encoding blocks the log, so a large state is stored less often.
@@ -265,7 +301,18 @@ async fn synchronize(
     }
     controller
         .backup
-        .send_modify(|backup| backup.stored = Some(version));
+        .send_modify(|backup| backup.stored = Some(version.clone()));
+    if deletes && is_current {
+        if !incumbent
+            .prevails(store, &ControlListing::read(store).await?, &version)
+            .await?
+        {
+            return Ok(Some(SUPERSEDED.to_owned()));
+        }
+        controller
+            .backup
+            .send_modify(|backup| backup.binding = Some(version));
+    }
     // The backups from before a recovery stay.
     let epoch = own.as_ref().map(|own| own.epoch);
     let own: Vec<String> = versions
@@ -279,6 +326,14 @@ async fn synchronize(
     }
     sleep(pause).await;
     Ok(None)
+}
+
+/// Whether nodes have yet to delete objects.
+fn has_deletions(state: &State) -> bool {
+    state.tenants.values().any(|tenant| {
+        let mut timelines = tenant.timelines.values();
+        !tenant.former.is_empty() || timelines.any(|timeline| timeline.state == TimelineState::Deleting)
+    })
 }
 
 /// Whether a backup under another cluster ID describes the data that this controller would manage. Clusters with different

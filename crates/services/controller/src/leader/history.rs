@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use lakebed_placement::recovery::aftermath;
 use lakebed_placement::{Change, Command, Horizon, Retention, State, Tenant, TenantState, TimelineState};
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{convert, v1};
@@ -55,20 +56,20 @@ fn step(retention: &Retention) -> Duration {
 }
 
 /// The system's clock, without its steps ahead.
-struct Clock {
+pub(super) struct Clock {
     began: Instant,
     began_unix_micros: i64,
 }
 
 impl Clock {
-    fn new() -> Clock {
+    pub(super) fn new() -> Clock {
         Clock {
             began: Instant::now(),
             began_unix_micros: unix_micros(),
         }
     }
 
-    fn now(&self) -> i64 {
+    pub(super) fn now(&self) -> i64 {
         self.at(self.began.elapsed(), unix_micros())
     }
 
@@ -103,6 +104,10 @@ pub(super) async fn run(controller: Arc<Controller>) {
     let (mut scanned, mut next) = (None, Instant::now());
     loop {
         tokio::time::sleep(LOOK).await;
+        // The recovered state may lack an undelete, a protection or a longer retention period.
+        if aftermath::held_until(&controller.raft.state(), clock.now()).is_some() {
+            continue;
+        }
         let inputs = Some((
             controller.raft.status().borrow().applied,
             controller.writers.arrivals(),

@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use lakebed_placement::plan::{Action, PlacedShard, TimelineSpec};
+use lakebed_placement::recovery::relocation::wal_epoch;
 use lakebed_placement::{Call, Command, Intent, NodeRole};
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
-use lakebed_proto::{convert, v1};
+use lakebed_proto::{convert, epoch, v1};
 use lakebed_types::{TenantId, TimelineId};
 
 use super::role_text;
 use crate::nodes::{NodeError, Nodes};
 use crate::raft_node::ProposeError;
+use crate::server::Controller;
 use crate::wire;
 
 /// How long a safekeeper may take: it creates or removes a few files.
@@ -36,6 +38,9 @@ pub(crate) enum CallError {
     /// No data may depend on a key that a recovery would not find.
     #[error("the tenant's key is not in object storage yet")]
     KeyNotStored,
+    /// A recovery could still bring back what the step deletes.
+    #[error("the deletion is not in a backup of the controllers' state yet")]
+    NotBackedUp,
     /// No failure: it was begun and goes on at the node, which is asked again. The text is the same each time, so that it is
     /// logged once.
     #[error("it is under way")]
@@ -82,9 +87,17 @@ fn spec(timeline: &TimelineSpec) -> v1::PageserverTimeline {
 }
 
 /// Makes a call and waits for its answer: timelines for which it could not be done.
-pub(super) async fn execute(nodes: &Nodes, call: &Call) -> Result<Vec<TimelineId>, CallError> {
+pub(super) async fn execute(controller: &Controller, call: &Call) -> Result<Vec<TimelineId>, CallError> {
     let mut not_opened = Vec::new();
-    let (address, tenant) = (call.address.as_str(), call.tenant);
+    let (nodes, address, tenant) = (&controller.nodes, call.address.as_str(), call.tenant);
+    let deletion = |timeline: TimelineId| {
+        let request = v1::DeleteTimelineRequest {
+            timeline: Some(convert::timeline_ref(tenant, timeline)),
+            node_id: call.node.0,
+        };
+        let known = wal_epoch(&controller.raft.state(), (tenant, timeline));
+        epoch::request(request, known.unwrap_or_default())
+    };
     match &call.action {
         Action::AttachShard { shard, timelines } => {
             let request = v1::AttachShardRequest {
@@ -240,10 +253,7 @@ pub(super) async fn execute(nodes: &Nodes, call: &Call) -> Result<Vec<TimelineId
                 .await?;
         }
         Action::DeleteOnSafekeeper { timeline } => {
-            let request = v1::DeleteTimelineRequest {
-                timeline: Some(convert::timeline_ref(tenant, *timeline)),
-                node_id: call.node.0,
-            };
+            let request = deletion(*timeline);
             nodes
                 .call(address, SAFEKEEPER_PATIENCE, async |channel| {
                     SafekeeperClient::new(channel).give_up_timeline(request).await
@@ -251,10 +261,7 @@ pub(super) async fn execute(nodes: &Nodes, call: &Call) -> Result<Vec<TimelineId
                 .await?;
         }
         Action::LeaveSafekeeper { timeline } => {
-            let request = v1::DeleteTimelineRequest {
-                timeline: Some(convert::timeline_ref(tenant, *timeline)),
-                node_id: call.node.0,
-            };
+            let request = deletion(*timeline);
             nodes
                 .call(address, SAFEKEEPER_PATIENCE, async |channel| {
                     SafekeeperClient::new(channel).delete_timeline(request).await

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use lakebed_blobstore::BlobStore;
-use lakebed_control_client::backups;
 use lakebed_control_client::controller::{Client, version_from_wire};
-use lakebed_placement::{Change, Member, Rejection};
+use lakebed_control_client::{backups, recoveries};
+use lakebed_placement::{Change, Member, Rejection, State};
 use lakebed_proto::v1;
+use lakebed_storage_format::recovery::Scope;
+use lakebed_types::Epoch;
 use tonic::Status;
 
 use super::Service;
@@ -165,13 +167,27 @@ impl Service {
                 ));
             }
         }
-        let read = async { backups::read(&BlobStore::open(&request.store)?, &version).await };
-        let recovered = read.await.map_err(|error| {
+        let read = async {
+            let store = BlobStore::open(&request.store)?;
+            match recoveries::record(&store, &version.cluster, Epoch::new(version.epoch)).await? {
+                Some(record) => Ok((record.scope, State::decode(record.state.as_bytes())?)),
+                // The command of an earlier release stores only a backup.
+                None => anyhow::Ok((Scope::Cluster, backups::read(&store, &version).await?)),
+            }
+        };
+        let (scope, recovered) = read.await.map_err(|error| {
             Status::failed_precondition(format!(
                 "the controller cannot read {}; give it the store's credentials: {error:#}",
                 request.store
             ))
         })?;
+        if scope == Scope::Tenants {
+            let add =
+                Change::recover_tenants(recovered).map_err(|error| Status::internal(error.to_string()))?;
+            self.propose(add).await?;
+            controller.backed_up().await;
+            return Ok(v1::RecoverResponse {});
+        }
         let state = recovered
             .encode()
             .map_err(|error| Status::internal(error.to_string()))?;

@@ -1,10 +1,11 @@
 //! Heartbeats, and what operators do to safekeepers and pageservers.
 
+use lakebed_blobstore::address::is_same_store;
 use lakebed_control_client::controller::version_to_wire;
 use lakebed_placement::repair::rebalance_preview;
 use lakebed_placement::{Change, Command, Evacuation, Node, NodeRole, Rejection};
 use lakebed_proto::v1;
-use lakebed_transport::version::{OLDEST_PROTOCOL, PROTOCOL, negotiate};
+use lakebed_transport::version::{EPOCH_PROTOCOL, OLDEST_PROTOCOL, PROTOCOL, negotiate};
 use lakebed_types::NodeId;
 use tonic::Status;
 
@@ -49,6 +50,13 @@ impl Service {
         }
         let controller = &self.0;
         controller.checked_standing().await?;
+        if report.protocol < EPOCH_PROTOCOL
+            && heartbeats::protocol_in_use(&controller.raft.state()) >= EPOCH_PROTOCOL
+        {
+            return Err(Status::failed_precondition(
+                "a recovery has moved this cluster's objects to where that release does not look; upgrade the node",
+            ));
+        }
         // Not a refusal: it is admitted once the other process has fallen silent.
         if let Some(rival) = controller.heartbeats.rival(&report) {
             return Err(Status::unavailable(format!(
@@ -78,7 +86,7 @@ impl Service {
         };
         let store = controller.backup.borrow().store.clone();
         if let Some(store) =
-            store.filter(|store| !report.store.is_empty() && !heartbeats::is_same_store(store, &report.store))
+            store.filter(|store| !report.store.is_empty() && !is_same_store(store, &report.store))
         {
             report.problem = format!(
                 "its object store is {}, but the cluster's is {store}; correct its `store`",
@@ -127,14 +135,10 @@ impl Service {
         if has_moved {
             self.propose(Change::SetZone { node, zone }).await?;
         }
-        let state = controller.raft.state().version().map(version_to_wire);
+        let state = controller.raft.state();
         Ok(v1::RegisterNodeResponse {
-            protocol: if state.is_some() {
-                PROTOCOL
-            } else {
-                OLDEST_PROTOCOL
-            },
-            state,
+            protocol: heartbeats::protocol_in_use(&state),
+            state: state.version().map(version_to_wire),
         })
     }
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use lakebed_auth::Principal;
 use lakebed_control_client::controller::version_to_wire;
+use lakebed_placement::recovery::aftermath;
 use lakebed_placement::repair::is_suspended;
 use lakebed_placement::{Condition, Conditions, Evacuation, Node, NodeRole, State, TimelineState};
 use lakebed_proto::v1;
-use lakebed_transport::version::{OLDEST_PROTOCOL, PROTOCOL};
 use lakebed_types::NodeId;
 
 use super::Service;
@@ -38,6 +38,21 @@ fn address_only(state: &State, id: NodeId, node: &Node) -> v1::RegisteredNode {
         lost: node.lost,
         ..Default::default()
     }
+}
+
+/// What a recovery has left for the operator.
+fn after_recovery(state: &State) -> impl Iterator<Item = String> {
+    const MAX_TENANTS: usize = 20;
+    let hold = aftermath::held_until(state, crate::raft_node::unix_micros()).map(|until| {
+        format!(
+            "after a recovery, nothing is purged or expired until {}; `lakebed recover --from STORE --end-hold` ends that earlier",
+            lakebed_input::rfc3339::format(until)
+        )
+    });
+    let tenants = aftermath::left_out(state).take(MAX_TENANTS);
+    tenants
+        .map(|(_, name)| crate::wire::not_recovered(name))
+        .chain(hold)
 }
 
 impl Service {
@@ -111,13 +126,11 @@ impl Service {
         status.state = state.version().map(version_to_wire);
         status.store = backup.store.clone().unwrap_or_default();
         status.stored_revision = backup.stored.map_or(0, |stored| stored.revision);
-        status.protocol = if state.cluster.is_some() {
-            PROTOCOL
-        } else {
-            OLDEST_PROTOCOL
-        };
+        status.protocol = crate::heartbeats::protocol_in_use(&state);
+        status.waiting_for.extend(after_recovery(&state));
         status.rebalancing = state.cluster.as_ref().is_some_and(|cluster| cluster.rebalancing);
-        if state.tenants.is_empty() || matches!(standing, Standing::NeedsRecovery(_)) {
+        let is_incomplete = state.tenants.is_empty() || aftermath::left_out(&state).next().is_some();
+        if is_incomplete || matches!(standing, Standing::NeedsRecovery(_)) {
             status.waiting_nodes = controller.heartbeats.running();
         }
         let (mut problems, stray) = (Vec::new(), controller.peers.stray());

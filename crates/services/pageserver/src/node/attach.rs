@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use lakebed_types::{Generation, TimelineId};
+use lakebed_types::{Epoch, Generation, TimelineId};
 use tokio::sync::{SemaphorePermit, watch};
 
 use super::open_queue::OpenQueue;
@@ -185,6 +185,11 @@ impl Node {
         self.forget_copies(key);
         for running in closed.into_iter().flat_map(|shard| shard.timelines.into_values()) {
             running.stop.cancel();
+            let before = &running.timeline.identity;
+            // A recovery may have given the same LSNs other pages.
+            if Epoch::of(before.generation) != Epoch::of(generation) {
+                self.pages.forget(before.timeline);
+            }
         }
         Ok(is_new)
     }
@@ -199,7 +204,7 @@ impl Node {
     ) -> Result<(), NodeError> {
         let (tenant, shard) = key;
         self.keyring().check(tenant)?;
-        let place = Place::new(&self.store, tenant, shard, spec.timeline);
+        let place = Place::new(&self.store(generation), tenant, shard, spec.timeline);
         let current = manifest::claim(&place, generation).await;
         let current = current.map_err(TimelineError::from)?;
         if current.is_none() && begin == Begin::WhatIsStored {
@@ -257,7 +262,7 @@ impl Node {
             start,
             consistent: consistent.max(start),
         };
-        let storage = self.storage(key, spec.timeline);
+        let storage = self.storage(key, generation, spec.timeline);
         let (timeline, pause) = match (current, parent) {
             (Some(current), parent) => {
                 let opened = Timeline::open(identity, parent, storage, current).await?;

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use lakebed_blobstore::{BlobError, PAGE_OBJECTS, paths};
+use lakebed_blobstore::{BlobError, BlobStore, PAGE_OBJECTS, paths};
 use lakebed_layer::LayerId;
 use lakebed_types::{Generation, ShardCount, ShardIdentity, TenantId, TimelineId};
 use serde::Serialize;
@@ -55,6 +55,8 @@ struct HotLayers {
 /// The state of polling one shard.
 #[derive(Default)]
 struct Poll {
+    /// The epoch with the shard's objects, looked up for each pass.
+    store: Option<BlobStore>,
     /// The listing continues after this path.
     after: String,
     /// Time and size of each `recent` object, as listed.
@@ -78,6 +80,22 @@ pub struct SecondaryStatus {
     pub local_layers: usize,
     /// Their size.
     pub local_bytes: u64,
+}
+
+/// A secondary is not told the shard's generation. Layer names are unique across epochs, so a wrong guess only leaves it cold.
+async fn newest_epoch_of(root: &BlobStore, (tenant, shard): ShardKey) -> Result<BlobStore, BlobError> {
+    for epoch in root.epochs().await?.into_iter().skip(1).rev() {
+        let store = root.in_epoch(epoch);
+        if store
+            .listing(&paths::shard(tenant, shard), "", 1)
+            .next_page()
+            .await?
+            .is_some()
+        {
+            return Ok(store);
+        }
+    }
+    Ok(root.clone())
 }
 
 impl Node {
@@ -226,9 +244,14 @@ impl Node {
 
     /// Lists the next page of the shard, and refreshes the timelines that changed or are busy.
     async fn poll_owner(&self, key: ShardKey, poll: &mut Poll) -> Result<(), BlobError> {
-        let mut listing = self
-            .store
-            .listing(&paths::shard(key.0, key.1), &poll.after, PAGE_OBJECTS);
+        let store = match &poll.store {
+            Some(store) => store.clone(),
+            None => poll
+                .store
+                .insert(newest_epoch_of(&self.root_store, key).await?)
+                .clone(),
+        };
+        let mut listing = store.listing(&paths::shard(key.0, key.1), &poll.after, PAGE_OBJECTS);
         let mut page = listing.next_page().await?.unwrap_or_default();
         let mut at_end = page.is_empty();
         if !at_end && page.len() < PAGE_OBJECTS {
@@ -257,7 +280,7 @@ impl Node {
             }
         }
         for (timeline, stamp) in due {
-            match self.refresh(key, timeline).await {
+            match self.refresh(&store, key, timeline).await {
                 Ok(changed) => {
                     poll.stamps.extend(stamp.map(|stamp| (timeline, stamp)));
                     if changed {
@@ -277,17 +300,23 @@ impl Node {
                 poll.stamps.retain(|timeline, _| poll.seen.contains(timeline));
                 poll.seen.clear();
                 poll.after.clear();
+                poll.store = None;
             }
         }
         Ok(())
     }
 
     /// Reads which layers of a timeline are hot, and deletes the copies of the others. Returns whether that changed.
-    async fn refresh(&self, key: ShardKey, timeline: TimelineId) -> Result<bool, TimelineError> {
-        let place = Place::new(&self.store, key.0, key.1, timeline);
+    async fn refresh(
+        &self,
+        store: &BlobStore,
+        key: ShardKey,
+        timeline: TimelineId,
+    ) -> Result<bool, TimelineError> {
+        let place = Place::new(store, key.0, key.1, timeline);
         let local = (self.directory(key, timeline), self.disk.clone());
         // It creates no layers, so it needs no generation.
-        let files = LayerStore::new(local, self.store.clone(), place.directory(), (Generation(0), 0));
+        let files = LayerStore::new(local, store.clone(), place.directory(), (Generation(0), 0));
         let files = Arc::new(files);
         let order = files.recent().await?;
         let recent: BTreeSet<LayerId> = order.iter().copied().collect();

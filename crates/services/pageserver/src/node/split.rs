@@ -95,14 +95,14 @@ impl Node {
             ..Progress::default()
         });
         let stop = self.shutdown.child_token();
-        let (node, counts, ended) = (self.clone(), progress.clone(), stop.clone());
+        let (store, counts, ended) = (self.store(generation), progress.clone(), stop.clone());
         self.tasks.spawn(async move {
             let fill = async {
                 for timeline in timelines {
-                    let from = Place::new(&node.store, from.0, from.1, timeline);
-                    let to = Place::new(&node.store, key.0, key.1, timeline);
+                    let from = Place::new(&store, from.0, from.1, timeline);
+                    let to = Place::new(&store, key.0, key.1, timeline);
                     let begin = Instant::now();
-                    let found = fill::fill(&node.store, (&from, &to), generation, &counts, &ended).await?;
+                    let found = fill::fill(&store, (&from, &to), generation, &counts, &ended).await?;
                     let seconds = begin.elapsed().as_secs_f64();
                     tracing::info!(tenant = %key.0, shard = %key.1, %timeline, found, seconds, "copied a timeline to a new shard");
                 }
@@ -177,10 +177,11 @@ impl Node {
             return Ok(());
         }
         let (has_files, access) = (key.1.keeps_catalogue(), self.keyring().get(key.0)?);
+        let store = self.store(generation);
         let read = timelines.iter().map(async |(timeline, spec)| {
-            let place = Place::new(&self.store, from.0, from.1, spec.timeline);
+            let place = Place::new(&store, from.0, from.1, spec.timeline);
             let named = (spec.timeline, spec.parent);
-            let stored = Stored::decrypt(&self.store, &access, &place, named, has_files).await?;
+            let stored = Stored::decrypt(&store, &access, &place, named, has_files).await?;
             Ok::<_, NodeError>((spec.timeline, (timeline, stored)))
         });
         let read: Vec<_> = read.collect();
@@ -257,7 +258,8 @@ impl Node {
         self.claim(key, generation).await?;
         self.end_work(key, running).await;
         let (tenant, shard) = key;
-        let listed = self.store.list(&paths::shard(tenant, shard)).await;
+        let store = self.store(generation);
+        let listed = store.list(&paths::shard(tenant, shard)).await;
         let listed = listed.map_err(TimelineError::from)?;
         let mut left: BTreeSet<TimelineId> = listed
             .iter()
@@ -268,8 +270,8 @@ impl Node {
             let before = left.len();
             let mut held_up = None;
             for timeline in left.clone() {
-                let place = Place::new(&self.store, tenant, shard, timeline);
-                match deletion::delete(&self.store, &place, key, generation).await {
+                let place = Place::new(&store, tenant, shard, timeline);
+                match deletion::delete(&store, &place, key, generation).await {
                     Ok(()) => {
                         left.remove(&timeline);
                     }

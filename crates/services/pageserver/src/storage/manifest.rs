@@ -11,8 +11,8 @@
 //! before it says that anything is stored, or the new one begins with its last manifest. Wherever that is interrupted, whoever
 //! takes over next finds fences without a manifest, and begins with the last manifest as well.
 //!
-//! **Old manifests** are kept for a while, and with them the layers that they name: who lost WAL deletes manifests that are
-//! ahead of it, and the one before is current again.
+//! **Old manifests** are kept for a while, and with them the layers that they name: after a loss of WAL, a recovery
+//! continues from the newest one that is not ahead of it.
 
 use std::collections::BTreeMap;
 

@@ -20,6 +20,7 @@
 //! flushed it.
 
 pub mod archive;
+mod compare;
 pub mod pack;
 pub mod peers;
 pub mod plan;

@@ -42,7 +42,11 @@ fn part<'a>(wal: &'a [u8], begin: Lsn, cut: &Cut) -> &'a [u8] {
 }
 
 /// The bytes of a range, and where its records end.
-fn read_records(files: &WalFiles, begin: Lsn, end: Lsn) -> Result<(Vec<u8>, Vec<Lsn>), BackupError> {
+pub(super) fn read_records(
+    files: &WalFiles,
+    begin: Lsn,
+    end: Lsn,
+) -> Result<(Vec<u8>, Vec<Lsn>), BackupError> {
     let mut decoder = WalDecoder::new(files.format(), begin, Lsn::INVALID).with_blocks(BLOCK_BYTES);
     let (mut wal, mut ends) = (Vec::with_capacity((end.0 - begin.0) as usize), Vec::new());
     while decoder.fed_to() < end {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use lakebed_control_client::hedge::first_success;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{connect, convert, v1};
-use lakebed_types::{Generation, Lsn, NodeId, Term};
+use lakebed_types::{Epoch, Generation, Lsn, NodeId, Term};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -64,11 +64,21 @@ impl Peers {
 
     /// What one of them reports about a timeline; `None` when it does not, or was silent a moment ago.
     pub async fn ask(&self, node: NodeId, timeline: Name) -> Option<Report> {
-        Some(self.ask_with_store(node, timeline).await?.0)
+        Some(report(node, &self.prompt_status(node, timeline).await?))
     }
 
-    /// As [`Peers::ask`], with the hash of that member's store address.
-    pub(super) async fn ask_with_store(&self, node: NodeId, timeline: Name) -> Option<(Report, u32)> {
+    /// As [`Peers::ask`], with the hash of that member's store address. A node of another epoch is no member.
+    pub(super) async fn ask_with_store(
+        &self,
+        node: NodeId,
+        timeline: Name,
+        epoch: Epoch,
+    ) -> Option<(Report, u32)> {
+        let status = self.prompt_status(node, timeline).await?;
+        is_of_epoch(&status, epoch).then(|| (report(node, &status), status.store_hash))
+    }
+
+    async fn prompt_status(&self, node: NodeId, timeline: Name) -> Option<v1::SafekeeperTimelineStatus> {
         let silent = || self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         let begin = Instant::now();
         if silent().get(&node).is_some_and(|until| begin < *until) {
@@ -78,7 +88,7 @@ impl Peers {
         if status.is_none() && begin.elapsed() >= PATIENCE {
             silent().insert(node, Instant::now() + REST);
         }
-        status.map(|status| (report(node, &status), status.store_hash))
+        status
     }
 
     /// What one of them says about a timeline; `None` when it does not.
@@ -209,6 +219,11 @@ async fn list(controller: &str) -> Option<BTreeMap<NodeId, String>> {
         (registered.role == role).then_some((NodeId(node.node_id), node.address))
     });
     Some(safekeepers.collect())
+}
+
+pub(crate) fn is_of_epoch(status: &v1::SafekeeperTimelineStatus, epoch: Epoch) -> bool {
+    let membership = status.membership.as_ref();
+    membership.is_none_or(|members| Epoch::of(Generation(members.generation)) == epoch)
 }
 
 fn report(node: NodeId, status: &v1::SafekeeperTimelineStatus) -> Report {

@@ -38,6 +38,8 @@ pub(super) struct Known {
     pub(super) looked: Option<Instant>,
     /// As listed, and changed since by this node; only while it is the uploader.
     pub(super) tail: Option<Tail>,
+    /// The archive is known to agree with the local WAL up to here.
+    pub(super) compared: Lsn,
     /// When expiry was last checked; `None` if it is due.
     pub(super) expiry_checked: Option<Instant>,
     /// Up to here this node was seen to be free to remove its WAL, and the record boundary there.

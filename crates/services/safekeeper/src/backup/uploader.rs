@@ -16,6 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use lakebed_blobstore::{BlobError, BlobStore};
+use lakebed_storage_format::recovery::HOLDS;
 use lakebed_types::{Lsn, NodeId};
 use tokio::task::{self, JoinSet};
 use tokio::time::MissedTickBehavior;
@@ -28,7 +29,7 @@ use super::peers::Peers;
 use super::plan::{self, Report, Segment, ShardReport, Stretch};
 use super::schedule::{Expiry, Known, Schedule, Tail, is_new};
 use super::turns::Turns;
-use super::{BackupConfig, BackupError};
+use super::{BackupConfig, BackupError, compare};
 use crate::boundary;
 use crate::data_dir::Name;
 use crate::owner::Note;
@@ -125,7 +126,13 @@ impl Backup {
         share.min(MAX_EXPIRY_INTERVAL).max(self.interval())
     }
 
-    /// A timeline's WAL in object storage.
+    /// A timeline's WAL in object storage, with its keys.
+    pub(crate) fn archive_of(&self, timeline: &Timeline) -> Archive {
+        Archive::new(self.store.in_epoch(timeline.epoch), timeline.name)
+            .with_keys(timeline.activity.keys.clone())
+    }
+
+    /// The archived WAL of a timeline that no recovery has moved.
     pub fn archive(&self, name: Name) -> Archive {
         Archive::new(self.store.clone(), name)
     }
@@ -215,9 +222,7 @@ async fn look(safekeeper: &Safekeeper, backup: &Backup, timeline: &Timeline, kno
         timeline,
         working,
         node,
-        archive: backup
-            .archive(timeline.name)
-            .with_keys(timeline.activity.keys.clone()),
+        archive: backup.archive_of(timeline),
     };
     let done = tokio::select! {
         done = look.run(known) => done,
@@ -264,10 +269,11 @@ impl Look<'_> {
             .change_backup_status(|status| status.uploader = elected);
         let consumed = plan::consumed(&members, &reports);
         if elected == Some(self.node) {
-            // A site that was cut off may still be committing after another has recovered from the archive.
+            // Stops a site that was cut off and is still committing. Its uploads cannot reach the recovered site's epoch.
             if self.backup.is_superseded().await? {
                 return Ok(());
             }
+            known.compared = known.compared.max(state.backup);
             self.upload(known).await?;
         } else {
             known.tail = None;
@@ -318,7 +324,11 @@ impl Look<'_> {
                 .collect(),
         };
         let others = members.iter().filter(|member| **member != self.node);
-        let asked = others.map(|member| self.backup.peers.ask_with_store(*member, self.timeline.name));
+        let asked = others.map(|member| {
+            self.backup
+                .peers
+                .ask_with_store(*member, self.timeline.name, self.timeline.epoch)
+        });
         let said = futures::future::join_all(asked).await;
         said.into_iter()
             .flatten()
@@ -351,10 +361,13 @@ impl Look<'_> {
         }
         let mut undeleted = Ok(());
         loop {
-            self.tell_coverage(&tail).await;
+            self.compare(&mut tail, known.compared.max(start)..commit).await?;
+            self.tell_coverage(&tail, commit).await;
             let superseded = plan::superfluous(&tail.objects);
             tail.from = covered(tail.from, tail.objects.iter().filter(|object| object.whole));
-            let kept = |object: &WalObject| object.end >= tail.from && !superseded.contains(object);
+            // An object beyond `commit` has yet to be compared.
+            let kept =
+                |object: &WalObject| object.end >= tail.from.min(commit) && !superseded.contains(object);
             tail.objects.retain(kept);
             // Uploads must continue when the store refuses deletions. Parts that remain expire with their segment.
             if let Err(error) = self.delete(&superseded).await {
@@ -364,14 +377,39 @@ impl Look<'_> {
                 break;
             };
             let object = self.put(stretch).await?;
+            known.compared = known.compared.max(stretch.end);
             if stretch.whole {
                 // Other members may have uploaded parts of this segment.
                 tail.objects = self.archive.around(tail.from, Lsn::MAX).await?;
             }
             tail.objects.push(object);
         }
-        known.tail = Some(tail);
+        (known.tail, known.compared) = (Some(tail), commit);
         undeleted
+    }
+
+    /// Stops the timeline if the archive has other WAL in `range`. Forgets corrupt objects, so that their WAL is uploaded again.
+    async fn compare(&self, tail: &mut Tail, range: std::ops::Range<Lsn>) -> Result<(), BackupError> {
+        for object in std::mem::take(&mut tail.objects) {
+            match compare::agrees(&self.archive, &object, &self.working.files, range.clone()).await {
+                Ok(true) => tail.objects.push(object),
+                Ok(false) => {
+                    let reason = format!(
+                        "{} in object storage has commits that this safekeeper lacks, so its data directory is an old copy; move the safekeepers' directories aside and run `lakebed recover`",
+                        self.archive.store().full_path(&self.archive.path(&object))
+                    );
+                    tracing::error!(timeline = %self.timeline.name.1, reason, "timeline is stopped");
+                    self.timeline.end(&reason).await;
+                    return Err(BackupError::NotWal(reason));
+                }
+                Err(BackupError::Blob(BlobError::NotFound(_))) => {}
+                Err(error @ (BackupError::Frame { .. } | BackupError::Crypto { .. })) => {
+                    tracing::warn!(%error, "an archived WAL object is unusable");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the expired objects of the archive's first page, and returns when the next one expires.
@@ -386,6 +424,9 @@ impl Look<'_> {
             unneeded.min(plan::expiry_limit(&oldest)),
         );
         let expired = plan::expired(&oldest, limits, unix_s().saturating_sub(retention));
+        if !expired.is_empty() && !self.backup.store.list(HOLDS).await?.is_empty() {
+            return Ok(Expiry::At(Instant::now()));
+        }
         self.delete(&expired).await?;
         if !expired.is_empty() {
             // The next page may have expired too.
@@ -402,7 +443,7 @@ impl Look<'_> {
 
     async fn delete(&self, objects: &[WalObject]) -> Result<(), BackupError> {
         let paths = objects.iter().map(|object| self.archive.path(object)).collect();
-        self.backup.store.delete_all(paths).await?;
+        self.archive.store().delete_all(paths).await?;
         self.safekeeper
             .metrics()
             .backup_deleted
@@ -410,7 +451,7 @@ impl Look<'_> {
         Ok(())
     }
 
-    async fn tell_coverage(&self, tail: &Tail) {
+    async fn tell_coverage(&self, tail: &Tail, commit: Lsn) {
         let backup = self
             .timeline
             .view()
@@ -419,7 +460,7 @@ impl Look<'_> {
             .as_ref()
             .map(|state| state.backup);
         if let Some(backup) = backup {
-            let reached = covered(backup.max(tail.from), tail.objects.iter());
+            let reached = covered(backup.max(tail.from), tail.objects.iter()).min(commit);
             if reached > backup {
                 self.tell(Note::BackedUp(reached)).await;
             }
@@ -453,8 +494,8 @@ impl Look<'_> {
         let bytes = packed.await??;
         let stored = bytes.len() as u64;
         match self
-            .backup
-            .store
+            .archive
+            .store()
             .put_if_absent(&self.archive.path(&object), bytes)
             .await
         {
@@ -485,7 +526,7 @@ impl Look<'_> {
         if !self.archive.keys().is_plain()
             && let Some(encrypted) = self.archive.encrypted_copy(object).await?
         {
-            self.backup.store.put(&path, encrypted).await?;
+            self.archive.store().put(&path, encrypted).await?;
         }
         Ok(())
     }

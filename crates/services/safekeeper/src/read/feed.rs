@@ -137,7 +137,7 @@ async fn send(
         .working
         .as_ref()
         .ok_or_else(|| stopped_status(timeline))?;
-    let archive = safekeeper.archive(start.name);
+    let archive = safekeeper.archive(timeline);
     check_held(timeline, working, archive.is_some(), start.from)?;
     let mut heartbeat = Heartbeat {
         timeline,

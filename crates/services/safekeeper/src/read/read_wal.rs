@@ -138,7 +138,7 @@ pub(super) struct Cursor {
 impl Cursor {
     pub(super) fn new(safekeeper: &Safekeeper, timeline: &Timeline) -> Cursor {
         Cursor {
-            archive: safekeeper.archive(timeline.name),
+            archive: safekeeper.archive(timeline),
             reader: Reader::default(),
             checked: None,
         }

@@ -93,7 +93,7 @@ async fn once(
         WalFiles::new(&directory, wal_format(&own), own.truncate).with_keys(timeline.activity.keys.clone());
     let place = (damage.after.lsn, damage.below);
     let mut durable = durable;
-    let source = sources::find(safekeeper, timeline.name, &own, place, |remedy| {
+    let source = sources::find(safekeeper, timeline, &own, place, |remedy| {
         let (files, damage) = (files.clone(), damage.clone());
         if matches!(remedy, Remedy::Cut) {
             durable = damage.after.lsn;

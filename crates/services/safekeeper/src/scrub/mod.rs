@@ -278,7 +278,7 @@ async fn mend(
         ..(**state).clone()
     };
     let place = (after.lsn, below);
-    let found = sources::find(safekeeper, timeline.name, &own, place, |remedy| async move {
+    let found = sources::find(safekeeper, timeline, &own, place, |remedy| async move {
         match remedy {
             Remedy::Cut => {
                 Err("this WAL was superseded and will be truncated by the next proposer".to_owned())

@@ -13,6 +13,7 @@ use lakebed_types::{Lsn, NodeId, Term};
 use crate::backup::archive::{Archive, Reader};
 use crate::data_dir::Name;
 use crate::server::Safekeeper;
+use crate::timeline::Timeline;
 
 /// WAL that is fetched to heal one place, at most. A record that is longer is not healed.
 const HEAL_BYTES: u64 = 16 << 20;
@@ -33,14 +34,14 @@ pub(crate) enum Remedy {
 /// Why nobody could help, in words.
 pub(crate) async fn find<Accepted: Future<Output = Result<(), String>>>(
     safekeeper: &Safekeeper,
-    name: Name,
+    timeline: &Timeline,
     own: &Durable,
     (after, below): (Lsn, Lsn),
     mut accept: impl FnMut(Remedy) -> Accepted,
 ) -> Result<String, String> {
     let mut reasons = Vec::new();
     for node in others(safekeeper, own) {
-        let asked = match from_member(safekeeper, node, name, own, (after, below)).await {
+        let asked = match from_member(safekeeper, node, timeline.name, own, (after, below)).await {
             Ok(remedy) => accept(remedy).await,
             Err(why) => Err(why),
         };
@@ -49,7 +50,7 @@ pub(crate) async fn find<Accepted: Future<Output = Result<(), String>>>(
             Err(why) => reasons.push(format!("safekeeper {node}: {why}")),
         }
     }
-    let asked = match from_archive(safekeeper.archive(name), own, (after, below)).await {
+    let asked = match from_archive(safekeeper.archive(timeline), own, (after, below)).await {
         Ok(remedy) => accept(remedy).await,
         Err(why) => Err(why),
     };
@@ -80,6 +81,9 @@ async fn from_member(
     let peers = safekeeper.peers();
     let look = async || {
         let status = peers.status(node, name).await.ok_or("it does not answer")?;
+        if !crate::backup::peers::is_of_epoch(&status, lakebed_types::Epoch::of(own.membership.generation)) {
+            return Err("it has the timeline in another epoch".to_owned());
+        }
         if !status.stopped_reason.is_empty() {
             return Err("the timeline is stopped there too".to_owned());
         }

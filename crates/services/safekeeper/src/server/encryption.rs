@@ -186,9 +186,7 @@ async fn encrypt_objects(
     timeline: &Arc<Timeline>,
 ) -> anyhow::Result<()> {
     drop(timeline.activity.uploading.lock().await);
-    let archive = backup
-        .archive(timeline.name)
-        .with_keys(timeline.activity.keys.clone());
+    let archive = backup.archive_of(timeline);
     let mut objects = archive.list().await?;
     // Members begin at different objects, so that they share the work.
     let state = timeline.view().borrow().state.clone();
@@ -213,7 +211,7 @@ async fn encrypt_objects(
             is_current(safekeeper, timeline),
             "the timeline was deleted or restarted"
         );
-        backup.store.put(&archive.path(object), encrypted).await?;
+        archive.store().put(&archive.path(object), encrypted).await?;
     }
     Ok(())
 }

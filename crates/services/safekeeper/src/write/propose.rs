@@ -224,6 +224,10 @@ impl Reading<'_> {
     }
 
     async fn hand_over(&self, request: Request, out: &mpsc::Sender<Outgoing>) -> Result<(), Status> {
+        if let Request::Greeting { membership, .. } = &request {
+            self.timeline
+                .check_epoch(lakebed_types::Epoch::of(membership.generation))?;
+        }
         let Ok(reply) = out.clone().reserve_owned().await else {
             return Err(Status::cancelled("the proposer no longer reads"));
         };

@@ -343,6 +343,8 @@ async fn each_of_many_busy_timelines_gets_to_object_storage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_that_layers_cover_expires_in_object_storage() {
     let nodes = Nodes::start_with(3, config(0, 0)).await;
+    let hold = lakebed_storage_format::recovery::hold_path("cluster", lakebed_types::Epoch::new(1));
+    nodes.store().put(&hold, Bytes::new()).await.unwrap();
     let (start, end) = (sample().start, sample().end());
     let driver = Driver::start(&nodes.addresses, 3, 0);
     let feeds = [
@@ -360,7 +362,17 @@ async fn wal_that_layers_cover_expires_in_object_storage() {
         })
         .await;
     }
-    driver.commit(end).await;
+    // Each upload is a round in which expiry is checked.
+    for record in sample().records.iter().rev().take(10).rev() {
+        driver.commit(record.end).await;
+        backed_up(&nodes, &[1, 2, 3], record.end).await;
+    }
+    assert_eq!(
+        objects(&nodes).await[0].begin,
+        start,
+        "a recovery holds expiry back"
+    );
+    nodes.store().delete(&hold).await.unwrap();
     eventually("the oldest object to go", async || {
         objects(&nodes).await.iter().all(|object| object.begin > start)
     })

@@ -6,6 +6,7 @@ mod batches;
 mod driver;
 mod durability;
 mod encryption;
+mod epochs;
 mod failing_disk;
 mod feeding;
 mod fencing;

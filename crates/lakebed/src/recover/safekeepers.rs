@@ -1,0 +1,86 @@
+//! What running safekeepers hold of a timeline.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::ensure;
+use lakebed_placement::{SafekeeperSet, State, TimelineState};
+use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
+use lakebed_proto::{connect, convert, v1};
+use lakebed_types::{Generation, Lsn, NodeId};
+
+use super::Name;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The safekeepers cannot be trusted. That concerns all their tenants, so it ends the recovery.
+#[derive(Debug, thiserror::Error)]
+pub enum Untrusted {
+    #[error(
+        "none of its safekeepers answered that it has the branch; run this command where it can reach them, and check that their disks are no old copies"
+    )]
+    Silent,
+    #[error(
+        "object storage reaches {stored}, but the safekeepers that answered only {held}. If their disks are old copies, such as snapshots, move their data directories aside and restart them empty; otherwise start the other safekeepers"
+    )]
+    Behind { stored: Lsn, held: Lsn },
+}
+
+/// A timeline that is intact on its safekeepers.
+pub struct Held {
+    pub commit: Lsn,
+    /// Earlier WAL is only in the archive.
+    pub local_start: Lsn,
+    pub membership: Option<SafekeeperSet>,
+}
+
+/// What a safekeeper has of a timeline; none if it has nothing or does not answer.
+pub async fn timeline_status(
+    address: &str,
+    (tenant, timeline): Name,
+) -> Option<v1::SafekeeperTimelineStatus> {
+    let ask = async {
+        let mut client = SafekeeperClient::new(connect(address).await.ok()?);
+        client
+            .get_timeline_status(convert::timeline_ref(tenant, timeline))
+            .await
+            .ok()
+    };
+    Some(tokio::time::timeout(TIMEOUT, ask).await.ok()??.into_inner())
+}
+
+/// Asks a timeline's safekeepers, which must have all that object storage had `stored` before this call.
+pub async fn held(state: &State, name: Name, stored: Lsn) -> anyhow::Result<Held> {
+    let known = &state.tenants[&name.0].timelines[&name.1];
+    let ask = async |node| Some((node, timeline_status(state.address(node)?, name).await?));
+    let answers = futures::future::join_all(known.keepers().into_iter().map(ask)).await;
+    let answers: BTreeMap<NodeId, _> = answers.into_iter().flatten().collect();
+    ensure!(
+        !answers.is_empty() || known.state == TimelineState::Creating,
+        Untrusted::Silent
+    );
+    // A timeline that is not loaded, as for lack of its key, reports no end.
+    let loaded = || answers.values().filter(|status| status.flush_lsn > 0);
+    if let Some(held) = loaded().map(|status| Lsn(status.flush_lsn)).max() {
+        ensure!(held >= stored, Untrusted::Behind { stored, held });
+    }
+    let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
+    let memberships = answers.values().filter_map(|status| status.membership.as_ref());
+    Ok(Held {
+        commit: answers
+            .values()
+            .map(|status| Lsn(status.commit_lsn))
+            .fold(known.start_lsn, Lsn::max),
+        local_start: loaded()
+            .map(|status| Lsn(status.truncate_lsn))
+            .min()
+            .unwrap_or(Lsn::INVALID),
+        membership: memberships
+            .max_by_key(|members| members.generation)
+            .map(|members| SafekeeperSet {
+                generation: Generation(members.generation),
+                current: nodes(&members.current),
+                next: (!members.next.is_empty()).then(|| nodes(&members.next)),
+            }),
+    })
+}
