@@ -376,3 +376,64 @@ fn trust_1() {
         stored
     );
 }
+
+#[test]
+fn recovery_record_1_with_controller_state_and_commands_5() {
+    use lakebed_placement::recovery::{aftermath, relocation};
+    use lakebed_storage_format::recovery::Record;
+
+    let record = Record::decode("record", &read("recovery-record-1"))
+        .unwrap()
+        .unwrap();
+    golden("recovery-record-1", &record.encode());
+    let mut state = State::decode(record.state.as_bytes()).unwrap();
+    assert_eq!(
+        (state.format(), &state.encode().unwrap()[..]),
+        (5, record.state.as_bytes())
+    );
+    assert_eq!(
+        relocation::layer_epoch(state.find_tenant("acme").unwrap().1),
+        record.epoch
+    );
+    assert!(aftermath::held_until(&state, 0).is_some());
+    assert_eq!(
+        aftermath::left_out(&state)
+            .map(|(_, name)| name)
+            .collect::<Vec<_>>(),
+        ["other"]
+    );
+    for line in String::from_utf8(read("controller-commands-5.jsonl"))
+        .unwrap()
+        .lines()
+    {
+        let command = Stamped::decode(line.as_bytes()).unwrap();
+        assert_eq!(command.encode().unwrap(), line.as_bytes());
+        state.apply(&command).unwrap();
+    }
+    assert!(state.find_tenant("other").is_some());
+}
+
+#[test]
+fn store_layout_2() {
+    use lakebed_storage_format::{paths, recovery};
+
+    let epoch = lakebed_types::Epoch::of(lakebed_types::Generation(0x1_a003_0000_0007));
+    assert_eq!(
+        paths::in_epoch(epoch, "tenants/t"),
+        "epochs/000000000000001a/tenants/t"
+    );
+    assert_eq!(
+        recovery::claim_path("c", epoch),
+        "control/c/claim-000000000000001a"
+    );
+    assert_eq!(
+        recovery::outcome_path("c", epoch),
+        "control/c/recovery-000000000000001a"
+    );
+    assert_eq!(recovery::hold_path("c", epoch), "holds/c-000000000000001a");
+    assert_eq!(
+        recovery::Scope::of_claim(b"tenants 00\n"),
+        recovery::Scope::Tenants
+    );
+    assert_eq!(recovery::Record::decode("outcome", b"cancelled\n").unwrap(), None);
+}

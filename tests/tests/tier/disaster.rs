@@ -1,5 +1,10 @@
 //! The runbook of `docs/recovery.md`, and the mistakes that an operator makes in a panic.
 
+mod deletions;
+mod drill;
+mod incomplete;
+mod sites;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,6 +17,73 @@ use lakebed_tests::{Compute, lakebed};
 use serde_json::{Value, json};
 
 const NODES: [&str; 5] = ["s1", "s2", "s3", "p101", "p102"];
+const SMALL: [&str; 3] = ["c1", "s1", "p101"];
+
+/// One node of each role.
+fn small() -> Settings {
+    Settings {
+        controllers: 1,
+        controller: "default_safekeepers = 1\n".to_owned(),
+        ..Settings::default()
+    }
+}
+
+fn small_cluster() -> Deployment {
+    let cluster = Deployment::start(small(), &SMALL[1..]);
+    cluster.create_tenant("acme", 1);
+    cluster
+}
+
+fn lose_all(cluster: &mut Deployment) {
+    SMALL.iter().for_each(|name| cluster.destroy(name));
+    forget_pulse(cluster);
+}
+
+fn start_all(cluster: &mut Deployment) {
+    SMALL.iter().for_each(|name| cluster.up(name));
+}
+
+/// Spares a recovery the time for which it watches a recent pulse.
+fn forget_pulse(cluster: &Deployment) {
+    for pulse in files(&cluster.path("objects/control"))
+        .iter()
+        .filter(|path| path.ends_with("pulse"))
+    {
+        fs::remove_file(pulse).unwrap();
+    }
+}
+
+fn recover(cluster: &Deployment, more: &[&str]) -> Value {
+    cluster
+        .json(&[&["recover", "--from", &cluster.store()], more].concat())
+        .remove(0)
+}
+
+fn tenant_directory(cluster: &Deployment, name: &str) -> PathBuf {
+    let tenants = cluster.json(&["tenant", "list"]);
+    let tenant = tenants.iter().find(|tenant| tenant["name"] == name).unwrap();
+    cluster
+        .path("objects/tenants")
+        .join(tenant["tenant"].as_str().unwrap())
+}
+
+/// The files below a directory, sorted.
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    let mut all: Vec<_> = entries
+        .flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] })
+        .collect();
+    all.sort();
+    all
+}
+
+fn copy(from: &Path, to: &Path) {
+    run(Command::new("cp").arg("-a").arg(from).arg(to));
+}
 
 fn digest(compute: &Compute) -> String {
     compute.sql(&["select count(*), md5(string_agg(t::text, '' order by n)) from t"])
@@ -175,7 +247,7 @@ fn an_empty_or_outdated_controller_takes_nothing_over_and_running_computes_conti
     let compute = cluster.compute("acme/main");
     insert(&compute, 1, 1000);
     assert!(cluster.take("c1").stop().success());
-    run(Command::new("cp").arg("-a").arg(&directory).arg(&copy));
+    self::copy(&directory, &copy);
     cluster.up("c1");
     cluster.run(&["branch", "create", "acme/dev"]);
     cluster.run(&["tenant", "move-shard", "acme", "0", "102"]);
@@ -184,6 +256,7 @@ fn an_empty_or_outdated_controller_takes_nothing_over_and_running_computes_conti
     for is_copy in [true, false] {
         let issued = generations(&cluster);
         cluster.destroy("c1");
+        forget_pulse(&cluster);
         if is_copy {
             fs::rename(&copy, &directory).unwrap();
         }
@@ -230,7 +303,6 @@ fn an_empty_or_outdated_controller_takes_nothing_over_and_running_computes_conti
 }
 
 #[test]
-#[ignore = "a further recovery: run ./test --full"]
 fn layers_and_branches_beyond_the_uploaded_wal_are_given_up_and_reported() {
     let mut cluster = Deployment::start(
         Settings {
@@ -257,7 +329,7 @@ fn layers_and_branches_beyond_the_uploaded_wal_are_given_up_and_reported() {
             .join("wal"),
         cluster.path("wal"),
     );
-    run(Command::new("cp").arg("-a").arg(&wal).arg(&saved));
+    copy(&wal, &saved);
     let compute = cluster.compute("acme/main");
     insert(&compute, 2000, 60_000);
     cluster.run(&["branch", "create", "acme/late"]);
@@ -265,6 +337,7 @@ fn layers_and_branches_beyond_the_uploaded_wal_are_given_up_and_reported() {
 
     // The pageservers survive, with pages that the WAL in the store lacks.
     ["c1", "s1", "s2"].iter().for_each(|name| cluster.destroy(name));
+    forget_pulse(&cluster);
     ["c1", "s1", "s2"].iter().for_each(|name| cluster.up(name));
     let store = cluster.store();
     cluster.refuses(&["recover", "--from", &store], "safekeeper 3 still has WAL");
@@ -305,7 +378,6 @@ fn layers_and_branches_beyond_the_uploaded_wal_are_given_up_and_reported() {
 }
 
 #[test]
-#[ignore = "a further recovery: run ./test --full"]
 fn a_loss_right_after_a_split_and_a_detach_is_recovered_and_a_broken_tenant_can_be_left_out() {
     let mut cluster = Deployment::start(
         Settings {
@@ -332,6 +404,7 @@ fn a_loss_right_after_a_split_and_a_detach_is_recovered_and_a_broken_tenant_can_
     cluster.run(&["branch", "detach", "acme/dev"]);
     let all = ["c1", "s1", "s2", "s3", "p101", "p102"];
     all.iter().for_each(|name| cluster.destroy(name));
+    forget_pulse(&cluster);
     compute.kill();
     for object in
         fs::read_dir(cluster.path(&format!("objects/tenants/{broken}/shards/0-1/timelines"))).unwrap()
@@ -346,6 +419,8 @@ fn a_loss_right_after_a_split_and_a_detach_is_recovered_and_a_broken_tenant_can_
     cluster.refuses(&["recover", "--from", &store], "--without broken");
     cluster.run(&["recover", "--from", &store, "--without=broken"]);
     assert_eq!(cluster.wait_until_healthy()["tenants"][0]["shards"], 2);
+    recover(&cluster, &["--abandon=broken"]);
+    assert_eq!(recover(&cluster, &[])["result"], "not_needed");
     for branch in ["acme/dev", "acme/flush"] {
         assert_eq!(digest(&cluster.compute(branch)), rows, "{branch}");
     }
@@ -395,7 +470,6 @@ fn a_second_cluster_cannot_take_over_the_bucket_of_one_that_still_exists() {
 }
 
 #[test]
-#[ignore = "a further recovery: run ./test --full"]
 fn a_site_that_was_cut_off_cannot_upload_after_a_recovery() {
     let settings = Settings {
         controllers: 1,
@@ -411,6 +485,7 @@ fn a_site_that_was_cut_off_cannot_upload_after_a_recovery() {
         .batch_execute("insert into t values (101, 'warms the caches')")
         .unwrap();
     old.take("c1").kill();
+    forget_pulse(&old);
     let mut safekeepers = ["s1", "s2", "s3"].map(|name| old.take(name));
     safekeepers.iter().for_each(|node| node.pause());
 
@@ -424,7 +499,7 @@ fn a_site_that_was_cut_off_cannot_upload_after_a_recovery() {
         .iter()
         .for_each(|name| new.up(name));
     new.run(&["recover", "--from", &store]);
-    let before = wal_objects(&store);
+    let before = wal_objects(&old.path("objects/epochs"));
 
     safekeepers.iter().for_each(|node| node.resume());
     // The commit may never be acknowledged.
@@ -454,7 +529,7 @@ fn a_site_that_was_cut_off_cannot_upload_after_a_recovery() {
             })
             .max()
     };
-    assert_eq!(ends(wal_objects(&store)), ends(before));
+    assert_eq!(ends(wal_objects(&old.path("objects/epochs"))), ends(before));
     assert_eq!(
         new.compute("acme/main")
             .sql(&["select count(*) from t where n <> 101"]),
@@ -482,7 +557,7 @@ fn the_archive_is_complete_although_a_safekeeper_has_a_mistyped_store() {
         cluster.run(&["branch", "create", &format!("acme/b{number}")]);
     }
     wait_until("an object of every branch", || {
-        let objects = wal_objects(&cluster.store());
+        let objects = wal_objects(&cluster.path("objects"));
         objects
             .iter()
             .map(|path| path.parent())
@@ -492,17 +567,11 @@ fn the_archive_is_complete_although_a_safekeeper_has_a_mistyped_store() {
     });
 }
 
-/// The WAL objects of a store that is a directory.
-fn wal_objects(store: &str) -> Vec<PathBuf> {
-    let entries = |directory: PathBuf| {
-        fs::read_dir(directory)
-            .into_iter()
-            .flatten()
-            .map(|entry| entry.unwrap().path())
+fn wal_objects(directory: &Path) -> Vec<PathBuf> {
+    let is_wal = |path: &PathBuf| {
+        path.ancestors()
+            .nth(2)
+            .is_some_and(|above| above.ends_with("wal"))
     };
-    let tenants = entries(Path::new(store.strip_prefix("file://").unwrap()).join("tenants"));
-    tenants
-        .flat_map(|tenant| entries(tenant.join("wal")))
-        .flat_map(entries)
-        .collect()
+    files(directory).into_iter().filter(is_wal).collect()
 }

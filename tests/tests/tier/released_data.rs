@@ -100,6 +100,16 @@ fn the_data_directory_of_42762df_is_served() {
     assert_eq!(sql(&up.connection, DIGEST), MAIN);
     assert_eq!(sql(&up.connection, &DIGEST.replace("orders", "later")), MAIN);
     up.interrupt();
+
+    // The upgrade has added a backup of the state, so its objects alone bring both branches back.
+    let store = format!("--from=file://{}/objects", directory.display());
+    let pg_bin = format!(
+        "--pg-bin={}",
+        lakebed_pgtest::Installation::default_15().bin_dir.display()
+    );
+    let report: Value = serde_json::from_str(&lakebed(&["drill", "--json", &store, &pg_bin])).unwrap();
+    let rows = [0, 1].map(|at| report["checks"][at]["rows"].as_u64().unwrap());
+    assert!(rows[0] >= 2500 && rows[1] >= 5000, "{report}");
 }
 
 #[test]

@@ -92,7 +92,6 @@ fn assert_same_wal(restored: &Path, lost: &Path, (begin, end): (Lsn, Lsn)) {
 }
 
 #[test]
-#[ignore = "takes a minute; `disaster` also restores WAL: run ./test --full"]
 fn a_lost_quorum_comes_back_from_object_storage() {
     let server = S3Server::start();
     let proxy = FaultyProxy::start(&server.address);
@@ -348,7 +347,6 @@ fn a_branch_of_what_is_lost_is_named() {
 /// The newest layers of a pageserver are gone after safekeepers have removed the WAL that they were made of: it comes
 /// from object storage.
 #[test]
-#[ignore = "a further restore: run ./test --full"]
 fn layers_are_made_again_of_wal_that_safekeepers_removed() {
     let objects = temp_dir();
     let mut tier = with_directory(200, objects.path());

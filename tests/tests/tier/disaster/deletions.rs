@@ -1,0 +1,64 @@
+//! Deletions that a backup has missed, or that it still shows.
+
+use std::fs;
+
+use lakebed_pgtest::wait_until;
+
+use super::{files, lose_all, recover, small_cluster, start_all, tenant_directory};
+
+#[test]
+fn nothing_expires_during_the_hold() {
+    let mut cluster = small_cluster();
+    lose_all(&mut cluster);
+    cluster.settings.controller += "delete_grace_s = 1\n";
+    start_all(&mut cluster);
+    let until = recover(&cluster, &[])["hold_until"].as_str().unwrap().to_owned();
+    assert!(cluster.status()["waiting_for"].to_string().contains(&until));
+    cluster.run(&["branch", "create", "acme/deleted"]);
+    cluster.run(&["branch", "delete", "acme/deleted"]);
+    cluster.run(&["branch", "create", "acme/expired", "--ttl=1s"]);
+    let connect = format!("--connect={}", cluster.connect("acme"));
+    let counts = || {
+        [
+            &["branch", "list", &connect][..],
+            &["branch", "list", "--deleted", &connect],
+        ]
+        .map(|list| cluster.json(list).len())
+    };
+    // The leader's pulse is ten seconds apart, which is time enough for both.
+    let pulse = files(&cluster.path("objects/control"))
+        .into_iter()
+        .find(|path| path.ends_with("pulse"));
+    let pulse = || fs::read(pulse.as_ref()?).ok();
+    let first = pulse();
+    wait_until("the leader's next pulse", || pulse() != first);
+    assert_eq!(counts(), [2, 1]);
+    recover(&cluster, &["--end-hold"]);
+    wait_until("the expiry and the purge", || counts() == [1, 0]);
+}
+
+#[test]
+fn a_purge_waits_until_a_backup_has_it() {
+    let cluster = small_cluster();
+    let (objects, control) = (
+        tenant_directory(&cluster, "acme"),
+        cluster.path("objects/control"),
+    );
+    let before = files(&objects.join("shards"));
+    fs::rename(&control, cluster.path("control")).unwrap();
+    // The leader may create the directory again in between.
+    while fs::write(&control, "").is_err() {
+        let _ = fs::remove_dir_all(&control);
+    }
+    let mut purge = cluster
+        .command(&["tenant", "delete", "acme", "--purge"])
+        .spawn()
+        .unwrap();
+    cluster.wait_for("the purge to wait", |status| {
+        status["waiting_for"].to_string().contains("not in a backup")
+    });
+    assert!(before.iter().all(|path| path.exists()));
+    fs::remove_file(&control).unwrap();
+    wait_until("the purge", || files(&objects).is_empty());
+    purge.wait().unwrap();
+}
