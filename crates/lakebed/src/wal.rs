@@ -17,6 +17,7 @@ use lakebed_control_client::recoveries::ControlListing;
 use lakebed_keys::BucketKeys;
 use lakebed_pageserver::manifest::{self, Parent, Place};
 use lakebed_placement::State;
+use lakebed_placement::recovery::relocation;
 use lakebed_safekeeper::backup::BackupError;
 use lakebed_safekeeper::backup::archive::Archive;
 use lakebed_safekeeper::backup::restore::{Restored, restore, restore_for_safekeeper};
@@ -53,15 +54,7 @@ async fn restore_wal(args: WalRestoreArgs, as_json: bool) -> anyhow::Result<()> 
     });
     let keyring = keys.keyring(Some(tenant)).await;
     keyring.check(tenant)?;
-    let (mut wal_epoch, mut layer_epoch) = (Epoch::ORIGINAL, Epoch::ORIGINAL);
-    for record in ControlListing::read(&store).await?.records(&store, None).await? {
-        if let Some(ends) = record.moved.get(&tenant) {
-            layer_epoch = record.epoch;
-            if ends.get(&timeline).is_some_and(Option::is_some) {
-                wal_epoch = record.epoch;
-            }
-        }
-    }
+    let (wal_epoch, layer_epoch) = epochs(&store, &mut names, (tenant, timeline)).await?;
     let (wal_epoch, layers) = (
         args.epoch.map_or(wal_epoch, Epoch::new),
         store.in_epoch(layer_epoch),
@@ -117,6 +110,29 @@ async fn restore_wal(args: WalRestoreArgs, as_json: bool) -> anyhow::Result<()> 
         );
     }
     Ok(())
+}
+
+/// The epochs of a timeline's WAL and layers. The backup lacks tenants that are left out, and may be unreadable.
+async fn epochs(
+    store: &BlobStore,
+    names: &mut Stored<'_>,
+    name: (TenantId, TimelineId),
+) -> anyhow::Result<(Epoch, Epoch)> {
+    if let Ok(state) = names.cluster_of(name.0).await
+        && let Some(wal) = relocation::wal_epoch(state, name)
+    {
+        return Ok((wal, relocation::layer_epoch(&state.tenants[&name.0])));
+    }
+    let (mut wal, mut layers) = (Epoch::ORIGINAL, Epoch::ORIGINAL);
+    for (epoch, record) in ControlListing::read(store).await?.records(store, None).await? {
+        if let Some(ends) = record?.moved.get(&name.0) {
+            layers = epoch;
+            if ends.get(&name.1).is_some_and(Option::is_some) {
+                wal = epoch;
+            }
+        }
+    }
+    Ok((wal, layers))
 }
 
 fn report(

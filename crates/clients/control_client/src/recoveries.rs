@@ -16,7 +16,7 @@ use lakebed_blobstore::{BlobError, BlobStore};
 use lakebed_placement::recovery::{aftermath, relocation};
 use lakebed_placement::{State, StateVersion};
 use lakebed_storage_format::control;
-use lakebed_storage_format::recovery::{self, CANCELLED, Record, Scope};
+use lakebed_storage_format::recovery::{self, CANCELLED, Record, RecordError, Scope};
 use lakebed_types::Epoch;
 
 use crate::backups;
@@ -58,14 +58,20 @@ impl ControlListing {
         attempts
     }
 
-    /// The recoveries that have taken effect, of one cluster or of all; those of a cluster oldest first.
-    pub async fn records(&self, store: &BlobStore, cluster: Option<&str>) -> anyhow::Result<Vec<Record>> {
+    /// The recoveries that have taken effect, of one cluster or of all; those of a cluster oldest first. The caller decides whether
+    /// it can do without a corrupt record.
+    pub async fn records(
+        &self,
+        store: &BlobStore,
+        cluster: Option<&str>,
+    ) -> Result<Vec<(Epoch, Result<Record, RecordError>)>, BlobError> {
         let mut records = Vec::new();
         for path in &self.0 {
             if let Some((of, epoch)) = recovery::parse_outcome(path)
                 && cluster.is_none_or(|cluster| cluster == of)
+                && let Some(record) = Record::decode(path, &store.get(path).await?).transpose()
             {
-                records.extend(record(store, of, epoch).await?);
+                records.push((epoch, record));
             }
         }
         Ok(records)
@@ -183,7 +189,18 @@ pub async fn delete_set_aside(store: &BlobStore, state: &State) -> anyhow::Resul
     let left_out: BTreeSet<_> = aftermath::left_out(state).map(|(tenant, _)| tenant).collect();
     let mut earlier = vec![Epoch::ORIGINAL];
     for (epoch, is_decided) in attempts {
-        match record(store, &version.cluster, epoch).await? {
+        let outcome = match record(store, &version.cluster, epoch).await {
+            Err(corrupt) if corrupt.is::<RecordError>() => {
+                tracing::warn!("{corrupt}; what that recovery set aside stays");
+                store
+                    .delete(&recovery::hold_path(&version.cluster, epoch))
+                    .await?;
+                earlier.push(epoch);
+                continue;
+            }
+            outcome => outcome?,
+        };
+        match outcome {
             None if is_decided => {
                 for tenant in state.tenants.keys() {
                     store

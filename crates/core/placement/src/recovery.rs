@@ -18,6 +18,11 @@ use crate::state::{Node, NodeRole, SafekeeperSet, State, Timeline, TimelineState
 /// Generations of one epoch. No epoch issues that many, so each starts above all of the one before, recorded or not.
 const EPOCH_GENERATIONS: u64 = 1 << 32;
 
+/// The part of a generation that only a recovery raises.
+pub fn site_of(generation: Generation) -> u64 {
+    generation.0 / EPOCH_GENERATIONS
+}
+
 /// Why a recovery cannot proceed. Nothing has been changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {

@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use lakebed_placement::recovery::site_of;
 use lakebed_safekeeper::backup::BackupError;
 use lakebed_safekeeper::backup::archive::Archive;
 use lakebed_safekeeper::control_file;
 use lakebed_storage_format::wal_objects::WalObject;
-use lakebed_types::{Lsn, Term};
+use lakebed_types::{Epoch, Generation, Lsn, Term};
 
 /// What an intact object says about its uploader.
 struct Origin {
-    /// The bits of its membership's generation that only a recovery raises.
-    site: u64,
+    /// Of its membership.
+    generation: Generation,
     /// Its local WAL began here.
     local_start: Lsn,
     terms: Vec<(Term, Lsn)>,
@@ -83,7 +84,7 @@ impl ArchivedWal {
         let state = control_file::decode(&fetched.index.state);
         let state = state.ok_or_else(|| BackupError::NotWal(format!("{path} has no valid control state")))?;
         Ok(Origin {
-            site: state.membership.generation.0 >> 32,
+            generation: state.membership.generation,
             local_start: state.truncate,
             terms: state.term_history.entries().to_vec(),
         })
@@ -92,9 +93,16 @@ impl ArchivedWal {
     /// Before there were epochs, both sides of a recovery uploaded into one directory. The earlier site's WAL counts only up to where
     /// the later one's begins.
     fn late_uploads(&self) -> Vec<WalObject> {
+        let first = self.objects.iter().map(|object| object.begin).min();
         let is_late = |(object, origin): &(&WalObject, &Origin)| {
-            let mut later = self.checked.values().filter(|other| other.site > origin.site);
-            later.any(|other| object.end > other.local_start)
+            let mut later = self.checked.iter().filter(|(_, other)| {
+                Epoch::of(other.generation) == Epoch::ORIGINAL
+                    && site_of(other.generation) > site_of(origin.generation)
+            });
+            // A safekeeper that was restored by hand has the whole archive, which says nothing about where its site began.
+            later.any(|(next, other)| {
+                object.end > next.begin || Some(other.local_start) > first && object.end > other.local_start
+            })
         };
         self.checked
             .iter()

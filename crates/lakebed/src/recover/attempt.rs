@@ -81,6 +81,7 @@ pub struct Attempt<'a> {
     survey: Survey<'a>,
     plans: BTreeMap<TenantId, TenantPlan>,
     left_out: BTreeMap<TenantId, (Cause, String)>,
+    warnings: Vec<String>,
 }
 
 impl<'a> Attempt<'a> {
@@ -107,7 +108,7 @@ impl<'a> Attempt<'a> {
             .map(|id| (*id, (Cause::Requested, String::new())))
             .collect();
         let surveys = stream::iter(wanted.keys()).map(async |id| (*id, survey.tenant(*id).await));
-        let mut plans = BTreeMap::new();
+        let (mut plans, mut warnings) = (BTreeMap::new(), Vec::new());
         for (id, surveyed) in surveys.buffered(TENANTS_AT_A_TIME).collect::<Vec<_>>().await {
             match surveyed {
                 Ok(plan) => {
@@ -120,6 +121,12 @@ impl<'a> Attempt<'a> {
                         left_out.insert(id, (Cause::NeedsConsent, reason));
                     }
                     plans.insert(id, plan);
+                    warnings.extend(survey.unknown_timelines(id).await?.iter().map(|timeline| {
+                        format!(
+                            "tenant {} has objects of timeline {timeline}, which the controllers' backup does not know; a branch or restore from after that backup is not recovered",
+                            wanted[&id].name
+                        )
+                    }));
                 }
                 // Leaving out a tenant that is intact would stop its running computes.
                 Err(error) if error.is::<Untrusted>() || !survey.moves(id) => {
@@ -137,6 +144,7 @@ impl<'a> Attempt<'a> {
             survey,
             plans,
             left_out,
+            warnings,
         })
     }
 
@@ -155,6 +163,7 @@ impl<'a> Attempt<'a> {
                 .map(|(_, branch)| branch.report.clone())
                 .collect(),
             left_out: left_out.collect(),
+            warnings: self.warnings.clone(),
             hold_until: None,
         }
     }

@@ -10,7 +10,7 @@ use lakebed_control_client::recoveries::ControlListing;
 use lakebed_placement::recovery::aftermath;
 use lakebed_placement::{State, StateVersion};
 use lakebed_storage_format::control::BackupError;
-use lakebed_storage_format::recovery::{Record, Scope};
+use lakebed_storage_format::recovery::{Record, Scope, claim_path};
 use lakebed_types::{Epoch, TenantId};
 
 use super::copy::COPIES_AT_A_TIME;
@@ -96,7 +96,21 @@ impl Backup {
         versions: &[StateVersion],
     ) -> anyhow::Result<Backup> {
         let newest = versions.last().context("no backup")?;
-        let records = listing.records(store, Some(&newest.cluster)).await?;
+        let (mut records, mut corrupt) = (Vec::new(), None);
+        for (epoch, record) in listing.records(store, Some(&newest.cluster)).await? {
+            match record {
+                Ok(record) => records.push(record),
+                Err(error) => {
+                    eprintln!("warning: {error}");
+                    let claim = store.get(&claim_path(&newest.cluster, epoch)).await?;
+                    corrupt = (Scope::of_claim(&claim) == Scope::Cluster)
+                        .then_some(epoch)
+                        .or(corrupt);
+                    // It may have replaced what they say.
+                    records.clear();
+                }
+            }
+        }
         let last = records.iter().rfind(|record| record.scope == Scope::Cluster);
         // Backups of earlier epochs no longer count, whenever they arrive.
         let first =
@@ -109,6 +123,10 @@ impl Backup {
                     .state,
             )?,
         };
+        ensure!(
+            state.version().map(|version| Epoch::new(version.epoch)) >= corrupt,
+            "the record of the last recovery is corrupt, and no later backup is readable"
+        );
         let version = state
             .version()
             .context("the backup has no version")?

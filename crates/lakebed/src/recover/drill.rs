@@ -44,6 +44,8 @@ struct Checked {
     tenant: String,
     branch: Option<String>,
     last_lsn: Option<Lsn>,
+    /// The layers reach this far beyond the archived WAL.
+    discarded_to_lsn: Option<Lsn>,
     tables: Option<u64>,
     rows: Option<u64>,
     error: Option<String>,
@@ -143,6 +145,10 @@ impl Drill<'_> {
             .await;
         drop(progress);
         let report = attempt.report();
+        report
+            .warnings
+            .iter()
+            .for_each(|warning| eprintln!("warning: {warning}"));
 
         let pending = aftermath::left_out(state).filter(|(id, _)| is_wanted(id));
         let pending =
@@ -174,6 +180,7 @@ impl Drill<'_> {
                 tenant: branch.tenant.clone(),
                 branch: Some(branch.branch.clone()),
                 last_lsn: branch.last_lsn,
+                discarded_to_lsn: branch.discarded_to_lsn,
                 tables,
                 rows,
                 error: read.err().map(|error| format!("{error:#}")),
@@ -339,10 +346,11 @@ fn print(cluster: &str, checked: &[Checked], has_passed: bool, as_json: bool) {
     }
     let mut out = table(&["TENANT", "BRANCH", "LAST LSN", "TABLES", "ROWS", "RESULT"]);
     for one in checked {
-        let result = one
-            .error
-            .as_ref()
-            .map_or("ok".to_owned(), |error| format!("FAILED: {error}"));
+        let result = match (&one.error, one.discarded_to_lsn) {
+            (Some(error), _) => format!("FAILED: {error}"),
+            (None, Some(lsn)) => format!("ok; the WAL up to {lsn} is not archived yet"),
+            (None, None) => "ok".to_owned(),
+        };
         out.add_row([
             one.tenant.clone(),
             cell(one.branch.as_ref()),

@@ -93,6 +93,8 @@ impl LeftOut {
 pub struct Report {
     pub branches: Vec<Branch>,
     pub left_out: Vec<LeftOut>,
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// The end of the hold.
     pub hold_until: Option<String>,
 }
@@ -101,11 +103,13 @@ impl Report {
     pub fn extend(&mut self, other: Report) {
         self.branches.extend(other.branches);
         self.left_out.extend(other.left_out);
+        self.warnings.extend(other.warnings);
         self.hold_until = other.hold_until.or(self.hold_until.take());
     }
 
     /// Adds what an interrupted recovery could not print. Its branches are on their safekeepers by now.
     pub fn continue_from(&mut self, interrupted: Report) {
+        self.warnings.extend(interrupted.warnings);
         for before in interrupted
             .branches
             .into_iter()
@@ -149,6 +153,9 @@ impl Report {
         } else if !self.branches.is_empty() {
             println!("{}", self.table());
         }
+        self.warnings
+            .iter()
+            .for_each(|warning| eprintln!("warning: {warning}"));
         for Branch {
             tenant,
             branch,

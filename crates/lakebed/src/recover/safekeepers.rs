@@ -21,7 +21,7 @@ pub enum Untrusted {
     )]
     Silent,
     #[error(
-        "object storage reaches {stored}, but the safekeepers that answered only {held}. If their disks are old copies, such as snapshots, move their data directories aside and restart them empty; otherwise start the other safekeepers"
+        "object storage reaches {stored}, but the safekeepers, or most of them, only {held}. If their disks are old copies, such as snapshots, move their data directories aside and restart them empty; otherwise start the other safekeepers"
     )]
     Behind { stored: Lsn, held: Lsn },
 }
@@ -59,28 +59,61 @@ pub async fn held(state: &State, name: Name, stored: Lsn) -> anyhow::Result<Held
         !answers.is_empty() || known.state == TimelineState::Creating,
         Untrusted::Silent
     );
-    // A timeline that is not loaded, as for lack of its key, reports no end.
-    let loaded = || answers.values().filter(|status| status.flush_lsn > 0);
-    if let Some(held) = loaded().map(|status| Lsn(status.flush_lsn)).max() {
-        ensure!(held >= stored, Untrusted::Behind { stored, held });
-    }
     let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
     let memberships = answers.values().filter_map(|status| status.membership.as_ref());
+    let membership = memberships
+        .max_by_key(|members| members.generation)
+        .map(|members| SafekeeperSet {
+            generation: Generation(members.generation),
+            current: nodes(&members.current),
+            next: (!members.next.is_empty()).then(|| nodes(&members.next)),
+        });
+    // A timeline that is not loaded, as for lack of its key, reports no end.
+    let loaded = || answers.iter().filter(|(_, status)| status.flush_lsn > 0);
+    let ends = loaded()
+        .map(|(node, status)| (*node, Lsn(status.flush_lsn)))
+        .collect();
+    check_ends(membership.as_ref().unwrap_or(&known.safekeepers), &ends, stored)?;
     Ok(Held {
         commit: answers
             .values()
             .map(|status| Lsn(status.commit_lsn))
             .fold(known.start_lsn, Lsn::max),
         local_start: loaded()
-            .map(|status| Lsn(status.truncate_lsn))
+            .map(|(_, status)| Lsn(status.truncate_lsn))
             .min()
             .unwrap_or(Lsn::INVALID),
-        membership: memberships
-            .max_by_key(|members| members.generation)
-            .map(|members| SafekeeperSet {
-                generation: Generation(members.generation),
-                current: nodes(&members.current),
-                next: (!members.next.is_empty()).then(|| nodes(&members.next)),
-            }),
+        membership,
     })
+}
+
+/// What is `stored` was committed, so every quorum has a member that holds it.
+fn check_ends(members: &SafekeeperSet, ends: &BTreeMap<NodeId, Lsn>, stored: Lsn) -> Result<(), Untrusted> {
+    let is_behind = |node| ends.get(&node).is_some_and(|end| *end < stored);
+    match ends.values().copied().filter(|end| *end < stored).max() {
+        Some(held) if members.is_quorum(is_behind) || ends.keys().copied().all(is_behind) => {
+            Err(Untrusted::Behind { stored, held })
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_minority_may_be_behind_the_store() {
+        let members = SafekeeperSet {
+            generation: Generation(1),
+            current: [1, 2, 3].map(NodeId).into(),
+            next: None,
+        };
+        let is_trusted = |ends: &[u64]| {
+            let ends = (1..).map(NodeId).zip(ends.iter().copied().map(Lsn)).collect();
+            check_ends(&members, &ends, Lsn(5)).is_ok()
+        };
+        assert!(is_trusted(&[5, 6, 4]) && is_trusted(&[5, 4]));
+        assert!(!is_trusted(&[6, 4, 4]) && !is_trusted(&[4]));
+    }
 }

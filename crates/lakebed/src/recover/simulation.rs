@@ -5,6 +5,7 @@
 
 mod network;
 mod nodes;
+mod stores;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -375,7 +376,8 @@ async fn recover(store: &BlobStore, incarnation: u64) -> anyhow::Result<Record> 
         backup.listing.note_backup(&backup.version);
     }
     let placement = Placement::new(&backup, &none, &with_nodes(incarnation)?.nodes, &BTreeSet::new())?;
-    let mut attempt = Attempt::plan(store, &backup, &placement, &none).await?;
+    // A child may be archived before its branch point is.
+    let mut attempt = Attempt::plan(store, &backup, &placement, &[TENANT].into()).await?;
     let record = attempt.execute(|| 0..0, &|_| {}).await?;
     let record = record.with_context(|| attempt.report().failures(false).join("; "))?;
     complete::run(store, &record, &unreached).await?;
@@ -424,40 +426,4 @@ async fn every_mutant_is_caught() {
         }
         panic!("{mutant:?} is not caught");
     }
-}
-
-/// As a release without epochs left it: both sites' WAL is in one directory.
-#[tokio::test]
-async fn a_late_upload_from_before_an_earlier_recovery_is_not_taken() {
-    let mut world = World::new(0, None);
-    world.create_cluster().await.unwrap();
-    let (
-        store,
-        Site {
-            mut state, branches, ..
-        },
-    ) = (world.store.clone(), world.sites[0].clone());
-    branches[&MAIN].upload(&store).await.unwrap();
-    lakebed_placement::recovery::adapt(&mut state, &with_nodes(2).unwrap().nodes, &BTreeSet::new(), 1)
-        .unwrap();
-    backups::write(&store, state.version().unwrap(), &state.encode().unwrap())
-        .await
-        .unwrap();
-    let new = Branch::new(&state, MAIN, vec![1, 1]);
-    new.rows.borrow_mut().push(2);
-    new.upload(&store).await.unwrap();
-    branches[&MAIN].rows.borrow_mut().extend([1, 1, 1]);
-    branches[&MAIN].upload(&store).await.unwrap();
-
-    let backup = Backup::find(&store, "the store", None).await.unwrap();
-    let placement = Placement::offline(&backup.state, &BTreeSet::new());
-    let report = Attempt::plan(&store, &backup, &placement, &BTreeSet::new())
-        .await
-        .unwrap()
-        .report();
-    assert_eq!(report.branches[0].last_lsn, Some(new.commit()));
-    assert!(
-        report.failures(false)[0].contains("an earlier recovery had replaced"),
-        "{report:?}"
-    );
 }

@@ -82,6 +82,24 @@ impl Survey<'_> {
         self.tenant_once(id).await
     }
 
+    /// The timelines that have manifests, but that the backup does not know.
+    pub async fn unknown_timelines(&self, id: TenantId) -> Result<BTreeSet<TimelineId>, BlobError> {
+        let tenant = &self.backup.tenants[&id];
+        let Some((shard, _)) = tenant.shards_in_force().next().filter(|_| self.moves(id)) else {
+            return Ok(BTreeSet::new());
+        };
+        let listed = self
+            .store
+            .in_epoch(layer_epoch(tenant))
+            .list(&paths::shard(id, shard))
+            .await?;
+        let manifests = listed.iter().filter(|path| path.contains(paths::MANIFESTS));
+        let timelines = manifests.filter_map(|path| paths::timeline_in(path));
+        Ok(timelines
+            .filter(|timeline| !tenant.timelines.contains_key(timeline))
+            .collect())
+    }
+
     async fn tenant_once(&self, id: TenantId) -> anyhow::Result<TenantPlan> {
         let tenant = &self.backup.tenants[&id];
         if self.moves(id) {
@@ -232,6 +250,13 @@ async fn in_store(
             resumes.unwrap_or(wal.reach)
         ));
     }
+    // Even a branch without a commit has an object.
+    if wal.reach == Lsn::INVALID && reach > end {
+        report.incomplete = true;
+        report.notes.push(format!(
+            "none of its WAL is archived, although its layers reach {reach}"
+        ));
+    }
     if runs.iter().any(|run| !run.is_empty() && run.end < cut.wal.start) {
         report.notes.push(format!(
             "the archive has a gap before {}; no row is affected, but replication slots cannot read earlier WAL",
@@ -272,7 +297,7 @@ fn why_unsound(shards: &[ShardObjects], wal: &ArchivedWal) -> String {
 
 /// Gives up the branches whose parent cannot be read at the branch point, with their descendants.
 fn lose_orphans(tenant: &Tenant, plan: &mut TenantPlan) {
-    // With whether that shows an incomplete store.
+    // With whether that needs the operator's consent.
     let cause = |plan: &TenantPlan, id: &TimelineId| {
         let (start, parent) = (
             tenant.timelines[id].start_lsn,
@@ -283,10 +308,11 @@ fn lose_orphans(tenant: &Tenant, plan: &mut TenantPlan) {
         let own = &plan[id].manifests;
         let is_detached =
             own.len() == tenant.shards.len() && own.iter().all(|own| own.manifest.parent.is_none());
+        let has_commits = plan[id].report.last_lsn > Some(start);
         match parent.report.wal {
-            Source::Lost => Some(("its parent is lost", false)),
+            Source::Lost => Some(("its parent is lost", has_commits)),
             Source::ObjectStore if parent.report.last_lsn < Some(start) => {
-                Some(("it starts after the last uploaded WAL of its parent", false))
+                Some(("it starts after the last uploaded WAL of its parent", has_commits))
             }
             _ if is_detached || parent.manifests.iter().all(keeps) => None,
             _ => Some(("its parent no longer has the history at the branch point", true)),

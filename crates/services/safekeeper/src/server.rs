@@ -9,7 +9,7 @@ mod encryption;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -87,6 +87,8 @@ pub struct Safekeeper {
     scrub: scrub::Passes,
     /// The newest protocol version that every node speaks.
     tier_protocol: AtomicU32,
+    /// No recovery up to this epoch has replaced this node.
+    survived_epoch: AtomicU64,
     ending: CancellationToken,
     /// Streams that are being served, and changes that go on without whoever asked for them.
     streams: TaskTracker,
@@ -140,6 +142,7 @@ impl Safekeeper {
                 backup,
                 scrub: scrub::Passes::default(),
                 tier_protocol: AtomicU32::new(PROTOCOL),
+                survived_epoch: AtomicU64::default(),
                 ending: CancellationToken::new(),
                 streams: TaskTracker::new(),
             }))
@@ -263,6 +266,23 @@ impl Safekeeper {
     /// A timeline's WAL in object storage, if it has a way there.
     pub(crate) fn archive(&self, timeline: &Timeline) -> Option<Archive> {
         Some(self.backup.as_ref()?.archive_of(timeline))
+    }
+
+    /// Refuses to feed a shard of `epoch` with WAL that its recovery has discarded. That recovery wrote its markers before any such
+    /// shard existed, so one look is final.
+    pub(crate) async fn check_not_superseded(&self, epoch: Epoch) -> Result<(), Status> {
+        if epoch.get() <= self.survived_epoch.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let took_part = self.read().values().any(|timeline| timeline.epoch >= epoch);
+        if let Some(backup) = self.backup.as_ref().filter(|_| !took_part) {
+            let is_superseded = backup.is_superseded().await;
+            if is_superseded.map_err(|error| Status::unavailable(error.to_string()))? {
+                return Err(Status::unavailable("a recovery has replaced this safekeeper"));
+            }
+        }
+        self.survived_epoch.fetch_max(epoch.get(), Ordering::Relaxed);
+        Ok(())
     }
 
     /// Where a timeline's files are.

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use lakebed_placement::recovery::site_of;
 use lakebed_placement::{NodeRole, Observed, State};
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{convert, v1};
-use lakebed_types::{NodeId, ShardIdentity, TenantId};
+use lakebed_types::{Generation, NodeId, ShardIdentity, TenantId};
 use tonic::Code;
 
 use crate::nodes::NodeError;
@@ -141,6 +142,9 @@ async fn settle(
         let Ok(shard) = convert::shard(held.shard.as_ref()) else {
             continue;
         };
+        if is_of_later_site(&controller.raft.state(), shard.0, Generation(held.generation)) {
+            continue;
+        }
         let verdict = verdict(
             &controller.raft.state(),
             &controller.observed.borrow(),
@@ -167,6 +171,15 @@ async fn settle(
         }
     }
     Ok(is_complete)
+}
+
+/// Whether a recovery has issued this generation, while this leader was frozen.
+fn is_of_later_site(state: &State, tenant: TenantId, held: Generation) -> bool {
+    let known = state
+        .tenants
+        .get(&tenant)
+        .and_then(|tenant| tenant.shards.first());
+    known.is_some_and(|known| site_of(held) > site_of(known.generation))
 }
 
 enum Verdict {

@@ -167,8 +167,10 @@ impl Service {
                 ));
             }
         }
+        // The caller's address may lead to a copy of the store that this controller would write to.
+        let address = controller.backup.borrow().store.clone().unwrap_or(request.store);
         let read = async {
-            let store = BlobStore::open(&request.store)?;
+            let store = BlobStore::open(&address)?;
             match recoveries::record(&store, &version.cluster, Epoch::new(version.epoch)).await? {
                 Some(record) => Ok((record.scope, State::decode(record.state.as_bytes())?)),
                 // The command of an earlier release stores only a backup.
@@ -177,8 +179,7 @@ impl Service {
         };
         let (scope, recovered) = read.await.map_err(|error| {
             Status::failed_precondition(format!(
-                "the controller cannot read {}; give it the store's credentials: {error:#}",
-                request.store
+                "the controller cannot read the recovered state from {address}; check that address and its credentials: {error:#}"
             ))
         })?;
         if scope == Scope::Tenants {

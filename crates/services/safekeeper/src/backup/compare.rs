@@ -29,7 +29,12 @@ pub(super) async fn agrees(
         let last = boundary::at_or_below(&files, end)?.lsn;
         // Objects begin and end at record boundaries.
         if last != end || boundary::at_or_below(&files, begin)?.lsn != begin {
-            return Ok(false);
+            return match files.start() > begin {
+                true => Err(BackupError::Worker(
+                    "the WAL to compare was removed meanwhile".to_owned(),
+                )),
+                false => Ok(false),
+            };
         }
         // This verifies checksums, so that bit rot is not taken for another history.
         let (local, _) = read_records(&files, begin, end)?;

@@ -425,6 +425,7 @@ impl Look<'_> {
         );
         let expired = plan::expired(&oldest, limits, unix_s().saturating_sub(retention));
         if !expired.is_empty() && !self.backup.store.list(HOLDS).await?.is_empty() {
+            tracing::info!(timeline = %self.timeline.name.1, "archived WAL does not expire while the store has an object under {HOLDS}/");
             return Ok(Expiry::At(Instant::now()));
         }
         self.delete(&expired).await?;

@@ -73,6 +73,9 @@ async fn feed(
     span.record("timeline", tracing::field::display(start.name.1));
     span.record("shard", tracing::field::display(start.shard));
     let timeline = safekeeper.timeline(start.name)?;
+    safekeeper
+        .check_not_superseded(lakebed_types::Epoch::of(start.generation))
+        .await?;
     if !timeline.shards.claim(start.shard, start.generation, start.from) {
         return Err(overtaken(&start));
     }

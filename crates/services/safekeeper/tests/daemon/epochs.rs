@@ -12,6 +12,7 @@ use tonic::Code;
 
 use crate::backup::{backed_up, config};
 use crate::driver::Driver;
+use crate::feeding::Feed;
 use crate::node::{Nodes, TENANT, TIMELINE, create_request, eventually, timeline_ref};
 use crate::sample::{SEGMENT, sample};
 use crate::stream::{Stream, durable, greeting};
@@ -112,4 +113,23 @@ async fn a_timeline_stops_if_the_archive_has_other_wal_at_its_lsns() {
     .await;
     assert_eq!(nodes.status(1).await.backup_lsn, begin.0);
     assert!(nodes.store().size(&path).await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_safekeeper_feeds_no_shard_of_the_new_site() {
+    let nodes = Nodes::start_with(1, config(4, 3600)).await;
+    Driver::start(&nodes.addresses, 1, 0)
+        .commit(sample().at_percent(1))
+        .await;
+    let feed = async |epoch| {
+        let generation = Epoch::new(epoch).first_generation().0;
+        Feed::start(&nodes, 0, generation, sample().start)
+            .await
+            .batch()
+            .await
+    };
+    // A branch that is created after a recovery has its WAL in the original epoch.
+    feed(1).await.unwrap();
+    nodes.supersede(1).await;
+    assert!(feed(2).await.unwrap_err().message().contains("has replaced"));
 }

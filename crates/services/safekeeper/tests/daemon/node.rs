@@ -201,6 +201,16 @@ impl Nodes {
         self.running[&id].safekeeper.load()
     }
 
+    /// Marks it as replaced by a recovery.
+    pub async fn supersede(&self, id: u64) {
+        self.running[&id]
+            .safekeeper
+            .backup()
+            .unwrap()
+            .stop_at("marker".to_owned());
+        self.store().put("marker", Bytes::new()).await.unwrap();
+    }
+
     pub fn plaintext_remaining(&self, id: u64) -> u64 {
         self.running[&id].safekeeper.plaintext_remaining(TENANT)
     }
