@@ -1,5 +1,7 @@
 //! AWS KMS, with the credentials that S3 is reached with.
 
+pub(crate) mod region;
+
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
@@ -11,25 +13,38 @@ use reqwest::header::HeaderValue;
 use reqwest::{Client, Method};
 use serde_json::{Value, json};
 
+use self::region::{REPLICAS, Regions, is_alias};
 use crate::http;
 use crate::providers::{Environment, ProviderError, Secret};
 
 /// Errors that are the key owner's decision. All others, such as `ExpiredTokenException`, are this node's or the service's.
-const REFUSALS: [&str; 7] = [
+const REFUSALS: [&str; 6] = [
     "AccessDeniedException",
     "DisabledException",
     "IncorrectKeyException",
     "InvalidCiphertextException",
     "InvalidKeyUsageException",
-    "KMSInvalidStateException",
     "NotFoundException",
+];
+/// Reports both a key's state and every failure of a custom key store. Only the message tells them apart: `DescribeKey` knows
+/// nothing about an external key.
+const INVALID_STATE: &str = "KMSInvalidStateException";
+/// The owner's decisions among those messages. A disconnected store is not one: repairs need that too.
+const REFUSED_STATES: [&str; 7] = [
+    "pending deletion",
+    "pending replica deletion",
+    "pending import",
+    "could not find the external key.",
+    "external key is not enabled",
+    "external key does not support",
+    "denied access to the operation",
 ];
 /// More than AWS has regions.
 const MAX_CLIENTS: usize = 128;
 
 pub(crate) struct Kms {
     credentials: AwsCredentialProvider,
-    region: Option<String>,
+    regions: Regions,
     endpoint: Option<String>,
     ca_file: Option<String>,
     clients: Mutex<BTreeMap<String, (Client, String)>>,
@@ -49,7 +64,7 @@ impl Kms {
         let get = |name: &str| environment.get(name).cloned();
         Ok(Kms {
             credentials: store.credentials().clone(),
-            region: get("AWS_REGION").or_else(|| get("AWS_DEFAULT_REGION")),
+            regions: Regions::new(environment)?,
             endpoint: get("AWS_ENDPOINT_URL_KMS"),
             ca_file: get("AWS_CA_BUNDLE"),
             clients: Mutex::default(),
@@ -57,8 +72,15 @@ impl Kms {
     }
 
     pub async fn encrypt(&self, key: &str, tenant: TenantId, plain: &[u8]) -> Result<String, ProviderError> {
-        let body = json!({ "KeyId": key, "Plaintext": BASE64_STANDARD.encode(plain) });
-        http::text(&self.call("Encrypt", key, tenant, body).await?["CiphertextBlob"])
+        let route = self.regions.route(key).map_err(ProviderError::Unreachable)?;
+        if route.is_replica && is_alias(key) {
+            return Err(ProviderError::Unreachable(format!(
+                "{REPLICAS} redirects this alias to {}, where it may name an unrelated key; name the key by its ARN",
+                route.region
+            )));
+        }
+        let body = json!({ "KeyId": route.key, "Plaintext": BASE64_STANDARD.encode(plain) });
+        http::text(&self.call("Encrypt", route.region, tenant, body).await?["CiphertextBlob"])
     }
 
     pub async fn decrypt(
@@ -67,22 +89,13 @@ impl Kms {
         tenant: TenantId,
         ciphertext: &str,
     ) -> Result<Secret, ProviderError> {
-        // Without KeyId: the ciphertext names its key, and an alias may point to another one by now.
-        let body = json!({ "CiphertextBlob": ciphertext });
-        http::secret(&self.call("Decrypt", key, tenant, body).await?["Plaintext"])
-    }
-
-    fn region<'a>(&'a self, key: &'a str) -> Result<&'a str, String> {
-        let of_arn = key.strip_prefix("arn:").and_then(|arn| arn.split(':').nth(2));
-        let region = of_arn.or(self.region.as_deref());
-        let region =
-            region.ok_or("AWS_REGION is not set for this process; set it, or name the key by its ARN")?;
-        // It becomes part of a host name.
-        let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        match (1..=32).contains(&region.len()) && region.bytes().all(is_plain) {
-            true => Ok(region),
-            false => Err("the key's AWS region is malformed".to_owned()),
+        let route = self.regions.route(key).map_err(ProviderError::Unreachable)?;
+        let mut body = json!({ "CiphertextBlob": ciphertext });
+        // Otherwise the ciphertext names its key. An alias may point to another one by now.
+        if route.is_replica && !is_alias(key) {
+            body["KeyId"] = route.key.into();
         }
+        http::secret(&self.call("Decrypt", route.region, tenant, body).await?["Plaintext"])
     }
 
     fn client(&self, region: &str) -> Result<(Client, String), String> {
@@ -104,14 +117,13 @@ impl Kms {
     async fn call(
         &self,
         action: &str,
-        key: &str,
+        region: &str,
         tenant: TenantId,
         mut body: Value,
     ) -> Result<Value, ProviderError> {
         let unreachable = |error: &dyn std::fmt::Display| {
             ProviderError::Unreachable(format!("AWS KMS: {}", http::one_line(&error.to_string())))
         };
-        let region = self.region(key).map_err(ProviderError::Unreachable)?;
         let (client, address) = self.client(region).map_err(ProviderError::Unreachable)?;
         let credential = self.credentials.get_credential().await;
         let credential = credential.map_err(|error| unreachable(&error))?;
@@ -140,46 +152,23 @@ impl Kms {
         let request = client.post(url).headers(signed.headers().clone()).body(body);
         match http::send(request).await? {
             (200, response) => Ok(response),
-            (status, response) => Err(failure(action, status, &response)),
+            (status, response) => Err(failure(action, region, status, &response)),
         }
     }
 }
 
-fn failure(action: &str, status: u16, response: &Value) -> ProviderError {
+fn failure(action: &str, region: &str, status: u16, response: &Value) -> ProviderError {
     let kind = response["__type"].as_str().unwrap_or_default();
     let kind = kind.rsplit('#').next().unwrap_or_default();
-    let is_refusal = status < 500 && REFUSALS.contains(&kind);
+    let is_about_key = kind == INVALID_STATE || REFUSALS.contains(&kind);
     // The message of a signature error repeats the request, with the session token.
     let message = response["message"].as_str().or(response["Message"].as_str());
-    let message = message.filter(|_| is_refusal).unwrap_or_default();
+    let message = message.filter(|_| is_about_key).unwrap_or_default();
+    let is_refusal = REFUSALS.contains(&kind) || REFUSED_STATES.iter().any(|state| message.contains(state));
     let text = http::one_line(&format!("{kind} {message}"));
-    let reason = format!("AWS KMS answered {action} with status {status}: {text}");
-    match is_refusal {
+    let reason = format!("AWS KMS in {region} answered {action} with status {status}: {text}");
+    match is_refusal && status < 500 {
         true => ProviderError::Refused(reason),
         false => ProviderError::Unreachable(reason),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_key_owners_decisions_are_refusals() {
-        for (status, kind, is_refusal) in [
-            (400, "AccessDeniedException", true),
-            (400, "com.amazonaws.kms#DisabledException", true),
-            (400, "KMSInvalidStateException", true),
-            (400, "ExpiredTokenException", false),
-            (400, "UnrecognizedClientException", false),
-            (400, "InvalidSignatureException", false),
-            (400, "ThrottlingException", false),
-            (500, "KeyUnavailableException", false),
-            (403, "", false),
-        ] {
-            let error = failure("Decrypt", status, &json!({ "__type": kind, "message": "detail" }));
-            assert_eq!(matches!(error, ProviderError::Refused(_)), is_refusal, "{kind}");
-            assert_eq!(error.to_string().contains("detail"), is_refusal, "{kind}");
-        }
     }
 }

@@ -17,6 +17,7 @@ mod http;
 mod kms;
 mod node;
 mod providers;
+mod reader;
 mod record;
 mod service;
 mod uri;

@@ -12,9 +12,11 @@ use lakebed_types::TenantId;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
+use crate::KeyUri;
+use crate::file::KeyFiles;
 use crate::kms::Kms;
+use crate::kms::region::REPLICAS;
 use crate::vault::Vault;
-use crate::{KeyUri, file};
 
 /// How long one wrap or unwrap may take.
 const TIMEOUT: Duration = Duration::from_secs(8);
@@ -49,6 +51,7 @@ pub struct Providers(Arc<Shared>);
 
 struct Shared {
     environment: Environment,
+    files: KeyFiles,
     vault: OnceLock<Vault>,
     kms: OnceLock<Kms>,
 }
@@ -96,10 +99,14 @@ impl Providers {
     /// With the servers and credentials that these environment variables name.
     pub fn new(variables: impl IntoIterator<Item = (String, String)>) -> Providers {
         let is_wanted = |(name, value): &(String, String)| {
-            !value.is_empty() && ["AWS_", "BAO_", "VAULT_"].iter().any(|of| name.starts_with(of))
+            !value.is_empty()
+                && ["AWS_", "BAO_", "VAULT_", REPLICAS]
+                    .iter()
+                    .any(|of| name.starts_with(of))
         };
         Providers(Arc::new(Shared {
             environment: variables.into_iter().filter(is_wanted).collect(),
+            files: KeyFiles::default(),
             vault: OnceLock::new(),
             kms: OnceLock::new(),
         }))
@@ -134,7 +141,7 @@ impl Providers {
         let plain = Secret::new([&tenant.0[..], &key.expose()[..]].concat());
         let encrypt = async {
             match parse(uri)? {
-                KeyUri::File(path) => file::encrypt(&path, &plain).await,
+                KeyUri::File(path) => self.0.files.encrypt(&path, &plain).await,
                 KeyUri::Vault { mount, key } => self.vault()?.encrypt(&mount, &key, &plain).await,
                 KeyUri::AwsKms(key) => self.kms()?.encrypt(&key, tenant, &plain).await,
             }
@@ -176,7 +183,7 @@ impl Providers {
         let ciphertext = &wrapped.ciphertext;
         let decrypt = async {
             match parse(&wrapped.uri)? {
-                KeyUri::File(path) => file::decrypt(&path, ciphertext).await,
+                KeyUri::File(path) => self.0.files.decrypt(&path, ciphertext).await,
                 KeyUri::Vault { mount, key } => self.vault()?.decrypt(&mount, &key, ciphertext).await,
                 KeyUri::AwsKms(key) => self.kms()?.decrypt(&key, tenant, ciphertext).await,
             }

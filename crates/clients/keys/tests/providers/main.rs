@@ -1,5 +1,7 @@
 //! The providers against servers on loopback: moto for AWS KMS, and Vault.
 
+mod scripted;
+
 use std::fs;
 
 use lakebed_crypto::TenantKey;
@@ -10,6 +12,14 @@ use lakebed_s3test::{CREDENTIALS, S3Server, VaultServer};
 use lakebed_types::TenantId;
 
 const TENANT: TenantId = TenantId([1; 16]);
+
+fn providers<'a>(variables: impl IntoIterator<Item = (&'a str, &'a str)>) -> Providers {
+    Providers::new(
+        variables
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), value.to_owned())),
+    )
+}
 
 /// Wraps a new key, which must unwrap for its tenant and for no other.
 async fn wrap(providers: &Providers, uri: &str) -> WrappedTenantKey {
@@ -24,6 +34,10 @@ async fn wrap(providers: &Providers, uri: &str) -> WrappedTenantKey {
 async fn verdict(providers: &Providers, wrapped: &WrappedTenantKey) -> &'static str {
     let result = providers.unwrap(TENANT, wrapped).await;
     println!("{result:?}");
+    assert!(
+        !format!("{result:?}").contains("hunter2"),
+        "a secret is in the error"
+    );
     match result {
         Ok(_) => "available",
         Err(ProviderError::Refused(_)) => "refused",
@@ -51,8 +65,24 @@ async fn a_key_file_is_revoked_by_removing_or_replacing_it() {
 }
 
 #[tokio::test]
+async fn a_process_that_starts_before_the_keys_mount_sees_no_revocation() {
+    let (home, running, started) = (tempfile::tempdir().unwrap(), providers([]), providers([]));
+    let (mount, path) = (home.path().join("keys"), home.path().join("keys/key"));
+    fs::create_dir(&mount).unwrap();
+    file::create(&path).unwrap();
+    let wrapped = wrap(&running, &format!("file://{}", path.display())).await;
+    fs::remove_dir_all(&mount).unwrap();
+    assert_eq!(verdict(&running, &wrapped).await, "refused");
+    assert_eq!(verdict(&started, &wrapped).await, "unreachable");
+    fs::create_dir(&mount).unwrap();
+    assert_eq!(verdict(&started, &wrapped).await, "unreachable");
+    file::create(&mount.join("other")).unwrap();
+    assert_eq!(verdict(&started, &wrapped).await, "refused");
+}
+
+#[tokio::test]
 async fn version_1_of_the_key_file_and_of_a_nodes_record_opens() {
-    let stored = include_bytes!("record-1.json");
+    let stored = include_bytes!("../record-1.json");
     let mut record = KeyRecord::decode(stored).unwrap();
     assert_eq!(record.encode(), stored);
     record.key.uri = format!("file://{}/tests/key-file-1", env!("CARGO_MANIFEST_DIR"));
@@ -84,8 +114,7 @@ async fn aws_kms_wraps_by_arn_and_alias() {
     let endpoint = format!("http://{}", moto.address);
     let in_region = |region| {
         let more = [("AWS_ENDPOINT_URL_KMS", &*endpoint), ("AWS_REGION", region)];
-        let all = CREDENTIALS.into_iter().chain(more);
-        Providers::new(all.map(|(name, value)| (name.to_owned(), value.to_owned())))
+        providers(CREDENTIALS.into_iter().chain(more))
     };
     let (here, elsewhere) = (in_region("eu-west-1"), in_region("us-east-2"));
     wrap(&elsewhere, &format!("aws-kms://{}", key["Arn"].as_str().unwrap())).await;
@@ -119,6 +148,10 @@ async fn vault_tells_a_revocation_from_an_outage_and_an_expired_token() {
     assert_eq!(verdict(&providers, &second).await, "available");
     vault.delete("transit/keys/acme");
     assert_eq!(verdict(&providers, &second).await, "refused");
+    vault.admin("transit/keys/acme", "{}");
+    for of_deleted_key in [&first, &second] {
+        assert_eq!(verdict(&providers, of_deleted_key).await, "refused");
+    }
     vault.delete("sys/mounts/transit");
     assert_eq!(verdict(&providers, &second).await, "refused");
 
