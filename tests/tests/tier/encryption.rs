@@ -2,6 +2,7 @@
 
 pub mod search;
 mod up;
+mod usage;
 
 use std::fs;
 use std::path::{Path, PathBuf};

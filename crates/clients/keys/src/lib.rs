@@ -7,6 +7,7 @@
 //! * [`KeyUri`] names a customer's key, and [`Providers`] wraps and unwraps with it.
 //! * [`NodeKeys`] keeps the keys of a safekeeper or pageserver and feeds its keyring.
 //! * [`BucketKeys`] reads the keys from a backup, for tools that work without a cluster.
+//! * [`usage`] decides what still needs a customer's key.
 //!
 //! A tenant key is never stored or sent between Lakebed's processes unwrapped.
 #![forbid(unsafe_code)]
@@ -21,6 +22,7 @@ mod reader;
 mod record;
 mod service;
 mod uri;
+pub mod usage;
 mod vault;
 
 pub use bucket::BucketKeys;

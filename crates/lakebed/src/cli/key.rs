@@ -26,8 +26,24 @@ pub enum KeyCommand {
     },
     /// Show which tenants are encrypted, the progress, and whether their keys can be used.
     Status {
-        /// Name of a tenant. Default: all tenants.
+        /// Name or ID of a tenant. Default: all tenants, including deleted ones that can be restored.
         tenant: Option<String>,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Show what still needs a key: tenants, deleted tenants, nodes and the controllers' backups.
+    ///
+    /// With a key, the exit status is 0 only if nothing needs it. The command reads the object store, but uses no key.
+    #[command(after_help = examples(&[
+        "key usage",
+        "key usage file:///etc/lakebed/keys/acme.key",
+    ]))]
+    Usage {
+        /// URI of a key. Default: all keys.
+        key: Option<String>,
+        /// Object store whose backups are read; repeat it to include copies. Default: the cluster's store.
+        #[arg(long, value_name = "URL")]
+        store: Vec<String>,
         #[command(flatten)]
         client: ClientArgs,
     },

@@ -108,13 +108,13 @@ pub enum TenantCommand {
     },
     /// Change the key of an encrypted tenant, without rewriting its data.
     ///
-    /// Both keys must be usable until the rotation is complete.
+    /// Both keys must be usable until the rotation is complete. Run `lakebed key usage` before you destroy the old one.
     #[command(after_help = examples(&[
         "tenant rotate-key acme",
         "tenant rotate-key acme --encryption-key file:///etc/lakebed/keys/acme-2.key",
     ]))]
     RotateKey {
-        /// Name of the tenant.
+        /// Name or ID of the tenant, which may be a deleted one.
         name: String,
         /// The new key. Default: the newest version of the present key in Vault or AWS KMS.
         #[arg(long, value_name = "URI")]

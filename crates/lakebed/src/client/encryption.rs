@@ -10,9 +10,9 @@ use lakebed_keys::KeyUri;
 use lakebed_proto::v1::{self, EncryptionPhase, KeyState};
 use lakebed_types::TenantId;
 use serde_json::{Value, json};
-use tonic::Code;
+use tonic::{Code, Status};
 
-use super::{controller, table, told};
+use super::{controller, key_usage, table, told};
 use crate::cli::{ClientArgs, KeyCommand};
 use crate::progress::Progress;
 
@@ -40,16 +40,42 @@ pub async fn run(command: KeyCommand, as_json: bool) -> anyhow::Result<()> {
         KeyCommand::Status { tenant, client } => {
             let (_, mut client) = controller(&client).await?;
             let tenants = match tenant {
-                Some(tenant) => {
-                    let found = client.get_tenant(v1::GetTenantRequest { tenant }).await;
-                    vec![found.map_err(told)?.into_inner()]
-                }
-                None => listing::tenants(&mut client, false).await.map_err(told)?,
+                Some(tenant) => vec![find(&mut client, &tenant).await.map_err(told)?],
+                None => all_tenants(&mut client).await?,
             };
             show(&tenants, as_json);
         }
+        KeyCommand::Usage { key, store, client } => {
+            key_usage::run(&client, key.as_deref(), store, as_json).await?
+        }
     }
     Ok(())
+}
+
+/// The live tenants, and the deleted ones that can be restored.
+pub(super) async fn all_tenants(client: &mut Client) -> anyhow::Result<Vec<v1::TenantInfo>> {
+    let mut tenants = listing::tenants(client, false).await.map_err(told)?;
+    tenants.extend(listing::tenants(client, true).await.map_err(told)?);
+    Ok(tenants)
+}
+
+/// A live tenant, or else the one with this name or ID that was deleted last.
+async fn find(client: &mut Client, name_or_id: &str) -> Result<v1::TenantInfo, Status> {
+    let tenant = name_or_id.to_owned();
+    match client.get_tenant(v1::GetTenantRequest { tenant }).await {
+        Err(missing) if missing.code() == Code::NotFound => {
+            let deleted = listing::tenants(client, true).await?.into_iter();
+            let named = deleted.filter(|tenant| tenant.name == name_or_id || id_of(tenant) == name_or_id);
+            named.max_by_key(|tenant| tenant.purge_unix_micros).ok_or(missing)
+        }
+        found => Ok(found?.into_inner()),
+    }
+}
+
+fn id_of(tenant: &v1::TenantInfo) -> String {
+    TenantId::from_slice(&tenant.tenant)
+        .map(|id| id.to_string())
+        .unwrap_or_default()
 }
 
 /// Refuses a malformed URI before any work is done. Unlike clap, it does not repeat the text, which may be a secret.
@@ -95,7 +121,7 @@ async fn finish(
     no_wait: bool,
     as_json: bool,
 ) -> anyhow::Result<()> {
-    let id = TenantId::from_slice(&tenant.tenant)?.to_string();
+    let id = id_of(&tenant);
     let progress = Progress::begin("waiting for the nodes");
     loop {
         let now = tenant
@@ -109,11 +135,8 @@ async fn finish(
         }
         let mut line = format!("{}: {}", word(now.phase().as_str_name()), detail(now));
         tokio::time::sleep(POLL).await;
-        match client
-            .get_tenant(v1::GetTenantRequest { tenant: id.clone() })
-            .await
-        {
-            Ok(found) => tenant = found.into_inner(),
+        match find(client, &id).await {
+            Ok(found) => tenant = found,
             // The next leader continues the work.
             Err(status) if matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) => {
                 line = format!("waiting for the controllers: {:#}", told(status));
@@ -169,16 +192,24 @@ fn show(tenants: &[v1::TenantInfo], as_json: bool) {
     if as_json {
         for tenant in tenants {
             let encryption = tenant.encryption.as_ref().map(json_of);
-            println!("{}", json!({ "name": tenant.name, "encryption": encryption }));
+            let (id, deleted) = (id_of(tenant), tenant.purge_unix_micros != 0);
+            println!(
+                "{}",
+                json!({ "name": tenant.name, "id": id, "deleted": deleted, "encryption": encryption })
+            );
         }
         return;
     }
     let mut out = table(&["TENANT", "DATA", "KEY", "VERSION", "KEY STATE", "DETAIL"]);
     for tenant in tenants {
+        let name = match tenant.purge_unix_micros {
+            0 => tenant.name.clone(),
+            _ => format!("{} (deleted, {})", tenant.name, id_of(tenant)),
+        };
         let columns = match &tenant.encryption {
-            None => vec![tenant.name.clone(), "not encrypted".to_owned()],
+            None => vec![name, "not encrypted".to_owned()],
             Some(encryption) => vec![
-                tenant.name.clone(),
+                name,
                 word(encryption.phase().as_str_name()),
                 encryption.key.clone(),
                 encryption.version.to_string(),

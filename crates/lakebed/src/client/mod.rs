@@ -10,6 +10,7 @@ pub mod encryption;
 pub mod endpoint;
 pub mod explain;
 pub mod import;
+mod key_usage;
 pub mod lake;
 pub mod node;
 pub mod restore;

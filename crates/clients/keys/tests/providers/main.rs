@@ -1,6 +1,7 @@
 //! The providers against servers on loopback: moto for AWS KMS, and Vault.
 
 mod scripted;
+mod usage;
 
 use std::fs;
 

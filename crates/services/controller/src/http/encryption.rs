@@ -101,7 +101,8 @@ struct Rotation {
 
 /// Rotate the customer's key.
 ///
-/// Wraps the tenant key again and rewrites no data. Keep the previous key until `phase` is `encrypted`.
+/// Wraps the tenant key again and rewrites no data. Keep the previous key until `phase` is `encrypted`. The tenant may be a
+/// deleted one; the list of deleted tenants then shows the phase.
 #[utoipa::path(post, path = "/v1/tenants/{tenant}/encryption/rotate", tag = "tenants", params(TenantPath), responses((status = 200, description = "Its key and progress", body = Encryption)))]
 async fn rotate_key(
     State(api): State<Api>,

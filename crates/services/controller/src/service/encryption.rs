@@ -6,7 +6,7 @@ use futures::StreamExt;
 use lakebed_crypto::TenantKey;
 use lakebed_keys::{KeyRecord, KeyUri, ProviderError};
 use lakebed_placement::encryption::{EncryptionChange, WrappedTenantKey};
-use lakebed_placement::{Change, Outcome, Rejection};
+use lakebed_placement::{Change, Outcome, Rejection, State, Tenant};
 use lakebed_proto::v1::tenant_keys_client::TenantKeysClient;
 use lakebed_proto::v1::{self, KeyState};
 use lakebed_types::{NodeId, TenantId};
@@ -25,6 +25,11 @@ pub(super) fn check_uri(uri: &str) -> Result<(), Status> {
 
 fn unusable(uri: &str, error: ProviderError) -> Status {
     Status::failed_precondition(format!("the controller cannot use the key {uri}: {error}"))
+}
+
+/// A live tenant, or else a deleted one: it needs its key for as long as it can be restored.
+fn live_or_deleted<'a>(state: &'a State, name_or_id: &str) -> Result<(TenantId, &'a Tenant), Status> {
+    wire::tenant(state, name_or_id).or_else(|missing| state.find_deleted_tenant(name_or_id).ok_or(missing))
 }
 
 impl Service {
@@ -135,7 +140,7 @@ impl Service {
         let given = Some(request.key.as_str()).filter(|uri| !uri.is_empty());
         given.map(check_uri).transpose()?;
         let found = self.look(|state| {
-            let (id, tenant) = wire::tenant(state, &request.tenant)?;
+            let (id, tenant) = live_or_deleted(state, &request.tenant)?;
             let plain = || wire::rejected(&Rejection::NotEncrypted(tenant.name.clone()));
             Ok((id, tenant.encryption.clone().ok_or_else(plain)?, tenant.holders()))
         });
@@ -152,6 +157,10 @@ impl Service {
         self.change_key(EncryptionChange::Rotate { tenant, version, key })
             .await?;
         tracing::info!(%tenant, key = uri, "rotated the tenant's key");
-        self.info(&tenant.to_string()).await
+        let info = self.look(|state| {
+            let (id, found) = live_or_deleted(state, &tenant.to_string())?;
+            Ok(self.tenant_info(state, id, found))
+        });
+        info.await
     }
 }
