@@ -1,5 +1,7 @@
 //! Tokens of an OpenID Connect provider, verified with its published keys.
 
+mod claims;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
@@ -116,12 +118,8 @@ impl Oidc {
         // The leeway is meant for `nbf`, of a provider whose clock is ahead.
         validation.reject_tokens_expiring_in_less_than = validation.leeway;
         let claims = jsonwebtoken::decode::<Value>(token, &key, &validation)?.claims;
-        let subject = claims["sub"].as_str().context("`sub` is not text")?;
-        let name = claims["email"].as_str().map_or_else(
-            || format!("oidc:{subject}"),
-            |email| format!("oidc:{subject} ({email})"),
-        );
-        let grants = self.grants(&claims);
+        let name = claims::principal_name(&claims)?;
+        let grants = self.grants(claims::role_values(&claims, &self.config.roles_claim)?);
         ensure!(
             !grants.is_empty(),
             "no value of the claim `{}` gives {name} a role",
@@ -138,15 +136,7 @@ impl Oidc {
         ))
     }
 
-    fn grants(&self, claims: &Value) -> Vec<Grant> {
-        let name = &self.config.roles_claim;
-        // Some providers name claims by URLs, which have dots.
-        let claim = claims
-            .get(name)
-            .unwrap_or_else(|| name.split('.').fold(claims, |value, key| &value[key]));
-        let values = claim
-            .as_array()
-            .map_or(std::slice::from_ref(claim), Vec::as_slice);
+    fn grants(&self, values: &[Value]) -> Vec<Grant> {
         let Some(controller) = self.controller.upgrade() else {
             return Vec::new();
         };

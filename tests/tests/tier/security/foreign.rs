@@ -234,6 +234,12 @@ fn certificates_of_another_ca_and_tokens_of_an_oidc_provider_are_accepted() {
     ] {
         assert_eq!(status(secret), 401, "{what}");
     }
+    let mut overage = with("realm", Value::Null);
+    overage["_claim_names"] = json!({ "realm.roles": "src1" });
+    assert_fails(
+        holder(first.sign(&overage)).run(&cluster, "tenant list"),
+        "application roles",
+    );
     *published.lock().unwrap() = json!([second.public()]);
     wait_until("the provider's new key", || status(second.sign(&claims)) == 200);
     assert_eq!(status(first.sign(&claims)), 401);
