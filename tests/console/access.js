@@ -19,6 +19,18 @@ inBrowser(async (page) => {
   const urls = [];
   page.on("request", (request) => urls.push(request.url()));
 
+  // Behind a reverse proxy without TLS, there is no form.
+  const proxied = await page.context().newPage();
+  await proxied.route("**", async (route) => {
+    const url = route.request().url().replace("http:", "https:");
+    await route.fulfill({ response: await page.request.get(url) });
+  });
+  await proxied.goto(`${context.url.replace("https:", "http:")}/console/`);
+  await proxied.getByText("would send your token unencrypted").waitFor();
+  assert.equal(await proxied.getByLabel("Access token").count(), 0);
+  await proxied.unrouteAll({ behavior: "ignoreErrors" });
+  await proxied.close();
+
   await page.goto("/console/");
   await signIn(page, "not-a-token");
   await page.getByRole("alert").getByText(/token/i).waitFor();

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use lakebed_pgtest::{Installation, free_port, temp_dir, wait_until};
+use lakebed_s3test::http::{Method, request};
 use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::http_get;
 use serde_json::{Value, json};
@@ -51,6 +52,10 @@ fn sign_in_shows_each_role_only_what_it_may_do() {
     cluster.create_tenant("acme", 1);
     cluster.create_tenant("rival", 1);
     let token = cluster.json(&["token", "create", "alice", "--role", "admin"]);
+    for path in ["/", "/console/", "/console/index.html", "/openapi.json"] {
+        let (status, text) = request(&cluster.process("c1").admin, Method::GET, path, "").unwrap();
+        assert!(status == 403 && text.contains("https://"), "{path}: {status}");
+    }
     let url = format!("https://{}", cluster.process("c1").admin);
     drive("access.js", &json!({ "url": url, "token": token[0]["token"] }));
 }

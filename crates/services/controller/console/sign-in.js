@@ -10,6 +10,11 @@ import { notice, prose } from "./ui/widgets.js";
  */
 export function signInPage(reason, enter) {
   document.title = "Sign in · Lakebed";
+  // A reverse proxy may serve the console without TLS although the controller requires it.
+  if (location.protocol !== "https:") {
+    const advice = "This connection would send your token unencrypted. Open the console with https:// to sign in.";
+    return h("main", { class: "entrance" }, notice("bad", advice));
+  }
   const secret = input("token", { type: "password", required: true, pattern: "\\s*[!-~]+\\s*", title: "A token" });
   const failure = h(
     "div",

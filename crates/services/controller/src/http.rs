@@ -130,12 +130,14 @@ pub fn routes(controller: Arc<Controller>) -> Router {
         requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
         creations: Arc::new(Semaphore::new(MAX_CREATIONS)),
     };
+    let public = console::routes()
+        .route("/openapi.json", get(async || Json(openapi())))
+        .route_layer(middleware::from_fn(guard::require_tls));
     Router::from(api())
         .layer(DefaultBodyLimit::max(MAX_JOB_BODY_BYTES))
         .layer(middleware::from_fn_with_state(state.clone(), guard::admit))
         .layer(middleware::map_response(problem::from_plain_errors))
-        .route("/openapi.json", get(async || Json(openapi())))
         .route("/v1/{*rest}", any(problem::no_such_path))
         .with_state(state)
-        .merge(console::routes())
+        .merge(public)
 }

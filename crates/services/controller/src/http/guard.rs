@@ -71,6 +71,22 @@ pub(super) async fn admit(
     Ok(on_behalf_of(caller, next.run(Request::from_parts(parts, body.into()))).await)
 }
 
+/// For routes that need no credential. Where TLS is required, a console without it would ask for a token and send it unencrypted.
+pub(super) async fn require_tls(
+    ConnectInfo(Client(peer)): ConnectInfo<Client>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    // A plain connection has a caller exactly if the controller accepts plain connections.
+    if !peer.has_tls() && peer.caller().is_err() {
+        return Err(Problem::new(
+            StatusCode::FORBIDDEN,
+            "this controller requires TLS; open the same address with https://",
+        ));
+    }
+    Ok(next.run(request).await)
+}
+
 /// The fields of requests that are lists.
 const LISTS: [&str; 6] = [
     "nodes",
