@@ -7,9 +7,9 @@
 //! The hash is the one of the certificate's signature, but SHA-256 in place of MD5 and SHA-1. Signatures without a hash of
 //! their own (Ed25519) have no binding; Postgres has none then either.
 
-use sha2::{Digest, Sha256, Sha384, Sha512};
+use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
 use x509_cert::der::oid::db::rfc5912;
-use x509_cert::der::{AnyRef, Decode, Reader, SliceReader, Tag, Tagged};
+use x509_cert::der::{AnyRef, Decode, Reader, SliceReader, Tag, TagNumber, Tagged};
 use x509_cert::spki::{AlgorithmIdentifierRef, ObjectIdentifier};
 
 /// RFC 3279; the crate's table of identifiers lacks it.
@@ -19,29 +19,45 @@ const ECDSA_WITH_SHA_1: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840
 /// one, or it is no certificate.
 pub fn server_end_point(certificate: &[u8]) -> Option<Vec<u8>> {
     match signature_algorithm(certificate)? {
-        rfc5912::MD_5_WITH_RSA_ENCRYPTION
+        rfc5912::ID_SHA_224 | rfc5912::SHA_224_WITH_RSA_ENCRYPTION | rfc5912::ECDSA_WITH_SHA_224 => {
+            Some(Sha224::digest(certificate).to_vec())
+        }
+        rfc5912::ID_SHA_1
+        | rfc5912::ID_SHA_256
+        | rfc5912::MD_5_WITH_RSA_ENCRYPTION
         | rfc5912::SHA_1_WITH_RSA_ENCRYPTION
         | rfc5912::SHA_256_WITH_RSA_ENCRYPTION
         | ECDSA_WITH_SHA_1
         | rfc5912::ECDSA_WITH_SHA_256 => Some(Sha256::digest(certificate).to_vec()),
-        rfc5912::SHA_384_WITH_RSA_ENCRYPTION | rfc5912::ECDSA_WITH_SHA_384 => {
+        rfc5912::ID_SHA_384 | rfc5912::SHA_384_WITH_RSA_ENCRYPTION | rfc5912::ECDSA_WITH_SHA_384 => {
             Some(Sha384::digest(certificate).to_vec())
         }
-        rfc5912::SHA_512_WITH_RSA_ENCRYPTION | rfc5912::ECDSA_WITH_SHA_512 => {
+        rfc5912::ID_SHA_512 | rfc5912::SHA_512_WITH_RSA_ENCRYPTION | rfc5912::ECDSA_WITH_SHA_512 => {
             Some(Sha512::digest(certificate).to_vec())
         }
         _ => None,
     }
 }
 
-/// Skips the signed fields undecoded, so that an unusual one cannot cost the binding.
+/// For RSA-PSS, its hash. Skips the signed fields undecoded, so that an unusual one cannot cost the binding.
 fn signature_algorithm(certificate: &[u8]) -> Option<ObjectIdentifier> {
     let whole = AnyRef::from_der(certificate)
         .ok()
         .filter(|whole| whole.tag() == Tag::Sequence)?;
     let mut fields = SliceReader::new(whole.value()).ok()?;
     fields.tlv_bytes().ok()?;
-    Some(AlgorithmIdentifierRef::decode(&mut fields).ok()?.oid)
+    let algorithm = AlgorithmIdentifierRef::decode(&mut fields).ok()?;
+    if algorithm.oid != rfc5912::ID_RSASSA_PSS {
+        return Some(algorithm.oid);
+    }
+    // RFC 4055: the hash is the optional first parameter, by default SHA-1.
+    let mut parameters = SliceReader::new(algorithm.parameters?.value()).ok()?;
+    match AnyRef::decode(&mut parameters) {
+        Ok(hash) if hash.tag() == TagNumber::N0.context_specific(true) => {
+            Some(AlgorithmIdentifierRef::from_der(hash.value()).ok()?.oid)
+        }
+        _ => Some(rfc5912::ID_SHA_1),
+    }
 }
 
 #[cfg(test)]

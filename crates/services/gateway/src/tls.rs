@@ -10,6 +10,7 @@ use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::NoServerSessionStorage;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::TlsAcceptor;
 
 use crate::lock;
@@ -29,13 +30,27 @@ impl Identity {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&files[0]).collect();
         let chain = chain.context("the certificate file is not valid PEM")?;
         ensure!(!chain.is_empty(), "the certificate file holds no PEM certificate");
-        let key =
-            PrivateKeyDer::from_pem_slice(&files[1]).context("the key file holds no unencrypted PEM key")?;
+        let key = PrivateKeyDer::from_pem_slice(&files[1])
+            .context("the key file holds no unencrypted PEM key; `openssl pkey` removes a passphrase")?;
         let end_point = server_end_point(&chain[0]);
+        let key = aws_lc_rs::sign::any_supported_type(&key).ok().context(
+            "the key must be RSA of 2048 to 8192 bits and not restricted to PSS, ECDSA on P-256, P-384 or P-521, or Ed25519",
+        )?;
+        // rustls's own check refuses X.509 version 1, which the commands in Postgres's manual produce.
+        let public = key.public_key().context("the key has no public part")?;
+        ensure!(
+            chain[0].windows(public.len()).any(|part| part == &public[..]),
+            "the key does not belong to the first certificate in the file"
+        );
+        if end_point.is_none() {
+            tracing::warn!(
+                "channel binding is not offered: it needs a certificate that is signed with RSA or ECDSA and SHA-2"
+            );
+        }
         let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
-            .with_single_cert(chain, key)?;
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))));
         config.alpn_protocols = vec![ALPN.to_vec()];
         // As in Postgres: its clients do not resume sessions.
         config.session_storage = Arc::new(NoServerSessionStorage {});
