@@ -12,6 +12,8 @@
 //! * A read [`replica`] publishes no WAL and cannot be promoted.
 //! * Everything else goes through untouched, and without `LAKEBED_SHM` in the environment everything does.
 //!
+//! With or without a tier, it also reports the state of each [`session`] to the gateway.
+//!
 //! Stages of a process: [`start`] in the constructor maps the shared region and cleans the environment; [`death`]
 //! ties it to the sidecar, now and after each fork; then [`exports`] is entered from Postgres.
 //!
@@ -32,6 +34,7 @@ mod log;
 mod new_relations;
 mod real;
 mod replica;
+mod session;
 mod socket;
 mod start;
 mod tablespaces;

@@ -48,6 +48,7 @@ fn started_as_postgres() -> bool {
 }
 
 extern "C" fn start() {
+    let sessions = crate::session::install();
     let Some(shm) = variable(ENV_SHM) else {
         return;
     };
@@ -72,6 +73,7 @@ extern "C" fn start() {
     }
     if crate::walsender::install()
         .and(crate::interrupt::install())
+        .and(sessions)
         .is_none()
         && started_as_postgres()
     {

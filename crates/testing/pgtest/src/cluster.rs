@@ -170,6 +170,15 @@ impl Cluster {
         self.stop(Stop::Crash);
     }
 
+    /// Has later starts preload a copy of this library.
+    pub fn preload(&self, library: &Path) {
+        fs::copy(library, self.preloaded()).expect("a copy of the library");
+    }
+
+    fn preloaded(&self) -> PathBuf {
+        self.home.path().join("preloaded.so")
+    }
+
     fn spawn(&self, settings: &[&str]) -> Child {
         assert!(self.server.is_none(), "the server runs already");
         let log = fs::File::options()
@@ -183,6 +192,9 @@ impl Cluster {
             .arg(self.data_dir())
             .args(["-c", "listen_addresses=", "-k"])
             .arg(self.home.path());
+        if self.preloaded().exists() {
+            postgres.env("LD_PRELOAD", self.preloaded());
+        }
         for setting in settings {
             postgres.args(["-c", setting]);
         }

@@ -1,0 +1,219 @@
+//! Pins a pooled backend to its client while it may hold that client's state.
+//!
+//! PgBouncer resets and reassigns a backend when ReadyForQuery has the status `I`. A pinned backend sends `P` instead, which
+//! the gateway turns back into `I`. If the client leaves, PgBouncer closes the backend. Pinning errs towards state: the
+//! gateway examines the backend, saves what it can restore, and then releases it.
+//!
+//! The setting `lakebed.pool` takes commands: `join` from PgBouncer, followed by what it carries between backends (names of
+//! settings, and `statements`), and `release` from the gateway.
+
+use core::ffi::CStr;
+use core::ptr;
+use core::sync::atomic::{AtomicBool, AtomicPtr, Ordering::Relaxed};
+use std::sync::OnceLock;
+
+use libc::{c_char, c_int};
+
+use super::server::{self, AnalysisHook, Context, Opaque, Text, UtilityHook, server};
+use super::{is_listed, state};
+
+/// The agent's `server_reset_query`.
+const RESET_QUERY: &CStr = c"DISCARD ALL /* pool */";
+/// Settings that every PgBouncer carries.
+const CARRIED: &[u8] = b"application_name client_encoding datestyle standard_conforming_strings timezone";
+/// First words of the utility commands that leave at most settings. Commands that they run are seen separately.
+const HARMLESS: &[u8] =
+    b"BEGIN START COMMIT ROLLBACK SAVEPOINT RELEASE SET RESET SHOW DISCARD CALL DO COPY LOCK NOTIFY TRUNCATE";
+/// Set in the first byte of a ParameterStatus, and cleared by the gateway.
+const MASK: u8 = 0x80;
+
+struct Member {
+    carries_interval_style: bool,
+    carries_statements: bool,
+    has_login_settings: bool,
+    next_utility: UtilityHook,
+    next_analysis: Option<AnalysisHook>,
+}
+
+static MEMBER: OnceLock<Member> = OnceLock::new();
+/// A client has done something since the last `I`. PgBouncer's own statements must not pin, for it would wait forever.
+static IS_USED: AtomicBool = AtomicBool::new(false);
+/// There may be state that only SQL can list, such as a lock or a temporary table.
+static IS_SUSPECT: AtomicBool = AtomicBool::new(false);
+/// The unnamed statement was parsed, and its Bind is still to come.
+static AWAITS_BIND: AtomicBool = AtomicBool::new(false);
+/// The statement that was analyzed last has a name, if it came in a Parse.
+static IS_NAMED: AtomicBool = AtomicBool::new(false);
+static IS_RELEASED: AtomicBool = AtomicBool::new(false);
+
+pub(super) fn begin() {
+    static UNUSED: AtomicPtr<c_char> = AtomicPtr::new(ptr::null_mut());
+    server::define(c"lakebed.pool", &UNUSED, Context::User, Some(on_command), None);
+}
+
+pub(super) fn is_member() -> bool {
+    MEMBER.get().is_some()
+}
+
+/// Whether the backend joined with settings that a reset would take from the next client.
+pub(super) fn has_login_settings() -> bool {
+    MEMBER.get().is_some_and(|member| member.has_login_settings)
+}
+
+/// Whether PgBouncer restores this setting for its clients.
+pub(super) fn carries(name: &[u8]) -> bool {
+    MEMBER.get().is_some_and(|member| {
+        is_listed(name, CARRIED)
+            || member.carries_interval_style && name.eq_ignore_ascii_case(b"intervalstyle")
+    })
+}
+
+pub(super) fn suspect_state() {
+    IS_SUSPECT.store(true, Relaxed);
+}
+
+pub(super) fn note_set(name: &[u8]) {
+    if !carries(name) && name != b"lakebed.pool" {
+        IS_USED.store(true, Relaxed);
+    }
+}
+
+/// Notes a message to the client, and returns the body to send.
+pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
+    let Some(member) = MEMBER.get() else {
+        return body;
+    };
+    match (kind, body) {
+        (b'Z', b"I") if stays_pinned() => return b"P",
+        (b'Z', b"I") => IS_USED.store(false, Relaxed),
+        (b'C', b"SET\0") => {}
+        (b'C', _) if member.has_login_settings && is_resetting() => retire(),
+        (b'C', b"DISCARD ALL\0") => {
+            IS_SUSPECT.store(false, Relaxed);
+            AWAITS_BIND.store(false, Relaxed);
+        }
+        // PgBouncer ignores the error, which the last client's statement timeout can cause.
+        (b'E', _) if is_resetting() => retire(),
+        (b'1', _) => {
+            IS_USED.store(true, Relaxed);
+            match IS_NAMED.load(Relaxed) {
+                true if member.carries_statements => {}
+                true => suspect_state(),
+                false => AWAITS_BIND.store(true, Relaxed),
+            }
+        }
+        (b'2', _) => {
+            IS_USED.store(true, Relaxed);
+            AWAITS_BIND.store(false, Relaxed);
+        }
+        (b'C' | b'E' | b'V', _) => IS_USED.store(true, Relaxed),
+        // A PgBouncer that tracks further settings must not learn of them, or its own SET would pin.
+        (b'S', [_, ..]) if !body.split(|&byte| byte == 0).next().is_some_and(carries) => {
+            let masked = server::allocate(body.len());
+            masked.copy_from_slice(body);
+            masked[0] |= MASK;
+            return masked;
+        }
+        _ => {}
+    }
+    body
+}
+
+fn stays_pinned() -> bool {
+    let is_released = IS_RELEASED.swap(false, Relaxed);
+    if !IS_USED.load(Relaxed) {
+        return false;
+    }
+    if !is_released && (IS_SUSPECT.load(Relaxed) || AWAITS_BIND.load(Relaxed)) {
+        return true;
+    }
+    let settings = server::settings();
+    state::held(settings).is_some()
+        || !is_released && settings.iter().any(|setting| state::is_needed(setting))
+}
+
+/// Ends the backend. Until then it is pinned, so PgBouncer assigns it no further client.
+fn retire() {
+    IS_USED.store(true, Relaxed);
+    suspect_state();
+    // SAFETY: Postgres's handler only sets flags.
+    unsafe { libc::raise(libc::SIGTERM) };
+}
+
+fn is_resetting() -> bool {
+    // SAFETY: a static variable that is null or a C string.
+    unsafe {
+        let query = *server().current_query;
+        !query.is_null() && CStr::from_ptr(query) == RESET_QUERY
+    }
+}
+
+/// A check hook, because Postgres would call an assign hook again when it restores an earlier value.
+unsafe extern "C" fn on_command(value: *mut Text, _extra: Opaque, _source: c_int) -> bool {
+    // SAFETY: the setting's default is not null, so each value is a C string.
+    let command = unsafe { CStr::from_ptr(*value) }.to_bytes();
+    if is_listed(b"join", command) {
+        let server = server();
+        MEMBER.get_or_init(|| Member {
+            carries_interval_style: is_listed(b"intervalstyle", command),
+            carries_statements: is_listed(b"statements", command),
+            has_login_settings: server::settings()
+                .iter()
+                .any(|setting| setting.is_set_by_session() && state::is_needed(setting)),
+            // SAFETY: a static variable of Postgres.
+            next_utility: unsafe { server.utility_hook.replace(Some(on_utility)) }
+                .unwrap_or(server.standard_utility),
+            // SAFETY: likewise.
+            next_analysis: unsafe { server.analysis_hook.replace(Some(on_analysis)) },
+        });
+    }
+    IS_RELEASED.store(command == b"release", Relaxed);
+    true
+}
+
+unsafe extern "C" fn on_utility(
+    statement: Opaque,
+    text: Text,
+    is_read_only: bool,
+    context: c_int,
+    parameters: Opaque,
+    environment: Opaque,
+    receiver: Opaque,
+    completion: Opaque,
+) {
+    let member = MEMBER.get().expect("set with the hook");
+    // SAFETY: a planned statement has a tag, whose name is a static C string.
+    let name = unsafe { CStr::from_ptr((server().command_name)((server().command_tag)(statement))) };
+    if !name
+        .to_bytes()
+        .split(|&byte| byte == b' ')
+        .next()
+        .is_some_and(|verb| is_listed(verb, HARMLESS))
+    {
+        suspect_state();
+    }
+    // SAFETY: the caller's arguments.
+    unsafe {
+        (member.next_utility)(
+            statement,
+            text,
+            is_read_only,
+            context,
+            parameters,
+            environment,
+            receiver,
+            completion,
+        )
+    }
+}
+
+unsafe extern "C" fn on_analysis(parser: Opaque, query: Opaque, jumble: Opaque) {
+    // SAFETY: static variables of Postgres, and the caller's arguments.
+    unsafe {
+        // `exec_parse_message` gives only the unnamed statement a memory context of its own.
+        IS_NAMED.store(*server().current_memory == *server().message_memory, Relaxed);
+        if let Some(next) = MEMBER.get().and_then(|member| member.next_analysis) {
+            next(parser, query, jumble);
+        }
+    }
+}

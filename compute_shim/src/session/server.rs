@@ -1,0 +1,203 @@
+//! The variables and functions of Postgres 15 to 18 that sessions need.
+
+use core::ffi::CStr;
+use core::mem::transmute;
+use core::sync::atomic::AtomicPtr;
+use core::{ptr, slice};
+use std::sync::OnceLock;
+
+use libc::{c_char, c_int, c_void};
+
+use crate::real::symbol;
+
+const GUC_NO_SHOW_ALL: c_int = 4;
+/// Values of `GucSource`.
+const PGC_S_FILE: c_int = 3;
+const PGC_S_ARGV: c_int = 4;
+const PGC_S_SESSION: c_int = 13;
+
+pub(super) type Opaque = *mut c_void;
+pub(super) type Text = *const c_char;
+pub(super) type PutMessage = unsafe extern "C" fn(u8, *const u8, usize) -> c_int;
+pub(super) type AccessHook = unsafe extern "C" fn(c_int, u32, u32, c_int, Opaque);
+pub(super) type NamedAccessHook = unsafe extern "C" fn(c_int, u32, Text, c_int, Opaque);
+pub(super) type UtilityHook = unsafe extern "C" fn(Opaque, Text, bool, c_int, Opaque, Opaque, Opaque, Opaque);
+pub(super) type AnalysisHook = unsafe extern "C" fn(Opaque, Opaque, Opaque);
+type CheckHook = unsafe extern "C" fn(*mut Text, Opaque, c_int) -> bool;
+type ShowHook = extern "C" fn() -> Text;
+type DefineString = unsafe extern "C" fn(
+    Text,
+    Text,
+    Text,
+    *mut *mut c_char,
+    Text,
+    Context,
+    c_int,
+    Option<CheckHook>,
+    Opaque,
+    Option<ShowHook>,
+);
+
+/// `PQcommMethods` of `libpq/libpq.h`.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(super) struct Methods {
+    pub before: [unsafe extern "C" fn(); 4],
+    pub put_message: PutMessage,
+    pub after: unsafe extern "C" fn(),
+}
+
+/// `GucContext`: who may change a setting.
+#[repr(C)]
+pub(super) enum Context {
+    Nobody = 0,
+    Configuration = 2,
+    User = 6,
+}
+
+/// The beginning of `config_generic` of `utils/guc_tables.h`.
+#[repr(C)]
+pub(super) struct Setting {
+    name: Text,
+    context_and_group: [c_int; 2],
+    descriptions: [Text; 2],
+    flags: c_int,
+    type_and_status: [c_int; 2],
+    source: c_int,
+}
+
+impl Setting {
+    pub fn name(&self) -> &[u8] {
+        // SAFETY: every setting has a name.
+        unsafe { CStr::from_ptr(self.name) }.to_bytes()
+    }
+
+    pub fn is_set_by_session(&self) -> bool {
+        self.source == PGC_S_SESSION
+    }
+
+    /// Whether it is a custom setting that neither a library nor the server's configuration defines.
+    pub fn is_placeholder(&self) -> bool {
+        // GUC_CUSTOM_PLACEHOLDER was renumbered in 16.
+        let flag = if server().count_settings_15.is_some() {
+            0x80
+        } else {
+            0x200
+        };
+        self.flags & flag != 0 && !matches!(self.source, PGC_S_FILE | PGC_S_ARGV)
+    }
+}
+
+macro_rules! symbols {
+    ($($field:ident = $name:literal: $type:ty;)*) => {
+        pub(super) struct Server {
+            $(pub $field: $type,)*
+            count_settings_15: Option<CountSettings>,
+        }
+
+        /// Looks the symbols up, in the constructor.
+        pub(super) fn find() -> Option<&'static Server> {
+            // SAFETY: each symbol is static, and has this type in Postgres's headers.
+            let found = unsafe {
+                Server {
+                    $($field: core::mem::transmute_copy::<Opaque, $type>(&symbol($name)?),)*
+                    count_settings_15: symbol(c"GetNumConfigOptions").map(|found| transmute::<Opaque, CountSettings>(found)),
+                }
+            };
+            Some(SERVER.get_or_init(|| found))
+        }
+    };
+}
+
+type CountSettings = unsafe extern "C" fn() -> c_int;
+
+symbols! {
+    methods = c"PqCommMethods": *mut *const Methods;
+    access_hook = c"object_access_hook": *mut Option<AccessHook>;
+    named_access_hook = c"object_access_hook_str": *mut Option<NamedAccessHook>;
+    utility_hook = c"ProcessUtility_hook": *mut Option<UtilityHook>;
+    analysis_hook = c"post_parse_analyze_hook": *mut Option<AnalysisHook>;
+    standard_utility = c"standard_ProcessUtility": UtilityHook;
+    command_tag = c"CreateCommandTag": unsafe extern "C" fn(Opaque) -> c_int;
+    command_name = c"GetCommandTagName": unsafe extern "C" fn(c_int) -> Text;
+    current_query = c"debug_query_string": *const Text;
+    current_memory = c"CurrentMemoryContext": *const Opaque;
+    message_memory = c"MessageContext": *const Opaque;
+    allocate = c"palloc0": unsafe extern "C" fn(usize) -> *mut u8;
+    define_string = c"DefineCustomStringVariable": DefineString;
+    list_settings = c"get_guc_variables": unsafe extern "C" fn(*mut c_int) -> *const &'static Setting;
+    library_bytes = c"EstimateLibraryStateSpace": unsafe extern "C" fn() -> usize;
+    list_libraries = c"SerializeLibraryState": unsafe extern "C" fn(usize, *mut u8);
+    replication_origin = c"replorigin_session_origin": *const u16;
+    backup_status = c"get_backup_status": unsafe extern "C" fn() -> c_int;
+}
+
+// SAFETY: the pointers are to static variables, which only the process's main thread uses.
+unsafe impl Send for Server {}
+// SAFETY: as above.
+unsafe impl Sync for Server {}
+
+static SERVER: OnceLock<Server> = OnceLock::new();
+
+pub(super) fn server() -> &'static Server {
+    SERVER.get().expect("found before any hook is installed")
+}
+
+/// Zeroed bytes in Postgres's current memory context. Like the lists below, they must not be kept after the hook returns.
+pub(super) fn allocate<'a>(len: usize) -> &'a mut [u8] {
+    // SAFETY: it returns that many bytes or raises an error.
+    unsafe { slice::from_raw_parts_mut((server().allocate)(len), len) }
+}
+
+/// All settings, including those that `pg_settings` hides.
+pub(super) fn settings<'a>() -> &'a [&'a Setting] {
+    // SAFETY: the array has `count` entries. Postgres 15 takes no argument, and the C calling convention allows a spare one.
+    unsafe {
+        let mut count = server().count_settings_15.map_or(0, |count| count());
+        let list = (server().list_settings)(&raw mut count);
+        slice::from_raw_parts(list, count as usize)
+    }
+}
+
+/// The libraries in the order of their loading, without directory, version and extension.
+pub(super) fn libraries<'a>() -> impl Iterator<Item = &'a [u8]> {
+    // SAFETY: the buffer has the size that Postgres asks for.
+    let paths: &[u8] = unsafe {
+        let buffer = allocate((server().library_bytes)());
+        (server().list_libraries)(buffer.len(), buffer.as_mut_ptr());
+        buffer
+    };
+    paths
+        .split(|&byte| byte == 0)
+        .filter(|path| !path.is_empty())
+        .filter_map(|path| {
+            let file = path.rsplit(|&byte| byte == b'/').next()?;
+            file.split(|byte| b".-".contains(byte)).next()
+        })
+}
+
+/// Defines a text setting that `pg_settings` does not list.
+pub(super) fn define(
+    name: &'static CStr,
+    value: &'static AtomicPtr<c_char>,
+    context: Context,
+    check: Option<CheckHook>,
+    show: Option<ShowHook>,
+) {
+    let (name, empty) = (name.as_ptr(), c"".as_ptr());
+    // SAFETY: all pointers are static. None of these contexts makes Postgres read a catalog.
+    unsafe {
+        (server().define_string)(
+            name,
+            empty,
+            empty,
+            value.as_ptr(),
+            empty,
+            context,
+            GUC_NO_SHOW_ALL,
+            check,
+            ptr::null_mut(),
+            show,
+        );
+    }
+}

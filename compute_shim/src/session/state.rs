@@ -1,0 +1,132 @@
+//! Session state that no catalog or view shows, as two read-only settings:
+//!
+//! * `lakebed.session_settings`: the names of the settings that another backend needs, in the order to set them;
+//! * `lakebed.session_holds`: state that can be neither copied nor reset, in plain words, or nothing.
+
+use core::ffi::CStr;
+use core::ptr;
+use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering::Relaxed};
+
+use libc::c_char;
+
+use super::server::{self, Context, Setting, Text, server};
+use super::{is_listed, pool};
+
+/// Libraries that keep only caches and settings between transactions.
+const STATELESS: &[u8] = b"_int amcheck autoinc bloom btree_gin btree_gist citext cube dict_int dict_snowball dict_xsyn \
+earthdistance euc2004_sjis2004 file_fdw fuzzystrmatch hstore insert_username libpqwalreceiver llvmjit lo ltree moddatetime \
+pageinspect pg_buffercache pg_freespacemap pg_prewarm pg_stat_statements pg_trgm pg_visibility pg_walinspect pgcrypto pgoutput \
+pgrowlocks pgstattuple plpgsql postgis postgres_fdw rum seg tablefunc tcn test_decoding tsm_system_rows tsm_system_time \
+unaccent uuid vector";
+/// Libraries that count even if every session begins with them.
+const STATEFUL: &[u8] = b"dblink pg_variables plperl plpython3 pltcl plv8";
+/// Settings that describe one transaction, or are commands.
+const TRANSIENT: &[u8] =
+    b"transaction_isolation transaction_read_only transaction_deferrable seed lakebed.pool";
+
+static IS_SEEDED: AtomicBool = AtomicBool::new(false);
+static PRELOADED_LIBRARIES: AtomicUsize = AtomicUsize::new(0);
+static DECLARED_STATELESS: AtomicPtr<c_char> = AtomicPtr::new(ptr::null_mut());
+
+pub(super) fn begin() {
+    static UNUSED: [AtomicPtr<c_char>; 2] = [const { AtomicPtr::new(ptr::null_mut()) }; 2];
+    PRELOADED_LIBRARIES.store(server::libraries().count(), Relaxed);
+    server::define(
+        c"lakebed.session_settings",
+        &UNUSED[0],
+        Context::Nobody,
+        None,
+        Some(show_settings),
+    );
+    server::define(
+        c"lakebed.session_holds",
+        &UNUSED[1],
+        Context::Nobody,
+        None,
+        Some(show_held),
+    );
+    server::define(
+        c"lakebed.stateless_libraries",
+        &DECLARED_STATELESS,
+        Context::Configuration,
+        None,
+        None,
+    );
+}
+
+pub(super) fn note_seed() {
+    IS_SEEDED.store(true, Relaxed);
+}
+
+/// Whether another backend would need this setting. A placeholder that was reset is empty, where a new backend has null.
+pub(super) fn is_needed(setting: &Setting) -> bool {
+    (setting.is_set_by_session() || !pool::is_member() && setting.is_placeholder())
+        && !is_listed(setting.name(), TRANSIENT)
+        && !pool::carries(setting.name())
+}
+
+/// State that only the end of the backend removes, as the two parts of its description.
+pub(super) fn held<'a>(settings: &[&Setting]) -> Option<[&'a [u8]; 2]> {
+    // `set_config` runs no hook.
+    if settings
+        .iter()
+        .any(|setting| setting.is_set_by_session() && setting.name() == b"seed")
+    {
+        note_seed();
+    }
+    // SAFETY: both read a static variable.
+    let (origin, backup) = unsafe { (*server().replication_origin, (server().backup_status)()) };
+    if IS_SEEDED.load(Relaxed) {
+        Some([b"a seed for random()", b""])
+    } else if pool::has_login_settings() {
+        Some([b"settings of a login trigger", b""])
+    } else if origin != 0 {
+        Some([b"a replication origin", b""])
+    } else if backup != 0 {
+        Some([b"a running backup", b""])
+    } else {
+        Some([b"the memory of library ", stateful_library()?])
+    }
+}
+
+fn stateful_library<'a>() -> Option<&'a [u8]> {
+    // SAFETY: `begin` defined the setting, so it is a C string.
+    let declared = unsafe { CStr::from_ptr(DECLARED_STATELESS.load(Relaxed)) }.to_bytes();
+    server::libraries().enumerate().find_map(|(index, name)| {
+        let converts_encodings = name.windows(5).any(|part| part == b"_and_");
+        let is_stateful = match index < PRELOADED_LIBRARIES.load(Relaxed) {
+            true => is_listed(name, STATEFUL),
+            false => !converts_encodings && !is_listed(name, STATELESS),
+        };
+        (is_stateful && !is_listed(name, declared)).then_some(name)
+    })
+}
+
+extern "C" fn show_settings() -> Text {
+    // The rest of the gateway's probe must reach this backend too.
+    pool::suspect_state();
+    let names = server::settings()
+        .iter()
+        .filter(|setting| is_needed(setting))
+        .map(|setting| setting.name());
+    // These two drop privileges that other settings may need, and the first resets the second.
+    let rank = |name: &[u8]| match name {
+        b"session_authorization" => 1,
+        b"role" => 2,
+        _ => 0,
+    };
+    let ordered = (0..3).flat_map(|turn| names.clone().filter(move |name| rank(name) == turn));
+    concatenate(ordered.flat_map(|name| [&b","[..], name]).skip(1))
+}
+
+extern "C" fn show_held() -> Text {
+    concatenate(held(server::settings()).into_iter().flatten())
+}
+
+fn concatenate<'a>(parts: impl Iterator<Item = &'a [u8]> + Clone) -> Text {
+    let text = server::allocate(parts.clone().map(<[u8]>::len).sum::<usize>() + 1);
+    text.iter_mut()
+        .zip(parts.flatten())
+        .for_each(|(to, from)| *to = *from);
+    text.as_ptr().cast()
+}
