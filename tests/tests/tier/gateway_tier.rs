@@ -48,14 +48,7 @@ fn state_keeps_an_endpoint_awake_and_parked_sessions_survive_its_suspension() {
         &mut migration,
         "select pg_advisory_lock(1); select pg_backend_pid()",
     );
-    cluster.update(
-        ENDPOINT,
-        &[
-            "--idle-timeout=1s",
-            "--idle-policy=park",
-            "--custom-settings=app.tenant",
-        ],
-    );
+    cluster.update(ENDPOINT, &["--idle-timeout=1s", "--idle-policy=park"]);
     let reason = format!("an advisory lock (role postgres, pid {pid})");
     // The reason appears only once the timeout has passed.
     cluster.wait_for_endpoint(ENDPOINT, &reason, |row| row["awake_because"][0] == reason);

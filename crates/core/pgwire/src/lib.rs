@@ -24,6 +24,7 @@ pub mod frontend;
 pub mod mentions;
 pub mod message;
 pub mod passfile;
+pub mod pooled;
 pub mod probe;
 pub mod raw;
 pub mod replication;

@@ -1,6 +1,7 @@
 //! Finds the custom settings that a client's statements name, because Postgres does not list them.
 //!
-//! This is no SQL parser: any dotted name after `SET` or `set_config(` counts. A wrong guess only costs a lookup.
+//! This is no SQL parser: any dotted name after `SET` or `set_config(` counts. It misses what functions set, so the gateway
+//! asks the backend instead ([`crate::probe::Script::examine_for_parking`]).
 
 const MAX_NAMES: usize = 64;
 const MAX_NAME_BYTES: usize = 127;

@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hasher};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::frontend::{message, text};
+use crate::frontend::{self, message, text};
 use crate::raw::RawMessage;
 use crate::{Backend, ServerError};
 
@@ -19,7 +19,8 @@ pub const MAX_STATE_BYTES: usize = 1 << 20;
 pub const MAX_RESPONSE_BYTES: usize = 5 * MAX_STATE_BYTES;
 
 /// Rows of kind, name, value and parameter types. `$1`: whether to list restorable state. `$2`: custom settings.
-/// `$3`: the longest value. `$4`: this statement's name.
+/// `$3`: the longest value. `$4`: this statement's name. `$5`: whether the session is not pooled. In the pool, [`REPORT`] has
+/// all settings, and PgBouncer prepares its own statements again.
 const QUERY: &str = "\
 SELECT kind, name, pg_catalog.left(value, $3), types FROM (
 SELECT 'held', 'temporary objects', '', '' WHERE EXISTS (SELECT FROM pg_catalog.pg_depend
@@ -32,17 +33,32 @@ UNION ALL SELECT 'held', 'a held cursor', '', '' WHERE EXISTS (SELECT FROM pg_ca
 UNION ALL SELECT 'held', 'a statement prepared with PREPARE', '', ''
  WHERE $1 AND EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)
 UNION ALL SELECT 'setting', name, setting, '' FROM pg_catalog.pg_settings
- WHERE $1 AND source OPERATOR(pg_catalog.=) 'session' AND name OPERATOR(pg_catalog.<>) ALL
+ WHERE $1 AND $5 AND source OPERATOR(pg_catalog.=) 'session' AND name OPERATOR(pg_catalog.<>) ALL
  ('{transaction_isolation,transaction_read_only,transaction_deferrable}'::pg_catalog.text[])
 UNION ALL SELECT 'setting', name, pg_catalog.current_setting(name, true), ''
- FROM pg_catalog.unnest(pg_catalog.string_to_array($2, ',')) AS name WHERE $1
+ FROM pg_catalog.unnest(pg_catalog.string_to_array($2, ',')) AS name WHERE $1 AND $5
 UNION ALL SELECT 'origin', name, setting, '' FROM pg_catalog.pg_settings
- WHERE $1 AND source OPERATOR(pg_catalog.=) ANY ('{global,database,user,database user}'::pg_catalog.text[])
+ WHERE $1 AND $5 AND source OPERATOR(pg_catalog.=) ANY ('{global,database,user,database user}'::pg_catalog.text[])
 UNION ALL SELECT 'origin', '', oid::pg_catalog.text, '' FROM pg_catalog.pg_database
- WHERE $1 AND datname OPERATOR(pg_catalog.=) pg_catalog.current_database()
+ WHERE $1 AND $5 AND datname OPERATOR(pg_catalog.=) pg_catalog.current_database()
 UNION ALL SELECT 'statement', name, statement, pg_catalog.array_to_string(parameter_types::pg_catalog.oid[], ',')
  FROM pg_catalog.pg_prepared_statements WHERE $1 AND NOT from_sql AND name OPERATOR(pg_catalog.<>) $4
+ AND ($5 OR NOT pg_catalog.starts_with(name, 'PGBOUNCER_'))
 ) AS state (kind, name, value, types)";
+
+/// Rows like those of [`QUERY`] from the library that computes preload, which sees what `pg_settings` hides. `$1`: the longest
+/// value.
+const REPORT: &[u8] = b"\
+SELECT 'held', COALESCE(pg_catalog.current_setting('lakebed.session_holds', true),
+ 'a session whose compute does not report its state'), '', ''
+UNION ALL SELECT 'reported', name, pg_catalog.left(pg_catalog.current_setting(name), $1), '' FROM pg_catalog.unnest(
+ pg_catalog.string_to_array(pg_catalog.current_setting('lakebed.session_settings', true), ',')) AS name";
+
+/// All defaults of this database and role, including those that the session has overridden and could return to.
+const DEFAULTS: &[u8] = b"\
+SELECT 'origin', pg_catalog.concat(setdatabase, ' ', setrole), setconfig::pg_catalog.text, ''
+ FROM pg_catalog.pg_db_role_setting, pg_catalog.pg_stat_get_activity(pg_catalog.pg_backend_pid())
+ WHERE setdatabase OPERATOR(pg_catalog.=) ANY (ARRAY[datid, 0]) AND setrole OPERATOR(pg_catalog.=) ANY (ARRAY[usesysid, 0])";
 
 /// Lifts the client's statement timeout until the Sync, and returns it in a row like those of [`QUERY`].
 const LIFT_TIMEOUT: &[u8] = b"SELECT 'timeout', '', pg_catalog.current_setting('statement_timeout'), \
@@ -62,15 +78,20 @@ pub struct Script {
     /// Of the descriptions of statements.
     shapes: DefaultHasher,
     error: Option<ServerError>,
+    is_pooled: bool,
 }
 
 impl Script {
     fn new(write: impl FnOnce(&mut BytesMut)) -> Script {
+        Script::after(|_| {}, write)
+    }
+
+    /// `first` sees the session's own statement timeout.
+    fn after(first: impl FnOnce(&mut BytesMut), write: impl FnOnce(&mut BytesMut)) -> Script {
         let mut request = BytesMut::new();
         close(&mut request);
-        parse(&mut request, STATEMENT, LIFT_TIMEOUT, &[]);
-        execute(&mut request, &[]);
-        close(&mut request);
+        first(&mut request);
+        run(&mut request, LIFT_TIMEOUT, &[]);
         write(&mut request);
         sync(&mut request);
         // After an error, Postgres skips everything up to the Sync.
@@ -84,35 +105,43 @@ impl Script {
             row_bytes: 0,
             shapes: DefaultHasher::new(),
             error: None,
+            is_pooled: false,
         }
     }
 
     /// Looks for state that cannot be restored. With `custom_settings`, also lists the state that can.
+    ///
+    /// This sees only what SQL shows, which is enough to close a session but not to park it.
     pub fn examine(custom_settings: Option<&[String]>) -> Script {
-        let listing = if custom_settings.is_some() {
-            "true"
-        } else {
-            "false"
-        };
-        // Postgres does not list the last two either. Their order matters: the first resets the second.
-        let names = custom_settings.unwrap_or_default().iter().map(String::as_str);
-        let names = names
-            .chain(["session_authorization", "role"])
-            .collect::<Vec<_>>()
-            .join(",");
-        let longest = MAX_STATE_BYTES.to_string();
-        Script::new(|out| {
-            parse(out, STATEMENT, QUERY.as_bytes(), &[]);
-            execute(
-                out,
-                &[
-                    listing.as_bytes(),
-                    names.as_bytes(),
-                    longest.as_bytes(),
-                    STATEMENT,
-                ],
-            );
+        Script::new(|out| query(out, custom_settings, false))
+    }
+
+    /// Lists all state of a session in a compute. On any other server, the session counts as holding state.
+    pub fn examine_for_parking() -> Script {
+        Script::after(report, |out| {
+            query(out, Some(&[]), false);
+            run(out, DEFAULTS, &[]);
         })
+    }
+
+    /// Lists the state of a pinned backend that PgBouncer does not carry to the next one.
+    pub fn examine_pinned() -> Script {
+        Script {
+            is_pooled: true,
+            ..Script::after(report, |out| query(out, Some(&[]), true))
+        }
+    }
+
+    /// Returns a pinned backend to the pool. It is one request, because a second would wait for another backend.
+    pub fn release() -> Script {
+        let mut request = BytesMut::new();
+        frontend::query(&mut request, "SET lakebed.pool = 'release'");
+        Script {
+            request,
+            due: 1,
+            begun: true,
+            ..Script::new(|_| {})
+        }
     }
 
     /// Describes the prepared statements. This fails if one is no longer valid.
@@ -137,7 +166,9 @@ impl Script {
                 parse(out, &statement.name, &statement.text, &statement.types);
                 describe(out, &statement.name);
             }
-            execute(out, &[b"statement_timeout", &state.timeout]);
+            if let Some(timeout) = &state.timeout {
+                execute(out, &[b"statement_timeout", timeout]);
+            }
         })
     }
 
@@ -165,7 +196,6 @@ impl Script {
             (b'T' | b't' | b'n', _) => self.shapes.write(message.bytes()),
             (b'D', _) => {
                 self.row_bytes += message.body().len();
-                // The rows that name held state are short and come first.
                 if let (..=MAX_STATE_BYTES, Ok(Backend::DataRow(row))) = (self.row_bytes, message.decode()) {
                     self.rows.push(row);
                 }
@@ -194,7 +224,7 @@ impl Script {
         self.shapes.finish()
     }
 
-    /// The result of [`Script::examine`] in a session of the role `user`.
+    /// The result of an examination in a session of the role `user`.
     pub fn state(self, user: &[u8]) -> SessionState {
         let mut state = SessionState::default();
         for row in &self.rows {
@@ -203,8 +233,21 @@ impl Script {
                 continue;
             };
             match (&kind[..], &name[..]) {
+                (b"held", b"") => {}
                 (b"held", _) => state.held.push(String::from_utf8_lossy(name).into_owned()),
-                (b"timeout", _) => state.timeout = value.to_vec(),
+                // Setting it without need would pin the next backend.
+                (b"timeout", _) if self.is_pooled => {}
+                (b"timeout", _) | (b"reported", b"statement_timeout") => state.timeout = Some(value.to_vec()),
+                // These follow as rows of the kind "setting".
+                (b"reported", b"client_encoding" | b"session_authorization" | b"role") if !self.is_pooled => {
+                }
+                (b"reported", _) => {
+                    // A new default could define a custom setting that this session lacks.
+                    if name.contains(&b'.') {
+                        state.origin.insert(name.to_ascii_lowercase(), Vec::new());
+                    }
+                    state.settings.push((name.to_vec(), value.to_vec()));
+                }
                 (b"setting" | b"origin", b"statement_timeout") => {}
                 (b"origin", _) if state.settings.iter().any(|(set, _)| set[..] == name[..]) => {}
                 (b"origin", _) => {
@@ -240,9 +283,20 @@ pub struct SessionState {
     pub held: Vec<String>,
     settings: Vec<(Vec<u8>, Vec<u8>)>,
     statements: Vec<Statement>,
-    timeout: Vec<u8>,
+    timeout: Option<Vec<u8>>,
     /// The database's OID, and the defaults from `ALTER ROLE` and `ALTER DATABASE`. A new session may get others.
     pub origin: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+impl SessionState {
+    /// Whether there is nothing to restore.
+    pub fn is_empty(&self) -> bool {
+        self.settings.is_empty() && self.statements.is_empty() && self.timeout.is_none()
+    }
+
+    pub(crate) fn has_statements(&self) -> bool {
+        !self.statements.is_empty()
+    }
 }
 
 #[derive(Debug)]
@@ -250,6 +304,33 @@ struct Statement {
     name: Vec<u8>,
     text: Vec<u8>,
     types: Vec<u32>,
+}
+
+fn report(out: &mut BytesMut) {
+    run(out, REPORT, &[MAX_STATE_BYTES.to_string().as_bytes()]);
+}
+
+fn query(out: &mut BytesMut, custom_settings: Option<&[String]>, is_pooled: bool) {
+    // Postgres does not list the last two either. Their order matters: the first resets the second.
+    let names = custom_settings.unwrap_or_default().iter().map(String::as_str);
+    let names: Vec<_> = names.chain(["session_authorization", "role"]).collect();
+    run(
+        out,
+        QUERY.as_bytes(),
+        &[
+            custom_settings.is_some().to_string().as_bytes(),
+            names.join(",").as_bytes(),
+            MAX_STATE_BYTES.to_string().as_bytes(),
+            STATEMENT,
+            (!is_pooled).to_string().as_bytes(),
+        ],
+    );
+}
+
+fn run(out: &mut BytesMut, query: &[u8], parameters: &[&[u8]]) {
+    parse(out, STATEMENT, query, &[]);
+    execute(out, parameters);
+    close(out);
 }
 
 fn count(out: &mut BytesMut, items: usize) {

@@ -1,11 +1,12 @@
 //! Which endpoint a client asks for.
 //!
-//! It may be named by the TLS server name, by the setting `lakebed.endpoint`, or by a database name `DB@NAME`. All that
-//! are present must agree. The last two are removed from the startup packet, because Postgres does not know them.
+//! It may be named by the TLS server name, by the setting `lakebed.endpoint`, or by a database name `DB@NAME`. The first two
+//! must agree, and a suffix that differs from them is part of the database's name. The last two are removed from the startup
+//! packet, because Postgres does not know them.
 
 use std::ops::Range;
 
-use crate::startup::Startup;
+use crate::startup::{MAX_NAME_BYTES, Startup};
 
 const SETTING: &[u8] = b"lakebed.endpoint";
 const POOLER_SUFFIX: &str = "-pooler";
@@ -88,19 +89,22 @@ pub fn take(
             for name in names {
                 found.push((Route::parse(&name)?, "the options"));
             }
-        } else if name == b"database"
-            && let Some(at) = value.iter().rposition(|&byte| byte == b'@')
+        }
+        kept.push((name, value));
+    }
+    if let Some((_, database)) = kept.iter_mut().find(|(name, _)| name == b"database") {
+        if let Some(at) = database.iter().rposition(|&byte| byte == b'@')
             // Otherwise it is part of the database's name, as in me@example.com.
-            && let Ok(route) = Route::parse(&value[at + 1..])
+            && let Ok(route) = Route::parse(&database[at + 1..])
+            && found.first().is_none_or(|(named, _)| named.endpoint == route.endpoint)
         {
             found.push((route, "the database name"));
-            value.truncate(at);
+            database.truncate(at);
         }
-        // PgBouncer refuses even empty options.
-        if !(value.is_empty() && matches!(&name[..], b"options" | b"database")) {
-            kept.push((name, value));
-        }
+        database.truncate(MAX_NAME_BYTES);
     }
+    // PgBouncer refuses even empty options.
+    kept.retain(|(name, value)| !(value.is_empty() && matches!(&name[..], b"options" | b"database")));
     startup.parameters = kept;
     let (first, source) = found.first().ok_or(RouteError::Missing)?;
     match found.iter().find(|(route, _)| route != first) {
@@ -135,7 +139,7 @@ fn take_options(options: &mut Vec<u8>) -> Vec<Vec<u8>> {
 }
 
 /// Words are separated by white space that no backslash precedes.
-fn words(options: &[u8]) -> Vec<Range<usize>> {
+pub(crate) fn words(options: &[u8]) -> Vec<Range<usize>> {
     let (mut words, mut start, mut escaped) = (Vec::new(), 0, false);
     for (at, &byte) in options.iter().enumerate() {
         if !escaped && (byte.is_ascii_whitespace() || byte == 0x0b) {
@@ -192,6 +196,8 @@ mod tests {
                 "dev true|me@example.com|none",
             ),
             ("other.test", "a@b@dev", "-c  x=1", "dev false|a@b|-c  x=1"),
+            ("dev.db.test", "a@b", "", "dev false|a@b|none"),
+            ("", "a@b", "-c lakebed.endpoint=dev", "dev false|a@b|none"),
             ("a.b.db.test", "@dev", "", "dev false|none|none"),
             ("", "d", "-c lakebed.endpoint=dev", "dev false|d|none"),
             (

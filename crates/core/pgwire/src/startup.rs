@@ -14,8 +14,8 @@ const GSS_REQUEST: u32 = 80_877_104;
 pub const TLS_HANDSHAKE: u8 = 0x16;
 /// The newest minor version of protocol 3. It differs from 3.0 only in the length of cancel keys.
 const NEWEST_MINOR: u16 = 2;
-/// Postgres truncates longer names, and would then log in another role than the one that was authenticated.
-const MAX_ROLE_BYTES: usize = 63;
+/// Postgres truncates longer names. So does the gateway, to authenticate the role that Postgres will log in.
+pub(crate) const MAX_NAME_BYTES: usize = 63;
 /// Parameters that decide routing or authentication. A repetition could be read differently here and by Postgres.
 const SINGLE: [&str; 4] = ["user", "database", "options", "replication"];
 
@@ -40,7 +40,7 @@ pub enum StartupError {
     #[error("invalid startup packet: parameter \"{0}\" is repeated")]
     Repeated(&'static str),
     /// No usable role name.
-    #[error("the startup packet must name a user of 1 to {MAX_ROLE_BYTES} bytes")]
+    #[error("the startup packet must name a user")]
     User,
 }
 
@@ -146,7 +146,12 @@ impl Startup {
                 .filter(|(name, _)| !name.is_empty())
                 .ok_or(UNTERMINATED)?;
             let (value, rest) = split_text(rest).ok_or(UNTERMINATED)?;
-            parameters.push((name.to_vec(), value.to_vec()));
+            let limit = if name == b"user" {
+                MAX_NAME_BYTES
+            } else {
+                usize::MAX
+            };
+            parameters.push((name.to_vec(), value[..value.len().min(limit)].to_vec()));
             body = rest;
         }
         for single in SINGLE {
@@ -161,7 +166,7 @@ impl Startup {
         }
         let startup = Startup { minor, parameters };
         match startup.user().len() {
-            1..=MAX_ROLE_BYTES => Ok(startup),
+            1..=MAX_NAME_BYTES => Ok(startup),
             _ => Err(StartupError::User),
         }
     }
@@ -247,7 +252,6 @@ mod tests {
 
     #[test]
     fn invalid_packets_are_named() {
-        let long_user = [b"user\0", &[b'u'; 64][..], b"\0\0"].concat();
         for (code, body, expected) in [
             (PROTOCOL, &[1; 293][..], "301 bytes"),
             (2 << 16, b"", "protocol 2.0"),
@@ -256,7 +260,6 @@ mod tests {
             (PROTOCOL, b"user\0me\0\0user\0root\0\0", "zero byte"),
             (PROTOCOL, b"user\0me\0user\0root\0\0", "\"user\" is repeated"),
             (PROTOCOL, b"database\0d\0\0", "must name a user"),
-            (PROTOCOL, &long_user, "must name a user"),
             (SSL_REQUEST, b"x", "has a body"),
             (CANCEL_REQUEST, &[0; 7], "4 to 256"),
             (CANCEL_REQUEST, &[0; 261], "4 to 256"),

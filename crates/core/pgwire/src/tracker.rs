@@ -3,7 +3,23 @@
 //! Each Query, FunctionCall and Sync is answered by one ReadyForQuery, except that Postgres ignores Sync during
 //! `COPY FROM STDIN`. Where the count is uncertain it errs towards busy.
 
+use bytes::BytesMut;
+
 use crate::mentions::Mentions;
+use crate::probe::SessionState;
+use crate::raw::RawMessage;
+
+/// The status in ReadyForQuery of a pooled backend that is idle and may hold its client's state.
+const PINNED: u8 = b'P';
+/// Set in the first byte of a ParameterStatus that a pooled backend hides from PgBouncer.
+const MASK: u8 = 0x80;
+/// Reported settings that decide what a literal means.
+const LITERAL_SETTINGS: [&[u8]; 4] = [
+    b"DateStyle\0",
+    b"IntervalStyle\0",
+    b"TimeZone\0",
+    b"standard_conforming_strings\0",
+];
 
 /// An unnamed Parse with a longer body is not recorded.
 pub const MAX_UNNAMED_BYTES: usize = 8 << 10;
@@ -106,16 +122,30 @@ pub struct Tracker {
     unnamed: Vec<u8>,
     recording: bool,
     mentions: Mentions,
+    ignores_text: bool,
+    is_pinned: bool,
+    /// A named statement may exist.
+    has_parsed: bool,
+    /// One of [`LITERAL_SETTINGS`] has changed since.
+    literals_changed: bool,
 }
 
 impl Tracker {
+    /// A tracker that does not search statements for [`Tracker::custom_settings`].
+    pub fn ignoring_text() -> Tracker {
+        Tracker {
+            ignores_text: true,
+            ..Tracker::default()
+        }
+    }
+
     /// Notes bytes that are sent to the server.
     pub fn client_sent(&mut self, mut bytes: &[u8]) {
         while let Some(piece) = self.client.next(&mut bytes) {
             if piece.is_first {
                 self.client_message(&piece);
             }
-            if matches!(piece.kind, b'Q' | b'P') {
+            if !self.ignores_text && matches!(piece.kind, b'Q' | b'P') {
                 self.mentions.scan(piece.bytes);
             }
             if self.recording {
@@ -154,6 +184,7 @@ impl Tracker {
                 self.unnamed
                     .reserve_exact(if self.recording { piece.length } else { 0 });
             }
+            (b'P', _) => self.has_parsed = true,
             _ => {}
         }
     }
@@ -161,33 +192,89 @@ impl Tracker {
     /// Notes bytes that are sent to the client.
     pub fn server_sent(&mut self, mut bytes: &[u8]) {
         while let Some(piece) = self.server.next(&mut bytes) {
-            if !piece.is_first {
-                continue;
-            }
-            self.server_failed = piece.kind == b'E';
-            match piece.kind {
-                b'Z' => {
-                    self.due = self.due.saturating_sub(1);
-                    self.in_transaction = piece.bytes != b"I";
-                }
-                b'G' if self.copy == CopyIn::EndedEarly => self.copy = CopyIn::Off,
-                b'G' => {
-                    self.copy = CopyIn::Running;
-                    let ignored = std::mem::take(&mut self.syncs_since_command);
-                    self.due = self.due.saturating_sub(ignored);
-                    self.unsynced |= ignored > 0;
-                }
-                b'E' => {
-                    if self.copy == CopyIn::Running {
-                        self.copy = CopyIn::Off;
-                    }
-                    // The recorded Parse may have failed or been skipped.
-                    self.unnamed.clear();
-                    self.recording = false;
-                }
-                _ => {}
+            if piece.is_first {
+                self.server_message(&piece);
             }
         }
+    }
+
+    /// As [`Tracker::server_sent`], and removes the marks with which a pooled backend steers PgBouncer.
+    pub fn translate(&mut self, bytes: &mut [u8]) {
+        let mut end = 0;
+        loop {
+            let mut rest = &bytes[end..];
+            let Some(piece) = self.server.next(&mut rest) else {
+                return;
+            };
+            end = bytes.len() - rest.len();
+            if piece.is_first {
+                self.server_message(&piece);
+                let (kind, start) = (piece.kind, end - piece.bytes.len());
+                unmark(kind, &mut bytes[start..end]);
+            }
+        }
+    }
+
+    /// Notes a response to a script, and appends it to `client` if that is given.
+    pub fn script_received(&mut self, message: &RawMessage, client: Option<&mut BytesMut>) {
+        if message.kind() == b'Z' {
+            self.is_pinned = message.body() == [PINNED];
+        }
+        if let Some(client) = client {
+            self.server_failed = message.kind() == b'E';
+            client.extend_from_slice(message.bytes());
+            let start = client.len() - message.body().len();
+            unmark(message.kind(), &mut client[start..]);
+        }
+    }
+
+    fn server_message(&mut self, piece: &Piece<'_>) {
+        self.server_failed = piece.kind == b'E';
+        match piece.kind {
+            b'Z' => {
+                self.due = self.due.saturating_sub(1);
+                self.is_pinned = piece.bytes == [PINNED];
+                self.in_transaction = piece.bytes != b"I" && !self.is_pinned;
+            }
+            // A name that is cut short counts as a match.
+            b'S' => {
+                let is_named = |name: &&[u8]| {
+                    name.iter()
+                        .zip(piece.bytes)
+                        .all(|(own, sent)| *own == sent & !MASK)
+                };
+                self.literals_changed |= self.has_parsed && LITERAL_SETTINGS.iter().any(is_named);
+            }
+            b'G' if self.copy == CopyIn::EndedEarly => self.copy = CopyIn::Off,
+            b'G' => {
+                self.copy = CopyIn::Running;
+                let ignored = std::mem::take(&mut self.syncs_since_command);
+                self.due = self.due.saturating_sub(ignored);
+                self.unsynced |= ignored > 0;
+            }
+            b'E' => {
+                if self.copy == CopyIn::Running {
+                    self.copy = CopyIn::Off;
+                }
+                // The recorded Parse may have failed or been skipped.
+                self.unnamed.clear();
+                self.recording = false;
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether the last request ended outside a transaction, in a pooled backend that stays with this session.
+    pub fn is_pinned(&self) -> bool {
+        self.is_pinned
+    }
+
+    /// Whether the prepared statements in the session's current `state` would mean the same if they were parsed now.
+    pub fn can_parse_again(&mut self, state: &SessionState) -> bool {
+        if !state.has_statements() {
+            (self.has_parsed, self.literals_changed) = (false, false);
+        }
+        !self.literals_changed
     }
 
     /// What the session is doing.
@@ -202,7 +289,7 @@ impl Tracker {
 
     /// The custom settings that the client's statements have named; `None` if not all are known.
     pub fn custom_settings(&self) -> Option<&[String]> {
-        self.mentions.names()
+        self.mentions.names().filter(|_| !self.ignores_text)
     }
 
     /// Whether the client has sent Terminate.
@@ -218,6 +305,14 @@ impl Tracker {
     /// The body of the Parse message of the unnamed statement, if there is one and it is known.
     pub fn unnamed_statement(&self) -> Option<&[u8]> {
         (!self.unnamed.is_empty()).then_some(&self.unnamed[..])
+    }
+}
+
+fn unmark(kind: u8, body: &mut [u8]) {
+    match (kind, body) {
+        (b'Z', [status @ PINNED]) => *status = b'I',
+        (b'S', [first, ..]) => *first &= !MASK,
+        _ => {}
     }
 }
 
@@ -286,6 +381,17 @@ mod tests {
         let mut tracker = Tracker::default();
         tracker.client_sent(b"Q\0");
         assert_eq!(tracker.activity(), Busy);
+    }
+
+    #[test]
+    fn the_marks_of_a_pooled_backend_are_removed_and_data_is_not_touched() {
+        for size in 1..30 {
+            let mut bytes = *b"D\0\0\0\x0aZ\0\0\0\x05PS\0\0\0\x08\xe1\0\xe1\0Z\0\0\0\x05P";
+            let mut tracker = Tracker::ignoring_text();
+            bytes.chunks_mut(size).for_each(|piece| tracker.translate(piece));
+            assert_eq!(&bytes, b"D\0\0\0\x0aZ\0\0\0\x05PS\0\0\0\x08a\0\xe1\0Z\0\0\0\x05I");
+            assert!(tracker.is_pinned() && tracker.activity() == Activity::Idle);
+        }
     }
 
     #[test]

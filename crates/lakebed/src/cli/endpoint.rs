@@ -132,7 +132,7 @@ pub struct EndpointOptions {
     /// Networks that clients may come from, such as 10.0.0.0/8, or `all`. Replaces the list.
     #[arg(long, value_delimiter = ',', value_name = "CIDR,...")]
     pub allow: Option<Vec<String>>,
-    /// Custom settings that parking restores, such as app.tenant, or `none`. Replaces the list.
+    /// Not needed: parking restores all custom settings. The list, or `none`, is only stored.
     #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
     pub custom_settings: Option<Vec<String>>,
     /// Superuser as which the agent checks sessions and passwords. Initially `postgres`.

@@ -1,14 +1,16 @@
-//! Cancel keys. A session keeps its key when its backend changes, and any gateway can find the one that issued it.
+//! Cancel keys. A session keeps its key when its backend changes.
 //!
-//! The process ID field has the gateway's ID in bits 20 to 30, and a number for the session below.
+//! The process ID is that of the session's first backend, because drivers use it in SQL. It is not unique, so the secret
+//! identifies the session. That leaves no room to name the gateway: one that does not know a key asks all others.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::{BufMut, BytesMut};
+use futures::StreamExt;
 use lakebed_pgwire::startup::CancelKey;
 use lakebed_proto::v1;
 use lakebed_transport::stream;
@@ -20,8 +22,14 @@ use crate::link::Link;
 use crate::wire::{BackendWire, Wire};
 use crate::{backend, lock};
 
-const SESSION_BITS: u32 = 20;
-const MAX_GATEWAY_ID: u32 = 2047;
+/// For sessions without a backend of their own. Linux's process IDs end at 2^22.
+const UNUSED_PROCESS_IDS: std::ops::Range<u32> = 1 << 30..1 << 31;
+/// Follows the secret in a request from another gateway, which is not forwarded again.
+const FORWARDED: &[u8] = b"lakebed forwarded";
+/// The response to such a request from the gateway that has the session.
+const FOUND: u8 = b'Y';
+/// Other gateways that are asked at a time.
+const MAX_FORWARDS: usize = 16;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The backend that a session has now.
@@ -41,8 +49,17 @@ struct Issued {
 struct State {
     /// 0 until the gateway has registered.
     id: u32,
-    peers: HashMap<u32, String>,
-    issued: HashMap<u32, Issued>,
+    peers: Vec<String>,
+    issued: HashMap<u32, Vec<Issued>>,
+}
+
+impl State {
+    fn find(&mut self, key: &CancelKey) -> Option<&mut Issued> {
+        let sessions = self.issued.get_mut(&key.process)?;
+        sessions
+            .iter_mut()
+            .find(|issued| issued.secret.ct_eq(&key.secret).into())
+    }
 }
 
 pub struct Cancels {
@@ -64,50 +81,62 @@ impl Cancels {
 
     pub fn registered(&self, response: v1::RegisterGatewayResponse) {
         let mut state = lock(&self.state);
-        state.id = response.id & MAX_GATEWAY_ID;
+        state.id = response.id;
         let peers = response
             .gateways
             .into_iter()
             .filter(|peer| peer.id != response.id);
-        state.peers = peers.map(|peer| (peer.id, peer.address)).collect();
+        state.peers = peers.map(|peer| peer.address).collect();
     }
 
-    pub fn issue(self: &Arc<Self>, secret_bytes: usize) -> (CancelKey, Registration) {
-        let secret = rand::random::<[u8; 32]>()[..secret_bytes].to_vec();
+    pub fn issue(self: &Arc<Self>, process: Option<u32>, secret_bytes: usize) -> (CancelKey, Registration) {
+        let process = process.unwrap_or_else(|| rand::random_range(UNUSED_PROCESS_IDS));
         let mut state = lock(&self.state);
         loop {
-            let process = state.id << SESSION_BITS | rand::random_range(1..1 << SESSION_BITS);
-            if let Entry::Vacant(entry) = state.issued.entry(process) {
-                entry.insert(Issued {
-                    secret: secret.clone(),
-                    target: None,
-                });
+            let secret = rand::random::<[u8; 32]>()[..secret_bytes].to_vec();
+            let key = CancelKey {
+                process,
+                secret: secret.clone(),
+            };
+            if state.find(&key).is_none() {
+                state
+                    .issued
+                    .entry(process)
+                    .or_default()
+                    .push(Issued { secret, target: None });
                 return (
-                    CancelKey { process, secret },
+                    key.clone(),
                     Registration {
                         cancels: self.clone(),
-                        process,
+                        key,
                     },
                 );
             }
         }
     }
 
-    /// Serves a CancelRequest, and returns its outcome for the metrics. The client learns nothing, and nothing is woken.
-    pub async fn cancel(&self, environment: &Environment, client: IpAddr, key: CancelKey) -> &'static str {
+    /// Serves a CancelRequest, and returns its outcome for the metrics. Nothing is woken.
+    pub async fn cancel(
+        &self,
+        environment: &Environment,
+        client: IpAddr,
+        mut key: CancelKey,
+        response: &mut BytesMut,
+    ) -> &'static str {
         if !self.limits.take(source(client)) {
             return "limited";
         }
-        let (target, peer) = {
-            let state = lock(&self.state);
-            let issued = state.issued.get(&key.process);
-            let issued = issued.filter(|issued| issued.secret.ct_eq(&key.secret).into());
-            let peer = state.peers.get(&(key.process >> SESSION_BITS)).cloned();
-            (issued.map(|issued| issued.target.clone()), peer)
-        };
+        let is_forwarded = key.secret.ends_with(FORWARDED);
+        if is_forwarded {
+            key.secret.truncate(key.secret.len() - FORWARDED.len());
+        }
+        let target = lock(&self.state).find(&key).map(|issued| issued.target.clone());
+        if is_forwarded && target.is_some() {
+            response.put_u8(FOUND);
+        }
         let delivery = async {
-            io::Result::Ok(match (target, peer) {
-                (Some(Some(target)), _) => {
+            io::Result::Ok(match target {
+                Some(Some(target)) => {
                     deliver(
                         backend::connect(environment, &target.link, target.pooler).await?,
                         &target.key,
@@ -115,12 +144,9 @@ impl Cancels {
                     .await?;
                     "delivered"
                 }
-                (Some(None), _) => "parked",
-                (None, Some(peer)) => {
-                    deliver(Wire::new(stream::connect(&peer).await?.into()), &key).await?;
-                    "forwarded"
-                }
-                (None, None) => "unknown",
+                Some(None) => "parked",
+                None if is_forwarded => "unknown",
+                None => self.forward(key).await,
             })
         };
         match tokio::time::timeout(DELIVERY_TIMEOUT, delivery).await {
@@ -128,25 +154,45 @@ impl Cancels {
             _ => "failed",
         }
     }
+
+    /// Ends as soon as a gateway has served the request, so that an unreachable one does not delay the client.
+    async fn forward(&self, mut key: CancelKey) -> &'static str {
+        key.secret.extend_from_slice(FORWARDED);
+        let peers = lock(&self.state).peers.clone();
+        let requests = futures::stream::iter(peers).map(move |peer: String| {
+            let key = key.clone();
+            async move { deliver(Wire::new(stream::connect(&peer).await?.into()), &key).await }
+        });
+        let (mut responses, mut outcome) = (requests.buffer_unordered(MAX_FORWARDS), "unknown");
+        while let Some(response) = responses.next().await {
+            match response {
+                Ok(true) => return "forwarded",
+                Ok(false) => {}
+                Err(_) => outcome = "failed",
+            }
+        }
+        outcome
+    }
 }
 
 /// Waits for the server to close, as the client does: a request still in flight could cancel its next statement.
-async fn deliver(mut wire: BackendWire, key: &CancelKey) -> io::Result<()> {
+/// Returns whether it responded with [`FOUND`].
+async fn deliver(mut wire: BackendWire, key: &CancelKey) -> io::Result<bool> {
     key.request(&mut wire.output);
     wire.flush().await?;
     let _ = wire.fill().await;
-    Ok(())
+    Ok(wire.input[..] == [FOUND])
 }
 
 /// Keeps a key valid.
 pub struct Registration {
     cancels: Arc<Cancels>,
-    process: u32,
+    key: CancelKey,
 }
 
 impl Registration {
     pub fn point_at(&self, target: Option<Target>) {
-        if let Some(issued) = lock(&self.cancels.state).issued.get_mut(&self.process) {
+        if let Some(issued) = lock(&self.cancels.state).find(&self.key) {
             issued.target = target;
         }
     }
@@ -154,6 +200,11 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        lock(&self.cancels.state).issued.remove(&self.process);
+        let issued = &mut lock(&self.cancels.state).issued;
+        let sessions = issued.entry(self.key.process).or_default();
+        sessions.retain(|issued| issued.secret != self.key.secret);
+        if sessions.is_empty() {
+            issued.remove(&self.key.process);
+        }
     }
 }

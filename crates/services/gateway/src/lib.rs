@@ -22,6 +22,7 @@ mod limit;
 mod link;
 mod login;
 mod metrics;
+mod pin;
 mod refusal;
 mod relay;
 mod server;

@@ -8,7 +8,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use lakebed_pgwire::probe::{MAX_RESPONSE_BYTES, Script};
+use lakebed_pgwire::probe::{MAX_RESPONSE_BYTES, Script, SessionState};
 use lakebed_pgwire::tracker::{Activity, Tracker};
 use tokio::io::AsyncWrite;
 
@@ -19,6 +19,8 @@ use crate::wire::{BackendWire, Stream, Wire};
 pub enum Event {
     /// The client has sent something, which is being held back.
     Held,
+    /// A request has ended in a pinned backend, or the next one has begun.
+    PinChanged,
     ClientGone,
     BackendGone,
 }
@@ -42,7 +44,7 @@ impl Relay {
     pub fn new(client: Client) -> Relay {
         Relay {
             client,
-            tracker: Tracker::default(),
+            tracker: Tracker::ignoring_text(),
             has_forwarded: false,
             is_half_closed: false,
         }
@@ -60,6 +62,10 @@ impl Relay {
         }
     }
 
+    pub fn is_idle_and_pinned(&self, backend: &BackendWire) -> bool {
+        self.tracker.is_pinned() && !self.tracker.has_ended() && self.activity(backend) == Activity::Idle
+    }
+
     /// Whether the client has left, and the backend has nothing to do but exit.
     pub fn is_closing(&self) -> bool {
         (self.is_half_closed || self.tracker.has_ended()) && self.tracker.activity() != Activity::Busy
@@ -72,17 +78,24 @@ impl Relay {
 
     /// Relays until something happens. With `hold`, nothing of the client is forwarded. Cancel-safe.
     pub fn pump(&mut self, backend: &mut BackendWire, hold: bool) -> impl Future<Output = Event> {
+        let was_pinned = self.is_idle_and_pinned(backend);
         poll_fn(move |cx| {
             loop {
                 let up = self.poll_client(cx, backend, hold);
                 if let Poll::Ready(Some(event)) = up {
                     return Poll::Ready(event);
                 }
+                if was_pinned && !self.is_idle_and_pinned(backend) {
+                    return Poll::Ready(Event::PinChanged);
+                }
                 match poll_copy(cx, backend, &mut self.client.wire, |bytes| {
-                    self.tracker.server_sent(bytes)
+                    self.tracker.translate(bytes)
                 }) {
                     Poll::Ready(Err(Broken::Sender)) => return Poll::Ready(Event::BackendGone),
                     Poll::Ready(Err(Broken::Receiver)) => return Poll::Ready(Event::ClientGone),
+                    _ if was_pinned != self.is_idle_and_pinned(backend) => {
+                        return Poll::Ready(Event::PinChanged);
+                    }
                     Poll::Pending if up.is_pending() => return Poll::Pending,
                     _ => {}
                 }
@@ -100,7 +113,7 @@ impl Relay {
         if self.is_half_closed || hold && !client.input.is_empty() {
             return Poll::Pending;
         }
-        let note = |bytes: &[u8]| {
+        let note = |bytes: &mut [u8]| {
             self.tracker.client_sent(bytes);
             self.has_forwarded = true;
         };
@@ -121,13 +134,37 @@ impl Relay {
         backend.output = script.request();
         while !script.is_done() {
             let message = backend.message(MAX_RESPONSE_BYTES).await?;
-            if script.read(&message) {
-                self.tracker.server_sent(message.bytes());
-                self.client.wire.output.extend_from_slice(message.bytes());
-                self.client.wire.flush().await?;
-            }
+            let client = script.read(&message).then_some(&mut self.client.wire.output);
+            self.tracker.script_received(&message, client);
+            self.client.wire.flush().await?;
         }
         Ok(script)
+    }
+
+    /// Gives a session's state to another backend. `shapes` describes the statements as the client knows them.
+    pub async fn restore(
+        &mut self,
+        backend: &mut BackendWire,
+        state: &SessionState,
+        shapes: Option<u64>,
+    ) -> io::Result<()> {
+        let restored = self.run(backend, Script::restore(state)).await?;
+        match restored.error() {
+            Some(error) => Err(io::Error::other(error.message.clone())),
+            None if Some(restored.shapes()) == shapes => Ok(()),
+            None => Err(io::Error::other(
+                "the result type of a prepared statement has changed",
+            )),
+        }
+    }
+
+    /// The statement may be long obsolete, so its error is ignored. A client that still uses it gets one of its own.
+    pub async fn restore_unnamed(&mut self, backend: &mut BackendWire) -> io::Result<()> {
+        let is_replaced = matches!(self.client.wire.input[..], [b'Q', ..] | [b'P', _, _, _, _, 0, ..]);
+        if !is_replaced && let Some(script) = self.tracker.unnamed_statement().map(Script::restore_unnamed) {
+            self.run(backend, script).await?;
+        }
+        Ok(())
     }
 }
 
@@ -136,11 +173,11 @@ fn poll_copy(
     cx: &mut Context<'_>,
     sender: &mut Wire<impl Stream>,
     receiver: &mut Wire<impl Stream>,
-    note: impl FnOnce(&[u8]),
+    note: impl FnOnce(&mut [u8]),
 ) -> Poll<Result<(), Broken>> {
     ready!(receiver.poll_flush(cx)).map_err(|_| Broken::Receiver)?;
     if !sender.input.is_empty() {
-        note(&sender.input);
+        note(&mut sender.input);
         receiver.output = std::mem::take(&mut sender.input);
         return Poll::Ready(Ok(()));
     }

@@ -10,6 +10,7 @@ use anyhow::Context;
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use lakebed_pgwire::pooled;
 use lakebed_pgwire::route::{self, Route, RouteError};
 use lakebed_pgwire::startup::Startup;
 use lakebed_proto::v1;
@@ -133,7 +134,7 @@ impl Gateway {
                 registration_problem: Mutex::default(),
                 environment,
             });
-            // Other gateways cannot route the cancel keys that are issued without an ID.
+            // Other gateways forward cancel requests only to registered ones.
             shared.register(SECOND).await;
             Ok(Gateway {
                 shared,
@@ -260,9 +261,11 @@ impl Shared {
         let (mut client, opening) = timeout(config.startup_timeout(), opening).await.ok()??;
         let failure = match opening {
             Opening::Cancel(key) => {
-                metrics
-                    .cancels
-                    .count(self.cancels.cancel(environment, address, key).await);
+                metrics.cancels.count(
+                    self.cancels
+                        .cancel(environment, address, key, &mut client.wire.output)
+                        .await,
+                );
                 client.wire.close().await;
                 return None;
             }
@@ -272,7 +275,10 @@ impl Shared {
                 match environment.stopping.run_until_cancelled(login).await {
                     Some(Ok((account, backend, permit))) => {
                         metrics.logins.count("ok");
-                        return Some((Session::new(self.clone(), account, client, permit), backend));
+                        return Some((
+                            Session::new(self.clone(), account, client, &backend, permit),
+                            backend,
+                        ));
                     }
                     Some(Err(failure)) => failure,
                     None => Refusal::stopping().into(),
@@ -321,6 +327,13 @@ impl Shared {
                 host.unwrap_or_default()
             ))
         })?;
+        if route.pooler {
+            pooled::adapt(&mut startup).map_err(|error| {
+                Reason::Route
+                    .because(error)
+                    .hint("Use ALTER ROLE ... SET, run SET after connecting, or connect without the pool.")
+            })?;
+        }
         let permit = self.sessions.clone().try_acquire_owned().map_err(|_| {
             Reason::Limit.because(format!(
                 "the gateway has reached its limit of {} connections",

@@ -15,9 +15,10 @@ use tokio::time::timeout;
 use crate::cancel::{Registration, Target};
 use crate::endpoint::Route;
 use crate::handshake::Client;
-use crate::link::Phase;
+use crate::link::{Member, Phase};
 use crate::login::{Account, Backend, Login};
 use crate::metrics::Counted;
+use crate::pin::Pinning;
 use crate::refusal::{Failure, Reason, Refusal};
 use crate::relay::{Event, Relay};
 use crate::server::Shared;
@@ -30,8 +31,7 @@ const LATE_PROBE: Duration = Duration::from_secs(1);
 
 /// A probe's result. It is valid until the client sends something.
 struct Probe {
-    /// The custom settings that were read; `None` if the probe was not for parking.
-    custom_settings: Option<Vec<String>>,
+    is_for_parking: bool,
     state: SessionState,
     /// Of the prepared statements; `None` if the state cannot be restored.
     shapes: Option<u64>,
@@ -50,6 +50,7 @@ pub struct Session {
     relay: Relay,
     cancel: Registration,
     probe: Option<Box<Probe>>,
+    pinning: Pinning,
     _place: (OwnedSemaphorePermit, Counted),
 }
 
@@ -59,9 +60,17 @@ impl Session {
         shared: Arc<Shared>,
         account: Account,
         mut client: Client,
+        backend: &Backend,
         permit: OwnedSemaphorePermit,
     ) -> Session {
-        let (key, cancel) = shared.cancels.issue(account.startup.cancel_secret_bytes());
+        let process = backend
+            .key
+            .as_ref()
+            .filter(|_| !account.pooler)
+            .map(|key| key.process);
+        let (key, cancel) = shared
+            .cancels
+            .issue(process, account.startup.cancel_secret_bytes());
         reply::key_data(&mut client.wire.output, key.process, &key.secret);
         reply::ready(&mut client.wire.output);
         if client.wire.input.is_empty() {
@@ -74,6 +83,7 @@ impl Session {
             relay: Relay::new(client),
             cancel,
             probe: None,
+            pinning: Pinning::default(),
             _place,
         }
     }
@@ -120,15 +130,33 @@ impl Session {
         }));
         let mut hold = false;
         loop {
+            let may_release =
+                !hold && self.relay.is_idle_and_pinned(wire) && !self.account.startup.is_replication();
+            if may_release && std::mem::take(&mut self.relay.has_forwarded) {
+                self.probe = None;
+                self.pinning.schedule();
+            }
+            let has_saved = self.pinning.has_saved();
+            if has_saved && !hold && !self.relay.client.wire.input.is_empty() {
+                match Box::pin(self.restore_pooled(wire, member)).await {
+                    Ok(()) => continue,
+                    Err(why) => return Parting::Close(Some(why)),
+                }
+            }
             let phase = tokio::select! {
                 biased;
                 phase = member.next_phase() => phase,
-                event = self.relay.pump(wire, hold) => match event {
+                () = self.pinning.due(), if may_release => match Box::pin(self.release_pooled(wire, member)).await {
+                    Ok(()) => continue,
+                    Err(parting) => return parting,
+                },
+                event = self.relay.pump(wire, hold || has_saved) => match event {
                     Event::Held if self.relay.wants_to_leave() => return Parting::Close(None),
-                    Event::Held => {
+                    Event::Held if hold => {
                         member.disturb();
                         continue;
                     }
+                    Event::Held | Event::PinChanged => continue,
                     Event::ClientGone => return Parting::Close(None),
                     Event::BackendGone => return self.lost(),
                 },
@@ -159,7 +187,7 @@ impl Session {
                 }
                 Phase::Suspending => {
                     // After a round, the probe is cached. A forced suspension has none.
-                    let may_park = self.settings_to_park(&route).is_some()
+                    let may_park = self.parks(&route)
                         && Box::pin(timeout(LATE_PROBE, self.blockers(wire, &route)))
                             .await
                             .is_ok_and(|found| found.is_ok_and(|found| found.is_empty()));
@@ -173,11 +201,29 @@ impl Session {
                     {
                         return parting;
                     }
-                    let draining = async { while let Event::Held = self.relay.pump(wire, true).await {} };
+                    let draining = async {
+                        while let Event::Held | Event::PinChanged = self.relay.pump(wire, true).await {}
+                    };
                     let _ = Box::pin(timeout(LAST_WORDS, draining)).await;
                     return Parting::Close(Some((*why).clone()));
                 }
             }
+        }
+    }
+
+    async fn release_pooled(&mut self, wire: &mut BackendWire, member: &Member) -> Result<(), Parting> {
+        self.shared.environment.metrics.probes.inc();
+        tokio::select! {
+            released = self.pinning.release(&mut self.relay, wire, self.account.startup.user()) => released.map_err(|_| self.lost()),
+            why = member.stopping() => Err(Parting::Close(Some(why))),
+        }
+    }
+
+    /// PgBouncer limits the wait for a backend.
+    async fn restore_pooled(&mut self, wire: &mut BackendWire, member: &Member) -> Result<(), Refusal> {
+        tokio::select! {
+            restored = self.pinning.restore(&mut self.relay, wire) => restored.map_err(|error| not_restored("pooled", &error.to_string())),
+            why = member.stopping() => Err(why),
         }
     }
 
@@ -195,12 +241,9 @@ impl Session {
             .map(Parting::Park)
     }
 
-    /// The endpoint's custom settings, if this session is to be parked.
-    fn settings_to_park<'a>(&self, route: &'a v1::EndpointInfo) -> Option<&'a [String]> {
-        let options = route.options.as_ref()?;
-        let parks =
-            options.idle_policy() == IdlePolicy::Park && !self.account.pooler && !self.account.was_relayed;
-        parks.then_some(&options.custom_settings[..])
+    fn parks(&self, route: &v1::EndpointInfo) -> bool {
+        let policy = route.options.as_ref().map(v1::EndpointOptions::idle_policy);
+        policy == Some(IdlePolicy::Park) && !self.account.pooler && !self.account.was_relayed
     }
 
     /// Why this session keeps the compute awake.
@@ -219,28 +262,25 @@ impl Session {
             Activity::InTransaction => "an open transaction",
             Activity::Idle if keeps => "an open connection, under the idle policy keep",
             // A probe would reach an arbitrary backend of the pool.
-            Activity::Idle if self.account.pooler => return Ok(Vec::new()),
-            Activity::Idle => return self.probe(wire, self.settings_to_park(route)).await,
+            Activity::Idle if self.account.pooler && !self.relay.tracker.is_pinned() => return Ok(Vec::new()),
+            Activity::Idle => return self.probe(wire, self.parks(route)).await,
         };
         Ok(vec![reason.to_owned()])
     }
 
-    async fn probe(
-        &mut self,
-        wire: &mut BackendWire,
-        custom_settings: Option<&[String]>,
-    ) -> io::Result<Vec<String>> {
+    async fn probe(&mut self, wire: &mut BackendWire, is_for_parking: bool) -> io::Result<Vec<String>> {
         let is_stale = std::mem::take(&mut self.relay.has_forwarded);
         self.probe
-            .take_if(|probe| is_stale || probe.custom_settings.as_deref() != custom_settings);
+            .take_if(|probe| is_stale || probe.is_for_parking != is_for_parking);
         if let Some(probe) = &self.probe {
             return Ok(probe.state.held.clone());
         }
         self.shared.environment.metrics.probes.inc();
-        if custom_settings.is_some() && self.relay.tracker.custom_settings().is_none() {
-            return Ok(vec!["more custom settings than the gateway can track".to_owned()]);
-        }
-        let script = self.examination(custom_settings);
+        let script = match is_for_parking {
+            true => Script::examine_for_parking(),
+            false if self.account.pooler => Script::examine_pinned(),
+            false => Script::examine(None),
+        };
         let examined = self.relay.run(wire, script).await?;
         if let Some(error) = examined.error() {
             return Ok(vec![format!(
@@ -248,25 +288,24 @@ impl Session {
                 error.message
             )]);
         }
-        let state = examined.state(self.account.startup.user());
+        let mut state = examined.state(self.account.startup.user());
+        if is_for_parking && state.held.is_empty() && !self.relay.tracker.can_parse_again(&state) {
+            state
+                .held
+                .push("statements that were prepared under another time zone or literal style".to_owned());
+        }
         let mut shapes = None;
-        if custom_settings.is_some() && state.held.is_empty() {
+        if is_for_parking && state.held.is_empty() {
             let described = self.relay.run(wire, Script::describe(&state)).await?;
             shapes = described.error().is_none().then(|| described.shapes());
         }
         let held = state.held.clone();
         self.probe = Some(Box::new(Probe {
-            custom_settings: custom_settings.map(<[String]>::to_vec),
+            is_for_parking,
             state,
             shapes,
         }));
         Ok(held)
-    }
-
-    /// Covers the declared custom settings, and those that the client has named.
-    fn examination(&self, declared: Option<&[String]>) -> Script {
-        let mentioned = self.relay.tracker.custom_settings().unwrap_or_default();
-        Script::examine(declared.map(|declared| [declared, mentioned].concat()).as_deref())
     }
 
     /// Waits for the client's next message, and returns a backend with the session's state.
@@ -290,13 +329,7 @@ impl Session {
                     Failure::Refused(refusal) => refusal.message,
                     Failure::Forwarded | Failure::ClientGone => return None,
                 };
-                let message =
-                    format!("terminating connection because its parked session cannot be restored: {cause}");
-                Some(
-                    Reason::Shutdown
-                        .because(message)
-                        .hint("The last request was not executed. Connect again."),
-                )
+                Some(not_restored("parked", &cause))
             })
         };
         environment
@@ -316,19 +349,10 @@ impl Session {
         }
         let limit = self.shared.environment.config.wake_timeout();
         let restoring = async {
-            let restored = self
-                .relay
-                .run(&mut backend.wire, Script::restore(&probe.state))
+            self.relay
+                .restore(&mut backend.wire, &probe.state, probe.shapes)
                 .await?;
-            if let Some(error) = restored.error() {
-                return Err(io::Error::other(error.message.clone()));
-            }
-            if Some(restored.shapes()) != probe.shapes {
-                return Err(io::Error::other(
-                    "the result type of a prepared statement has changed",
-                ));
-            }
-            let script = self.examination(probe.custom_settings.as_deref());
+            let script = Script::examine_for_parking();
             let examined = self.relay.run(&mut backend.wire, script).await?;
             if let Some(error) = examined.error() {
                 return Err(io::Error::other(error.message.clone()));
@@ -338,16 +362,7 @@ impl Session {
                     "the database, or a default of the database or role, has changed",
                 ));
             }
-            // It may be long obsolete, so its error is ignored. A client that still uses it gets one of its own.
-            if let Some(script) = self
-                .relay
-                .tracker
-                .unnamed_statement()
-                .map(Script::restore_unnamed)
-            {
-                self.relay.run(&mut backend.wire, script).await?;
-            }
-            Ok(())
+            self.relay.restore_unnamed(&mut backend.wire).await
         };
         let restored = timeout(limit, restoring)
             .await
@@ -355,4 +370,12 @@ impl Session {
         restored.map_err(|error| Failure::Transient(error.to_string()))?;
         Ok(backend)
     }
+}
+
+fn not_restored(kind: &str, cause: &str) -> Refusal {
+    Reason::Shutdown
+        .because(format!(
+            "terminating connection because its {kind} session cannot be restored: {cause}"
+        ))
+        .hint("The last request was not executed. Connect again.")
 }

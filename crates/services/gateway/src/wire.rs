@@ -90,12 +90,12 @@ impl<S: Stream> Wire<S> {
     pub fn poll_read<T>(
         &mut self,
         cx: &mut Context<'_>,
-        consume: impl FnOnce(&mut Context<'_>, &[u8]) -> T,
+        consume: impl FnOnce(&mut Context<'_>, &mut [u8]) -> T,
     ) -> Poll<io::Result<T>> {
         SCRATCH.with_borrow_mut(|scratch| {
             let mut buffer = ReadBuf::new(scratch);
             ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer))?;
-            Poll::Ready(match buffer.filled() {
+            Poll::Ready(match buffer.filled_mut() {
                 [] => Err(io::ErrorKind::UnexpectedEof.into()),
                 bytes => Ok(consume(cx, bytes)),
             })

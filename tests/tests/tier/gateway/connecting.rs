@@ -37,7 +37,7 @@ fn routes_by_host_name_options_or_database_with_and_without_tls() {
     }
     for (more, expected) in [
         (
-            "host=other.db.test hostaddr=127.0.0.1 sslmode=require",
+            "host=other.db.test hostaddr=127.0.0.1 sslmode=require options=-clakebed.endpoint=dev",
             "names two endpoints",
         ),
         ("dbname=postgres", "the host name NAME.db.test"),
@@ -98,6 +98,48 @@ fn routes_by_host_name_options_or_database_with_and_without_tls() {
 }
 
 #[test]
+fn accepts_the_names_and_certificates_that_postgres_does() {
+    let rig = Rig::start();
+    let (long, gateway) = ("n".repeat(70), rig.gateway(json!({})));
+    rig.cluster.sql(&format!(
+        "create role {long} login password 'secret'; create role \"é, a=b@c\" login password 'secret'"
+    ));
+    rig.cluster.sql("create database \"a@b\"");
+    for (more, expected) in [
+        (
+            &format!("user={long}")[..],
+            &format!("{}|postgres", &long[..63])[..],
+        ),
+        ("user='é, a=b@c' dbname=a@b@dev", "é, a=b@c|a@b"),
+        ("dbname=a@b options=-clakebed.endpoint=dev", "app|a@b"),
+    ] {
+        assert_eq!(gateway.psql(more, "select user, current_database()"), expected);
+    }
+
+    let home = rig.cluster.home();
+    let shell = |script: &str| run(Command::new("sh").current_dir(home).args(["-euc", script]));
+    shell("openssl genrsa -traditional -out rsa 2048; openssl ecparam -name secp521r1 -genkey -out ec");
+    for (key, signing) in [
+        ("rsa", "-x509 -sha256 -sigopt rsa_padding_mode:pss"),
+        ("rsa", "-x509 -sha384 -sigopt rsa_padding_mode:pss"),
+        ("rsa", "-x509 -sha224"),
+        // X.509 version 1.
+        ("rsa", "| openssl x509 -req -signkey rsa"),
+        ("ec", "-x509 -sha512"),
+    ] {
+        shell(&format!(
+            "openssl req -new -key {key} -subj /CN=localhost {signing} >crt"
+        ));
+        let gateway = rig.gateway(json!({"tls_certificate": home.join("crt"), "tls_key": home.join(key)}));
+        assert_eq!(
+            gateway.psql("sslmode=require channel_binding=require", "select 1"),
+            "1",
+            "{signing}"
+        );
+    }
+}
+
+#[test]
 fn carries_replication_and_bulk_data_through_a_tunnel() {
     let rig = Rig::start();
     let gateway = rig.gateway(json!({"direct": false}));
@@ -140,7 +182,7 @@ fn carries_replication_and_bulk_data_through_a_tunnel() {
 fn cancel_requests_reach_the_backend_through_any_gateway() {
     let rig = Rig::start();
     let first = rig.gateway(json!({"trust_loopback": true, "direct": false}));
-    let second = rig.gateway(json!({"cancels_per_second": 2}));
+    let second = rig.gateway(json!({"cancels_per_second": 5}));
     let cancel = |port, key: &CancelKey| {
         let mut request = BytesMut::new();
         key.request(&mut request);
@@ -158,6 +200,10 @@ fn cancel_requests_reach_the_backend_through_any_gateway() {
         assert_eq!(raw.responses(), greeting);
         let key = CancelKey::parse(&raw.key).unwrap();
         assert_eq!(key.secret.len(), secret_bytes);
+        assert_eq!(
+            raw.query("select pg_backend_pid()"),
+            format!("T ({}) C Z", key.process)
+        );
         raw.begin("select pg_sleep(600)");
         let sleeping = || {
             rig.cluster

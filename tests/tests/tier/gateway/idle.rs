@@ -159,10 +159,7 @@ fn parked_sessions_resume_with_their_settings_and_statements() {
             &format!("host all app 127.0.0.1/32 scram-sha-256\n{TRUST}"),
         );
         let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
-        script.configure(|options| {
-            options.set_idle_policy(IdlePolicy::Park);
-            options.custom_settings = vec!["app.hidden".to_owned(), "app.unset".to_owned()];
-        });
+        script.configure(|options| options.set_idle_policy(IdlePolicy::Park));
         let mut client = gateway.connect("").unwrap();
         client
             .batch_execute("create table t (a int); set app.tenant = 'o''hara'; set work_mem = '7MB'")
@@ -206,6 +203,35 @@ fn parked_sessions_resume_with_their_settings_and_statements() {
         assert_has(&script.quiesce().blockers[0], "a statement prepared with PREPARE");
         raw.query("deallocate p");
 
+        // The key of the first backend cancels in the current one.
+        raw.begin("select pg_sleep(600)");
+        wait_until("the statement to run", || {
+            rig.cluster
+                .sql("select count(*) from pg_stat_activity where wait_event = 'PgSleep'")
+                == "1"
+        });
+        raw.cancel(gateway.port);
+        assert_has(&raw.responses(), "57014");
+
+        for (statement, reason) in [
+            ("do $$ begin perform setseed(0.5); end $$", "a seed for random()"),
+            ("begin; set local seed = 0.5; commit", "a seed for random()"),
+            ("select set_config('seed', '0.5', false)", "a seed for random()"),
+            ("select pg_backup_start('b', true)", "a running backup"),
+            ("set timezone = 'Asia/Tokyo'", "prepared under another time zone"),
+            (
+                "set dynamic_library_path = ''; set role app",
+                "cannot be examined",
+            ),
+        ] {
+            let mut holder = Raw::log_in(&gateway, "postgres");
+            holder.prepare("named", "select timestamptz '2000-01-01'");
+            holder.query(statement);
+            assert_has(&script.quiesce().blockers.concat(), reason);
+            drop(holder);
+            wait_until("the session to end", || gateway.metric("sessions") == 2);
+        }
+
         // A client that leaves wakes nothing.
         script.suspend();
         let attaches = script.state().attaches;
@@ -222,7 +248,23 @@ fn a_parked_session_that_cannot_be_restored_is_closed() {
     let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
     script.configure(|options| options.set_idle_policy(IdlePolicy::Park));
     rig.cluster.sql("create table t (a int)");
-    let changes: [(&dyn Fn(), &str); 4] = [
+    let mut loader = Raw::log_in(&gateway, "postgres");
+    loader.query("load 'auto_explain'");
+    assert_has(
+        &script.quiesce().blockers.concat(),
+        "the memory of library auto_explain",
+    );
+    rig.cluster
+        .sql("alter system set lakebed.stateless_libraries = 'other, auto_explain'");
+    rig.cluster.sql("select pg_reload_conf()");
+    wait_until("the reload", || {
+        loader.query("show lakebed.session_holds") == "T () C Z"
+    });
+    let changes: [(&dyn Fn(), &str); 5] = [
+        (
+            &|| drop(rig.cluster.sql("alter role postgres set app.tenant = 1")),
+            "a default of the database",
+        ),
         (
             &|| {
                 drop(

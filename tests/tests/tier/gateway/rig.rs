@@ -10,6 +10,7 @@ use lakebed_gateway::{Gateway, Monitor, Node};
 use lakebed_pgtest::{Cluster, DEADLINE, InitOptions, Installation, as_postgres, free_port, run};
 use lakebed_pgwire::auth::Login;
 use lakebed_pgwire::raw::RawMessage;
+use lakebed_pgwire::startup::CancelKey;
 use lakebed_pgwire::{Backend, Binding, frontend};
 use prometheus_client::registry::Registry;
 use serde_json::Value;
@@ -37,6 +38,7 @@ impl Rig {
         );
         let hba = format!("local all all trust\nhost replication all 127.0.0.1/32 trust\n{hba}\n");
         std::fs::write(cluster.data_dir().join("pg_hba.conf"), hba).unwrap();
+        cluster.preload(&lakebed_tests::build_dir().join("liblakebed_compute_shim.so"));
         cluster.start_on(port, &["wal_level=logical", "log_connections=on", "fsync=off"]);
         cluster.sql(
             "create role app login replication password 'secret'; grant all on schema public to app;
@@ -169,6 +171,8 @@ pub struct Raw {
     login: Login,
     /// The body of BackendKeyData.
     pub key: Vec<u8>,
+    /// Of the last ReadyForQuery.
+    pub status: u8,
 }
 
 impl Raw {
@@ -180,6 +184,7 @@ impl Raw {
             stream,
             input: BytesMut::new(),
             key: Vec::new(),
+            status: 0,
             login: Login::new("app", Some("secret"), Binding::Disable, None),
         };
         raw.write(bytes);
@@ -197,6 +202,16 @@ impl Raw {
         let mut raw = Raw::open(gateway.port, &Raw::startup(0, user, "postgres@dev"));
         assert_eq!(raw.responses(), "R K Z");
         raw
+    }
+
+    pub fn process(&self) -> u32 {
+        CancelKey::parse(&self.key).unwrap().process
+    }
+
+    pub fn cancel(&self, port: u16) {
+        let mut request = BytesMut::new();
+        CancelKey::parse(&self.key).unwrap().request(&mut request);
+        assert_eq!(Raw::open(port, &request).responses(), "");
     }
 
     pub fn write(&mut self, bytes: &[u8]) {
@@ -250,8 +265,11 @@ impl Raw {
                 }
                 continue;
             };
-            if message.kind() == b'K' {
-                self.key = message.body().to_vec();
+            match message.kind() {
+                b'K' => self.key = message.body().to_vec(),
+                b'Z' => self.status = message.body()[0],
+                b'S' => assert!(message.body()[0].is_ascii()),
+                _ => {}
             }
             match message.decode() {
                 Ok(Backend::Parameter { .. }) => {}

@@ -2,6 +2,8 @@
 //!
 //! Its password file is a copy of `pg_authid`, brought up to date before each login. `auth_query` would need a role that may
 //! log in over TCP without a password.
+//!
+//! It resets a backend after each transaction, unless the shim has pinned that backend to a client whose state it holds.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -13,6 +15,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use lakebed_control_client::endpoint::random_password;
 use lakebed_fs::atomic;
 use lakebed_fs::owner::{Owner, as_owner};
+use lakebed_proto::v1;
 use tokio::process::{Child, Command};
 use tokio_postgres::{Client, Config, SimpleQueryMessage};
 
@@ -27,6 +30,16 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Postgres reserves role names that begin with `pg_`, so this is nobody else's.
 const ADMIN: &str = "pg_lakebed_agent";
 const MAX_CLIENTS: u32 = 10_000;
+/// `DROP DATABASE` and `CREATE DATABASE ... TEMPLATE` wait 5 seconds for other backends to leave the database.
+const SERVER_IDLE_SECONDS: u32 = 2;
+/// The endpoint's setting that turns the isolation of clients off.
+const RESET_SETTING: &str = "lakebed.pool_reset";
+/// The shim recognizes this text, and ends a backend in which it fails.
+const RESET_QUERY: &str = "DISCARD ALL /* pool */";
+
+type Version = (u32, u32);
+const TRACKS_INTERVAL_STYLE: Version = (1, 20);
+const TRACKS_STATEMENTS: Version = (1, 21);
 
 pub(super) struct Pooler {
     pub port: u16,
@@ -41,8 +54,8 @@ struct Files {
     owner: Owner,
     server_port: u16,
     password: String,
-    /// PgBouncer 1.21 and later keep track of prepared statements.
-    prepares: bool,
+    version: Version,
+    resets: bool,
 }
 
 fn program() -> anyhow::Result<PathBuf> {
@@ -55,7 +68,7 @@ fn program() -> anyhow::Result<PathBuf> {
         .context("PgBouncer is not installed on the agent's host (package pgbouncer)")
 }
 
-async fn tracks_prepared_statements(program: &Path) -> anyhow::Result<bool> {
+async fn version(program: &Path) -> anyhow::Result<Version> {
     let output = Command::new(program).arg("--version").output().await?;
     let text = String::from_utf8_lossy(&output.stdout);
     let mut numbers = text
@@ -65,22 +78,60 @@ async fn tracks_prepared_statements(program: &Path) -> anyhow::Result<bool> {
         .split('.')
         .map(|number| number.parse::<u32>().ok());
     let version = numbers.next().flatten().zip(numbers.next().flatten());
-    Ok(version.with_context(|| format!("{} does not print its version", program.display()))? >= (1, 21))
+    version.with_context(|| format!("{} does not print its version", program.display()))
+}
+
+fn resets(options: &v1::EndpointOptions) -> anyhow::Result<bool> {
+    match options.settings.get(RESET_SETTING).map(String::as_str) {
+        None | Some("on") => Ok(true),
+        Some("off") => Ok(false),
+        Some(other) => bail!("the setting {RESET_SETTING} must be on or off, not {other:?}"),
+    }
+}
+
+/// What a user should know about a pool with these options on this host, whether or not it runs.
+pub(super) async fn notice(options: &v1::EndpointOptions) -> Option<String> {
+    if options.pool_size == 0 {
+        return None;
+    }
+    let found = async { anyhow::Ok((resets(options)?, version(&program()?).await?)) };
+    match found.await {
+        Err(error) => Some(format!("the pooler cannot start: {error:#}")),
+        Ok((false, _)) => Some(format!(
+            "with {RESET_SETTING}=off, pooled clients can see each other's settings, prepared statements and other session state"
+        )),
+        Ok((true, (major, minor))) => ((major, minor) < TRACKS_STATEMENTS).then(|| format!(
+            "PgBouncer {major}.{minor} does not track prepared statements, so the gateway moves them between backends, \
+             which is slower; install 1.21 or later"
+        )),
+    }
 }
 
 impl Files {
     /// Names are relative to the working directory, so that no path needs quoting.
     fn write(&self, port: u16, size: u32, roles: &Roles) -> anyhow::Result<()> {
-        let prepared = if self.prepares {
-            "max_prepared_statements = 200\n"
-        } else {
-            ""
-        };
+        let (mut join, mut more) = (
+            "join".to_owned(),
+            format!("server_idle_timeout = {SERVER_IDLE_SECONDS}\n"),
+        );
+        if self.version >= TRACKS_INTERVAL_STYLE {
+            join += " intervalstyle";
+            more += "track_extra_parameters = IntervalStyle\n";
+        }
+        if self.version >= TRACKS_STATEMENTS {
+            join += " statements";
+            more += "max_prepared_statements = 200\n";
+        }
+        let mut on_connect = String::new();
+        if self.resets {
+            on_connect = format!(" connect_query='SET lakebed.pool = \"{join}\"'");
+            more += &format!("server_reset_query = {RESET_QUERY}\nserver_reset_query_always = 1\n");
+        }
         let settings = format!(
-            "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n\
+            "[databases]\n* = host=127.0.0.1 port={}{on_connect}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n\
              auth_type = scram-sha-256\nauth_file = pgbouncer.users\nadmin_users = {ADMIN}\npool_mode = transaction\n\
              default_pool_size = {size}\nmax_client_conn = {MAX_CLIENTS}\nignore_startup_parameters = extra_float_digits\n\
-             server_login_retry = 1\nlog_connections = 0\nlog_disconnections = 0\nlog_stats = 0\n{prepared}",
+             server_login_retry = 1\nlog_connections = 0\nlog_disconnections = 0\nlog_stats = 0\n{more}",
             self.server_port
         );
         for (name, text) in [
@@ -127,7 +178,8 @@ impl Pooler {
             owner,
             server_port: compute.port,
             password: random_password()?,
-            prepares: tracks_prepared_statements(&program).await?,
+            version: version(&program).await?,
+            resets: resets(&compute.options)?,
         };
         files.write(reserved.port, size, &roles)?;
         let log = files.directory.join("pgbouncer.log");

@@ -201,6 +201,7 @@ impl v1::agent_server::Agent for Service {
             info,
         } = request.into_inner();
         let slot = self.0.slot(&name);
+        let options = info.as_ref().and_then(|info| info.options.clone());
         if let Some((run, info)) = slot.run().zip(info).filter(|(run, info)| run.serves(info)) {
             run.update(&info);
             run.tend_pooler().await;
@@ -239,6 +240,10 @@ impl v1::agent_server::Agent for Service {
             },
             None => return Err(Status::invalid_argument("the request has no action")),
         }
-        Ok(Response::new(slot.status()))
+        let mut status = slot.status();
+        status
+            .notices
+            .extend(super::pooler::notice(&options.unwrap_or_default()).await);
+        Ok(Response::new(status))
     }
 }

@@ -202,7 +202,7 @@ struct EndpointOptions {
     pool_size: Option<Option<u32>>,
     /// CIDR blocks that clients may come from; empty for all.
     allowed_networks: Option<Vec<String>>,
-    /// Custom settings that parking restores.
+    /// Only stored: parking restores all custom settings.
     custom_settings: Option<Vec<String>>,
     /// The superuser as which the agent logs in.
     admin_role: Option<String>,

@@ -1,0 +1,93 @@
+//! Moves a pooled session's state between backends.
+//!
+//! A backend that may hold state is *pinned*: PgBouncer gives it to no other client. Isolation rests on that alone. This
+//! module only returns such backends to the pool, by saving the state and restoring it before the next request.
+
+use std::io;
+use std::time::Duration;
+
+use lakebed_pgwire::probe::{Script, SessionState};
+use tokio::time::Instant;
+
+use crate::relay::Relay;
+use crate::wire::BackendWire;
+
+/// How long a session keeps a pinned backend, so that a burst of requests pays for one move.
+const TURN: Duration = Duration::from_millis(25);
+/// The least time between examinations of a backend whose state cannot be moved.
+const RETRY: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub struct Pinning {
+    /// When to examine the backend.
+    due: Option<Instant>,
+    /// The last examination found state that cannot be moved.
+    is_stuck: bool,
+    /// With the shapes of its prepared statements.
+    saved: Option<Box<(SessionState, u64)>>,
+}
+
+impl Pinning {
+    /// Notes that a request has ended in a pinned backend.
+    pub fn schedule(&mut self) {
+        let delay = if self.is_stuck { RETRY } else { TURN };
+        self.due.get_or_insert_with(|| Instant::now() + delay);
+    }
+
+    /// Waits until [`Pinning::release`] is to be called.
+    pub async fn due(&self) {
+        match self.due {
+            Some(due) if due <= Instant::now() => {}
+            Some(due) => Box::pin(tokio::time::sleep_until(due)).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Whether the client's next request must wait for [`Pinning::restore`].
+    pub fn has_saved(&self) -> bool {
+        self.saved.is_some()
+    }
+
+    /// Returns the idle, pinned backend to the pool if all its state can be saved.
+    pub async fn release(
+        &mut self,
+        relay: &mut Relay,
+        wire: &mut BackendWire,
+        user: &[u8],
+    ) -> io::Result<()> {
+        assert!(self.saved.is_none(), "a session without a backend is not pinned");
+        (self.due, self.is_stuck) = (None, true);
+        let examined = relay.run(wire, Script::examine_pinned()).await?;
+        if examined.error().is_some() {
+            // A cancel request or a timeout can hit the probe.
+            self.schedule();
+            return Ok(());
+        }
+        let state = examined.state(user);
+        if !state.held.is_empty() || !relay.tracker.can_parse_again(&state) {
+            return Ok(());
+        }
+        let described = relay.run(wire, Script::describe(&state)).await?;
+        if described.error().is_some() {
+            return Ok(());
+        }
+        relay.run(wire, Script::release()).await?;
+        if relay.tracker.is_pinned() {
+            self.schedule();
+        } else {
+            self.is_stuck = false;
+            self.saved = Some(Box::new((state, described.shapes())));
+        }
+        Ok(())
+    }
+
+    /// Gives the saved state to a backend, which that pins. After an error the session must end.
+    pub async fn restore(&mut self, relay: &mut Relay, wire: &mut BackendWire) -> io::Result<()> {
+        let (state, shapes) = *self.saved.take().expect("state was saved");
+        if !state.is_empty() {
+            relay.restore(wire, &state, Some(shapes)).await?;
+            self.schedule();
+        }
+        relay.restore_unnamed(wire).await
+    }
+}
