@@ -1,7 +1,11 @@
 //! The gateway in front of stock Postgres. Controller and agent are scripted, so that each race happens on demand.
+//! `pooling`, `differential` and `suites` use a whole cluster instead.
 
 mod agent;
 mod connecting;
+mod differential;
 mod idle;
 mod logins;
+mod pooling;
 mod rig;
+mod suites;
