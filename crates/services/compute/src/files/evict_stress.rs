@@ -105,7 +105,7 @@ fn library() -> PathBuf {
 
 fn begin(process: u32, home: &Path, memory: &SharedMemory) -> Child {
     let name = format!(
-        "{}::works_on_its_blocks",
+        "{}::a_page_that_was_taken_out_is_never_seen_missing_or_old",
         module_path!().split_once("::").expect("a crate").1
     );
     preloaded(std::env::current_exe().expect("this program"), home, memory)
@@ -179,6 +179,9 @@ fn a_relation_grows_also_when_shared_memory_is_full() {
 
 #[test]
 fn a_page_that_was_taken_out_is_never_seen_missing_or_old() {
+    if let Ok(process) = std::env::var(ENV_PROCESS) {
+        return work_on_blocks(process.parse().expect("a number"));
+    }
     let home = tempfile::tempdir().expect("a directory");
     let (path, file) = create(home.path());
     // What each process has logged, a version for each block.
@@ -248,12 +251,7 @@ fn a_page_that_was_taken_out_is_never_seen_missing_or_old() {
 }
 
 /// What each process does. Its calls go through the library.
-#[test]
-fn works_on_its_blocks() {
-    let Ok(process) = std::env::var(ENV_PROCESS) else {
-        return;
-    };
-    let process: u32 = process.parse().expect("a number");
+fn work_on_blocks(process: u32) {
     let home = PathBuf::from(std::env::var_os("LAKEBED_STRESS_HOME").expect("a directory"));
     let open = |name| {
         File::options()
