@@ -125,10 +125,10 @@ impl<'a> Recovery<'a> {
         recovery.recover(backup).await?;
         let is_managed = !recovery.is_needed || recovery.has_changed;
         recovery.is_offline |= !is_managed;
-        while has_left_out && (is_managed || args.dry_run) {
-            let Some(part) = recovery.find().await?.left_out(&handled)? else {
-                break;
-            };
+        if !has_left_out || !is_managed && !args.dry_run {
+            return Ok(recovery);
+        }
+        while let Some(part) = recovery.find().await?.left_out(&handled)? {
             let tenants: Vec<_> = part
                 .state
                 .tenants

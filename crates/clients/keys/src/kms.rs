@@ -2,7 +2,7 @@
 
 pub(crate) mod region;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -48,6 +48,8 @@ pub(crate) struct Kms {
     endpoint: Option<String>,
     ca_file: Option<String>,
     clients: Mutex<BTreeMap<String, (Client, String)>>,
+    /// The keys whose replica has worked; at most one for each tenant and rotation.
+    replicated: Mutex<BTreeSet<String>>,
 }
 
 impl Kms {
@@ -68,6 +70,7 @@ impl Kms {
             endpoint: get("AWS_ENDPOINT_URL_KMS"),
             ca_file: get("AWS_CA_BUNDLE"),
             clients: Mutex::default(),
+            replicated: Mutex::default(),
         })
     }
 
@@ -95,7 +98,21 @@ impl Kms {
         if route.is_replica && !is_alias(key) {
             body["KeyId"] = route.key.into();
         }
-        http::secret(&self.call("Decrypt", route.region, tenant, body).await?["Plaintext"])
+        let response = self.call("Decrypt", route.region, tenant, body).await;
+        if route.is_replica {
+            let mut replicated = self.replicated.lock().unwrap_or_else(PoisonError::into_inner);
+            match &response {
+                Ok(_) => drop(replicated.insert(key.to_owned())),
+                // A missing replica gets the same responses as a revoked one.
+                Err(ProviderError::Refused(reason)) if !replicated.contains(key) => {
+                    return Err(ProviderError::Unreachable(format!(
+                        "{reason}; check that the key has a replica there"
+                    )));
+                }
+                Err(_) => {}
+            }
+        }
+        http::secret(&response?["Plaintext"])
     }
 
     fn client(&self, region: &str) -> Result<(Client, String), String> {

@@ -44,6 +44,9 @@ pub enum KeyCommand {
         /// Object store whose backups are read; repeat it to include copies. Default: the cluster's store.
         #[arg(long, value_name = "URL")]
         store: Vec<String>,
+        /// Also succeed for a key that nothing refers to, which may be a misspelling.
+        #[arg(long, requires = "key")]
+        allow_unknown: bool,
         #[command(flatten)]
         client: ClientArgs,
     },

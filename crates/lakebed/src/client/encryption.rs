@@ -45,17 +45,20 @@ pub async fn run(command: KeyCommand, as_json: bool) -> anyhow::Result<()> {
             };
             show(&tenants, as_json);
         }
-        KeyCommand::Usage { key, store, client } => {
-            key_usage::run(&client, key.as_deref(), store, as_json).await?
-        }
+        KeyCommand::Usage {
+            key,
+            store,
+            allow_unknown,
+            client,
+        } => key_usage::run(&client, key.as_deref(), store, allow_unknown, as_json).await?,
     }
     Ok(())
 }
 
-/// The live tenants, and the deleted ones that can be restored.
+/// The deleted tenants that can be restored, then the live ones: a script that collects them by name keeps the live one.
 pub(super) async fn all_tenants(client: &mut Client) -> anyhow::Result<Vec<v1::TenantInfo>> {
-    let mut tenants = listing::tenants(client, false).await.map_err(told)?;
-    tenants.extend(listing::tenants(client, true).await.map_err(told)?);
+    let mut tenants = listing::tenants(client, true).await.map_err(told)?;
+    tenants.extend(listing::tenants(client, false).await.map_err(told)?);
     Ok(tenants)
 }
 

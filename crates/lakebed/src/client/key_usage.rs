@@ -21,6 +21,7 @@ pub async fn run(
     client: &ClientArgs,
     key: Option<&str>,
     mut stores: Vec<String>,
+    allow_unknown: bool,
     as_json: bool,
 ) -> anyhow::Result<()> {
     let only = key.map(str::parse::<KeyUri>).transpose()?;
@@ -65,10 +66,11 @@ pub async fn run(
         need != Some(Need::Maybe),
         "{key} may still be needed; check each use before you destroy it"
     );
-    match need {
-        Some(_) => eprintln!("nothing needs {key}"),
-        None => eprintln!("nothing refers to {key}; check its spelling against `lakebed key usage`"),
-    }
+    ensure!(
+        need.is_some() || allow_unknown,
+        "nothing refers to {key}; check its spelling against `lakebed key usage`, then add --allow-unknown"
+    );
+    eprintln!("nothing needs {key}");
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use super::{create, new_key, start};
 /// The kinds of use that need a key, or may. The exit status must agree.
 fn needing(cluster: &Deployment, arguments: &[&str]) -> Vec<Value> {
     let output = cluster
-        .command(&["key", "usage", "--json"])
+        .command(&["key", "usage", "--json", "--allow-unknown"])
         .args(arguments)
         .output()
         .unwrap();
@@ -40,6 +40,8 @@ fn a_deleted_tenant_survives_the_destruction_of_a_key_that_nothing_needs() {
     cluster.run(&["tenant", "delete", "acme", "--yes"]);
     assert_eq!(needing(&cluster, &[old]), ["backup", "deleted_tenant"]);
     assert_eq!(cluster.json(&["key", "status"])[0]["deleted"], true);
+
+    cluster.refuses(&["key", "usage", &format!("{old}x")], "check its spelling");
 
     let copy = format!("--store=file://{}", cluster.path("copy").display());
     cluster.refuses(&["key", "usage", old, &copy], "does not exist");

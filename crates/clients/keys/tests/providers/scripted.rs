@@ -135,6 +135,21 @@ async fn only_keys_that_can_have_a_replica_are_used_in_its_region() {
 }
 
 #[tokio::test]
+async fn only_a_replica_that_has_worked_can_be_revoked() {
+    let mut statuses = [400, 200, 400].into_iter();
+    let endpoint = serve(move |_, _| {
+        (
+            statuses.next().unwrap().to_string(),
+            json!({ "__type": "AccessDeniedException" }),
+        )
+    });
+    let (moved, key) = (kms(&endpoint, "eu-west-1=eu-north-1"), under("aws-kms://mrk-1"));
+    assert_eq!(verdict(&moved, &key).await, "unreachable");
+    verdict(&moved, &key).await;
+    assert_eq!(verdict(&moved, &key).await, "refused");
+}
+
+#[tokio::test]
 async fn vaults_own_failures_are_not_refusals() {
     for (statuses, message, expected) in [
         ([400, 400], "encryption key not found", "refused"),
