@@ -12,7 +12,7 @@ use core::ptr;
 use std::sync::OnceLock;
 
 use lakebed_shim_abi::region::Region;
-use libc::{c_char, c_void, size_t};
+use libc::{c_char, c_int, c_void, size_t};
 
 use crate::real::symbol;
 use crate::{start, wal};
@@ -77,6 +77,7 @@ unsafe extern "C" fn put_message(kind: c_char, body: *const u8, len: size_t) {
     let (Some(server), Some(region)) = (SERVER.get(), start::region()) else {
         unreachable!("the constructor sets both before Postgres runs");
     };
+    keep_slot_position();
     // XLogData in CopyData: 'w', the LSN of the data, then the end of WAL, which the data does not exceed.
     if kind == b'd' as c_char && len >= 17 {
         // SAFETY: the message has `len` bytes.
@@ -86,6 +87,29 @@ unsafe extern "C" fn put_message(kind: c_char, body: *const u8, len: size_t) {
     }
     // SAFETY: the caller's arguments.
     unsafe { (server.put_message)(kind, body, len) }
+}
+
+/// Before Postgres 17, a confirmation alone does not mark a slot as changed, so not even a shutdown saves it. After the
+/// last confirmation, a walsender either sends the end of the stream or exits.
+fn keep_slot_position() {
+    use core::mem::transmute;
+    type BeforeExit = extern "C" fn(extern "C" fn(c_int, usize), usize);
+    static SLOT: OnceLock<Option<(usize, extern "C" fn())>> = OnceLock::new();
+    extern "C" fn at_exit(_code: c_int, _argument: usize) {
+        keep_slot_position();
+    }
+    // SAFETY: the types are those of `replication/slot.h` and `storage/ipc.h`. Exit callbacks run in reverse order, so
+    // this one precedes the release of the slot.
+    unsafe {
+        let found = SLOT.get_or_init(|| {
+            transmute::<*mut c_void, BeforeExit>(symbol(c"before_shmem_exit")?)(at_exit, 0);
+            let mark_dirty = transmute::<*mut c_void, extern "C" fn()>(symbol(c"ReplicationSlotMarkDirty")?);
+            Some((symbol(c"MyReplicationSlot")? as usize, mark_dirty))
+        });
+        if let Some((_, mark_dirty)) = found.filter(|(slot, _)| *(*slot as *const usize) != 0) {
+            mark_dirty();
+        }
+    }
 }
 
 /// Returns when all flushed WAL before `end` belongs to records that are on the quorum.

@@ -60,6 +60,7 @@ mod replica_differential;
 mod scratch;
 mod security;
 mod settings;
+mod slot_position;
 mod split;
 mod state;
 mod tablespaces;
