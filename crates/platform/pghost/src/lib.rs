@@ -7,5 +7,8 @@ pub mod installed;
 pub mod programs;
 pub mod settings;
 
+/// The environment variable in which an agent gives a compute its endpoint's admin role.
+pub const ADMIN_ROLE_VARIABLE: &str = "LAKEBED_ADMIN_ROLE";
+
 /// Part of the error of a start that a change of the stored configuration may repair.
 pub const REPAIR_HINT: &str = "To correct a setting, use `lakebed config`";

@@ -27,6 +27,7 @@ mod read;
 pub mod replication_slots;
 pub mod service;
 mod split;
+mod standby_feedback;
 mod storage;
 pub mod timeline;
 mod write;

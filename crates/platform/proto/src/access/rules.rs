@@ -70,8 +70,17 @@ pub fn rule(path: &str) -> Option<Rule> {
             .or_else(|| node_calls(method)),
         ("Safekeeper", method) => safekeeper_calls(method),
         ("Pageserver", method) => pageserver_calls(method),
+        ("StandbyFeedback", "ReportXmin") => Some(rule!(READERS, Never, |r: ReportXminRequest| timeline(
+            &r.timeline
+        ))),
+        ("StandbyFeedback", "CollectXmins") => {
+            Some(rule!(WRITERS, Never, |r: CollectXminsRequest| timeline(
+                &r.timeline
+            )))
+        }
         ("Agent", "Attach" | "GetVerifier") => Some(rule!(TUNNELS)),
         ("Agent", "Control" | "InspectCompute") | ("Raft", "Deliver") => Some(rule!(CONTROLLERS)),
+        ("EndpointPasswords", "SavePasswords" | "ApplyPasswords") => Some(rule!(CONTROLLERS)),
         // `lakebed recover` delivers keys.
         ("TenantKeys", "SetTenantKeys") => Some(rule!(ADMINS)),
         ("TenantKeys", "TryTenantKey") => Some(rule!(CONTROLLERS)),
