@@ -14,9 +14,11 @@
 mod commit;
 pub mod config;
 mod configuration;
+mod feedback;
 pub mod files;
 mod lifecycle;
 pub mod local_cache;
+mod messages;
 pub mod metrics;
 pub mod old_wal;
 mod prewarm;

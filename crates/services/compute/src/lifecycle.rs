@@ -1,6 +1,7 @@
 //! Starting and stopping Postgres.
 
 pub(crate) mod clean_stop;
+pub(crate) mod cron_jobs;
 pub mod data_dir;
 pub(crate) mod directory;
 pub mod failed_start;

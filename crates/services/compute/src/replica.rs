@@ -6,7 +6,8 @@
 //! ```
 //!
 //! [`boot`] chooses the LSN, fetches the base backup, and writes a private [prologue](lakebed_wal::prologue) that ends at
-//! that LSN. A replica takes no term and stores nothing in the tier; its only trace is a history lease.
+//! that LSN. A replica takes no term and stores nothing in the tier; its only traces are a history lease and
+//! its standby feedback.
 //! `docs/architecture/replicas.md` explains why this is correct.
 
 mod boot;
@@ -42,6 +43,8 @@ pub struct Replica {
     walsender: Option<oneshot::Receiver<anyhow::Error>>,
     /// Returns when the branch's name refers to another timeline.
     follower: JoinHandle<()>,
+    /// Returns after `stop`, when the feedback is withdrawn.
+    reporter: JoinHandle<()>,
     key: KeyWatch,
     status: ReplicaStatus,
     stop: DropGuard,
@@ -83,7 +86,7 @@ impl Replica {
         self.postgres.stop_now(FENCED_PATIENCE).await;
         self.memory.region().set_life(Life::Stopped);
         drop(self.stop);
-        history.release().await;
+        let _ = tokio::join!(history.release(), self.reporter);
         ended
     }
 }

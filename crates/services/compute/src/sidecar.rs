@@ -23,12 +23,16 @@ use crate::directory::Directory;
 use crate::election::{PROPOSER_STOPPED, lost};
 pub use crate::election::{last_record_start, start_driver, win};
 use crate::failed_start::FailedStart;
+use crate::feedback::collector::Collector;
+use crate::feedback::hold::Login;
+use crate::feedback::{Problem, Relay};
 use crate::files::{Files, server};
 use crate::full_page_writes::Switch;
 use crate::group_commit::GroupCommit;
 use crate::history_lease::HistoryLease;
 use crate::isolation::{self, Isolation};
 use crate::key_watch::{KeyRevoked, KeyWatch};
+use crate::lifecycle::cron_jobs;
 use crate::local_cache::{Evictor, LocalCache, PageWriter};
 use crate::local_wal::LocalWal;
 use crate::log_files;
@@ -104,6 +108,7 @@ pub struct Inspect {
     settings: Settings,
     /// What this start did to the stored configuration.
     start_notices: Vec<String>,
+    feedback_problem: Problem,
 }
 
 /// A compute whose Postgres accepts connections.
@@ -345,6 +350,11 @@ async fn boot(
         let _ = source_ended.send(source.run());
     };
     thread.spawn(body).context("starting a thread")?;
+    let readdressed = cron_jobs::readdress(&config, &settings, memory.path(), owner).await;
+    if let Some(notice) = readdressed.inspect_err(|_| source_stop.store(true, Ordering::Release))? {
+        tracing::warn!("{notice}");
+        start_notices.push(notice);
+    }
     let postgres = Postgres::spawn(&config, &settings, memory.path(), owner).await?;
     let started = ready(&postgres, &config, &connected).await;
     // Only now: Postgres reads this file during its own start.
@@ -365,6 +375,12 @@ async fn boot(
         let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT, told.clone().wait_for(Option::is_some)).await;
         page_images.send_modify(|told| told.iter_mut().for_each(|told| told.on = true));
     }
+    let login = Login::new(&config, &own_connection, owner);
+    let mut collector = Collector::new(Relay::new(&branch, &placement), login, settings.clone());
+    // Before gateways admit clients: replicas may have begun queries while no primary was running.
+    collector.round().await;
+    let feedback_problem = collector.problem.clone();
+    tokio::spawn(stop.clone().run_until_cancelled_owned(collector.run()));
     config_files.attach(files.clone(), settings.clone());
     // Every process of this Postgres has inherited the mapping by now.
     memory.unlink();
@@ -426,6 +442,7 @@ async fn boot(
         commit_delay,
         settings,
         start_notices,
+        feedback_problem,
         history: history.clone(),
     };
     Ok(Sidecar {
@@ -498,7 +515,9 @@ impl Inspect {
 
     /// What is held off, and which parts of the configuration are not applied or not stored.
     pub fn notices(&self) -> Vec<String> {
-        [self.start_notices.clone(), self.settings.notices()].concat()
+        let mut notices = [self.start_notices.clone(), self.settings.notices()].concat();
+        notices.extend(self.feedback_problem.notice());
+        notices
     }
 
     /// For switching full page writes.

@@ -58,10 +58,9 @@ pub(crate) fn held_off(major: u32, preloaded: &str) -> Vec<(&'static str, &'stat
     settings
 }
 
-/// `preloaded` without a pg_cron that is not known to have `cron.launch_active_jobs`, or `None` if there is no such
-/// entry. Nothing else stops an old pg_cron, whose jobs connect to the address stored with them: the parent's.
-pub(crate) fn without_old_cron(preloaded: &str, pg_bin: &Path) -> Option<String> {
-    let is_old_cron = |entry: &&str| {
+/// Whether `preloaded` has a pg_cron that is not known to have `cron.launch_active_jobs`.
+pub(crate) fn has_old_cron(preloaded: &str, pg_bin: &Path) -> bool {
+    let is_old_cron = |entry: &str| {
         let name = entry.trim().trim_matches('"').trim_start_matches("$libdir/");
         let has_switch = |directory: &&str| {
             let library = std::fs::read(pg_bin.join(directory).join(name).with_extension("so"));
@@ -72,8 +71,7 @@ pub(crate) fn without_old_cron(preloaded: &str, pg_bin: &Path) -> Option<String>
                 .iter()
                 .any(has_switch)
     };
-    let (old, kept): (Vec<&str>, Vec<&str>) = preloaded.split(',').partition(is_old_cron);
-    (!old.is_empty()).then(|| kept.join(","))
+    preloaded.split(',').any(is_old_cron)
 }
 
 #[cfg(test)]
@@ -81,19 +79,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pg_cron_is_loaded_only_if_it_can_be_paused() {
+    fn a_pg_cron_that_cannot_be_paused_is_recognized() {
         let home = tempfile::tempdir().unwrap();
         let (bin, lib) = (home.path().join("bin"), home.path().join("lib"));
         std::fs::create_dir(&bin).unwrap();
         std::fs::create_dir(&lib).unwrap();
-        assert_eq!(without_old_cron("a", &bin), None);
-        assert_eq!(without_old_cron("pg_cron", &bin).as_deref(), Some(""));
-        for (strings, expected) in [("cron.host", Some("a,b")), ("cron.launch_active_jobs", None)] {
+        assert!(!has_old_cron("a", &bin));
+        assert!(has_old_cron("pg_cron", &bin));
+        for (strings, expected) in [("cron.host", true), ("cron.launch_active_jobs", false)] {
             std::fs::write(lib.join("pg_cron.so"), strings).unwrap();
-            assert_eq!(
-                without_old_cron("a, \"$libdir/pg_cron\",b", &bin).as_deref(),
-                expected
-            );
+            assert_eq!(has_old_cron("a, \"$libdir/pg_cron\",b", &bin), expected);
         }
     }
 

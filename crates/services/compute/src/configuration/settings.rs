@@ -118,14 +118,26 @@ impl Settings {
         for (name, value) in &settings.options {
             pin(name, value, OPTION);
         }
+        let cron_host = settings
+            .options
+            .get("cron.host")
+            .map(String::as_str)
+            .or(in_files("cron.host"));
+        if cron_host.is_some_and(|host| host.is_empty() || host.starts_with('/')) {
+            pin(
+                "cron.host",
+                &config.dir.to_string_lossy(),
+                "the Unix socket is in the compute's directory",
+            );
+        }
         // After the options, which `lakebed up` gives to every branch.
         if settings.isolation.isolated {
             let name = "shared_preload_libraries";
             let preloaded = settings.options.get(name).map(String::as_str).or(in_files(name));
-            if let Some(libraries) =
-                preloaded.and_then(|list| isolation::without_old_cron(list, &config.pg_bin))
-            {
-                pin(name, &libraries, ISOLATED);
+            if preloaded.is_some_and(|list| isolation::has_old_cron(list, &config.pg_bin)) {
+                // Nothing else stops its scheduler, and its functions fail unless it is preloaded.
+                pin("max_worker_processes", "0", ISOLATED);
+                pin("cron.use_background_workers", "off", ISOLATED);
             }
             for (name, value) in isolation::held_off(major, preloaded.unwrap_or_default()) {
                 pin(name, value, ISOLATED);
@@ -165,12 +177,20 @@ impl Settings {
         self.options.contains_key(name) || self.files().get(name).is_some()
     }
 
-    /// Whether the files turn this Boolean on.
+    /// Whether the user has turned this Boolean on.
     pub(crate) fn is_on(&self, name: &str) -> bool {
-        self.files()
-            .get(name)
-            .and_then(|setting| lakebed_pgconf::syntax::boolean(&setting.value))
+        self.configured(name)
+            .and_then(|value| lakebed_pgconf::syntax::boolean(&value))
             == Some(true)
+    }
+
+    /// Whether pg_cron's scheduler will connect to the addresses of its jobs.
+    pub(crate) fn runs_cron(&self) -> bool {
+        !self.isolation.isolated
+            && self
+                .configured("shared_preload_libraries")
+                .is_some_and(|list| list.contains("pg_cron"))
+            && !self.is_on("cron.use_background_workers")
     }
 
     /// What is held off, and which parts of the current configuration are not applied or not stored.

@@ -1,6 +1,7 @@
 //! The Postgres process: its command line, its start and its end.
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
@@ -10,6 +11,7 @@ use anyhow::{Context, bail, ensure};
 pub use lakebed_pghost::directory::wait_for_predecessor;
 use lakebed_shim_abi::{ENV_DATA, ENV_SHM, ENV_SOCKET, EXIT_REFUSED};
 use lakebed_types::PgVersion;
+use lakebed_wal::control::ControlFile;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::{oneshot, watch};
@@ -26,6 +28,23 @@ const START: Duration = Duration::from_secs(60);
 /// Limit on the wait for a logging collector to write the last messages of its postmaster.
 const LOG_DRAIN_LIMIT: Duration = Duration::from_secs(10);
 const LOOK: Duration = Duration::from_millis(1);
+/// A write of this size into an empty pipe never blocks.
+const PIPE_BYTES: usize = 4096;
+/// In single-user mode no extension or trigger runs, and nothing waits for another process.
+const SINGLE_USER: [&str; 12] = [
+    "shared_preload_libraries=",
+    "session_preload_libraries=",
+    "local_preload_libraries=",
+    "session_replication_role=replica",
+    "search_path=pg_catalog",
+    "default_transaction_read_only=off",
+    "synchronous_commit=local",
+    "statement_timeout=0",
+    "lock_timeout=1s",
+    "exit_on_error=on",
+    "shared_buffers=16MB",
+    "jit=off",
+];
 
 /// A running Postgres.
 #[derive(Clone, Debug)]
@@ -104,10 +123,19 @@ fn preloading(config: &ComputeConfig, owner: Owner) -> Command {
     command
 }
 
-fn command(config: &ComputeConfig, settings: &Settings, shm: &Path, owner: Owner) -> anyhow::Result<Command> {
+/// Writes the sidecar's configuration file, and returns the command that uses it. Postgres expects `mode` first.
+fn command(
+    mode: Option<&str>,
+    config: &ComputeConfig,
+    settings: &Settings,
+    shm: &Path,
+    owner: Owner,
+) -> anyhow::Result<Command> {
+    own_config::write(&config.dir, &settings.main_file(), owner, &OwnSettings::default())
+        .with_context(|| format!("writing the configuration in {}", config.dir.display()))?;
     let data = config.data_dir();
     let mut command = preloading(config, owner);
-    command.arg("-D").arg(&data);
+    command.args(mode).arg("-D").arg(&data);
     for setting in settings.arguments() {
         command.arg("-c").arg(setting);
     }
@@ -166,9 +194,46 @@ impl Postgres {
         shm: &Path,
         owner: Owner,
     ) -> anyhow::Result<Postgres> {
-        own_config::write(&config.dir, &settings.main_file(), owner, &OwnSettings::default())
-            .with_context(|| format!("writing the configuration in {}", config.dir.display()))?;
-        let mut command = command(config, settings, shm, owner)?;
+        Postgres::execute(config, command(None, config, settings, shm, owner)?).await
+    }
+
+    /// Runs one statement before the postmaster starts, and returns whether it succeeded. Either way, the data directory
+    /// is left as after a clean shutdown.
+    pub(crate) async fn run_single_user(
+        config: &ComputeConfig,
+        settings: &Settings,
+        shm: &Path,
+        owner: Owner,
+        database: &str,
+        statement: &str,
+    ) -> anyhow::Result<bool> {
+        let mut command = command(Some("--single"), config, settings, shm, owner)?;
+        command.args(SINGLE_USER.iter().flat_map(|setting| ["-c", setting]));
+        // A newline ends the statement unless it is escaped.
+        let line = statement.replace('\n', "\\\n");
+        ensure!(
+            line.len() <= PIPE_BYTES,
+            "the statement is longer than {PIPE_BYTES} bytes"
+        );
+        let (input, mut writer) = std::io::pipe()?;
+        writer.write_all(line.as_bytes())?;
+        drop(writer);
+        command.args(["--", database]).stdin(input).stdout(Stdio::null());
+        let postgres = Postgres::execute(config, command).await?;
+        if tokio::time::timeout(START, postgres.exited()).await.is_err() {
+            postgres.stop_now(Duration::ZERO).await;
+        }
+        let control = fs::read(config.data_dir().join("global/pg_control")).context("reading pg_control")?;
+        // The postmaster would otherwise replay local WAL that the safekeepers may not have.
+        ensure!(
+            ControlFile::decode(&control)?.is_shut_down(),
+            "Postgres crashed or took longer than {START:?}; see {}",
+            config.log_path().display()
+        );
+        Ok(matches!(&*postgres.exited.borrow(), Some(Ok(status)) if status.success()))
+    }
+
+    async fn execute(config: &ComputeConfig, mut command: Command) -> anyhow::Result<Postgres> {
         let log_start = fs::metadata(config.log_path()).map_or(0, |log| log.len());
         let (tell, exited) = watch::channel(None);
         let (started, start) = oneshot::channel();

@@ -29,6 +29,8 @@ use crate::catalogue::CatalogueClient;
 use crate::config::ComputeConfig;
 use crate::data_dir::{self, Owner, give, write_file};
 use crate::directory::Directory;
+use crate::feedback::Relay;
+use crate::feedback::reporter::{Received, Reporter};
 use crate::files::{Files, server};
 use crate::history_lease::HistoryLease;
 use crate::isolation::Isolation;
@@ -132,6 +134,13 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
         stop.clone(),
     ));
     let (report, progress) = watch::channel(Progress::new(lsn, Instant::now()));
+    let feedback = Arc::new(Received::default());
+    if follows && settings.is_on("hot_standby_feedback") {
+        // The walreceiver's first feedback may take `wal_receiver_status_interval`.
+        let xmin = first_xmin(control.checkpoint().next_xid, &in_progress);
+        feedback.xmin.store(xmin, Ordering::Relaxed);
+    }
+    let mut reporter = Reporter::new(Relay::new(&branch, &placement), feedback.clone());
     let walsender = WalSender {
         source: Source {
             members: Members::new(&branch, safekeepers.told()),
@@ -140,6 +149,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
         },
         limits,
         window_bytes: config.local_wal_bytes as u64,
+        feedback,
     };
     let walsender = if follows {
         let listener = listen(&configuration::wal_socket(&config))?;
@@ -161,6 +171,9 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     }
     // Every process of this Postgres has inherited the mapping by now.
     memory.unlink();
+    reporter.establish(progress.clone()).await;
+    let feedback_problem = reporter.problem.clone();
+    let reporter = tokio::spawn(reporter.run(stop.clone()));
     let boot = began.elapsed();
     let (open_xids, locks) = (in_progress.xids.len(), in_progress.locks.len());
     tracing::info!(branch = branch.name, start = %lsn, follows, open_xids, locks, ?boot, "the replica accepts connections");
@@ -188,6 +201,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
         memory,
         walsender,
         follower,
+        reporter,
         key,
         status: ReplicaStatus {
             branch,
@@ -201,12 +215,22 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
             local_cache,
             prewarm,
             settings,
+            feedback_problem,
             pid,
             boot,
         },
         stop: guard,
         _directory: directory,
     })
+}
+
+/// The xmin of a snapshot at the boot LSN, with its epoch.
+fn first_xmin(next_xid: u64, in_progress: &InProgress) -> u64 {
+    let age = in_progress
+        .xids
+        .first()
+        .map_or(0, |oldest| (next_xid as u32).wrapping_sub(*oldest));
+    next_xid.saturating_sub(age.into())
 }
 
 /// Turns the base backup of a primary into that of a standby whose last record is `(previous, lsn)`.

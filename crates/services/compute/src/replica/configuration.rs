@@ -25,9 +25,8 @@ const LIMIT: &str = "a replica needs at least the primary's value";
 
 /// Setting, value, and the first and last major version that has it.
 #[rustfmt::skip]
-const PINNED: [(&str, &str, u32, u32); 15] = [
+const PINNED: [(&str, &str, u32, u32); 14] = [
     ("hot_standby", "on", 15, u32::MAX),
-    ("hot_standby_feedback", "off", 15, u32::MAX),
     ("primary_slot_name", "", 15, u32::MAX),
     ("wal_receiver_create_temp_slot", "off", 15, u32::MAX),
     ("wal_receiver_timeout", "0", 15, u32::MAX),

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use super::progress::Progress;
 use crate::branch::Branch;
 use crate::config::ComputeConfig;
+use crate::feedback::Problem;
 use crate::files::Files;
 use crate::history_lease::HistoryLease;
 use crate::local_cache::LocalCache;
@@ -37,6 +38,7 @@ pub struct ReplicaStatus {
     pub(super) local_cache: Arc<LocalCache>,
     pub(super) prewarm: Prewarm,
     pub(super) settings: Settings,
+    pub(super) feedback_problem: Problem,
     pub(super) pid: i32,
     pub(super) boot: Duration,
 }
@@ -44,7 +46,9 @@ pub struct ReplicaStatus {
 impl ReplicaStatus {
     /// Which parts of the configuration are not applied.
     pub fn notices(&self) -> Vec<String> {
-        self.settings.notices()
+        let mut notices = self.settings.notices();
+        notices.extend(self.feedback_problem.notice());
+        notices
     }
 
     /// The replay LSN, and for a following replica its lag in bytes and seconds.

@@ -5,13 +5,15 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BufMut;
 use lakebed_proto::stream::first::go_first;
 use lakebed_types::Lsn;
 use lakebed_wal::page::WalFormat;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -19,10 +21,10 @@ use tokio_util::sync::CancellationToken;
 use super::filter::Filter;
 use super::members::RETRY;
 use super::source::{Records, Source};
+use crate::feedback::reporter::Received;
+use crate::messages::{put_message, read_body, read_message};
 
-/// Limit on a message from the walreceiver.
-const MAX_MESSAGE_BYTES: usize = 8 << 10;
-/// Limit on the WAL in one message to it.
+/// Limit on the WAL in one message.
 const MAX_WAL_BYTES: usize = 1 << 20;
 /// Limit on the time from a connection to the start of streaming.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,6 +42,7 @@ pub(super) struct WalSender {
     pub(super) limits: [u32; 5],
     /// Limit on WAL that was sent and not replayed, which Postgres keeps on the local disk.
     pub(super) window_bytes: u64,
+    pub(super) feedback: Arc<Received>,
 }
 
 impl WalSender {
@@ -135,10 +138,19 @@ impl WalSender {
                         .progress
                         .send_modify(|progress| progress.note_replayed(replayed));
                 }
-                // Hot standby feedback, which says that it is off.
+                // Hot standby feedback: a time, then the xmin and its epoch.
+                (b'd', body) if body.first() == Some(&b'h') => {
+                    let xmin = body.get(9..).and_then(<[u8]>::first_chunk);
+                    let xmin = xmin.ok_or_else(|| io::Error::other("a feedback message is too short"))?;
+                    let xmin = u64::from_be_bytes(*xmin).rotate_left(32);
+                    // The epoch is sent even when feedback is off.
+                    let xmin = if xmin as u32 == 0 { 0 } else { xmin };
+                    self.feedback.xmin.store(xmin, Ordering::Relaxed);
+                }
                 (b'd', _) => {}
                 _ => return Err(io::Error::other("it ended the stream")),
             }
+            self.feedback.is_alive.store(true, Ordering::Relaxed);
         }
     }
 
@@ -222,30 +234,6 @@ async fn handshake(
                 )));
             }
         }
-    }
-}
-
-async fn read_message(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<(u8, Vec<u8>)> {
-    Ok((reader.read_u8().await?, read_body(reader).await?))
-}
-
-async fn read_body(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
-    let length = reader.read_u32().await? as usize;
-    if !(4..=MAX_MESSAGE_BYTES).contains(&length) {
-        return Err(io::Error::other(format!(
-            "a message has an invalid length of {length}"
-        )));
-    }
-    let mut body = vec![0; length - 4];
-    reader.read_exact(&mut body).await?;
-    Ok(body)
-}
-
-fn put_message(out: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
-    out.put_u8(kind);
-    out.put_u32(4 + parts.iter().map(|part| part.len() as u32).sum::<u32>());
-    for part in parts {
-        out.put_slice(part);
     }
 }
 

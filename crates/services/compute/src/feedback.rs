@@ -1,0 +1,84 @@
+//! `hot_standby_feedback` for replicas, which have no connection to their primary.
+//!
+//! ```text
+//!  walreceiver ──► reporter ──► pageserver of shard 0 ◄── collector ──► hold ──► a walsender's xmin
+//! ```
+//!
+//! Lost or late feedback can only cancel a query: replay detects conflicts whatever the primary was told.
+
+pub(crate) mod collector;
+pub(crate) mod hold;
+pub(crate) mod reporter;
+
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use lakebed_proto::v1::standby_feedback_client::StandbyFeedbackClient;
+use lakebed_proto::{connect_lazy, convert, v1};
+use tokio::sync::watch;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use crate::branch::{Branch, ShardAddress};
+use crate::pages::Placement;
+
+/// Interval between a compute's requests to the relay.
+const INTERVAL: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Client = StandbyFeedbackClient<Channel>;
+
+/// A connection to the current owner of shard 0.
+#[derive(Debug)]
+pub(crate) struct Relay {
+    timeline: v1::TimelineRef,
+    shards: watch::Receiver<Vec<ShardAddress>>,
+    connection: Option<(String, Client)>,
+}
+
+impl Relay {
+    pub(crate) fn new(branch: &Branch, placement: &Placement) -> Relay {
+        Relay {
+            timeline: convert::timeline_ref(branch.tenant, branch.timeline),
+            shards: placement.shards.clone(),
+            connection: None,
+        }
+    }
+
+    async fn call<T, F>(&mut self, request: impl FnOnce(Client) -> F) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let owner = self.shards.borrow().first().cloned();
+        let address = owner.context("the branch has no shards")?.address;
+        let client = match self.connection.take() {
+            Some((known, client)) if known == address => client,
+            _ => Client::new(connect_lazy(&address)?),
+        };
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, request(client.clone())).await;
+        let response = response
+            .map_err(|_| anyhow!("pageserver {address} does not respond"))?
+            .map_err(|status| anyhow!("pageserver {address}: {}: {}", status.code(), status.message()))?;
+        self.connection = Some((address, client));
+        Ok(response.into_inner())
+    }
+}
+
+/// Why feedback has no effect, if so. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Problem(watch::Sender<Option<String>>);
+
+impl Problem {
+    fn set(&self, cause: Option<&str>) {
+        let notice = cause.map(|cause| format!("hot_standby_feedback has no effect: {cause}"));
+        if self.0.send_replace(notice.clone()) != notice
+            && let Some(notice) = notice
+        {
+            tracing::warn!("{notice}");
+        }
+    }
+
+    pub(crate) fn notice(&self) -> Option<String> {
+        self.0.borrow().clone()
+    }
+}
