@@ -1,6 +1,7 @@
 //! Endpoints on a deployed cluster: agents, a gateway and passwords, as on several hosts.
 
 mod api;
+mod continuity;
 mod lifecycle;
 mod options;
 

@@ -82,7 +82,7 @@ pub enum EndpointCommand {
     /// Give a role a password, and print a connection string that contains it.
     ///
     /// Remote clients of the gateway always need one. This is ALTER ROLE, so it replaces the role's password on the
-    /// endpoint's branch, and new branches inherit it.
+    /// endpoint's branch, and new branches inherit it. A reset or restore keeps it.
     #[command(after_help = examples(&[
         "endpoint password acme-main",
         "endpoint password dev --role app --stdin",

@@ -33,6 +33,7 @@ pub async fn run(args: RestoreArgs, as_json: bool) -> anyhow::Result<()> {
     let restored = in_time(controller.restore_branch(request)).await?;
     let v1::RestoreBranchResponse { branch, before } = restored.map_err(told)?.into_inner();
     let (branch, before) = (branch.unwrap_or_default(), before.unwrap_or_default());
+    super::endpoint::print_notices(&mut controller, &branch, &args.client).await;
     report_side_effects(&args.client, &branch, &before).await;
     if as_json {
         println!(
@@ -99,6 +100,10 @@ pub async fn reset(
         branch.parent_name,
         Lsn(branch.start_lsn)
     );
+    eprintln!(
+        "it is isolated: `lakebed branch activate` turns on subscriptions, synchronous standbys and job schedulers"
+    );
+    super::endpoint::print_notices(&mut controller, &branch, client).await;
     let connection = super::endpoint::connection_of(&mut controller, &branch, client).await;
     branch::show_with_connection(&branch, connection, as_json);
     Ok(())

@@ -63,6 +63,11 @@ impl Recipe {
     /// # Errors
     /// It ends before that, or takes too long: the error says what its log says.
     pub async fn start(&self) -> anyhow::Result<Running> {
+        self.start_unless(&CancellationToken::new()).await
+    }
+
+    /// As [`Recipe::start`], but kills the child if `cancel` comes before it serves.
+    pub(crate) async fn start_unless(&self, cancel: &CancellationToken) -> anyhow::Result<Running> {
         let program = std::env::current_exe().context("finding this program")?;
         let log = File::options().create(true).append(true).open(&self.log);
         let log = log.with_context(|| format!("opening {}", self.log.display()))?;
@@ -86,7 +91,15 @@ impl Recipe {
             .await
             .with_context(|| format!("starting {}", self.name))?;
         let out = child.stdout.take().context("its standard output")?;
-        let line = tokio::time::timeout(READY, BufReader::new(out).lines().next_line()).await;
+        let ready = async { tokio::time::timeout(READY, BufReader::new(out).lines().next_line()).await };
+        let Some(line) = cancel.run_until_cancelled(ready).await else {
+            let _ = child.kill().await;
+            bail!(
+                "the start of {} was cancelled; see {}",
+                self.name,
+                self.log.display()
+            );
+        };
         let line = match line {
             Ok(line) => line.with_context(|| format!("reading from {}", self.name))?,
             Err(_) => {

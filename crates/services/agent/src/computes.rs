@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lakebed_pghost::installed;
 use lakebed_pghost::programs::version_of;
+use lakebed_pghost::{ADMIN_ROLE_VARIABLE, installed};
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
 use lakebed_types::Lsn;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +19,7 @@ use crate::cgroup::{self, Cgroup, Limits};
 use crate::child::{COMPUTE_END, Recipe};
 use crate::endpoints::credentials;
 use crate::lock;
-use crate::ports::Reservation;
+use crate::ports::{Reservation, usual_port};
 use crate::target::{Target, compute_directory};
 
 /// In the environment of a compute with credentials: it is to run as the user of Postgres.
@@ -185,6 +185,8 @@ struct Entry {
     /// One start or stop at a time, so that two starts of a branch do not fence each other.
     changing: Arc<tokio::sync::Mutex<()>>,
     last: Option<Arc<Process>>,
+    /// No other compute takes this port, even while this one is stopped.
+    claimed_port: Option<u16>,
 }
 
 /// All computes.
@@ -210,6 +212,14 @@ impl Computes {
         lock(&self.entries).get(key)?.last.clone()
     }
 
+    /// Returns false if another compute has the same usual port.
+    fn claim_port(&self, key: &Key, port: u16) -> bool {
+        let mut entries = lock(&self.entries);
+        let is_free = entries.values().all(|entry| entry.claimed_port != Some(port));
+        entries.entry(key.clone()).or_default().claimed_port = is_free.then_some(port);
+        is_free
+    }
+
     /// Whether the compute is starting or running.
     pub fn has(&self, key: &Key) -> bool {
         self.last(key)
@@ -219,6 +229,16 @@ impl Computes {
     /// Whether the last compute was told to stop, also after it had failed.
     pub fn was_stopped(&self, key: &Key) -> bool {
         self.last(key).is_some_and(|process| process.stop.is_cancelled())
+    }
+
+    /// Makes a start that is under way fail.
+    pub fn cancel_start(&self, key: &Key) {
+        if let Some(process) = self
+            .last(key)
+            .filter(|last| last.info().state() == ComputeState::Starting)
+        {
+            process.stop.cancel();
+        }
     }
 
     /// Starts a compute, or finds the one that runs. One that is wanted `by_hand` is pinned. Must be polled to its end.
@@ -254,8 +274,13 @@ impl Computes {
             return Ok(running.clone());
         }
         let (pinned, wanted) = (by_hand.is_some(), by_hand.unwrap_or_default());
+        let usual = endpoint.map(|endpoint| usual_port(&endpoint.name, endpoint.id));
+        let preferred = last
+            .as_ref()
+            .map(|last| last.port)
+            .or_else(|| usual.filter(|port| self.claim_port(&key, *port)));
         let reserved = tokio::task::block_in_place(|| match wanted.port {
-            0 => Reservation::preferring(last.as_ref().map_or(0, |last| last.port)),
+            0 => Reservation::preferring(preferred.unwrap_or(0)),
             port => Reservation::exactly(port, "--port"),
         });
         let reserved = reserved.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
@@ -301,7 +326,11 @@ impl Computes {
             stop: CancellationToken::new(),
         });
         lock(&self.entries).entry(key).or_default().last = Some(process.clone());
-        let mut running = match self.recipe(target, &process, endpoint).start().await {
+        let mut running = match self
+            .recipe(target, &process, endpoint)
+            .start_unless(&process.stop)
+            .await
+        {
             Ok(running) => running,
             Err(error) => {
                 process.finish(Some(format!("{error:#}")));
@@ -403,6 +432,7 @@ impl Computes {
             environment: vec![
                 (cgroup::VARIABLE, process.cgroup.variable()),
                 (GIVE_UP_ROOT, "1".to_owned()),
+                (ADMIN_ROLE_VARIABLE, process.options.admin_role.clone()),
             ],
             name: format!("the compute of branch {target}"),
             arguments,

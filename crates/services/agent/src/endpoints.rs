@@ -10,6 +10,7 @@ mod idle;
 mod lake;
 mod monitor;
 mod monitoring;
+mod passwords;
 mod pooler;
 mod run;
 mod samples;
@@ -68,6 +69,7 @@ struct SlotState {
     /// The verifiers at the last suspension, with the endpoint's ID and generation then.
     snapshot: Option<((u64, u64), Roles)>,
     changed: Option<Instant>,
+    passwords: passwords::Handover,
 }
 
 impl Slot {
@@ -85,7 +87,7 @@ impl Slot {
             state: state.into(),
             ..Default::default()
         };
-        let status = match (run, &state.failure) {
+        let mut status = match (run, &state.failure) {
             (Some(run), _) => run.status(),
             _ if state.starting => of(EndpointState::Starting),
             (None, Some((_, failure))) => v1::EndpointStatus {
@@ -94,6 +96,7 @@ impl Slot {
             },
             (None, None) => of(EndpointState::Suspended),
         };
+        status.notices.extend(state.passwords.notice());
         v1::EndpointStatus {
             starts: state.starts,
             ..status
@@ -319,6 +322,7 @@ impl Agent {
         process: Arc<Process>,
     ) -> Arc<Run> {
         tracing::info!(endpoint = endpoint.name, port = process.port, "endpoint started");
+        self.write_saved_passwords(slot, &endpoint, &process).await;
         let run = Run::start(endpoint, process, self.owner).await;
         self.metrics.starts.inc();
         self.metrics.running.inc();

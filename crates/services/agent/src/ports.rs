@@ -15,6 +15,17 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 const TIME_WAIT: Duration = Duration::from_secs(65);
 const POLL: Duration = Duration::from_millis(50);
 
+/// The port that an endpoint's Postgres prefers on every agent, so that addresses that users or Postgres have stored
+/// outlast a restart or move. It is above the range that Linux uses for outgoing connections by default.
+pub(crate) fn usual_port(name: &str, id: u64) -> u16 {
+    const FIRST: u16 = 61_000;
+    // The state that a restore preserves may have the same ID. Every release must compute the same value.
+    let mixed = name
+        .bytes()
+        .fold(id, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
+    FIRST + (mixed % u64::from(u16::MAX - FIRST)) as u16
+}
+
 /// A port that is reserved until this is dropped.
 #[derive(Debug)]
 pub struct Reservation {

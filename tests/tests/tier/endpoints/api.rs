@@ -53,7 +53,8 @@ fn endpoints_are_managed_over_http() {
         api.expect(200, "POST /v1/tenants/acme/branches/dev/reset", json!({}))["before"]["state"],
         "deleted"
     );
-    assert_eq!(cluster.sql("acme-dev", "select 1"), "1");
+    let mut client = Client::connect(password["connection"].as_str().unwrap(), NoTls).unwrap();
+    assert_eq!(value(&mut client, "select 1"), "1");
 
     let new = json!({ "name": "other", "tenant": "acme", "branch": "dev" });
     api.expect(409, "POST /v1/endpoints", new.clone());

@@ -28,8 +28,9 @@ const TENANT_READS: &str = "GetTenant ListBranches GetSafekeepers ResolveBranch 
 const TENANT_CHANGES: &str = "SetRetention CreateBranch RestoreBranch ResetBranch DetachBranch DeleteBranch UndeleteBranch \
     ProtectBranch ChangeSettings CreateEndpoint UpdateEndpoint DeleteEndpoint ControlEndpoint ControlLakeJob DeleteLakeJob";
 const BRANCH_READS: &str = "GetMember ResolveBranch GetTimelineStatus ReadWal FollowWal FindBoundary GetRelation ListRelations \
-    GetLsnByTime LeaseHistory GetConfiguration GetKeyCondition PAGES";
-const BRANCH_WRITES: &str = "Basebackup PutFile ChangeConfiguration ReportSettled ReportCaughtUp PROPOSE";
+    GetLsnByTime LeaseHistory GetConfiguration GetKeyCondition ReportXmin PAGES";
+const BRANCH_WRITES: &str =
+    "Basebackup PutFile ChangeConfiguration ReportSettled ReportCaughtUp CollectXmins PROPOSE";
 
 /// A tunnel to the Unix socket.
 const LAKE_TUNNEL: &str = "LAKE_TUNNEL";
@@ -145,10 +146,10 @@ impl Victim {
             "Controller" => &["c1", "c2"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],
-            "Pageserver" => &["p101"],
+            "Pageserver" | "StandbyFeedback" => &["p101"],
             "TenantKeys" => &["s1", "p101"],
             // Only `lakebed up` has a supervisor, but an agent's port checks the call all the same.
-            "Agent" | "Supervisor" => &["a1"],
+            "Agent" | "EndpointPasswords" | "Supervisor" => &["a1"],
             other => panic!("no node is known for the service {other}"),
         }
     }

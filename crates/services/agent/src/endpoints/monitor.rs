@@ -53,6 +53,14 @@ const ROLES: &str = "
     where rolcanlogin and rolpassword is not null and coalesce(rolvaliduntil > now(), true) and ($1 = '' or rolname = $1::name)
     limit $2";
 
+/// A role's setting with the ID of the endpoint through which it was given a password.
+const ISSUER: &str = "lakebed.password_issuer";
+const ISSUED: &str = "
+    select rolname::text, rolpassword from pg_authid
+    where oid in (select setrole from pg_db_role_setting where $1 = any(setconfig))
+    limit $2";
+const MISSING_ROLES: &str = "select unnest($1) except select rolname::text from pg_authid";
+
 const STATISTICS: &str = "
     select (select coalesce(sum(blks_hit + blks_read), 0) from pg_stat_database)::int8,
            (case when pg_is_in_recovery() then 0 else pg_current_wal_insert_lsn() - '0/0' end)::int8";
@@ -75,6 +83,9 @@ const DROP_SLOT: &str =
 
 /// The stored passwords of roles that may log in, with their expiry.
 pub(super) type Roles = BTreeMap<String, (String, Option<SystemTime>)>;
+
+/// `rolpassword` by role.
+pub(super) type Verifiers = BTreeMap<String, Option<String>>;
 
 pub(super) struct Monitor {
     directory: PathBuf,
@@ -259,17 +270,79 @@ impl Monitor {
         .await
     }
 
-    pub async fn set_password(&self, role: &str, of: &str, verifier: &str) -> anyhow::Result<()> {
-        let statement = format!(
-            "alter role {} password {}",
-            escape_identifier(of),
-            escape_literal(verifier)
-        );
+    pub async fn set_password(
+        &self,
+        role: &str,
+        endpoint: u64,
+        of: &str,
+        verifier: &str,
+    ) -> anyhow::Result<()> {
+        let verifiers = Verifiers::from([(of.to_owned(), Some(verifier.to_owned()))]);
         self.request(role, WRITE_TIMEOUT, async |client| {
-            Ok(client.batch_execute(&statement).await?)
+            issue(client, endpoint, &verifiers).await
         })
         .await
     }
+
+    /// The current passwords of the roles that were given one through this endpoint.
+    pub async fn issued_passwords(&self, role: &str, endpoint: u64) -> anyhow::Result<Verifiers> {
+        let mark = format!("{ISSUER}={endpoint}");
+        self.request(role, WRITE_TIMEOUT, async |client| {
+            let rows = client
+                .query_typed(ISSUED, &[(&mark, Type::TEXT), (&(MAX_ROLES + 1), Type::INT8)])
+                .await?;
+            ensure!(
+                rows.len() as i64 <= MAX_ROLES,
+                "more than {MAX_ROLES} roles have passwords"
+            );
+            rows.iter()
+                .map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
+                .collect()
+        })
+        .await
+    }
+
+    /// Sets the passwords of those of the roles that exist.
+    pub async fn reissue_passwords(
+        &self,
+        role: &str,
+        endpoint: u64,
+        mut verifiers: Verifiers,
+    ) -> anyhow::Result<()> {
+        let names: Vec<String> = verifiers.keys().cloned().collect();
+        self.request(role, WRITE_TIMEOUT, async move |client| {
+            for row in client
+                .query_typed(MISSING_ROLES, &[(&names, Type::TEXT_ARRAY)])
+                .await?
+            {
+                verifiers.remove(row.try_get::<_, &str>(0)?);
+            }
+            issue(client, endpoint, &verifiers).await
+        })
+        .await
+    }
+}
+
+/// Sets passwords and their [`ISSUER`] in one transaction.
+async fn issue(client: &Client, endpoint: u64, verifiers: &Verifiers) -> anyhow::Result<()> {
+    // No session or dump sees a setting for template0.
+    let template = client
+        .query_typed("select from pg_database where datname = 'template0'", &[])
+        .await?;
+    let scope = if template.is_empty() {
+        ""
+    } else {
+        "in database template0"
+    };
+    let mut statements = String::new();
+    for (role, verifier) in verifiers {
+        let role = escape_identifier(role);
+        let password = verifier.as_deref().map_or("null".to_owned(), escape_literal);
+        statements += &format!(
+            "alter role {role} password {password}; alter role {role} {scope} set {ISSUER} = '{endpoint}';"
+        );
+    }
+    Ok(client.batch_execute(&statements).await?)
 }
 
 /// Database 0 stands for the shared catalogs.

@@ -186,7 +186,7 @@ impl Run {
     pub async fn set_password(&self, role: &str, verifier: &str) -> anyhow::Result<()> {
         self.touch();
         self.monitor
-            .set_password(&self.options().admin_role, role, verifier)
+            .set_password(&self.options().admin_role, self.endpoint().id, role, verifier)
             .await
     }
 

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use lakebed_proto::access::protect;
 use lakebed_proto::v1::agent_server::AgentServer;
 use lakebed_proto::v1::control_request::Action;
+use lakebed_proto::v1::endpoint_passwords_server::EndpointPasswordsServer;
 use lakebed_proto::v1::gateway_message::Message;
 use lakebed_proto::v1::supervisor_server::SupervisorServer;
 use lakebed_proto::v1::verifier::Source;
@@ -44,7 +45,8 @@ impl Agent {
             self.clone(),
         );
         let connections = door.admit(listener, move |socket| tunnel::serve(agent.clone(), socket));
-        let mut routes = Routes::new(AgentServer::new(Service(self.clone())));
+        let mut routes = Routes::new(AgentServer::new(Service(self.clone())))
+            .add_service(EndpointPasswordsServer::new(Service(self.clone())));
         if by_hand {
             routes = routes.add_service(SupervisorServer::new(Service(self.clone())));
         }
@@ -228,6 +230,7 @@ impl v1::agent_server::Agent for Service {
                 set.map_err(|error| {
                     Status::failed_precondition(format!("cannot set the password: {error:#}"))
                 })?;
+                lock(&slot.state).passwords.note_set(role, scram);
             }
             Some(Action::Run(action)) => match EndpointAction::try_from(action) {
                 Ok(EndpointAction::Unspecified) => {

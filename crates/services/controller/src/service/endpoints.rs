@@ -1,5 +1,8 @@
 //! Endpoints, as users manage them.
 
+pub(super) mod inheritance;
+mod passwords;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -13,7 +16,8 @@ use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::create_endpoint_request::At as WireAt;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
 use lakebed_types::{Lsn, TenantId, TimelineId};
-use tonic::Status;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
 
 use super::{Service, lists};
 use crate::branch_point::At;
@@ -44,7 +48,13 @@ impl Service {
                     state.lineage(tenant, timeline),
                     tenant,
                     timeline,
-                    known.inherited_options(),
+                    inheritance::behaviour(
+                        known.inherited_options(),
+                        known
+                            .primary()
+                            .map(|name| known.endpoints[name].options())
+                            .unwrap_or_default(),
+                    ),
                 )),
                 (timeline, known) => Err(wire::rejected(&Rejection::TimelineIs {
                     timeline,
@@ -324,6 +334,18 @@ impl Service {
             info: Some(info.clone()),
         };
         let call = async |channel| AgentClient::new(channel).control(request).await;
+        self.call_agent(info, timeout, call).await
+    }
+
+    async fn call_agent<T, F>(
+        &self,
+        info: &v1::EndpointInfo,
+        timeout: Duration,
+        call: impl FnOnce(Channel) -> F + Send,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>> + Send,
+    {
         self.0
             .endpoints
             .connections

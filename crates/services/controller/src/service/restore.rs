@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::Service;
 use super::branches::request_tag;
+use super::endpoints::inheritance;
 use super::tenants::random_id;
 use crate::branch_point::At;
 use crate::in_use::Members;
@@ -71,6 +72,7 @@ impl Service {
         let point = self.branch_point(&state, id, of, at).await?;
         let safekeepers = self.branch_safekeepers(id, point.parent).await?;
         let timeline = TimelineId(random_id()?);
+        let passwords = self.save_passwords(id, of).await;
         let _hold = self.vacate((id, &name), of).await?;
         let command = Command::RestoreBranch {
             tenant: id,
@@ -89,7 +91,10 @@ impl Service {
         });
         let timeline = self.propose_once(command, (id, timeline), tag).await?;
         tracing::info!(tenant = %id, branch = %name, %timeline, lsn = %point.lsn, %keep_as, "branch restored");
-        self.restored(id, timeline, of).await
+        self.inherit(inheritance::behaviour, id, timeline, of).await?;
+        let restored = self.restored(id, timeline, of).await?;
+        self.apply_passwords(passwords).await?;
+        Ok(restored)
     }
 
     pub(super) async fn reset_branch(
@@ -140,7 +145,9 @@ impl Service {
         let point = self.branch_point(&lineage, id, source, At::Head).await?;
         let safekeepers = self.branch_safekeepers(id, point.parent).await?;
         let timeline = TimelineId(random_id()?);
+        let passwords = self.save_passwords(id, of).await;
         let _hold = self.vacate((id, &name), of).await?;
+        let new_hold = self.0.endpoints.hold(timeline);
         let restore = Box::new(Command::RestoreBranch {
             tenant: id,
             name: name.clone(),
@@ -159,8 +166,13 @@ impl Service {
         })
         .await?;
         tracing::info!(tenant = %id, branch = %name, %timeline, lsn = %point.lsn, "branch reset");
+        self.inherit(inheritance::behaviour, id, timeline, of).await?;
+        self.inherit(inheritance::settings, id, source, timeline).await?;
+        drop(new_hold);
+        let branch = self.active_branch(id, timeline).await?;
+        self.apply_passwords(passwords).await?;
         Ok(v1::RestoreBranchResponse {
-            branch: Some(self.active_branch(id, timeline).await?),
+            branch: Some(branch),
             // Without a grace period it may be gone already.
             before: self
                 .timeline_info(id, of)

@@ -1,0 +1,126 @@
+//! Passwords, ports, settings and scheduled jobs across resets, moves and branches.
+
+use lakebed_pgtest::wait_until;
+use postgres::NoTls;
+
+use super::Hosted;
+
+const ROLE: &str = "o'dd \"app";
+
+fn issue(cluster: &Hosted, endpoint: &str, role: &str) -> String {
+    let issued = cluster.json(&["endpoint", "password", endpoint, "--role", role]);
+    issued[0]["password"].as_str().unwrap().to_owned()
+}
+
+fn admits(cluster: &Hosted, role: &str, password: &str) -> bool {
+    let mut config: postgres::Config = cluster.url_at("g1", "acme-dev").parse().unwrap();
+    config.user(role).password(password).connect(NoTls).is_ok()
+}
+
+#[test]
+fn a_reset_or_restore_keeps_the_passwords_of_the_endpoint_and_no_others() {
+    let mut cluster = Hosted::start(&["a1"]);
+    cluster.sql(
+        "acme-main",
+        r#"create role "o'dd ""app" login; create role shared login"#,
+    );
+    let of_parent = issue(&cluster, "acme-main", ROLE);
+    issue(&cluster, "acme-main", "shared");
+    cluster.run(&["branch", "create", "acme/dev"]);
+    cluster.sql("acme-dev", "create role only_here login");
+    issue(&cluster, "acme-dev", "only_here");
+    let own = issue(&cluster, "acme-dev", ROLE);
+    let rotated = issue(&cluster, "acme-main", "shared");
+    for _ in 0..2 {
+        cluster.run(&["branch", "reset", "acme/dev"]);
+        assert_eq!(cluster.show("acme-dev")["state"], "suspended");
+        cluster.0.take("a1").stop();
+        cluster.0.up("a1");
+        wait_until("the agent", || cluster.try_client("acme-main").is_ok());
+    }
+    assert!(admits(&cluster, ROLE, &own) && !admits(&cluster, ROLE, &of_parent));
+    assert!(admits(&cluster, "shared", &rotated));
+
+    let before = cluster.sql("acme-dev", "select pg_current_wal_flush_lsn()");
+    cluster.sql(
+        "acme-dev",
+        r#"set password_encryption = 'scram-sha-256'; alter role "o'dd ""app" password 'later'"#,
+    );
+    cluster.run(&["restore", "acme/dev", "--at", &before]);
+    assert!(admits(&cluster, ROLE, "later") && !admits(&cluster, ROLE, &own));
+
+    // A branch that cannot start can still be reset.
+    cluster.sql("acme-dev", "alter system set shared_preload_libraries = absent");
+    cluster.run(&["endpoint", "suspend", "acme-dev", "--force"]);
+    let reset = cluster
+        .command(&["branch", "reset", "acme/dev", "--from=main"])
+        .output()
+        .unwrap();
+    assert!(reset.status.success(), "{reset:?}");
+    assert!(admits(&cluster, ROLE, &of_parent));
+    let notices = String::from_utf8_lossy(&reset.stderr);
+    assert!(notices.contains("could not keep passwords"), "{notices}");
+}
+
+#[test]
+fn branches_and_replicas_inherit_settings_but_not_sizes() {
+    const SHOW: &str = "select concat_ws(' ', current_setting('app.a'), current_setting('app.b', true), \
+                        current_setting('work_mem'))";
+    let cluster = Hosted::start(&["a1"]);
+    cluster.update(
+        "acme-main",
+        &["--set=app.a=1", "--set=work_mem=1GB", "--idle-policy=keep"],
+    );
+    cluster.run(&["branch", "create", "acme/dev"]);
+    cluster.run(&["endpoint", "create", "reports", "--branch=acme/main", "--replica"]);
+    for endpoint in ["acme-dev", "reports"] {
+        assert_eq!(cluster.sql(endpoint, SHOW), "1 4MB");
+        assert_eq!(cluster.show(endpoint)["idle_policy"], "keep");
+    }
+    cluster.update("acme-dev", &["--set=app.a=own"]);
+    cluster.update("acme-main", &["--set=app.b=2"]);
+    cluster.run(&["branch", "reset", "acme/dev", "--keep-as=old"]);
+    assert_eq!(cluster.sql("acme-dev", SHOW), "own 2 4MB");
+    assert_eq!(cluster.sql("acme-old", SHOW), "own 4MB");
+}
+
+#[test]
+fn cron_jobs_run_on_their_own_branch_after_a_restart_or_move() {
+    const TICKS: &str = "select count(*) from ticks";
+    let mut cluster = Hosted::start(&["a1"]);
+    let wait_for_ticks = |cluster: &Hosted, endpoint, count: &str| {
+        wait_until(&format!("{count} runs on {endpoint}"), || {
+            cluster.try_client(endpoint).is_ok() && cluster.sql(endpoint, TICKS) == count
+        });
+    };
+    cluster.update("acme-main", &["--set=shared_preload_libraries=pg_cron"]);
+    cluster.run(&["endpoint", "restart", "acme-main"]);
+    // These run at once after a start. The second uses a socket, as a job of an imported cluster may.
+    cluster.sql(
+        "acme-main",
+        "create extension pg_cron; create table ticks (); create unlogged table scratch as select 7;
+         create procedure tick() language plpgsql as 'begin insert into ticks default values; commit; end';
+         select cron.schedule('@reboot', 'call tick()') from generate_series(1, 2);
+         update cron.job set nodename = '/nonexistent' where jobid = 2;
+         select cron.schedule('remote', '0 0 31 2 *', 'select');
+         update cron.job set nodename = 'other.invalid', nodeport = 1, active = false where jobid = 3",
+    );
+    let port = cluster.sql("acme-main", "show port");
+    cluster.0.up("a2");
+    cluster.0.take("a1").stop();
+    wait_for_ticks(&cluster, "acme-main", "2");
+    assert_eq!(cluster.sql("acme-main", "table scratch"), "7");
+    assert_eq!(cluster.sql("acme-main", "show port"), port);
+
+    cluster.run(&["branch", "create", "acme/dev"]);
+    cluster.sql("acme-dev", "select cron.schedule('@reboot', 'call tick()')");
+    assert_eq!(cluster.sql("acme-dev", TICKS), "2");
+    cluster.run(&["branch", "activate", "acme/dev"]);
+    cluster.run(&["endpoint", "restart", "acme-dev"]);
+    wait_for_ticks(&cluster, "acme-dev", "5");
+    assert_eq!(
+        cluster.sql("acme-dev", "select nodeport from cron.job where jobid = 3"),
+        "1"
+    );
+    assert_eq!(cluster.sql("acme-main", TICKS), "2");
+}
