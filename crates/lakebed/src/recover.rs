@@ -15,6 +15,7 @@ mod copy;
 mod cut;
 pub mod drill;
 mod layers;
+mod omissions;
 mod report;
 mod rivals;
 mod safekeepers;

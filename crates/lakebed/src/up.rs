@@ -126,11 +126,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         if args.lake {
             start_lake(&directory, &daemons, &told, &lake).await?;
         }
-        let step = directory
-            .fresh
-            .then(|| Step::begin("creating branch main with initdb"));
         tenant::ensure_with_key(&directory, &for_initdb, owner, key).await?;
-        drop(step);
         // It may be deleted once another branch was detached from it.
         if !tenant::has_first_branch(&layout.controller()).await? {
             return Ok(None);

@@ -34,12 +34,12 @@ fn small_cluster() -> Deployment {
     cluster
 }
 
-fn lose_all(cluster: &mut Deployment) {
+pub fn lose_all(cluster: &mut Deployment) {
     SMALL.iter().for_each(|name| cluster.destroy(name));
     forget_pulse(cluster);
 }
 
-fn start_all(cluster: &mut Deployment) {
+pub fn start_all(cluster: &mut Deployment) {
     SMALL.iter().for_each(|name| cluster.up(name));
 }
 
@@ -53,13 +53,13 @@ fn forget_pulse(cluster: &Deployment) {
     }
 }
 
-fn recover(cluster: &Deployment, more: &[&str]) -> Value {
+pub fn recover(cluster: &Deployment, more: &[&str]) -> Value {
     cluster
         .json(&[&["recover", "--from", &cluster.store()], more].concat())
         .remove(0)
 }
 
-fn tenant_directory(cluster: &Deployment, name: &str) -> PathBuf {
+pub fn tenant_directory(cluster: &Deployment, name: &str) -> PathBuf {
     let tenants = cluster.json(&["tenant", "list"]);
     let tenant = tenants.iter().find(|tenant| tenant["name"] == name).unwrap();
     cluster
@@ -81,7 +81,7 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     all
 }
 
-fn copy(from: &Path, to: &Path) {
+pub fn copy(from: &Path, to: &Path) {
     run(Command::new("cp").arg("-a").arg(from).arg(to));
 }
 

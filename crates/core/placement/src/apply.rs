@@ -319,6 +319,7 @@ impl State {
         shards: &[NodeId],
         safekeepers: BTreeSet<NodeId>,
     ) -> Applied {
+        crate::recovery::aftermath::check_name(self, &name)?;
         if self.find_tenant(name.as_str()).is_some() {
             return Err(Rejection::TenantExists(name));
         }

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use lakebed_types::{Generation, Lsn, NodeId, TenantId, TimelineId};
 
 use crate::apply::{purge_subtree, skip_generations};
+use crate::endpoint::{Endpoint, Mode};
 use crate::fleet::Fleet;
 use crate::liveness::{Condition, Conditions};
 use crate::state::{Node, NodeRole, SafekeeperSet, State, Timeline, TimelineState};
@@ -236,6 +237,11 @@ pub fn adopt_membership(timeline: &mut Timeline, found: SafekeeperSet) {
     }
 }
 
+/// Whether an endpoint is fixed at an LSN after `end`, where a restored timeline is going to have other WAL.
+pub fn reads_beyond(endpoint: &Endpoint, end: Lsn) -> bool {
+    matches!(endpoint.mode, Mode::Fixed(lsn) if lsn > end)
+}
+
 /// Records that a restored timeline ends at `end`. Branches that start later have lost their base and are deleted with their
 /// descendants; returns those timelines.
 pub fn end_at(state: &mut State, (id, timeline): (TenantId, TimelineId), end: Lsn) -> Vec<TimelineId> {
@@ -244,6 +250,7 @@ pub fn end_at(state: &mut State, (id, timeline): (TenantId, TimelineId), end: Ls
     };
     if let Some(found) = tenant.timelines.get_mut(&timeline) {
         found.horizon.lsn = found.horizon.lsn.min(end);
+        found.endpoints.retain(|_, endpoint| !reads_beyond(endpoint, end));
     }
     let beyond: Vec<TimelineId> = tenant
         .children(timeline)

@@ -231,6 +231,9 @@ impl Export {
         let installation = setup::installation(connection, &slot).await?;
         let installation = installation.filter(|found| found.fingerprint == self.ledger.installation);
         let reason = match (slot_lsn, installation, self.distrust) {
+            _ if self.ledger.epoch == Epoch::default() && self.shared.job.postgres.recovery_epoch() > 0 => {
+                "the branch was recovered from object storage"
+            }
             _ if self.ledger.epoch == Epoch::default() => "the job's ledger was missing from the lake",
             _ if self.ledger.epoch.timeline != connection.timeline => "the branch was restored or reset",
             (None, _, _) => "the replication slot was lost, for example because it retained too much WAL",

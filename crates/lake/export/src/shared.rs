@@ -67,8 +67,21 @@ impl Shared {
         Connection::open(&*self.job.postgres, &self.spec.database, Mode::Replication, false).await
     }
 
+    /// An earlier epoch's ledger may confirm WAL that a disaster recovery has discarded.
     fn ledger_path(&self) -> String {
-        format!("_lakebed_export_{}_{}.json", self.job.cluster, self.job.id)
+        self.ledger_path_in(self.job.postgres.recovery_epoch())
+    }
+
+    fn ledger_path_in(&self, epoch: u64) -> String {
+        let suffix = if epoch == 0 {
+            String::new()
+        } else {
+            format!("_{epoch}")
+        };
+        format!(
+            "_lakebed_export_{}_{}{suffix}.json",
+            self.job.cluster, self.job.id
+        )
     }
 
     pub async fn read_ledger(&self) -> anyhow::Result<Option<Ledger>> {
@@ -85,6 +98,7 @@ impl Shared {
     }
 
     pub async fn delete_ledger(&self) -> anyhow::Result<()> {
-        Ok(self.store.delete(&self.ledger_path()).await?)
+        let all = (0..=self.job.postgres.recovery_epoch()).map(|epoch| self.ledger_path_in(epoch));
+        Ok(self.store.delete_all(all.collect()).await?)
     }
 }

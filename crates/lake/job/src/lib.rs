@@ -57,6 +57,11 @@ pub trait Postgres: Send + Sync {
     /// Its state, about a second old. Costs nothing and wakes nothing.
     fn compute(&self) -> Compute;
 
+    /// The last disaster recovery that has cut the branch's WAL since the job was created; 0 if none has.
+    fn recovery_epoch(&self) -> u64 {
+        0
+    }
+
     /// Connects within a bounded time. None if the compute is suspended and `wake` is false.
     async fn connect(&self, wake: bool) -> anyhow::Result<Option<Link>>;
 }

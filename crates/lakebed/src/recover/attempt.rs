@@ -13,12 +13,12 @@ use lakebed_placement::{Node, State, TimelineState};
 use lakebed_storage_format::recovery::{End, Record, Scope};
 use lakebed_types::{Epoch, NodeId, TenantId, TimelineId};
 
-use super::Name;
 use super::backup::Backup;
 use super::copy::{self, Target};
 use super::report::{Cause, LeftOut, Report, Source};
 use super::safekeepers::Untrusted;
 use super::survey::{Survey, TenantPlan};
+use super::{Name, omissions};
 
 /// Tenants that are surveyed or copied at a time.
 const TENANTS_AT_A_TIME: usize = 4;
@@ -108,7 +108,7 @@ impl<'a> Attempt<'a> {
             .map(|id| (*id, (Cause::Requested, String::new())))
             .collect();
         let surveys = stream::iter(wanted.keys()).map(async |id| (*id, survey.tenant(*id).await));
-        let (mut plans, mut warnings) = (BTreeMap::new(), Vec::new());
+        let mut plans = BTreeMap::new();
         for (id, surveyed) in surveys.buffered(TENANTS_AT_A_TIME).collect::<Vec<_>>().await {
             match surveyed {
                 Ok(plan) => {
@@ -121,12 +121,6 @@ impl<'a> Attempt<'a> {
                         left_out.insert(id, (Cause::NeedsConsent, reason));
                     }
                     plans.insert(id, plan);
-                    warnings.extend(survey.unknown_timelines(id).await?.iter().map(|timeline| {
-                        format!(
-                            "tenant {} has objects of timeline {timeline}, which the controllers' backup does not know; a branch or restore from after that backup is not recovered",
-                            wanted[&id].name
-                        )
-                    }));
                 }
                 // Leaving out a tenant that is intact would stop its running computes.
                 Err(error) if error.is::<Untrusted>() || !survey.moves(id) => {
@@ -136,6 +130,27 @@ impl<'a> Attempt<'a> {
                     )));
                 }
                 Err(error) => drop(left_out.insert(id, (Cause::Unusable, format!("{error:#}")))),
+            }
+        }
+        let is_wanted = |id: &TenantId| {
+            plans.contains_key(id) || backup.scope == Scope::Cluster && !left_out.contains_key(id)
+        };
+        let mut warnings = Vec::from_iter(omissions::find(store, backup, is_wanted).await?);
+        for (id, plan) in &plans {
+            for branch in plan
+                .values()
+                .map(|branch| &branch.report)
+                .filter(|branch| branch.wal == Source::ObjectStore)
+            {
+                let endpoints = wanted[id].timelines[&branch.timeline].endpoints.iter();
+                let beyond = endpoints.filter(|(_, endpoint)| {
+                    branch
+                        .last_lsn
+                        .is_some_and(|end| recovery::reads_beyond(endpoint, end))
+                });
+                warnings.extend(beyond.map(|(name, _)| {
+                    format!("endpoint {name} is deleted: its LSN is after the end of its branch")
+                }));
             }
         }
         Ok(Attempt {
@@ -287,6 +302,16 @@ impl<'a> Attempt<'a> {
                         .collect();
                     ends.insert(*timeline, Some(end));
                 }
+            }
+        }
+        // An export may have published commits that are discarded. With the epoch, it gets a new ledger and copies its tables again.
+        for job in state
+            .cluster
+            .iter_mut()
+            .flat_map(|cluster| cluster.lake.jobs.values_mut())
+        {
+            if ends.contains_key(&job.timeline) {
+                job.generation = epoch.first_generation().0;
             }
         }
         let tenant = state.tenants.get_mut(&id).expect("it was surveyed");

@@ -42,6 +42,8 @@ pub struct Backup {
     /// The first epoch that nothing has used.
     pub next_epoch: Epoch,
     pub listing: ControlListing,
+    /// The tenants that the backups and records of any cluster in the store mention.
+    pub known_tenants: BTreeSet<TenantId>,
     records: Vec<Record>,
 }
 
@@ -49,17 +51,26 @@ impl Backup {
     /// The cluster with this ID or tenant, or else the only one. `address` is for messages.
     pub async fn find(store: &BlobStore, address: &str, wanted: Option<&str>) -> anyhow::Result<Backup> {
         let listing = ControlListing::read(store).await?;
-        let mut versions = listing.backups();
+        let versions = listing.backups();
         ensure!(
             !versions.is_empty(),
             "{address} has no backup of the controllers' state: check the bucket and prefix. The first release made none; restore its controller's directory instead"
         );
         let id = wanted.filter(|wanted| versions.iter().any(|version| version.cluster == *wanted));
-        versions.retain(|version| id.is_none_or(|id| id == version.cluster));
-        let mut found = Vec::new();
+        let (mut found, mut known) = (Vec::new(), BTreeSet::new());
         for of_cluster in versions.chunk_by(|a, b| a.cluster == b.cluster) {
-            found.push(Backup::read(store, &listing, of_cluster).await?);
+            let read = Backup::read(store, &listing, of_cluster).await;
+            known.extend(
+                read.iter()
+                    .flat_map(|backup| backup.known_tenants.iter().copied()),
+            );
+            if id.is_none_or(|id| id == of_cluster[0].cluster) {
+                found.push(read?);
+            }
         }
+        found
+            .iter_mut()
+            .for_each(|backup| backup.known_tenants.clone_from(&known));
         found.retain(|backup| id.is_some() || wanted.is_none_or(|name| backup.tenant(name).is_some()));
         ensure!(
             !found.is_empty(),
@@ -144,7 +155,15 @@ impl Backup {
             "this store has reached the limit of {} recoveries",
             Epoch::LAST
         );
+        let mut known_tenants: BTreeSet<TenantId> = state.tenants.keys().copied().collect();
+        for record in &records {
+            known_tenants.extend(record.moved.keys());
+            if let Some(left_out) = &record.left_out {
+                known_tenants.extend(decode(left_out)?.tenants.keys());
+            }
+        }
         Ok(Backup {
+            known_tenants,
             scope: Scope::Cluster,
             state,
             version,
@@ -155,7 +174,7 @@ impl Backup {
         })
     }
 
-    /// A tenant by its name or ID. One that is left out comes first, since another may have taken its name.
+    /// A tenant by its name or ID. One that is left out comes first.
     pub fn tenant(&self, name: &str) -> Option<TenantId> {
         let state = &self.state;
         let left_out =

@@ -26,7 +26,7 @@ use super::attempt::{Attempt, Placement};
 use super::backup::{self, Backup};
 use super::copy::Target;
 use super::report::{Branch, Cause, Source};
-use super::{Recovery, SURVEY};
+use super::{Recovery, SURVEY, omissions};
 use crate::cli::{ClientArgs, DrillArgs, RecoverArgs};
 use crate::client::table;
 use crate::progress::{Progress, during};
@@ -145,10 +145,6 @@ impl Drill<'_> {
             .await;
         drop(progress);
         let report = attempt.report();
-        report
-            .warnings
-            .iter()
-            .for_each(|warning| eprintln!("warning: {warning}"));
 
         let pending = aftermath::left_out(state).filter(|(id, _)| is_wanted(id));
         let pending =
@@ -159,6 +155,16 @@ impl Drill<'_> {
             .filter(|tenant| tenant.cause != Cause::Requested);
         let failed = failed.map(|tenant| Checked::failed(&tenant.tenant, tenant.reason.clone()));
         let mut checked: Vec<Checked> = pending.chain(failed).collect();
+        if !report.warnings.is_empty() {
+            // A running cluster may have created a branch since its backup was read.
+            let newer = Backup::find(source, &self.args.from, Some(&backup.version.cluster)).await?;
+            let omitted = omissions::find(source, &newer, is_wanted).await?.into_iter();
+            checked.extend(
+                omitted
+                    .filter(|what| report.warnings.contains(what))
+                    .map(|what| Checked::failed("", what)),
+            );
+        }
         if report.branches.is_empty() {
             ensure!(!checked.is_empty(), "there is no branch to check");
             return Ok(checked);

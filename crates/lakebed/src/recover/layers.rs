@@ -47,7 +47,9 @@ pub fn manifest_path(directory: &str, (generation, sequence): Version) -> String
 
 /// See the module header.
 pub struct ShardObjects {
-    pub directory: String,
+    directory: String,
+    /// The same with its epoch, for messages.
+    pub location: String,
     /// The manifests that are not known to be unusable, oldest first.
     pub candidates: Vec<(Version, Lsn)>,
     /// Why the others are.
@@ -63,7 +65,7 @@ impl ShardObjects {
             .iter()
             .filter_map(|path| Some((paths::parse_manifest(path)?, path)));
         let reads = stream::iter(versions).map(async |(version, path)| match store.get(path).await {
-            Ok(bytes) => Ok(Some((version, manifest::parse(path, &bytes)))),
+            Ok(bytes) => Ok(Some((version, manifest::parse(&store.full_path(path), &bytes)))),
             // A running pageserver has deleted an old one.
             Err(BlobError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
@@ -81,6 +83,7 @@ impl ShardObjects {
             .list_objects(&format!("{directory}/{}", paths::LAYERS))
             .await?;
         Ok(ShardObjects {
+            location: store.full_path(&directory),
             directory,
             candidates: manifests
                 .iter()
@@ -120,7 +123,7 @@ impl ShardObjects {
     }
 
     fn resolve(&self, version: Version, has_parent: bool) -> anyhow::Result<Sound> {
-        let path = manifest_path(&self.directory, version);
+        let path = manifest_path(&self.location, version);
         let sound = Sound {
             directory: self.directory.clone(),
             version,
@@ -132,6 +135,7 @@ impl ShardObjects {
         );
         for (layer, bytes) in sound.layers() {
             let found = self.layer_bytes.get(&layer);
+            let layer = layer.replacen(&self.directory, &self.location, 1);
             let found = found.with_context(|| format!("layer {layer} is missing"))?;
             ensure!(
                 [bytes, sealed_len(bytes)].contains(found),

@@ -82,24 +82,6 @@ impl Survey<'_> {
         self.tenant_once(id).await
     }
 
-    /// The timelines that have manifests, but that the backup does not know.
-    pub async fn unknown_timelines(&self, id: TenantId) -> Result<BTreeSet<TimelineId>, BlobError> {
-        let tenant = &self.backup.tenants[&id];
-        let Some((shard, _)) = tenant.shards_in_force().next().filter(|_| self.moves(id)) else {
-            return Ok(BTreeSet::new());
-        };
-        let listed = self
-            .store
-            .in_epoch(layer_epoch(tenant))
-            .list(&paths::shard(id, shard))
-            .await?;
-        let manifests = listed.iter().filter(|path| path.contains(paths::MANIFESTS));
-        let timelines = manifests.filter_map(|path| paths::timeline_in(path));
-        Ok(timelines
-            .filter(|timeline| !tenant.timelines.contains_key(timeline))
-            .collect())
-    }
-
     async fn tenant_once(&self, id: TenantId) -> anyhow::Result<TenantPlan> {
         let tenant = &self.backup.tenants[&id];
         if self.moves(id) {
@@ -188,7 +170,7 @@ fn current_manifests(
             ensure!(
                 known.state == TimelineState::Creating,
                 "{} has no manifest",
-                shard.directory
+                shard.location
             );
             continue;
         };
@@ -271,7 +253,7 @@ async fn in_store(
             None if known.state == TimelineState::Creating => {}
             None => {
                 report.incomplete = true;
-                report.notes.push(format!("{} has no usable manifest, so more of the branch may be missing", shard.directory));
+                report.notes.push(format!("{} has no usable manifest, so more of the branch may be missing", shard.location));
             }
         }
     }
@@ -282,11 +264,11 @@ fn why_unsound(shards: &[ShardObjects], wal: &ArchivedWal) -> String {
     let of_shard = |shard: &ShardObjects| {
         match (shard.rejection_after(Default::default()), shard.candidates.first()) {
         (Some(why), _) => Some(why.clone()),
-        (None, None) => Some(format!("{} has no manifest", shard.directory)),
+        (None, None) => Some(format!("{} has no manifest", shard.location)),
         (None, Some((_, oldest))) => (*oldest > wal.reach).then(|| {
             format!(
                 "all manifests in {} are newer than the archived WAL; the safekeepers had no [safekeeper.backup], or their upload lagged by more than `rewind_s`",
-                shard.directory
+                shard.location
             )
         }),
     }

@@ -10,9 +10,6 @@ use object_store::prefix::PrefixStore;
 
 use crate::{BlobError, BlobStore, paths};
 
-/// Objects in a listing that only looks for the next epoch.
-const PAGE_OBJECTS: usize = 100;
-
 impl BlobStore {
     /// The objects of one epoch. The view shares this handle's limits and counters.
     ///
@@ -44,23 +41,13 @@ impl BlobStore {
     /// # Errors
     /// Timeout or failure of the store.
     pub async fn epochs(&self) -> Result<Vec<Epoch>, BlobError> {
-        let (mut epochs, mut after) = (vec![Epoch::ORIGINAL], String::new());
-        loop {
-            let page = self
-                .listing(paths::EPOCHS, &after, PAGE_OBJECTS)
-                .next_page()
-                .await?;
-            let Some(first) = page.into_iter().flatten().next() else {
-                return Ok(epochs);
-            };
-            after = match paths::split_epoch(&first.path).0 {
-                Epoch::ORIGINAL => first.path,
-                epoch => {
-                    epochs.push(epoch);
-                    // `0` follows `/`, so this skips the epoch's directory.
-                    format!("{}0", paths::in_epoch(epoch, "").trim_end_matches('/'))
-                }
-            };
-        }
+        let names = self.subdirectories(paths::EPOCHS).await?;
+        let later = names
+            .iter()
+            .map(|name| paths::split_epoch(&format!("{}/{name}/", paths::EPOCHS)).0);
+        Ok([Epoch::ORIGINAL]
+            .into_iter()
+            .chain(later.filter(|epoch| *epoch > Epoch::ORIGINAL))
+            .collect())
     }
 }

@@ -45,6 +45,35 @@ pub struct Listing<'a> {
 }
 
 impl BlobStore {
+    /// The names of the directories with objects directly below `directory`. Takes one request for each.
+    ///
+    /// # Errors
+    /// Timeout or failure of the store.
+    pub async fn subdirectories(&self, directory: &str) -> Result<Vec<String>, BlobError> {
+        // More than one, for stores that ignore the start of a listing.
+        const PAGE: usize = 100;
+        let (mut names, mut after) = (Vec::new(), String::new());
+        loop {
+            let page = self.listing(directory, &after, PAGE).next_page().await?;
+            // A foreign name may change when it is converted to a path, and must not be visited for ever.
+            let Some(first) = page.into_iter().flatten().find(|object| object.path > after) else {
+                return Ok(names);
+            };
+            after = match first
+                .path
+                .get(directory.len() + 1..)
+                .and_then(|rest| rest.split_once('/'))
+            {
+                Some((name, _)) => {
+                    names.push(name.to_owned());
+                    // `0` follows `/`, so this skips the rest of that directory.
+                    format!("{directory}/{name}0")
+                }
+                None => first.path,
+            };
+        }
+    }
+
     /// Lists the objects below `directory` whose paths sort after `after`, which may be empty. `page_objects` is a hint.
     pub fn listing(&self, directory: &str, after: &str, page_objects: usize) -> Listing<'_> {
         let directory = Path::from(directory);

@@ -32,9 +32,13 @@ const CONTAINED: [&str; 5] = [
     "unix_socket_permissions=0700",
 ];
 /// Role and database settings must not hide rows, or skip the heap.
-const SESSION: &str = "-c search_path=pg_catalog -c statement_timeout=0 -c row_security=off -c enable_seqscan=on \
+const SESSION: &str = "-c role=none -c default_transaction_read_only=off \
+                       -c search_path=pg_catalog -c statement_timeout=0 -c row_security=off -c enable_seqscan=on \
                        -c enable_indexscan=off -c enable_indexonlyscan=off -c enable_bitmapscan=off";
-const DATABASES: &str = "select datname::text from pg_database where datallowconn and datconnlimit <> -2";
+/// With the statement that opens a closed one.
+const DATABASES: &str = "
+    select datname::text, case when datallowconn then '' else format('alter database %I allow_connections true', datname) end
+    from pg_database where datname <> 'template0' and datconnlimit <> -2";
 /// With whether a user created it.
 const TABLES: &str = "
     select oid::regclass::text, oid >= 16384 and relkind <> 't' from pg_class
@@ -135,6 +139,7 @@ async fn read_all(config: &Config) -> anyhow::Result<(u64, u64)> {
     };
     let (mut tables, mut rows) = (0, 0);
     for database in first.query(DATABASES, &[]).await? {
+        first.batch_execute(database.try_get(1)?).await?;
         let database: &str = database.try_get(0)?;
         let client = connect(config, database).await?;
         for table in client.query(TABLES, &[]).await? {

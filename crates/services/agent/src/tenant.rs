@@ -10,6 +10,7 @@ use lakebed_control_client::controller::connect;
 use lakebed_control_client::controller::told;
 use lakebed_fs::owner::Owner;
 use lakebed_pghost::initdb::Initial;
+use lakebed_placement::recovery::aftermath;
 use lakebed_proto::v1;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -68,12 +69,16 @@ pub async fn ensure_with_key(
     key: Option<&str>,
 ) -> anyhow::Result<()> {
     let (done, controller) = (directory.path.join("imported"), directory.layout.controller());
+    if is_recovered(&controller).await? {
+        fs::write(&done, "").with_context(|| format!("writing {}", done.display()))?;
+    }
     if done.exists() {
         if let Some(key) = key {
             encrypt(&controller, key).await?;
         }
         return Ok(());
     }
+    let _step = crate::progress::Step::begin("creating branch main with initdb");
     let initial = Initial::make(pg_bin, directory.path.join("initdb"), owner)?;
     let tenant = NewTenant {
         name: TENANT.to_owned(),
@@ -90,6 +95,23 @@ pub async fn ensure_with_key(
         .await
         .context("cannot create the default tenant")?;
     fs::write(&done, "").with_context(|| format!("writing {}", done.display()))
+}
+
+/// Whether the tier comes from a disaster recovery. Waits, without a limit, while that has left the tenant out.
+async fn is_recovered(controller: &str) -> anyhow::Result<bool> {
+    let (pending, mut is_first) = (aftermath::not_recovered(TENANT), true);
+    let mut client = connect(controller).await?;
+    loop {
+        let status = client.get_status(v1::GetControllerStatusRequest::default()).await;
+        let status = status.map_err(told)?.into_inner();
+        if !status.waiting_for.contains(&pending) {
+            return Ok(status.state.is_some_and(|state| state.epoch > 0));
+        }
+        if std::mem::take(&mut is_first) {
+            eprintln!("{pending}; the tier stays up for that");
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
 }
 
 async fn encrypt(controller: &str, key: &str) -> anyhow::Result<()> {

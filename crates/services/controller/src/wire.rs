@@ -8,6 +8,7 @@ pub use lakebed_control_client::controller::retention_to_wire;
 use lakebed_placement::choose::CannotPlace;
 use lakebed_placement::encryption::Encryption;
 use lakebed_placement::name::InvalidName;
+use lakebed_placement::recovery::aftermath;
 use lakebed_placement::{
     ClusterIdentity, Joining, Name, NodeRole, Rejection, RejectionKind, Retention, ShardPlacement, State,
     Tenant, TenantState, Timeline, TimelineState,
@@ -43,19 +44,15 @@ pub fn tenant<'a>(state: &'a State, text: &str) -> Result<(TenantId, &'a Tenant)
         .find_tenant(text)
         .filter(|(_, tenant)| tenant.purge_unix_micros.is_none());
     found.ok_or_else(|| {
-        let mut left_out = lakebed_placement::recovery::aftermath::left_out(state);
+        let mut left_out = aftermath::left_out(state);
         if let Some((_, name)) = left_out.find(|(id, name)| *name == text || id.to_string() == text) {
-            return Status::not_found(not_recovered(name));
+            return Status::not_found(aftermath::not_recovered(name));
         }
         let hint = state
             .find_deleted_tenant(text)
             .map(|_| format!("lakebed tenant undelete {text}"));
         missing(&Rejection::NoTenant(text.to_owned()), hint)
     })
-}
-
-pub(crate) fn not_recovered(tenant: &str) -> String {
-    format!("tenant {tenant} is not recovered yet; run `lakebed recover` again")
 }
 
 /// `NOT_FOUND`. For something that was deleted and can be restored by the command `undo`, it says so, which stops its compute.

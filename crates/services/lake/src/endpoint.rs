@@ -146,6 +146,11 @@ impl Postgres for Endpoint {
         }
     }
 
+    fn recovery_epoch(&self) -> u64 {
+        let generation = self.request.claim.map_or(0, |claim| claim.generation);
+        lakebed_types::Epoch::of(lakebed_types::Generation(generation)).get()
+    }
+
     async fn connect(&self, wake: bool) -> anyhow::Result<Option<Link>> {
         let opened = match wake {
             true => tokio::time::timeout(WAKE_TIMEOUT, self.wake()).await,

@@ -44,13 +44,15 @@ fn a_drill_reads_every_branch_of_a_running_cluster_and_has_no_effect_outside() {
         "create table \"odd \"\" name\" as select 1",
         &format!("create subscription s connection 'host=127.0.0.1 port={port}' publication p with (connect = false)"),
         "alter subscription s enable",
+        "create database closed template postgres allow_connections false",
+        "alter role postgres in database template1 set role = pg_monitor",
     ]);
     cluster.wait_until_uploaded();
 
     let (passed, checks) = drill(&cluster);
     assert_eq!(
         (passed, rows(&checks)),
-        (true, json!([["dev", 100, null], ["main", 101, null]]))
+        (true, json!([["dev", 100, null], ["main", 202, null]]))
     );
     publisher.set_nonblocking(true).unwrap();
     assert!(publisher.accept().is_err());
@@ -71,10 +73,19 @@ fn a_drill_reads_every_branch_of_a_running_cluster_and_has_no_effect_outside() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&largest, bytes).unwrap();
+    let unknown = cluster.path("objects/tenants").join("f".repeat(32));
+    fs::create_dir(&unknown).unwrap();
+    fs::write(unknown.join("object"), "").unwrap();
     let (passed, checks) = drill(&cluster);
+    assert!(
+        checks[0]["error"]
+            .to_string()
+            .contains("no backup of the controllers knows"),
+        "{checks:?}"
+    );
     let name = largest.file_name().unwrap().to_str().unwrap();
     assert!(
-        !passed && checks[0]["error"].to_string().contains(name),
+        !passed && checks[1]["error"].to_string().contains(name),
         "{checks:?}"
     );
 }

@@ -52,6 +52,8 @@ fn a_gap_needs_consent_and_does_not_block_other_tenants() {
     let other = cluster.compute("other/main");
     cluster.refuses(&["branch", "create", "acme/dev"], "not recovered yet");
 
+    cluster.refuses(&["tenant", "create", "acme"], "not recovered yet");
+
     let report = recover(&cluster, &["--accept-loss=acme"]);
     assert_eq!(report["branches"], json!([branch]));
     assert_eq!(digest(&cluster.compute("acme/main")), sound);

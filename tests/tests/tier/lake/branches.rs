@@ -62,6 +62,56 @@ fn an_export_follows_a_restore_ignores_child_branches_and_moves() {
 }
 
 #[test]
+fn an_export_and_a_fixed_endpoint_keep_nothing_that_a_recovery_discards() {
+    use crate::disaster::{copy, lose_all, recover, start_all, tenant_directory};
+
+    let mut lake = Lake::start(None);
+    lake.sql(MAIN, CREATE);
+    lake.export("shop", "t", &[]);
+    // The slot is stored by then.
+    lake.run(&["endpoint", "restart", MAIN]);
+    lake.catch_up("shop");
+    lake.wait_until_uploaded();
+    let wal = tenant_directory(&lake, "acme").join("wal");
+    lake.process("s1").pause();
+    copy(&wal, &lake.path("archived"));
+    lake.process("s1").resume();
+    lake.sql(
+        MAIN,
+        "insert into t select n, 'discarded' from generate_series(51, 2000) n",
+    );
+    let late = lake.sql(MAIN, "select pg_current_wal_flush_lsn()");
+    lake.run(&[
+        "endpoint",
+        "create",
+        "late",
+        "--branch=acme/main",
+        "--at-lsn",
+        &late,
+    ]);
+    assert_eq!(lake.catch_up("shop")["tables"][0]["rows"], 2000);
+
+    let cluster = lake.cluster();
+    cluster.take("l1").kill();
+    assert!(cluster.take("a1").stop().success());
+    lose_all(cluster);
+    std::fs::remove_dir_all(&wal).unwrap();
+    std::fs::rename(cluster.path("archived"), &wal).unwrap();
+    start_all(cluster);
+    assert!(
+        recover(cluster, &[])["warnings"]
+            .to_string()
+            .contains("endpoint late is deleted")
+    );
+    cluster.refuses(&["endpoint", "show", "late"], "late");
+    ["a1", "l1"].iter().for_each(|name| cluster.up(name));
+    wait_until("the endpoint", || lake.try_client(MAIN).is_ok());
+    lake.sql(MAIN, "insert into t values (51, 'after')");
+    lake.catch_up("shop");
+    assert_eq!(lake.assert_exported(&["t"]), 51);
+}
+
+#[test]
 fn retained_wal_is_limited_without_a_worker() {
     let mut lake = Lake::start(None);
     lake.sql(MAIN, CREATE);

@@ -50,6 +50,12 @@ fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
                     .unwrap()
                     .contains("lakebed recover --from")
             });
+            lakebed(&["recover", &store, &dir, "--without=default"]);
+            wait_until("up to wait for its tenant", || {
+                fs::read_to_string(directory.with_extension("err"))
+                    .unwrap()
+                    .contains("not recovered yet")
+            });
             lakebed(&["recover", &store, &dir]);
         });
         let up = Up::start(&directory, port);

@@ -53,6 +53,7 @@ impl State {
                 name: id.to_string(),
             });
         }
+        crate::recovery::aftermath::check_name(self, &name)?;
         if self.find_tenant(name.as_str()).is_some() {
             return Err(Rejection::TenantExists(name));
         }

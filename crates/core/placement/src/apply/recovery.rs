@@ -62,10 +62,7 @@ fn add(state: &mut State, mut part: State) -> Applied {
         let address = String::new();
         state.nodes.entry(id).or_insert(Node { address, ..node });
     }
-    for (id, mut tenant) in part.tenants {
-        if tenant.purge_unix_micros.is_none() {
-            tenant.name = free_name(tenant.name, |name| state.find_tenant(name.as_str()).is_some());
-        }
+    for (id, tenant) in part.tenants {
         state.tenants.insert(id, tenant);
         state.rename_displaced_endpoints(id, None);
         if let Some(cluster) = &mut state.cluster {
@@ -92,10 +89,10 @@ fn free_name(name: Name, is_taken: impl Fn(&Name) -> bool) -> Name {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture::{self, active, create_tenant, initialized, tenant_id};
+    use crate::fixture::{self, active, initialized, tenant_id};
 
     #[test]
-    fn a_tenant_that_was_left_out_returns_once_even_if_its_name_was_taken() {
+    fn a_tenant_that_was_left_out_returns_once() {
         let mut state = initialized(active());
         let before = state.tenants[&tenant_id(1)].clone();
         let mut part = aftermath::leave_out(&mut state, &[tenant_id(1)].into());
@@ -104,16 +101,13 @@ mod tests {
             aftermath::left_out(&state).collect::<Vec<_>>(),
             [(tenant_id(1), before.name.as_str())]
         );
-        create_tenant(&mut state, 2, before.name.as_str(), &[11], &[1]);
 
         let add = Change::recover_tenants(part).unwrap();
         assert_eq!(
             fixture::apply(&mut state, add.clone().into()),
             Ok(Outcome::Applied)
         );
-        let (id, added) = state
-            .find_tenant(&format!("{}-recovered-1", before.name))
-            .unwrap();
+        let (id, added) = state.find_tenant("acme").unwrap();
         assert_eq!((id, &added.timelines), (tenant_id(1), &before.timelines));
         assert_eq!(aftermath::left_out(&state).count(), 0);
         assert_eq!(

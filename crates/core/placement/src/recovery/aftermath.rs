@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use lakebed_types::TenantId;
 
 use crate::cluster::Cluster;
+use crate::command::Rejection;
 use crate::name::Name;
 use crate::state::{Lease, State};
 
@@ -64,6 +65,21 @@ pub fn left_out(state: &State) -> impl Iterator<Item = (TenantId, &str)> {
         let tenant = name.as_str().strip_prefix(LEFT_OUT)?.parse().ok()?;
         Some((tenant, lease.holder.as_str()))
     })
+}
+
+/// What users are told about such a tenant.
+pub fn not_recovered(tenant: &str) -> String {
+    format!("tenant {tenant} is not recovered yet; run `lakebed recover` again")
+}
+
+/// Refuses the name of a tenant that is left out: its clients would reach another database.
+pub(crate) fn check_name(state: &State, name: &Name) -> Result<(), Rejection> {
+    match left_out(state).any(|(_, taken)| taken == name.as_str()) {
+        true => Err(Rejection::Invalid(
+            "a tenant of that name is not recovered yet; run `lakebed recover` again, or give it up with --abandon",
+        )),
+        false => Ok(()),
+    }
 }
 
 /// Moves tenants, with their lake jobs, into a state of their own, and notes that they are left out.

@@ -51,7 +51,7 @@ fn after_recovery(state: &State) -> impl Iterator<Item = String> {
     });
     let tenants = aftermath::left_out(state).take(MAX_TENANTS);
     tenants
-        .map(|(_, name)| crate::wire::not_recovered(name))
+        .map(|(_, name)| aftermath::not_recovered(name))
         .chain(hold)
 }
 
