@@ -32,6 +32,7 @@ mod iov;
 mod libraries;
 mod log;
 mod new_relations;
+mod output;
 mod real;
 mod replica;
 mod session;

@@ -7,6 +7,7 @@
 
 mod pool;
 mod server;
+mod startup;
 mod state;
 
 use core::ffi::CStr;
@@ -15,7 +16,8 @@ use std::sync::OnceLock;
 
 use libc::{c_char, c_int, c_void};
 
-use self::server::{AccessHook, Methods, NamedAccessHook, PutMessage, server};
+use self::server::{AccessHook, NamedAccessHook, server};
+use crate::output::{Methods, PutMessage};
 
 /// Values of `ObjectAccessType`.
 const OAT_POST_ALTER: c_int = 2;
@@ -99,11 +101,7 @@ unsafe extern "C" fn on_named_access(
 ) {
     if access == OAT_POST_ALTER && !name.is_null() {
         // SAFETY: a C string.
-        let name = unsafe { CStr::from_ptr(name) }.to_bytes();
-        if name.eq_ignore_ascii_case(b"seed") {
-            state::note_seed();
-        }
-        pool::note_set(name);
+        pool::note_set(unsafe { CStr::from_ptr(name) }.to_bytes());
     }
     if let Some((_, Some(next))) = NEXT.get() {
         // SAFETY: the caller's arguments.

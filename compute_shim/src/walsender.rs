@@ -14,26 +14,17 @@ use std::sync::OnceLock;
 use lakebed_shim_abi::region::Region;
 use libc::{c_char, c_int, c_void, size_t};
 
+use crate::output::{Methods, QueueMessage};
 use crate::real::symbol;
 use crate::{start, wal};
 
-type PutMessage = unsafe extern "C" fn(c_char, *const u8, size_t);
 type GetFlushRecPtr = unsafe extern "C" fn(*mut u32) -> u64;
 type XLogFlush = unsafe extern "C" fn(u64);
 type RecoveryInProgress = unsafe extern "C" fn() -> bool;
 
-/// `PQcommMethods` of `libpq/libpq.h`, the same in Postgres 15 to 18.
-#[repr(C)]
-#[derive(Clone, Copy)]
-struct Methods {
-    others: [unsafe extern "C" fn(); 5],
-    /// Only walsenders call it.
-    putmessage_noblock: PutMessage,
-}
-
 struct Server {
     hooked: Methods,
-    put_message: PutMessage,
+    put_message: QueueMessage,
     flush_lsn: GetFlushRecPtr,
     flush: XLogFlush,
     in_recovery: RecoveryInProgress,

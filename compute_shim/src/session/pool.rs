@@ -4,8 +4,7 @@
 //! the gateway turns back into `I`. If the client leaves, PgBouncer closes the backend. Pinning errs towards state: the
 //! gateway examines the backend, saves what it can restore, and then releases it.
 //!
-//! The setting `lakebed.pool` takes commands: `join` from PgBouncer, followed by what it carries between backends (names of
-//! settings, and `statements`), and `release` from the gateway.
+//! The setting `lakebed.pool` takes commands: `join` from PgBouncer, and `release` from the gateway.
 
 use core::ffi::CStr;
 use core::ptr;
@@ -15,12 +14,10 @@ use std::sync::OnceLock;
 use libc::{c_char, c_int};
 
 use super::server::{self, AnalysisHook, Context, Opaque, Text, UtilityHook, server};
-use super::{is_listed, state};
+use super::{is_listed, startup, state};
 
 /// The agent's `server_reset_query`.
-const RESET_QUERY: &CStr = c"DISCARD ALL /* pool */";
-/// Settings that every PgBouncer carries.
-const CARRIED: &[u8] = b"application_name client_encoding datestyle standard_conforming_strings timezone";
+const RESET_QUERY: &[u8] = b"DISCARD ALL /* pool */";
 /// First words of the utility commands that leave at most settings. Commands that they run are seen separately.
 const HARMLESS: &[u8] =
     b"BEGIN START COMMIT ROLLBACK SAVEPOINT RELEASE SET RESET SHOW DISCARD CALL DO COPY LOCK NOTIFY TRUNCATE";
@@ -28,9 +25,7 @@ const HARMLESS: &[u8] =
 const MASK: u8 = 0x80;
 
 struct Member {
-    carries_interval_style: bool,
-    carries_statements: bool,
-    has_login_settings: bool,
+    has_login_state: bool,
     next_utility: UtilityHook,
     next_analysis: Option<AnalysisHook>,
 }
@@ -55,17 +50,9 @@ pub(super) fn is_member() -> bool {
     MEMBER.get().is_some()
 }
 
-/// Whether the backend joined with settings that a reset would take from the next client.
-pub(super) fn has_login_settings() -> bool {
-    MEMBER.get().is_some_and(|member| member.has_login_settings)
-}
-
-/// Whether PgBouncer restores this setting for its clients.
-pub(super) fn carries(name: &[u8]) -> bool {
-    MEMBER.get().is_some_and(|member| {
-        is_listed(name, CARRIED)
-            || member.carries_interval_style && name.eq_ignore_ascii_case(b"intervalstyle")
-    })
+/// Whether the backend may have joined with state that a reset would take from the next client.
+pub(super) fn has_login_state() -> bool {
+    MEMBER.get().is_some_and(|member| member.has_login_state)
 }
 
 pub(super) fn suspect_state() {
@@ -73,7 +60,12 @@ pub(super) fn suspect_state() {
 }
 
 pub(super) fn note_set(name: &[u8]) {
-    if !carries(name) && name != b"lakebed.pool" {
+    if !is_member() || IS_USED.load(Relaxed) {
+        return;
+    }
+    if name == b"lakebed.pool" {
+        startup::freeze();
+    } else if !startup::adopt(name) {
         IS_USED.store(true, Relaxed);
     }
 }
@@ -87,7 +79,7 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
         (b'Z', b"I") if stays_pinned() => return b"P",
         (b'Z', b"I") => IS_USED.store(false, Relaxed),
         (b'C', b"SET\0") => {}
-        (b'C', _) if member.has_login_settings && is_resetting() => retire(),
+        (b'C', _) if member.has_login_state && is_resetting() => retire(),
         (b'C', b"DISCARD ALL\0") => {
             IS_SUSPECT.store(false, Relaxed);
             AWAITS_BIND.store(false, Relaxed);
@@ -97,7 +89,6 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
         (b'1', _) => {
             IS_USED.store(true, Relaxed);
             match IS_NAMED.load(Relaxed) {
-                true if member.carries_statements => {}
                 true => suspect_state(),
                 false => AWAITS_BIND.store(true, Relaxed),
             }
@@ -107,8 +98,13 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
             AWAITS_BIND.store(false, Relaxed);
         }
         (b'C' | b'E' | b'V', _) => IS_USED.store(true, Relaxed),
-        // A PgBouncer that tracks further settings must not learn of them, or its own SET would pin.
-        (b'S', [_, ..]) if !body.split(|&byte| byte == 0).next().is_some_and(carries) => {
+        // PgBouncer would set any value that it learns of in the client's next backend.
+        (b'S', [_, ..])
+            if !body
+                .split(|&byte| byte == 0)
+                .next()
+                .is_some_and(startup::is_unchanged) =>
+        {
             let masked = server::allocate(body.len());
             masked.copy_from_slice(body);
             masked[0] |= MASK;
@@ -127,9 +123,8 @@ fn stays_pinned() -> bool {
     if !is_released && (IS_SUSPECT.load(Relaxed) || AWAITS_BIND.load(Relaxed)) {
         return true;
     }
-    let settings = server::settings();
-    state::held(settings).is_some()
-        || !is_released && settings.iter().any(|setting| state::is_needed(setting))
+    state::held().is_some()
+        || !is_released && server::settings().iter().any(|setting| state::is_needed(setting))
 }
 
 /// Ends the backend. Until then it is pinned, so PgBouncer assigns it no further client.
@@ -141,25 +136,22 @@ fn retire() {
 }
 
 fn is_resetting() -> bool {
-    // SAFETY: a static variable that is null or a C string.
-    unsafe {
-        let query = *server().current_query;
-        !query.is_null() && CStr::from_ptr(query) == RESET_QUERY
-    }
+    server::current_query() == RESET_QUERY
 }
 
 /// A check hook, because Postgres would call an assign hook again when it restores an earlier value.
 unsafe extern "C" fn on_command(value: *mut Text, _extra: Opaque, _source: c_int) -> bool {
     // SAFETY: the setting's default is not null, so each value is a C string.
     let command = unsafe { CStr::from_ptr(*value) }.to_bytes();
-    if is_listed(b"join", command) {
+    if command == b"join" {
+        // Listing can raise an error, which must not jump out of `get_or_init`.
+        let has_login_state = server::has_login_triggers()
+            || server::settings()
+                .iter()
+                .any(|setting| setting.is_set_by_session() && state::is_needed(setting));
         let server = server();
         MEMBER.get_or_init(|| Member {
-            carries_interval_style: is_listed(b"intervalstyle", command),
-            carries_statements: is_listed(b"statements", command),
-            has_login_settings: server::settings()
-                .iter()
-                .any(|setting| setting.is_set_by_session() && state::is_needed(setting)),
+            has_login_state,
             // SAFETY: a static variable of Postgres.
             next_utility: unsafe { server.utility_hook.replace(Some(on_utility)) }
                 .unwrap_or(server.standard_utility),
@@ -182,6 +174,9 @@ unsafe extern "C" fn on_utility(
     completion: Opaque,
 ) {
     let member = MEMBER.get().expect("set with the hook");
+    if is_resetting() {
+        startup::reset();
+    }
     // SAFETY: a planned statement has a tag, whose name is a static C string.
     let name = unsafe { CStr::from_ptr((server().command_name)((server().command_tag)(statement))) };
     if !name

@@ -8,22 +8,26 @@ use std::sync::OnceLock;
 
 use libc::{c_char, c_int, c_void};
 
+use crate::output::Methods;
 use crate::real::symbol;
 
 const GUC_NO_SHOW_ALL: c_int = 4;
 /// Values of `GucSource`.
 const PGC_S_FILE: c_int = 3;
 const PGC_S_ARGV: c_int = 4;
+const PGC_S_CLIENT: c_int = 9;
 const PGC_S_SESSION: c_int = 13;
+/// `config_real` has its check hook within this many words.
+const MAX_HOOK_OFFSET: usize = 24;
 
 pub(super) type Opaque = *mut c_void;
 pub(super) type Text = *const c_char;
-pub(super) type PutMessage = unsafe extern "C" fn(u8, *const u8, usize) -> c_int;
 pub(super) type AccessHook = unsafe extern "C" fn(c_int, u32, u32, c_int, Opaque);
 pub(super) type NamedAccessHook = unsafe extern "C" fn(c_int, u32, Text, c_int, Opaque);
 pub(super) type UtilityHook = unsafe extern "C" fn(Opaque, Text, bool, c_int, Opaque, Opaque, Opaque, Opaque);
 pub(super) type AnalysisHook = unsafe extern "C" fn(Opaque, Opaque, Opaque);
 type CheckHook = unsafe extern "C" fn(*mut Text, Opaque, c_int) -> bool;
+pub(super) type RealCheckHook = unsafe extern "C" fn(*mut f64, Opaque, c_int) -> bool;
 type ShowHook = extern "C" fn() -> Text;
 type DefineString = unsafe extern "C" fn(
     Text,
@@ -37,15 +41,6 @@ type DefineString = unsafe extern "C" fn(
     Opaque,
     Option<ShowHook>,
 );
-
-/// `PQcommMethods` of `libpq/libpq.h`.
-#[repr(C)]
-#[derive(Clone, Copy)]
-pub(super) struct Methods {
-    pub before: [unsafe extern "C" fn(); 4],
-    pub put_message: PutMessage,
-    pub after: unsafe extern "C" fn(),
-}
 
 /// `GucContext`: who may change a setting.
 #[repr(C)]
@@ -93,6 +88,7 @@ macro_rules! symbols {
         pub(super) struct Server {
             $(pub $field: $type,)*
             count_settings_15: Option<CountSettings>,
+            login_triggers_since_17: Option<Opaque>,
         }
 
         /// Looks the symbols up, in the constructor.
@@ -101,6 +97,7 @@ macro_rules! symbols {
             let found = unsafe {
                 Server {
                     $($field: core::mem::transmute_copy::<Opaque, $type>(&symbol($name)?),)*
+                    login_triggers_since_17: symbol(c"MyDatabaseHasLoginEventTriggers"),
                     count_settings_15: symbol(c"GetNumConfigOptions").map(|found| transmute::<Opaque, CountSettings>(found)),
                 }
             };
@@ -120,6 +117,9 @@ symbols! {
     standard_utility = c"standard_ProcessUtility": UtilityHook;
     command_tag = c"CreateCommandTag": unsafe extern "C" fn(Opaque) -> c_int;
     command_name = c"GetCommandTagName": unsafe extern "C" fn(c_int) -> Text;
+    get_setting = c"GetConfigOption": unsafe extern "C" fn(Text, bool, bool) -> Text;
+    set_setting = c"SetConfigOption": unsafe extern "C" fn(Text, Text, Context, c_int);
+    check_seed = c"check_random_seed": RealCheckHook;
     current_query = c"debug_query_string": *const Text;
     current_memory = c"CurrentMemoryContext": *const Opaque;
     message_memory = c"MessageContext": *const Opaque;
@@ -156,6 +156,67 @@ pub(super) fn settings<'a>() -> &'a [&'a Setting] {
         let mut count = server().count_settings_15.map_or(0, |count| count());
         let list = (server().list_settings)(&raw mut count);
         slice::from_raw_parts(list, count as usize)
+    }
+}
+
+pub(super) fn setting<'a>(name: &[u8]) -> Option<&'a Setting> {
+    settings()
+        .iter()
+        .copied()
+        .find(|setting| setting.name().eq_ignore_ascii_case(name))
+}
+
+/// Makes a setting's current value its default, as if it had come in the startup packet. Needs a transaction.
+pub(super) fn keep_as_default(name: &CStr) {
+    let (server, name) = (server(), name.as_ptr());
+    // SAFETY: Postgres copies the value before it frees any. A null value means RESET.
+    unsafe {
+        (server.set_setting)(
+            name,
+            (server.get_setting)(name, false, false),
+            Context::User,
+            PGC_S_CLIENT,
+        );
+        (server.set_setting)(name, ptr::null(), Context::User, PGC_S_SESSION);
+    }
+}
+
+pub(super) fn clear_default(name: &CStr) {
+    // SAFETY: two C strings.
+    unsafe { (server().set_setting)(name.as_ptr(), c"".as_ptr(), Context::User, PGC_S_CLIENT) }
+}
+
+/// Replaces the check hook of `seed`. Its offset differs between versions, so it is found by its value.
+pub(super) fn hook_seed(hook: RealCheckHook) -> Option<()> {
+    let settings = settings();
+    let index = settings.iter().position(|setting| setting.name() == b"seed")?;
+    // SAFETY: the entry points into a static, writable array of `config_real`, and is not its last element.
+    unsafe {
+        let words = *settings.as_ptr().add(index).cast::<*mut usize>();
+        let offset =
+            (0..MAX_HOOK_OFFSET).find(|&offset| *words.add(offset) == server().check_seed as usize)?;
+        words.add(offset).cast::<RealCheckHook>().write(hook);
+    }
+    Some(())
+}
+
+pub(super) fn has_login_triggers() -> bool {
+    // SAFETY: a static variable of this type.
+    server()
+        .login_triggers_since_17
+        .is_some_and(|flag| unsafe { *flag.cast::<bool>() })
+}
+
+/// The text of the running request; empty between requests.
+pub(super) fn current_query<'a>() -> &'a [u8] {
+    // SAFETY: a static variable that is null or a C string.
+    unsafe {
+        let query = *server().current_query;
+        if query.is_null() {
+            &[]
+        } else {
+            CStr::from_ptr(query).to_bytes()
+        }
     }
 }
 

@@ -7,9 +7,9 @@ use core::ffi::CStr;
 use core::ptr;
 use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering::Relaxed};
 
-use libc::c_char;
+use libc::{c_char, c_int};
 
-use super::server::{self, Context, Setting, Text, server};
+use super::server::{self, Context, Opaque, Setting, Text, server};
 use super::{is_listed, pool};
 
 /// Libraries that keep only caches and settings between transactions.
@@ -30,6 +30,12 @@ static DECLARED_STATELESS: AtomicPtr<c_char> = AtomicPtr::new(ptr::null_mut());
 
 pub(super) fn begin() {
     static UNUSED: [AtomicPtr<c_char>; 2] = [const { AtomicPtr::new(ptr::null_mut()) }; 2];
+    // A login trigger runs before the hook exists.
+    if server::hook_seed(on_seed).is_none()
+        || server::has_login_triggers() && server::setting(b"seed").is_some_and(Setting::is_set_by_session)
+    {
+        note_seed();
+    }
     PRELOADED_LIBRARIES.store(server::libraries().count(), Relaxed);
     server::define(
         c"lakebed.session_settings",
@@ -58,28 +64,27 @@ pub(super) fn note_seed() {
     IS_SEEDED.store(true, Relaxed);
 }
 
+/// Sees every way to set `seed`. The generator keeps even a local value after the transaction.
+unsafe extern "C" fn on_seed(value: *mut f64, extra: Opaque, source: c_int) -> bool {
+    note_seed();
+    // SAFETY: the caller's arguments.
+    unsafe { (server().check_seed)(value, extra, source) }
+}
+
 /// Whether another backend would need this setting. A placeholder that was reset is empty, where a new backend has null.
 pub(super) fn is_needed(setting: &Setting) -> bool {
     (setting.is_set_by_session() || !pool::is_member() && setting.is_placeholder())
         && !is_listed(setting.name(), TRANSIENT)
-        && !pool::carries(setting.name())
 }
 
 /// State that only the end of the backend removes, as the two parts of its description.
-pub(super) fn held<'a>(settings: &[&Setting]) -> Option<[&'a [u8]; 2]> {
-    // `set_config` runs no hook.
-    if settings
-        .iter()
-        .any(|setting| setting.is_set_by_session() && setting.name() == b"seed")
-    {
-        note_seed();
-    }
+pub(super) fn held<'a>() -> Option<[&'a [u8]; 2]> {
     // SAFETY: both read a static variable.
     let (origin, backup) = unsafe { (*server().replication_origin, (server().backup_status)()) };
     if IS_SEEDED.load(Relaxed) {
         Some([b"a seed for random()", b""])
-    } else if pool::has_login_settings() {
-        Some([b"settings of a login trigger", b""])
+    } else if pool::has_login_state() {
+        Some([b"the effects of a login trigger", b""])
     } else if origin != 0 {
         Some([b"a replication origin", b""])
     } else if backup != 0 {
@@ -120,7 +125,7 @@ extern "C" fn show_settings() -> Text {
 }
 
 extern "C" fn show_held() -> Text {
-    concatenate(held(server::settings()).into_iter().flatten())
+    concatenate(held().into_iter().flatten())
 }
 
 fn concatenate<'a>(parts: impl Iterator<Item = &'a [u8]> + Clone) -> Text {

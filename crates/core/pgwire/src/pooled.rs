@@ -81,6 +81,17 @@ fn carried(name: &[u8], value: &[u8]) -> Result<Option<Vec<u8>>, UnsupportedSett
     }
 }
 
+/// Whether a query that begins with these bytes could pass for the one in which PgBouncer applies startup settings.
+pub(crate) fn resembles_assignment(query: &[u8]) -> bool {
+    query.starts_with(b"S")
+        && CARRIED.iter().any(|name| {
+            let prefix = b"SET ".iter().chain(name.as_bytes()).chain(b"=");
+            prefix
+                .zip(query)
+                .all(|(own, sent)| own.eq_ignore_ascii_case(sent))
+        })
+}
+
 fn unescape(word: &[u8]) -> Vec<u8> {
     let mut escapes = false;
     let kept = word.iter().filter(|&&byte| {

@@ -3,7 +3,7 @@
 //! Each step is a [`Script`]: messages to send, and a reader of the responses. Scripts use a named statement, which leaves
 //! the client's unnamed one alone, and qualify every name, because the client controls `search_path`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -20,7 +20,7 @@ pub const MAX_RESPONSE_BYTES: usize = 5 * MAX_STATE_BYTES;
 
 /// Rows of kind, name, value and parameter types. `$1`: whether to list restorable state. `$2`: custom settings.
 /// `$3`: the longest value. `$4`: this statement's name. `$5`: whether the session is not pooled. In the pool, [`REPORT`] has
-/// all settings, and PgBouncer prepares its own statements again.
+/// all settings.
 const QUERY: &str = "\
 SELECT kind, name, pg_catalog.left(value, $3), types FROM (
 SELECT 'held', 'temporary objects', '', '' WHERE EXISTS (SELECT FROM pg_catalog.pg_depend
@@ -43,7 +43,6 @@ UNION ALL SELECT 'origin', '', oid::pg_catalog.text, '' FROM pg_catalog.pg_datab
  WHERE $1 AND $5 AND datname OPERATOR(pg_catalog.=) pg_catalog.current_database()
 UNION ALL SELECT 'statement', name, statement, pg_catalog.array_to_string(parameter_types::pg_catalog.oid[], ',')
  FROM pg_catalog.pg_prepared_statements WHERE $1 AND NOT from_sql AND name OPERATOR(pg_catalog.<>) $4
- AND ($5 OR NOT pg_catalog.starts_with(name, 'PGBOUNCER_'))
 ) AS state (kind, name, value, types)";
 
 /// Rows like those of [`QUERY`] from the library that computes preload, which sees what `pg_settings` hides. `$1`: the longest
@@ -124,7 +123,7 @@ impl Script {
         })
     }
 
-    /// Lists the state of a pinned backend that PgBouncer does not carry to the next one.
+    /// Lists the state of a pinned backend.
     pub fn examine_pinned() -> Script {
         Script {
             is_pooled: true,
@@ -241,6 +240,10 @@ impl Script {
                 // These follow as rows of the kind "setting".
                 (b"reported", b"client_encoding" | b"session_authorization" | b"role") if !self.is_pooled => {
                 }
+                // The other values are in this encoding.
+                (b"reported" | b"setting", b"client_encoding") => {
+                    state.settings.insert(0, (name.to_vec(), value.to_vec()))
+                }
                 (b"reported", _) => {
                     // A new default could define a custom setting that this session lacks.
                     if name.contains(&b'.') {
@@ -254,8 +257,6 @@ impl Script {
                     state.origin.insert(name.to_vec(), value.to_vec());
                 }
                 (b"setting", b"session_authorization") if value == user => {}
-                // The other values are in this encoding.
-                (b"setting", b"client_encoding") => state.settings.insert(0, (name.to_vec(), value.to_vec())),
                 (b"setting", _) => state.settings.push((name.to_vec(), value.to_vec())),
                 _ => state.statements.push(Statement {
                     name: name.to_vec(),
@@ -292,6 +293,21 @@ impl SessionState {
     /// Whether there is nothing to restore.
     pub fn is_empty(&self) -> bool {
         self.settings.is_empty() && self.statements.is_empty() && self.timeout.is_none()
+    }
+
+    /// Names state that this restored session has and `saved` lacks. A login trigger can cause that.
+    pub fn surplus(&self, saved: &SessionState) -> Option<String> {
+        let known: BTreeSet<_> = saved
+            .settings
+            .iter()
+            .map(|(name, _)| name.to_ascii_lowercase())
+            .collect();
+        let added = self
+            .settings
+            .iter()
+            .find(|(name, _)| !known.contains(&name.to_ascii_lowercase()));
+        let added = added.map(|(name, _)| format!("the setting {}", name.escape_ascii()));
+        added.or_else(|| self.held.first().cloned())
     }
 
     pub(crate) fn has_statements(&self) -> bool {

@@ -6,6 +6,7 @@
 use bytes::BytesMut;
 
 use crate::mentions::Mentions;
+use crate::pooled::resembles_assignment;
 use crate::probe::SessionState;
 use crate::raw::RawMessage;
 
@@ -142,15 +143,36 @@ impl Tracker {
     /// Notes bytes that are sent to the server.
     pub fn client_sent(&mut self, mut bytes: &[u8]) {
         while let Some(piece) = self.client.next(&mut bytes) {
-            if piece.is_first {
-                self.client_message(&piece);
+            self.client_piece(&piece);
+        }
+    }
+
+    /// As [`Tracker::client_sent`], and changes the case of a `SET` that a pooled backend would take for PgBouncer's.
+    pub fn client_sent_to_pool(&mut self, bytes: &mut [u8]) {
+        let mut end = 0;
+        loop {
+            let mut rest = &bytes[end..];
+            let Some(piece) = self.client.next(&mut rest) else {
+                return;
+            };
+            end = bytes.len() - rest.len();
+            self.client_piece(&piece);
+            if piece.is_first && piece.kind == b'Q' && resembles_assignment(piece.bytes) {
+                let start = end - piece.bytes.len();
+                bytes[start] = b's';
             }
-            if !self.ignores_text && matches!(piece.kind, b'Q' | b'P') {
-                self.mentions.scan(piece.bytes);
-            }
-            if self.recording {
-                self.unnamed.extend_from_slice(piece.bytes);
-            }
+        }
+    }
+
+    fn client_piece(&mut self, piece: &Piece<'_>) {
+        if piece.is_first {
+            self.client_message(piece);
+        }
+        if !self.ignores_text && matches!(piece.kind, b'Q' | b'P') {
+            self.mentions.scan(piece.bytes);
+        }
+        if self.recording {
+            self.unnamed.extend_from_slice(piece.bytes);
         }
     }
 

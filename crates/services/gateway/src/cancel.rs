@@ -15,6 +15,7 @@ use lakebed_pgwire::startup::CancelKey;
 use lakebed_proto::v1;
 use lakebed_transport::stream;
 use subtle::ConstantTimeEq;
+use tokio::sync::watch;
 
 use crate::endpoints::Environment;
 use crate::limit::{Limits, SECOND, source};
@@ -43,6 +44,7 @@ pub struct Target {
 struct Issued {
     secret: Vec<u8>,
     target: Option<Target>,
+    is_requested: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -99,15 +101,17 @@ impl Cancels {
                 secret: secret.clone(),
             };
             if state.find(&key).is_none() {
-                state
-                    .issued
-                    .entry(process)
-                    .or_default()
-                    .push(Issued { secret, target: None });
+                let is_requested = watch::Sender::new(false);
+                state.issued.entry(process).or_default().push(Issued {
+                    secret,
+                    target: None,
+                    is_requested: is_requested.clone(),
+                });
                 return (
                     key.clone(),
                     Registration {
                         cancels: self.clone(),
+                        is_requested,
                         key,
                     },
                 );
@@ -123,14 +127,21 @@ impl Cancels {
         mut key: CancelKey,
         response: &mut BytesMut,
     ) -> &'static str {
+        let is_forwarded = key.secret.ends_with(FORWARDED);
+        // Most broadcasts are for other gateways. They test no secret here, and must not use up the sender's allowance.
+        if is_forwarded && !lock(&self.state).issued.contains_key(&key.process) {
+            return "unknown";
+        }
         if !self.limits.take(source(client)) {
             return "limited";
         }
-        let is_forwarded = key.secret.ends_with(FORWARDED);
         if is_forwarded {
             key.secret.truncate(key.secret.len() - FORWARDED.len());
         }
-        let target = lock(&self.state).find(&key).map(|issued| issued.target.clone());
+        let target = lock(&self.state).find(&key).map(|issued| {
+            issued.is_requested.send_replace(true);
+            issued.target.clone()
+        });
         if is_forwarded && target.is_some() {
             response.put_u8(FOUND);
         }
@@ -188,9 +199,23 @@ async fn deliver(mut wire: BackendWire, key: &CancelKey) -> io::Result<bool> {
 pub struct Registration {
     cancels: Arc<Cancels>,
     key: CancelKey,
+    is_requested: watch::Sender<bool>,
 }
 
 impl Registration {
+    /// Forgets the cancel requests so far, which were for earlier statements.
+    pub fn clear(&self) {
+        self.is_requested.send_replace(false);
+    }
+
+    /// Waits for a cancel request. No backend can serve one for a statement that the gateway holds back.
+    pub fn requested(&self) -> impl Future<Output = ()> + use<> {
+        let is_requested = self.is_requested.clone();
+        async move {
+            let _ = Box::pin(is_requested.subscribe().wait_for(|is_requested| *is_requested)).await;
+        }
+    }
+
     pub fn point_at(&self, target: Option<Target>) {
         if let Some(issued) = lock(&self.cancels.state).find(&self.key) {
             issued.target = target;

@@ -116,7 +116,6 @@ impl GatewayConfig {
         const DAY_MS: u64 = 86_400_000;
         for (key, value, most) in [
             ("threads", self.threads.unwrap_or(1) as u64, 1024),
-            // Cancel keys have 20 bits for the connection, and a free number must be quick to find.
             ("max_connections", self.max_connections.into(), 1_000_000),
             ("max_starting", self.max_starting.into(), 1_000_000),
             ("max_startup_bytes", self.max_startup_bytes.into(), 1 << 20),

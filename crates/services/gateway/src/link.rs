@@ -20,8 +20,9 @@ use lakebed_proto::v1::gateway_message::Message as ToAgent;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use crate::directory::cause;
 use crate::endpoint::Route;
@@ -37,6 +38,8 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for sessions to close or park, and for the agent to end the stream afterwards.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_BLOCKERS: usize = 16;
+/// Tells the agent that this gateway can serve pinned backends.
+const PINNING_HEADER: &str = "lakebed-pinning";
 
 #[derive(Clone, Debug)]
 pub enum Phase {
@@ -103,7 +106,11 @@ impl Link {
     ) -> Result<Arc<Link>, Status> {
         let (requests, receiver) = mpsc::channel(16);
         send(&requests, ToAgent::Open(route.name.clone()));
-        let mut responses = agent.attach(ReceiverStream::new(receiver)).await?.into_inner();
+        let mut request = Request::new(ReceiverStream::new(receiver));
+        request
+            .metadata_mut()
+            .insert(PINNING_HEADER, MetadataValue::from_static("1"));
+        let mut responses = agent.attach(request).await?.into_inner();
         let Some(FromAgent::Awake(awake)) = responses.message().await?.and_then(|first| first.message) else {
             return Err(Status::unavailable("the compute stopped while it was starting"));
         };

@@ -86,7 +86,6 @@ impl Pinning {
         let (state, shapes) = *self.saved.take().expect("state was saved");
         if !state.is_empty() {
             relay.restore(wire, &state, Some(shapes)).await?;
-            self.schedule();
         }
         relay.restore_unnamed(wire).await
     }

@@ -8,6 +8,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use futures::FutureExt;
 use lakebed_pgwire::probe::{MAX_RESPONSE_BYTES, Script, SessionState};
 use lakebed_pgwire::tracker::{Activity, Tracker};
 use tokio::io::AsyncWrite;
@@ -19,6 +20,8 @@ use crate::wire::{BackendWire, Stream, Wire};
 pub enum Event {
     /// The client has sent something, which is being held back.
     Held,
+    /// What was held back has been passed on.
+    Forwarded,
     /// A request has ended in a pinned backend, or the next one has begun.
     PinChanged,
     ClientGone,
@@ -38,15 +41,17 @@ pub struct Relay {
     pub has_forwarded: bool,
     /// Nothing more goes to the backend, but its responses are still delivered.
     is_half_closed: bool,
+    is_pooled: bool,
 }
 
 impl Relay {
-    pub fn new(client: Client) -> Relay {
+    pub fn new(client: Client, is_pooled: bool) -> Relay {
         Relay {
             client,
             tracker: Tracker::ignoring_text(),
             has_forwarded: false,
             is_half_closed: false,
+            is_pooled,
         }
     }
 
@@ -71,6 +76,11 @@ impl Relay {
         (self.is_half_closed || self.tracker.has_ended()) && self.tracker.activity() != Activity::Busy
     }
 
+    /// Whether the client has sent something that is not forwarded yet.
+    pub fn holds_request(&self) -> bool {
+        !self.client.wire.input.is_empty()
+    }
+
     /// Whether the next message of an idle client is Terminate.
     pub fn wants_to_leave(&self) -> bool {
         self.client.wire.input.first() == Some(&b'X')
@@ -79,11 +89,15 @@ impl Relay {
     /// Relays until something happens. With `hold`, nothing of the client is forwarded. Cancel-safe.
     pub fn pump(&mut self, backend: &mut BackendWire, hold: bool) -> impl Future<Output = Event> {
         let was_pinned = self.is_idle_and_pinned(backend);
+        let was_holding = self.holds_request();
         poll_fn(move |cx| {
             loop {
                 let up = self.poll_client(cx, backend, hold);
                 if let Poll::Ready(Some(event)) = up {
                     return Poll::Ready(event);
+                }
+                if was_holding && !self.holds_request() {
+                    return Poll::Ready(Event::Forwarded);
                 }
                 if was_pinned && !self.is_idle_and_pinned(backend) {
                     return Poll::Ready(Event::PinChanged);
@@ -114,7 +128,10 @@ impl Relay {
             return Poll::Pending;
         }
         let note = |bytes: &mut [u8]| {
-            self.tracker.client_sent(bytes);
+            match self.is_pooled {
+                true => self.tracker.client_sent_to_pool(bytes),
+                false => self.tracker.client_sent(bytes),
+            }
             self.has_forwarded = true;
         };
         let is_open = match hold {
@@ -137,6 +154,10 @@ impl Relay {
             let client = script.read(&message).then_some(&mut self.client.wire.output);
             self.tracker.script_received(&message, client);
             self.client.wire.flush().await?;
+        }
+        // A request that arrived meanwhile was held back too, and may have been cancelled.
+        if !self.holds_request() {
+            let _ = self.client.wire.fill().now_or_never();
         }
         Ok(script)
     }

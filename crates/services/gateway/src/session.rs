@@ -79,8 +79,8 @@ impl Session {
         let _place = (permit, Counted::new(&shared.environment.metrics.sessions));
         Session {
             shared,
+            relay: Relay::new(client, account.pooler),
             account,
-            relay: Relay::new(client),
             cancel,
             probe: None,
             pinning: Pinning::default(),
@@ -130,14 +130,21 @@ impl Session {
         }));
         let mut hold = false;
         loop {
-            let may_release =
-                !hold && self.relay.is_idle_and_pinned(wire) && !self.account.startup.is_replication();
+            let holds_request = self.relay.holds_request();
+            // A waiting request goes first, or a slow restore would be undone before it is used.
+            let may_release = !hold
+                && !holds_request
+                && self.relay.is_idle_and_pinned(wire)
+                && !self.account.startup.is_replication();
             if may_release && std::mem::take(&mut self.relay.has_forwarded) {
                 self.probe = None;
                 self.pinning.schedule();
             }
             let has_saved = self.pinning.has_saved();
-            if has_saved && !hold && !self.relay.client.wire.input.is_empty() {
+            if has_saved && !hold && holds_request {
+                if self.relay.wants_to_leave() {
+                    return Parting::Close(None);
+                }
                 match Box::pin(self.restore_pooled(wire, member)).await {
                     Ok(()) => continue,
                     Err(why) => return Parting::Close(Some(why)),
@@ -145,6 +152,7 @@ impl Session {
             }
             let phase = tokio::select! {
                 biased;
+                () = self.cancel.requested(), if holds_request => return Parting::Close(Some(cancelled())),
                 phase = member.next_phase() => phase,
                 () = self.pinning.due(), if may_release => match Box::pin(self.release_pooled(wire, member)).await {
                     Ok(()) => continue,
@@ -152,11 +160,14 @@ impl Session {
                 },
                 event = self.relay.pump(wire, hold || has_saved) => match event {
                     Event::Held if self.relay.wants_to_leave() => return Parting::Close(None),
-                    Event::Held if hold => {
-                        member.disturb();
+                    Event::Held => {
+                        self.cancel.clear();
+                        if hold {
+                            member.disturb();
+                        }
                         continue;
                     }
-                    Event::Held | Event::PinChanged => continue,
+                    Event::PinChanged | Event::Forwarded => continue,
                     Event::ClientGone => return Parting::Close(None),
                     Event::BackendGone => return self.lost(),
                 },
@@ -179,7 +190,7 @@ impl Session {
                         Err(None) => return self.lost(),
                         Err(why) => return Parting::Close(why),
                     };
-                    if blockers.is_empty() && !self.relay.client.wire.input.is_empty() {
+                    if blockers.is_empty() && self.relay.holds_request() {
                         blockers.push("a running statement".to_owned());
                     }
                     hold = blockers.is_empty();
@@ -213,6 +224,7 @@ impl Session {
 
     async fn release_pooled(&mut self, wire: &mut BackendWire, member: &Member) -> Result<(), Parting> {
         self.shared.environment.metrics.probes.inc();
+        self.cancel.clear();
         tokio::select! {
             released = self.pinning.release(&mut self.relay, wire, self.account.startup.user()) => released.map_err(|_| self.lost()),
             why = member.stopping() => Err(Parting::Close(Some(why))),
@@ -222,6 +234,8 @@ impl Session {
     /// PgBouncer limits the wait for a backend.
     async fn restore_pooled(&mut self, wire: &mut BackendWire, member: &Member) -> Result<(), Refusal> {
         tokio::select! {
+            biased;
+            () = self.cancel.requested() => Err(cancelled()),
             restored = self.pinning.restore(&mut self.relay, wire) => restored.map_err(|error| not_restored("pooled", &error.to_string())),
             why = member.stopping() => Err(why),
         }
@@ -276,6 +290,9 @@ impl Session {
             return Ok(probe.state.held.clone());
         }
         self.shared.environment.metrics.probes.inc();
+        if !self.relay.holds_request() {
+            self.cancel.clear();
+        }
         let script = match is_for_parking {
             true => Script::examine_for_parking(),
             false if self.account.pooler => Script::examine_pinned(),
@@ -313,12 +330,19 @@ impl Session {
         let environment = self.shared.environment.clone();
         let parked = Counted::new(&environment.metrics.parked);
         let waiting = async {
-            let client = &mut self.relay.client.wire;
-            if client.input.is_empty() && client.fill().await.is_err() || self.relay.wants_to_leave() {
+            if !self.relay.holds_request() {
+                self.relay.client.wire.fill().await.map_err(|_| None)?;
+                self.cancel.clear();
+            }
+            if self.relay.wants_to_leave() {
                 return Err(None);
             }
             drop(parked);
-            let resumed = Box::pin(self.resume(route, probe)).await;
+            let resumed = tokio::select! {
+                biased;
+                () = self.cancel.requested() => return Err(Some(cancelled())),
+                resumed = Box::pin(self.resume(route, probe)) => resumed,
+            };
             environment
                 .metrics
                 .resumes
@@ -357,10 +381,14 @@ impl Session {
             if let Some(error) = examined.error() {
                 return Err(io::Error::other(error.message.clone()));
             }
-            if examined.state(self.account.startup.user()).origin != probe.state.origin {
+            let state = examined.state(self.account.startup.user());
+            if state.origin != probe.state.origin {
                 return Err(io::Error::other(
                     "the database, or a default of the database or role, has changed",
                 ));
+            }
+            if let Some(surplus) = state.surplus(&probe.state) {
+                return Err(io::Error::other(format!("logging in again has added {surplus}")));
             }
             self.relay.restore_unnamed(&mut backend.wire).await
         };
@@ -370,6 +398,12 @@ impl Session {
         restored.map_err(|error| Failure::Transient(error.to_string()))?;
         Ok(backend)
     }
+}
+
+fn cancelled() -> Refusal {
+    Reason::Shutdown
+        .because("terminating connection because its request was cancelled while it waited for a backend")
+        .hint("The last request was not executed. Connect again.")
 }
 
 fn not_restored(kind: &str, cause: &str) -> Refusal {

@@ -188,6 +188,14 @@ fn cancel_requests_reach_the_backend_through_any_gateway() {
         key.request(&mut request);
         assert_eq!(Raw::open(port, &request).responses(), "");
     };
+    // Broadcasts for other gateways' sessions do not use up the second one's allowance.
+    let stranger = CancelKey {
+        process: 1,
+        secret: vec![0; 4],
+    };
+    let third = rig.gateway(json!({}));
+    (0..20).for_each(|_| cancel(third.port, &stranger));
+    assert_eq!(second.metric("cancels_total{outcome=\"limited\"}"), 0);
     let mut last = None;
     for (minor, greeting, secret_bytes, port) in [
         (0, "R K Z", 4, second.port),

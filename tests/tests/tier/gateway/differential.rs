@@ -30,6 +30,8 @@ const MOVABLE: &[&str] = &[
     "set statement_timeout = '1#min'",
     "set search_path = s#, public",
     "set application_name = a#",
+    "SET application_name='b#';",
+    "reset application_name",
     "set role reader",
     "reset role",
     "set session authorization reader",

@@ -217,6 +217,7 @@ fn parked_sessions_resume_with_their_settings_and_statements() {
             ("do $$ begin perform setseed(0.5); end $$", "a seed for random()"),
             ("begin; set local seed = 0.5; commit", "a seed for random()"),
             ("select set_config('seed', '0.5', false)", "a seed for random()"),
+            ("select set_config('seed', '0.5', true)", "a seed for random()"),
             ("select pg_backup_start('b', true)", "a running backup"),
             ("set timezone = 'Asia/Tokyo'", "prepared under another time zone"),
             (
@@ -305,6 +306,49 @@ fn a_parked_session_that_cannot_be_restored_is_closed() {
     assert_has(
         &raw.query("select"),
         "cannot be restored: password authentication failed",
+    );
+}
+
+#[test]
+fn a_request_that_is_cancelled_while_it_is_held_back_never_runs() {
+    let rig = Rig::start();
+    let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
+    script.configure(|options| options.set_idle_policy(IdlePolicy::Park));
+    rig.cluster.sql("create table t ()");
+    let [mut held, mut waking, mut idle] = [(); 3].map(|()| Raw::log_in(&gateway, "postgres"));
+    let round = script.quiesce().round;
+    held.begin("insert into t default values");
+    assert_eq!(script.receive(), ToAgent::Busy(round));
+    held.cancel(gateway.port);
+    script.finish();
+    assert_has(&held.responses(), "its request was cancelled");
+
+    script.state().refusal = Some(tonic::Status::unavailable("still starting"));
+    waking.begin("insert into t default values");
+    wait_until("the wake to begin", || script.state().attaches > 1);
+    waking.cancel(gateway.port);
+    idle.cancel(gateway.port);
+    script.state().refusal = None;
+    assert_has(&waking.responses(), "its request was cancelled");
+    assert_eq!(idle.query("select count(*) from t"), "T (0) C Z");
+}
+
+#[test]
+fn a_login_trigger_does_not_change_a_parked_session() {
+    let rig = Rig::start_with(&Installation::newest(), TRUST);
+    let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
+    script.configure(|options| options.set_idle_policy(IdlePolicy::Park));
+    rig.cluster.sql(
+        "create function enter() returns event_trigger language plpgsql as $$ begin set search_path = own; end $$;
+         create event trigger enter on login execute function enter()",
+    );
+    let [mut kept, mut reset] = [(); 2].map(|()| Raw::log_in(&gateway, "app"));
+    reset.query("reset search_path");
+    script.suspend();
+    assert_eq!(kept.query("show search_path"), "T (own) C Z");
+    assert_has(
+        &reset.query("show search_path"),
+        "has added the setting search_path",
     );
 }
 

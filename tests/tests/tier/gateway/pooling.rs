@@ -2,8 +2,13 @@
 
 use std::process::Command;
 
+use bytes::BytesMut;
 use lakebed_pgtest::{Installation, run, wait_until};
+use lakebed_pgwire::frontend;
+use lakebed_proto::v1::{self, agent_client::AgentClient, agent_message, gateway_message};
 use lakebed_tests::deployment::{Deployment, Settings};
+use lakebed_transport::frame;
+use lakebed_transport::stream::TUNNEL;
 use postgres::{Client, NoTls};
 
 use super::rig::{Raw, assert_has, described};
@@ -39,7 +44,11 @@ pub fn hosted(installation: &Installation) -> Hosted {
 }
 
 pub fn port(cluster: &Hosted) -> u16 {
-    cluster.address("g1").rsplit_once(':').unwrap().1.parse().unwrap()
+    port_of(cluster, "g1")
+}
+
+fn port_of(cluster: &Hosted, node: &str) -> u16 {
+    cluster.address(node).rsplit_once(':').unwrap().1.parse().unwrap()
 }
 
 pub fn log_in(port: u16, database: &str) -> Raw {
@@ -138,7 +147,117 @@ fn clients_of_one_backend_keep_their_own_state() {
 }
 
 #[test]
-fn every_client_gets_the_settings_of_a_login_trigger() {
+fn a_reset_returns_to_the_startup_settings() {
+    let cluster = hosted(&Installation::default_15());
+    cluster.update(DIRECT, &["--pool-size=1"]);
+    let mut clients = [
+        &[
+            ("TimeZone", "Asia/Tokyo"),
+            ("application_name", "own"),
+            ("DateStyle", "SQL, DMY"),
+            ("client_encoding", "LATIN1"),
+        ][..],
+        &[],
+    ]
+    .map(|settings| {
+        [DIRECT, POOLED].map(|endpoint| {
+            let (mut packet, database) = (BytesMut::new(), format!("postgres@{endpoint}"));
+            frontend::startup(
+                &mut packet,
+                &[&[("user", "app"), ("database", &database[..])][..], settings].concat(),
+            );
+            let mut raw = Raw::open(port(&cluster), &packet);
+            assert_eq!(raw.responses(), "R K Z");
+            raw
+        })
+    });
+    let observe = "select to_timestamp(0), current_setting('application_name'), chr(233)";
+    for sql in [
+        &format!("reset all; {observe}")[..],
+        "SET TimeZone='Europe/Paris';",
+        "reset timezone",
+        "set application_name = other; set client_encoding = win1250; set datestyle = german",
+        "select set_config('application_name', null, false)",
+        "discard all",
+    ] {
+        for request in [sql, observe] {
+            for [direct, pooled] in &mut clients {
+                assert_eq!(pooled.query(request), direct.query(request), "after {sql}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_moved_session_continues_or_gets_an_error() {
+    let cluster = hosted(&Installation::default_15());
+    cluster.sql(
+        DIRECT,
+        "create table t as select 1 as a; create domain slow as int check (pg_sleep(0.1) is not null)",
+    );
+    cluster.update(DIRECT, &["--pool-size=1"]);
+    let [mut typed, mut slow, mut other] =
+        [(); 3].map(|()| log_in(port(&cluster), &format!("postgres@{POOLED}")));
+    typed.prepare("s", "table t");
+    other.query("alter table t alter a type float4");
+    assert_has(
+        &typed.execute("s"),
+        "result type of a prepared statement has changed",
+    );
+
+    // Parsing this again takes longer than a session's turn.
+    slow.query("set app.tenant = 1");
+    slow.prepare("", "select '{1}'::slow[]");
+    other.query("select");
+    assert_eq!(slow.execute(""), "2 ({1}) C Z");
+
+    other.query("begin");
+    slow.begin("insert into t values (2)");
+    // A cancel request that overtakes its statement has no effect, as in Postgres.
+    wait_until("the cancellation", || {
+        slow.cancel(port(&cluster));
+        slow.has_response()
+    });
+    assert_has(&slow.responses(), "its request was cancelled");
+    assert_eq!(other.query("commit; select count(*) from t"), "C T (1) C Z");
+}
+
+#[test]
+fn a_gateway_that_cannot_pin_bypasses_the_pool() {
+    let cluster = hosted(&Installation::default_15());
+    cluster.update(DIRECT, &["--pool-size=1"]);
+    log_in(port(&cluster), &format!("postgres@{POOLED}"));
+    let first = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let address = format!("http://{}", cluster.address("a1"));
+        let channel = tonic::transport::Endpoint::new(address).unwrap().connect_lazy();
+        let open = v1::GatewayMessage {
+            message: Some(gateway_message::Message::Open(DIRECT.to_owned())),
+        };
+        let attached = AgentClient::new(channel).attach(tokio_stream::once(open)).await;
+        attached.unwrap().into_inner().message().await.unwrap()
+    });
+    let Some(agent_message::Message::Awake(awake)) = first.and_then(|first| first.message) else {
+        panic!("the compute is not awake");
+    };
+    assert_eq!(awake.pooler_port, awake.port);
+
+    let mut request = BytesMut::from(&TUNNEL.bytes()[..]);
+    let tunnel = v1::Tunnel {
+        endpoint: DIRECT.to_owned(),
+        ticket: awake.ticket,
+        pooler: true,
+        lake: None,
+    };
+    frame::put(&tunnel, &mut request).unwrap();
+    let mut raw = Raw::open(port_of(&cluster, "a1"), &request);
+    assert_eq!(raw.byte(), 0);
+    raw.write(&Raw::startup(0, "app", "postgres"));
+    assert_eq!(raw.responses(), "R K Z");
+    assert_eq!((&raw.query("set app.tenant = 1")[..], raw.status), ("C Z", b'I'));
+}
+
+#[test]
+fn every_client_gets_the_effects_of_a_login_trigger() {
     let cluster = hosted(&Installation::newest());
     cluster.sql(
         DIRECT,
@@ -151,6 +270,15 @@ fn every_client_gets_the_settings_of_a_login_trigger() {
         client.query(first);
         assert_eq!(client.query("show app.tenant"), "T (own) C Z");
         client.query("discard all");
+    }
+    cluster.sql(DIRECT, "create database listening");
+    log_in(port(&cluster), "listening").query(
+        "create function enter() returns event_trigger language plpgsql as $$ begin listen news; end $$;
+         create event trigger enter on login execute function enter()",
+    );
+    for _ in 0..2 {
+        let mut client = log_in(port(&cluster), &format!("listening@{POOLED}"));
+        assert_eq!(client.query("select pg_listening_channels()"), "T (news) C Z");
     }
 }
 
@@ -168,5 +296,5 @@ fn the_same_holds_with_a_pgbouncer_that_tracks_prepared_statements() {
         "gateway::pooling::",
         "gateway::differential::",
     ]);
-    assert_has(&run(&mut tests), " 3 passed");
+    assert_has(&run(&mut tests), " 6 passed");
 }

@@ -246,6 +246,13 @@ impl Raw {
         assert_eq!(self.responses(), "1 Z");
     }
 
+    pub fn has_response(&self) -> bool {
+        self.stream.set_nonblocking(true).unwrap();
+        let is_readable = self.stream.peek(&mut [0]).is_ok();
+        self.stream.set_nonblocking(false).unwrap();
+        is_readable
+    }
+
     pub fn byte(&mut self) -> u8 {
         let mut byte = [0];
         self.stream.read_exact(&mut byte).unwrap();

@@ -214,6 +214,15 @@ impl Monitor {
         .await
     }
 
+    /// Whether the compute's shim can pin pooled backends.
+    pub async fn can_pin(&self, role: &str) -> anyhow::Result<bool> {
+        self.request(role, TIMEOUT, async |client| {
+            let query = "select where pg_catalog.current_setting('lakebed.session_holds', true) is not null";
+            Ok(!client.query_typed(query, &[]).await?.is_empty())
+        })
+        .await
+    }
+
     /// The number of block accesses so far, and the WAL insert LSN, which is 0 on a replica.
     pub async fn statistics(&self, role: &str) -> anyhow::Result<(u64, u64)> {
         self.request(role, TIMEOUT, async |client| {

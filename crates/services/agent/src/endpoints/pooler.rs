@@ -81,7 +81,7 @@ async fn version(program: &Path) -> anyhow::Result<Version> {
     version.with_context(|| format!("{} does not print its version", program.display()))
 }
 
-fn resets(options: &v1::EndpointOptions) -> anyhow::Result<bool> {
+pub(super) fn resets(options: &v1::EndpointOptions) -> anyhow::Result<bool> {
     match options.settings.get(RESET_SETTING).map(String::as_str) {
         None | Some("on") => Ok(true),
         Some("off") => Ok(false),
@@ -100,31 +100,38 @@ pub(super) async fn notice(options: &v1::EndpointOptions) -> Option<String> {
         Ok((false, _)) => Some(format!(
             "with {RESET_SETTING}=off, pooled clients can see each other's settings, prepared statements and other session state"
         )),
-        Ok((true, (major, minor))) => ((major, minor) < TRACKS_STATEMENTS).then(|| format!(
-            "PgBouncer {major}.{minor} does not track prepared statements, so the gateway moves them between backends, \
-             which is slower; install 1.21 or later"
-        )),
+        Ok((true, _)) => None,
     }
+}
+
+/// What a gateway that cannot serve pinned backends is told: its pooled sessions go straight to Postgres.
+pub(super) fn bypass(awake: &mut v1::Awake) {
+    awake.ticket = bypass_ticket(awake.ticket);
+    if awake.pooler_port != 0 {
+        awake.pooler_port = awake.port;
+    }
+}
+
+/// The ticket by which such a gateway's tunnels are recognized.
+pub(super) fn bypass_ticket(ticket: u64) -> u64 {
+    !ticket
 }
 
 impl Files {
     /// Names are relative to the working directory, so that no path needs quoting.
     fn write(&self, port: u16, size: u32, roles: &Roles) -> anyhow::Result<()> {
-        let (mut join, mut more) = (
-            "join".to_owned(),
-            format!("server_idle_timeout = {SERVER_IDLE_SECONDS}\n"),
-        );
+        let mut more = format!("server_idle_timeout = {SERVER_IDLE_SECONDS}\n");
         if self.version >= TRACKS_INTERVAL_STYLE {
-            join += " intervalstyle";
             more += "track_extra_parameters = IntervalStyle\n";
         }
         if self.version >= TRACKS_STATEMENTS {
-            join += " statements";
-            more += "max_prepared_statements = 200\n";
+            // After a reset, PgBouncer would parse a statement again without comparing its result type. The gateway compares.
+            let tracked = if self.resets { 0 } else { 200 };
+            more += &format!("max_prepared_statements = {tracked}\n");
         }
-        let mut on_connect = String::new();
+        let mut on_connect = "";
         if self.resets {
-            on_connect = format!(" connect_query='SET lakebed.pool = \"{join}\"'");
+            on_connect = " connect_query='SET lakebed.pool = \"join\"'";
             more += &format!("server_reset_query = {RESET_QUERY}\nserver_reset_query_always = 1\n");
         }
         let settings = format!(

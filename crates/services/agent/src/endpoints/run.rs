@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::idle::Observation;
 use super::lake;
 use super::monitor::{Monitor, Roles};
-use super::pooler::Pooler;
+use super::pooler::{Pooler, resets};
 use super::samples::{self, Samples, metric};
 use super::suspend::Gateways;
 use crate::computes::Process;
@@ -154,11 +154,22 @@ impl Run {
         if let Some(old) = pooler.take_if(|pooler| size == 0 || !pooler.is_running()) {
             old.stop().await;
         }
+        let mut fallback_port = 0;
         let tended = async {
             match &mut *pooler {
                 _ if size == 0 || self.over.is_cancelled() => {}
                 Some(pooler) => pooler.resize(size).await?,
                 None => {
+                    // Without pinning, the reset would silently drop each client's state.
+                    if resets(&self.process.options)?
+                        && !self.monitor.can_pin(&self.options().admin_role).await?
+                    {
+                        fallback_port = self.process.port.into();
+                        anyhow::bail!(
+                            "the compute's shim is too old, so each pooled session has its own backend; \
+                             remove the `shim` setting or replace its file"
+                        );
+                    }
                     *pooler =
                         Some(Pooler::start(&self.process, self.owner, size, self.roles("").await?).await?)
                 }
@@ -170,7 +181,7 @@ impl Run {
             .err()
             .map(|error| format!("{error:#}"))
             .unwrap_or_default();
-        let port = pooler.as_ref().map_or(0, |pooler| pooler.port.into());
+        let port = pooler.as_ref().map_or(fallback_port, |pooler| pooler.port.into());
         self.awake.send_if_modified(|awake| {
             let differs = (awake.pooler_port, &awake.pooler_error) != (port, &error);
             (awake.pooler_port, awake.pooler_error) = (port, error);

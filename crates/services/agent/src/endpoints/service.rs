@@ -26,6 +26,8 @@ use crate::lock;
 
 /// tonic's default.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
+/// Sent by gateways that can serve the pool's pinned backends.
+const PINNING_HEADER: &str = "lakebed-pinning";
 
 pub(super) struct Service(pub Arc<Agent>);
 
@@ -157,6 +159,7 @@ impl v1::agent_server::Agent for Service {
         &self,
         request: Request<Streaming<v1::GatewayMessage>>,
     ) -> Result<Response<Orders>, Status> {
+        let can_pin = request.metadata().contains_key(PINNING_HEADER);
         let mut inbound = request.into_inner();
         let first = tokio::time::timeout(PATIENCE, inbound.message())
             .await
@@ -167,7 +170,7 @@ impl v1::agent_server::Agent for Service {
             ));
         };
         self.0
-            .wake(&name, |run| suspend::attach(run, inbound))
+            .wake(&name, move |run| suspend::attach(run, inbound, can_pin))
             .await
             .map(Response::new)
     }

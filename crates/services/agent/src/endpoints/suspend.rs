@@ -18,7 +18,7 @@ use tonic::{Status, Streaming};
 
 use super::idle::MAX_REASONS;
 use super::run::Run;
-use super::{Agent, Slot};
+use super::{Agent, Slot, pooler};
 use crate::lock;
 
 /// A gateway answers within 5 seconds.
@@ -55,7 +55,8 @@ impl Gateways {
 }
 
 /// Serves a gateway's stream until either side ends it.
-pub(super) fn attach(run: Arc<Run>, mut inbound: Streaming<GatewayMessage>) -> Orders {
+pub(super) fn attach(run: Arc<Run>, mut inbound: Streaming<GatewayMessage>, can_pin: bool) -> Orders {
+    let bypasses = !can_pin && pooler::resets(&run.process.options).unwrap_or(true);
     let ((out, stream), (orders, mut queue), (tell, replies)) =
         (mpsc::channel(QUEUE), mpsc::channel(QUEUE), watch::channel(None));
     run.touch();
@@ -67,7 +68,13 @@ pub(super) fn attach(run: Arc<Run>, mut inbound: Streaming<GatewayMessage>) -> O
         loop {
             let message = tokio::select! {
                 biased;
-                Ok(()) = awake.changed() => Order::Awake(awake.borrow_and_update().clone()),
+                Ok(()) = awake.changed() => {
+                    let mut awake = awake.borrow_and_update().clone();
+                    if bypasses {
+                        pooler::bypass(&mut awake);
+                    }
+                    Order::Awake(awake)
+                }
                 Some(order) = queue.recv() => order,
                 received = inbound.message() => {
                     let Ok(Some(received)) = received else { return };

@@ -16,7 +16,7 @@ use tokio::io::{AsyncWriteExt, copy_bidirectional, copy_bidirectional_with_sizes
 use tokio::net::TcpStream;
 use tonic::Status;
 
-use super::{Agent, lake};
+use super::{Agent, lake, pooler};
 
 const MAX_REQUEST_BYTES: usize = 1024;
 /// Workers copy whole tables.
@@ -107,9 +107,10 @@ async fn open(agent: &Agent, request: &v1::Tunnel) -> Result<TcpStream, Status> 
         .known(&request.endpoint)
         .and_then(|slot| slot.run())
         .map(|run| run.awake.borrow().clone());
-    let awake = awake.filter(|awake| awake.ticket == request.ticket);
+    let awake =
+        awake.filter(|awake| [awake.ticket, pooler::bypass_ticket(awake.ticket)].contains(&request.ticket));
     let awake = awake.ok_or_else(|| Status::unavailable("the compute has stopped"))?;
-    match if request.pooler {
+    match if request.pooler && request.ticket == awake.ticket {
         awake.pooler_port
     } else {
         awake.port
