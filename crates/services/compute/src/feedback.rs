@@ -10,14 +10,14 @@ pub(crate) mod collector;
 pub(crate) mod hold;
 pub(crate) mod reporter;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, bail};
 use lakebed_proto::v1::standby_feedback_client::StandbyFeedbackClient;
 use lakebed_proto::{connect_lazy, convert, v1};
 use tokio::sync::watch;
 use tonic::transport::Channel;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use crate::branch::{Branch, ShardAddress};
 use crate::pages::Placement;
@@ -25,6 +25,8 @@ use crate::pages::Placement;
 /// Interval between a compute's requests to the relay.
 const INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// A pageserver of an earlier release refuses every request, and may log each.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(15);
 
 type Client = StandbyFeedbackClient<Channel>;
 
@@ -34,6 +36,8 @@ pub(crate) struct Relay {
     timeline: v1::TimelineRef,
     shards: watch::Receiver<Vec<ShardAddress>>,
     connection: Option<(String, Client)>,
+    /// The pageserver that last refused a request, and when.
+    refusal: Option<(String, Instant)>,
 }
 
 impl Relay {
@@ -42,6 +46,7 @@ impl Relay {
             timeline: convert::timeline_ref(branch.tenant, branch.timeline),
             shards: placement.shards.clone(),
             connection: None,
+            refusal: None,
         }
     }
 
@@ -51,11 +56,19 @@ impl Relay {
     {
         let owner = self.shards.borrow().first().cloned();
         let address = owner.context("the branch has no shards")?.address;
+        if matches!(&self.refusal, Some((known, at)) if *known == address && at.elapsed() < REFUSAL_PAUSE) {
+            bail!("pageserver {address} refuses to relay it, and may need an upgrade");
+        }
         let client = match self.connection.take() {
             Some((known, client)) if known == address => client,
             _ => Client::new(connect_lazy(&address)?),
         };
         let response = tokio::time::timeout(REQUEST_TIMEOUT, request(client.clone())).await;
+        if let Ok(Err(status)) = &response
+            && matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)
+        {
+            self.refusal = Some((address.clone(), Instant::now()));
+        }
         let response = response
             .map_err(|_| anyhow!("pageserver {address} does not respond"))?
             .map_err(|status| anyhow!("pageserver {address}: {}: {}", status.code(), status.message()))?;
