@@ -300,7 +300,7 @@ async fn boot(
     for notice in &start_notices {
         tracing::warn!("{notice}");
     }
-    let settings = Settings::new(&config, branch.version, isolation)?;
+    let mut settings = Settings::new(&config, branch.version, isolation)?;
     let old_wal = OldWal::new(branch.clone(), safekeepers, owner);
     let old_wal = old_wal.boot(&data.join("pg_wal"), won, &standing).await?;
     let pages =
@@ -350,7 +350,7 @@ async fn boot(
         let _ = source_ended.send(source.run());
     };
     thread.spawn(body).context("starting a thread")?;
-    let readdressed = cron_jobs::readdress(&config, &settings, memory.path(), owner).await;
+    let readdressed = cron_jobs::readdress(&config, &mut settings, memory.path(), owner).await;
     if let Some(notice) = readdressed.inspect_err(|_| source_stop.store(true, Ordering::Release))? {
         tracing::warn!("{notice}");
         start_notices.push(notice);

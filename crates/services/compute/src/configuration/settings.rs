@@ -201,6 +201,9 @@ impl Settings {
                 "this branch is isolated: subscriptions, synchronous standbys and job schedulers are off \
                               until `lakebed branch activate`"
                     .to_owned();
+            if matches!(self.pinned.get("max_worker_processes"), Some((_, ISOLATED))) {
+                notice += "; so are parallel queries and all background workers, because this pg_cron cannot be paused";
+            }
             if !self.isolation.dropped_slots.is_empty() {
                 notice += &format!(
                     "; its inherited replication slots were dropped ({})",

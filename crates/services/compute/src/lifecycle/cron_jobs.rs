@@ -14,10 +14,10 @@ use crate::data_dir::Owner;
 use crate::postgres::Postgres;
 use crate::settings::Settings;
 
-/// Updates the jobs if the scheduler will run. Returns a notice if Postgres refused that.
+/// Updates the jobs if the scheduler will run. If Postgres refuses that, has it ignore their addresses, and returns a notice.
 pub(crate) async fn readdress(
     config: &ComputeConfig,
-    settings: &Settings,
+    settings: &mut Settings,
     shm: &Path,
     owner: Owner,
 ) -> anyhow::Result<Option<String>> {
@@ -32,16 +32,22 @@ pub(crate) async fn readdress(
         "begin if exists (select from pg_extension where extname = 'pg_cron') then \
            update cron.job set nodename = {sockets} where nodename ~ '^(/|$)' and nodename <> {sockets}; \
            update cron.job set nodeport = {port} \
-           where nodeport <> {port} and nodename in ('localhost', {host}, {sockets}) \
-             and database in (select datname from pg_database); \
+           where nodeport <> {port} and nodename in ('localhost', '127.0.0.1', '::1', {host}, {sockets}); \
          end if; end"
     );
     let statement = format!("do {}", escape_literal(&block));
     let succeeded = Postgres::run_single_user(config, settings, shm, owner, &database, &statement).await;
-    Ok((!succeeded.context("updating the addresses of pg_cron's jobs")?).then(|| {
-        format!(
-            "could not give pg_cron's jobs in database {database} the port {port}; see {} and check cron.job",
-            config.log_path().display()
-        )
-    }))
+    if succeeded.context("updating the addresses of pg_cron's jobs")? {
+        return Ok(None);
+    }
+    settings.pin(
+        "cron.use_background_workers",
+        "on",
+        "the jobs may have another compute's address",
+    );
+    Ok(Some(format!(
+        "could not update the addresses of pg_cron's jobs in database {database}, so until a restart they all run in \
+         local background workers; see {}",
+        config.log_path().display()
+    )))
 }

@@ -124,7 +124,7 @@ function isolation(branch, signal) {
     toast(`Activated ${branch.name}. This takes effect at the next start of its compute.`);
   };
   const warning =
-    "Its subscriptions use the same replication slots as its parent's, and inherited pg_cron jobs connect to the parent. Activate it only if it replaces the parent, as after a restore, or once you have changed those.";
+    "Its subscriptions use the same replication slots as its parent's, and inherited scheduled jobs will run on both. Activate it only if it replaces the parent, as after a restore, or once you have changed those.";
   const activate = () =>
     openForm({ title: `Activate ${branch.name}`, verb: "Activate", isDangerous: true, submit }, h("p", {}, warning));
   const text = "This branch is isolated: subscriptions, synchronous standbys and scheduled jobs are off. ";
