@@ -245,16 +245,6 @@ pub async fn connection_of(
     endpoints::connection_string(&endpoint, Login::admin(&endpoint))
 }
 
-/// Prints the notices of a branch's endpoint after a change that has succeeded anyway.
-pub async fn print_notices(controller: &mut Client, branch: &v1::BranchInfo, client: &ClientArgs) {
-    let endpoint = tokio::time::timeout(Duration::from_secs(5), get(controller, &branch.endpoint, client));
-    if let Ok(Ok(endpoint)) = endpoint.await {
-        for notice in endpoint.status.unwrap_or_default().notices {
-            eprintln!("notice: {notice}");
-        }
-    }
-}
-
 /// Replaces this process by psql.
 pub async fn psql(args: PsqlArgs) -> anyhow::Result<()> {
     let endpoint = match &args.endpoint {

@@ -31,9 +31,8 @@ pub async fn run(args: RestoreArgs, as_json: bool) -> anyhow::Result<()> {
         request_id: String::new(),
     };
     let restored = in_time(controller.restore_branch(request)).await?;
-    let v1::RestoreBranchResponse { branch, before } = restored.map_err(told)?.into_inner();
+    let v1::RestoreBranchResponse { branch, before } = print_notices(restored.map_err(told)?);
     let (branch, before) = (branch.unwrap_or_default(), before.unwrap_or_default());
-    super::endpoint::print_notices(&mut controller, &branch, &args.client).await;
     report_side_effects(&args.client, &branch, &before).await;
     if as_json {
         println!(
@@ -81,10 +80,8 @@ pub async fn reset(
         from,
         keep_as: keep_as.unwrap_or_default(),
     };
-    let v1::RestoreBranchResponse { branch, before } = in_time(controller.reset_branch(request))
-        .await?
-        .map_err(told)?
-        .into_inner();
+    let reset = in_time(controller.reset_branch(request)).await?;
+    let v1::RestoreBranchResponse { branch, before } = print_notices(reset.map_err(told)?);
     let branch = branch.unwrap_or_default();
     let previous = match before {
         None => "is deleted".to_owned(),
@@ -103,10 +100,16 @@ pub async fn reset(
     eprintln!(
         "it is isolated: `lakebed branch activate` turns on subscriptions, synchronous standbys and job schedulers"
     );
-    super::endpoint::print_notices(&mut controller, &branch, client).await;
     let connection = super::endpoint::connection_of(&mut controller, &branch, client).await;
     branch::show_with_connection(&branch, connection, as_json);
     Ok(())
+}
+
+fn print_notices<T>(response: tonic::Response<T>) -> T {
+    for notice in lakebed_controller::notices::of(&response) {
+        eprintln!("notice: {notice}");
+    }
+    response.into_inner()
 }
 
 /// Reports what the restored branch lacks besides later data. The restore itself has succeeded.

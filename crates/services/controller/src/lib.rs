@@ -37,6 +37,7 @@ mod leader;
 pub mod metrics;
 pub mod monitoring;
 mod nodes;
+pub mod notices;
 pub mod oidc;
 mod peers;
 pub mod raft_node;

@@ -123,7 +123,7 @@ impl v1::controller_server::Controller for Service {
         &self,
         request: Request<v1::RestoreBranchRequest>,
     ) -> Answer<v1::RestoreBranchResponse> {
-        Ok(Response::new(self.restore_branch(request.into_inner()).await?))
+        self.restore_branch(request.into_inner()).await
     }
 
     async fn delete_tenant(
@@ -335,7 +335,7 @@ impl v1::controller_server::Controller for Service {
         &self,
         request: Request<v1::ResetBranchRequest>,
     ) -> Answer<v1::RestoreBranchResponse> {
-        Ok(Response::new(self.reset_branch(request.into_inner()).await?))
+        self.reset_branch(request.into_inner()).await
     }
 
     async fn create_endpoint(&self, request: Request<v1::CreateEndpointRequest>) -> Answer<v1::EndpointInfo> {

@@ -2,8 +2,10 @@
 
 use lakebed_pgtest::wait_until;
 use postgres::NoTls;
+use serde_json::json;
 
 use super::Hosted;
+use crate::http_api::Api;
 
 const ROLE: &str = "o'dd \"app";
 
@@ -63,6 +65,44 @@ fn a_reset_or_restore_keeps_the_passwords_of_the_endpoint_and_no_others() {
 }
 
 #[test]
+fn a_reset_that_cannot_keep_passwords_succeeds_and_says_so() {
+    let mut cluster = Hosted::start(&["a1"]);
+    let api = Api(cluster.process("c1").admin.clone());
+    let reset =
+        || api.expect(200, "POST /v1/tenants/acme/branches/dev/reset", json!({}))["notices"].to_string();
+    cluster.run(&["branch", "create", "acme/dev"]);
+    issue(&cluster, "acme-dev", "postgres");
+    assert_eq!(reset(), "[]");
+    // The new state cannot start.
+    cluster.update("acme-main", &["--set=shared_preload_libraries=absent"]);
+    let notices = reset();
+    assert!(notices.contains("could not keep passwords"), "{notices}");
+    cluster.0.take("a1").stop();
+    let notices = reset();
+    assert!(notices.contains("no agent is running"), "{notices}");
+}
+
+#[test]
+fn cron_jobs_with_the_address_of_the_parent_stay_on_the_branch() {
+    let cluster = Hosted::start(&["a1"]);
+    cluster.update("acme-main", &["--set=shared_preload_libraries=pg_cron"]);
+    cluster.run(&["endpoint", "restart", "acme-main"]);
+    let port = cluster.sql("acme-main", "show port");
+    cluster.sql(
+        "acme-main",
+        &format!(
+            "create extension pg_cron; create table ticks as select 0 port;
+             select cron.schedule('@reboot', $$insert into ticks select current_setting('port')::int$$);
+             alter table cron.job add check (nodeport = {port})"
+        ),
+    );
+    cluster.run(&["branch", "create", "acme/dev"]);
+    cluster.run(&["branch", "activate", "acme/dev"]);
+    let ran_here = "select count(*) from ticks where port = inet_server_port()";
+    wait_until("the job", || cluster.sql("acme-dev", ran_here) == "1");
+}
+
+#[test]
 fn branches_and_replicas_inherit_settings_but_not_sizes() {
     const SHOW: &str = "select concat_ws(' ', current_setting('app.a'), current_setting('app.b', true), \
                         current_setting('work_mem'))";
@@ -101,6 +141,7 @@ fn cron_jobs_run_on_their_own_branch_after_a_restart_or_move() {
         "create extension pg_cron; create table ticks (); create unlogged table scratch as select 7;
          create procedure tick() language plpgsql as 'begin insert into ticks default values; commit; end';
          select cron.schedule('@reboot', 'call tick()') from generate_series(1, 2);
+         update cron.job set nodename = '127.0.0.1' where jobid = 1;
          update cron.job set nodename = '/nonexistent' where jobid = 2;
          select cron.schedule('remote', '0 0 31 2 *', 'select');
          update cron.job set nodename = 'other.invalid', nodeport = 1, active = false where jobid = 3",

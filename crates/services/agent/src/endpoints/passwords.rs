@@ -33,7 +33,8 @@ pub(super) enum Handover {
 
 impl Handover {
     pub(super) fn notice(&self) -> Option<String> {
-        let (Handover::Failed(cause) | Handover::Saved(_, Err(cause))) = self else {
+        // A failure to save is no loss yet: the reset may be refused.
+        let Handover::Failed(cause) = self else {
             return None;
         };
         Some(format!(

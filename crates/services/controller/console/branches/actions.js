@@ -109,11 +109,12 @@ function restoreBranch(branch, time, done) {
   const submit = async (/** @type {Values} */ values) => {
     const body = { at: pointOf(values), keep_as: values.keep || undefined };
     const request = change("POST", `${branchRoute(branch)}/restore`, { body, idempotencyKey: keyOf(body) });
-    const result = /** @type {{ branch: Api.Branch, before: Api.Branch }} */ (
+    const result = /** @type {{ branch: Api.Branch, before: Api.Branch, notices: string[] }} */ (
       await request.catch(explainConflict(branch))
     );
     done(result.branch);
     toast(`Restored ${branch.name}. Its previous state is branch ${result.before.name}.`);
+    for (const text of result.notices) toast(text, { isError: true });
   };
   openForm(
     { title: `Restore ${branch.name}`, verb: "Restore", isDangerous: true, submit },
@@ -137,8 +138,12 @@ function restoreBranch(branch, time, done) {
 function resetBranch(branch, done) {
   const submit = async (/** @type {Values} */ { from, keep }) => {
     const request = change("POST", `${branchRoute(branch)}/reset`, { body: { from, keep_as: keep || undefined } });
-    done(/** @type {{ branch: Api.Branch }} */ (await request.catch(explainConflict(branch))).branch);
+    const result = /** @type {{ branch: Api.Branch, notices: string[] }} */ (
+      await request.catch(explainConflict(branch))
+    );
+    done(result.branch);
     toast(`Reset ${branch.name} to the state of ${from}`);
+    for (const text of result.notices) toast(text, { isError: true });
   };
   const hint = "Without a name it is deleted, unless it is protected or other branches start from it.";
   openForm(

@@ -282,6 +282,8 @@ struct Restore {
 struct Restored {
     branch: Branch,
     before: Branch,
+    /// What could not be carried over, such as passwords.
+    notices: Vec<String>,
 }
 
 /// Restore a branch to an earlier time or LSN.
@@ -306,10 +308,12 @@ async fn restore_branch(
         keep_as: NewName::or_default(restore.keep_as),
         request_id: values::request_id(&headers)?,
     };
-    let restored = api.client().await?.restore_branch(request).await?.into_inner();
+    let restored = api.client().await?.restore_branch(request).await?;
+    let (notices, restored) = (crate::notices::of(&restored), restored.into_inner());
     Ok(Json(Restored {
         branch: restored.branch.unwrap_or_default().into(),
         before: restored.before.unwrap_or_default().into(),
+        notices,
     }))
 }
 
@@ -329,6 +333,8 @@ struct ResetResult {
     branch: Branch,
     /// Its previous state; null if that was deleted without a grace period.
     before: Option<Branch>,
+    /// What could not be carried over, such as passwords.
+    notices: Vec<String>,
 }
 
 /// Replace a branch by the current state of its parent.
@@ -347,10 +353,12 @@ async fn reset_branch(
         from: NewName::or_default(reset.from),
         keep_as: NewName::or_default(reset.keep_as),
     };
-    let done = api.client().await?.reset_branch(request).await?.into_inner();
+    let done = api.client().await?.reset_branch(request).await?;
+    let (notices, done) = (crate::notices::of(&done), done.into_inner());
     Ok(Json(ResetResult {
         branch: done.branch.unwrap_or_default().into(),
         before: done.before.map(Branch::from),
+        notices,
     }))
 }
 

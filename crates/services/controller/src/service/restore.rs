@@ -9,7 +9,7 @@ use lakebed_placement::{Change, Command, Name, Rejection, RequestTag, TimelineSt
 use lakebed_proto::v1;
 use lakebed_proto::v1::restore_branch_request::At as WireAt;
 use lakebed_types::{Lsn, TenantId, TimelineId};
-use tonic::Status;
+use tonic::{Response, Status};
 
 use super::Service;
 use super::branches::request_tag;
@@ -20,7 +20,7 @@ use crate::in_use::Members;
 use crate::leader::endpoints::Hold;
 use crate::raft_node::unix_micros;
 use crate::writers::QUIET;
-use crate::{rfc3339, wire};
+use crate::{notices, rfc3339, wire};
 
 const DISCONNECT_TIME: Duration = Duration::from_millis(500);
 
@@ -28,7 +28,7 @@ impl Service {
     pub(super) async fn restore_branch(
         &self,
         request: v1::RestoreBranchRequest,
-    ) -> Result<v1::RestoreBranchResponse, Status> {
+    ) -> Result<Response<v1::RestoreBranchResponse>, Status> {
         // No default here: what is changed has to be named.
         let name = wire::name(&request.branch)?;
         let at = match request.at {
@@ -51,7 +51,7 @@ impl Service {
             },
         );
         if let Some((tenant, timeline, Some(of))) = self.earlier(&request.tenant, tag.as_ref()).await? {
-            return self.restored(tenant, timeline, of).await;
+            return self.restored(tenant, timeline, of).await.map(Response::new);
         }
         let (state, id, of) = self
             .look(|state| {
@@ -91,16 +91,17 @@ impl Service {
         });
         let timeline = self.propose_once(command, (id, timeline), tag).await?;
         tracing::info!(tenant = %id, branch = %name, %timeline, lsn = %point.lsn, %keep_as, "branch restored");
-        self.inherit(inheritance::behaviour, id, timeline, of).await?;
+        let inherited = self.inherit(inheritance::behaviour, id, timeline, of).await;
+        let mut problems = Vec::from_iter(not_inherited("the previous state", inherited));
         let restored = self.restored(id, timeline, of).await?;
-        self.apply_passwords(passwords).await?;
-        Ok(restored)
+        problems.extend(self.apply_passwords(passwords).await);
+        Ok(notices::respond(restored, problems))
     }
 
     pub(super) async fn reset_branch(
         &self,
         request: v1::ResetBranchRequest,
-    ) -> Result<v1::RestoreBranchResponse, Status> {
+    ) -> Result<Response<v1::RestoreBranchResponse>, Status> {
         let name = wire::name(&request.branch)?;
         let kept = (!request.keep_as.is_empty())
             .then(|| wire::name(&request.keep_as))
@@ -166,12 +167,14 @@ impl Service {
         })
         .await?;
         tracing::info!(tenant = %id, branch = %name, %timeline, lsn = %point.lsn, "branch reset");
-        self.inherit(inheritance::behaviour, id, timeline, of).await?;
-        self.inherit(inheritance::settings, id, source, timeline).await?;
+        let inherited = self.inherit(inheritance::behaviour, id, timeline, of).await;
+        let mut problems = Vec::from_iter(not_inherited("the previous state", inherited));
+        let inherited = self.inherit(inheritance::settings, id, source, timeline).await;
+        problems.extend(not_inherited("the branch", inherited));
         drop(new_hold);
         let branch = self.active_branch(id, timeline).await?;
-        self.apply_passwords(passwords).await?;
-        Ok(v1::RestoreBranchResponse {
+        problems.extend(self.apply_passwords(passwords).await);
+        let reset = v1::RestoreBranchResponse {
             branch: Some(branch),
             // Without a grace period it may be gone already.
             before: self
@@ -179,7 +182,8 @@ impl Service {
                 .await
                 .ok()
                 .filter(|before| !before.name.is_empty()),
-        })
+        };
+        Ok(notices::respond(reset, problems))
     }
 
     /// Stops a branch's endpoints and keeps them from waking. Refuses while any other compute runs on it; one that starts after
@@ -245,6 +249,16 @@ impl Service {
             ))),
         }
     }
+}
+
+/// The branch has been replaced by now, and an error would invite the client to replace it again.
+fn not_inherited(heir: &str, outcome: Result<(), Status>) -> Option<String> {
+    outcome.err().map(|status| {
+        format!(
+            "the endpoint of {heir} could not inherit settings; use `lakebed endpoint update`: {}",
+            status.message()
+        )
+    })
 }
 
 /// The name of what a branch was until now.

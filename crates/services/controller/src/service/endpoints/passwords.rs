@@ -5,7 +5,7 @@ use std::time::Duration;
 use lakebed_proto::v1;
 use lakebed_proto::v1::endpoint_passwords_client::EndpointPasswordsClient;
 use lakebed_types::{TenantId, TimelineId};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::inheritance::primary_of;
 use crate::service::Service;
@@ -13,60 +13,53 @@ use crate::service::Service;
 /// Longer than the agent allows for the start that reads them.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Service {
-    /// Returns the timeline's primary endpoint if it has passwords to keep. A failure must not prevent the restore of a
-    /// broken branch, and the agent reports it among the endpoint's notices.
-    pub(in crate::service) async fn save_passwords(
-        &self,
-        tenant: TenantId,
-        timeline: TimelineId,
-    ) -> Option<v1::EndpointInfo> {
-        let (name, endpoint) = primary_of(&self.0.raft.state(), tenant, timeline)?;
-        // No agent has ever run it.
-        if endpoint.generation == 0 {
-            return None;
-        }
-        let save = async {
-            let info = self.0.place_endpoint(name.as_str()).await?;
-            let request = v1::EndpointRef {
-                name: name.to_string(),
-            };
-            let call = async |channel| {
-                EndpointPasswordsClient::new(channel)
-                    .save_passwords(request)
-                    .await
-            };
-            let saved = self.call_agent(&info, TIMEOUT, call).await?;
-            Ok((saved.roles > 0).then_some(info))
-        };
-        save.await.unwrap_or_else(|status: Status| {
-            tracing::warn!(endpoint = %name, error = status.message(), "cannot keep the endpoint's passwords");
-            None
-        })
-    }
+/// The endpoint whose agent holds passwords, if there are any to keep.
+type Saved = Result<Option<v1::EndpointInfo>, Status>;
 
-    /// To be called with the result of `save_passwords` once the new timeline is active.
-    pub(in crate::service) async fn apply_passwords(
-        &self,
-        saved: Option<v1::EndpointInfo>,
-    ) -> Result<(), Status> {
-        let Some(info) = saved else { return Ok(()) };
+impl Service {
+    /// A failure must not prevent the restore of a broken branch, so the result is only passed to `apply_passwords`.
+    pub(in crate::service) async fn save_passwords(&self, tenant: TenantId, timeline: TimelineId) -> Saved {
+        let primary = primary_of(&self.0.raft.state(), tenant, timeline);
+        // At generation 0, no agent has ever run it.
+        let Some((name, _)) = primary.filter(|(_, endpoint)| endpoint.generation > 0) else {
+            return Ok(None);
+        };
+        let info = self.0.place_endpoint(name.as_str()).await?;
         let request = v1::EndpointRef {
-            name: info.name.clone(),
+            name: name.to_string(),
         };
         let call = async |channel| {
             EndpointPasswordsClient::new(channel)
-                .apply_passwords(request)
+                .save_passwords(request)
                 .await
         };
-        self.call_agent(&info, TIMEOUT, call).await.map(drop).map_err(|status| {
-            Status::failed_precondition(format!(
-                "branch '{}' has its new state, but its passwords could not be carried over: {}; set them with \
-                 `lakebed endpoint password {}`",
-                info.branch,
-                status.message(),
-                info.name
-            ))
-        })
+        let saved = self.call_agent(&info, TIMEOUT, call).await?;
+        Ok((saved.roles > 0).then_some(info))
+    }
+
+    /// To be called once the new timeline is active. Returns a notice if either step failed.
+    pub(in crate::service) async fn apply_passwords(&self, saved: Saved) -> Option<String> {
+        let failure = match saved.transpose()? {
+            Ok(info) => {
+                let request = v1::EndpointRef {
+                    name: info.name.clone(),
+                };
+                let call = async |channel| {
+                    EndpointPasswordsClient::new(channel)
+                        .apply_passwords(request)
+                        .await
+                };
+                self.call_agent(&info, TIMEOUT, call).await.err()?
+            }
+            Err(status) => status,
+        };
+        let cause = match failure.code() {
+            Code::Unimplemented => "the endpoint's agent needs an upgrade",
+            _ => failure.message(),
+        };
+        Some(format!(
+            "could not keep passwords from `lakebed endpoint password`, so earlier ones or the parent's may be \
+             valid; if you had set any, set them again: {cause}"
+        ))
     }
 }
