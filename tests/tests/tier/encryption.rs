@@ -213,7 +213,6 @@ fn a_revocation_stops_the_tenant_and_a_grant_brings_every_commit_back() {
 }
 
 #[test]
-#[ignore = "takes a minute: run ./test --full"]
 fn an_encrypted_tenant_moves_splits_and_comes_back_from_the_bucket_and_the_key() {
     let mut cluster = start(&["s1", "s2", "s3", "p101"]);
     let ((path, key), store) = (new_key(&cluster, "acme.key"), cluster.store());
