@@ -5,6 +5,8 @@
 //! Postgres calls them on its main thread, never in a signal handler, and raises errors by `longjmp`, so nothing with a
 //! destructor may be alive during a call into it.
 
+mod defaults;
+mod literals;
 mod pool;
 mod server;
 mod startup;
@@ -12,11 +14,12 @@ mod state;
 
 use core::ffi::CStr;
 use core::slice;
+use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::OnceLock;
 
 use libc::{c_char, c_int, c_void};
 
-use self::server::{AccessHook, NamedAccessHook, server};
+use self::server::{AccessHook, AnalysisHook, NamedAccessHook, Opaque, server};
 use crate::output::{Methods, PutMessage};
 
 /// Values of `ObjectAccessType`.
@@ -27,6 +30,9 @@ const OAT_FUNCTION_EXECUTE: c_int = 4;
 static OUTPUT: OnceLock<(Methods, PutMessage)> = OnceLock::new();
 /// The hooks of extensions. Set when the session begins.
 static NEXT: OnceLock<(Option<AccessHook>, Option<NamedAccessHook>)> = OnceLock::new();
+static NEXT_ANALYSIS: OnceLock<Option<AnalysisHook>> = OnceLock::new();
+/// The statement that was analyzed last has a name, if it came in a Parse.
+static IS_NAMED: AtomicBool = AtomicBool::new(false);
 
 /// Hooks the output to clients; `None` if the program lacks a symbol that Postgres exports to extensions.
 pub(crate) fn install() -> Option<()> {
@@ -55,6 +61,10 @@ fn begin() {
             server().named_access_hook.replace(Some(on_named_access)),
         )
     });
+    // SAFETY: likewise.
+    NEXT_ANALYSIS.get_or_init(|| unsafe { server().analysis_hook.replace(Some(on_analysis)) });
+    defaults::begin();
+    literals::begin();
     state::begin();
     pool::begin();
 }
@@ -71,6 +81,11 @@ unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int
         } else {
             slice::from_raw_parts(body, len)
         };
+        match (kind, body) {
+            (b'1', _) => literals::note_parse(IS_NAMED.load(Relaxed)),
+            (b'C', b"DISCARD ALL\0" | b"DEALLOCATE ALL\0") => literals::forget(),
+            _ => {}
+        }
         let body = pool::outgoing(kind, body);
         put(kind, body.as_ptr(), body.len())
     }
@@ -106,6 +121,17 @@ unsafe extern "C" fn on_named_access(
     if let Some((_, Some(next))) = NEXT.get() {
         // SAFETY: the caller's arguments.
         unsafe { next(access, class, name, part, argument) }
+    }
+}
+
+unsafe extern "C" fn on_analysis(parser: Opaque, query: Opaque, jumble: Opaque) {
+    // SAFETY: static variables of Postgres, and the caller's arguments.
+    unsafe {
+        // `exec_parse_message` gives only the unnamed statement a memory context of its own.
+        IS_NAMED.store(*server().current_memory == *server().message_memory, Relaxed);
+        if let Some(Some(next)) = NEXT_ANALYSIS.get() {
+            next(parser, query, jumble);
+        }
     }
 }
 

@@ -4,8 +4,9 @@
 //! the gateway turns back into `I`. If the client leaves, PgBouncer closes the backend. Pinning errs towards state: the
 //! gateway examines the backend, saves what it can restore, and then releases it.
 //!
-//! The setting `lakebed.pool` takes commands: `join` from PgBouncer, and `release` from the gateway.
+//! The setting `lakebed.pool` takes commands: `join` from PgBouncer, and `claim STAMP` and `release` from the gateway.
 
+use core::cmp::Ordering;
 use core::ffi::CStr;
 use core::ptr;
 use core::sync::atomic::{AtomicBool, AtomicPtr, Ordering::Relaxed};
@@ -13,8 +14,8 @@ use std::sync::OnceLock;
 
 use libc::{c_char, c_int};
 
-use super::server::{self, AnalysisHook, Context, Opaque, Text, UtilityHook, server};
-use super::{is_listed, startup, state};
+use super::server::{self, Context, Opaque, Text, UtilityHook, server};
+use super::{IS_NAMED, defaults, is_listed, startup, state};
 
 /// The agent's `server_reset_query`.
 const RESET_QUERY: &[u8] = b"DISCARD ALL /* pool */";
@@ -27,7 +28,6 @@ const MASK: u8 = 0x80;
 struct Member {
     has_login_state: bool,
     next_utility: UtilityHook,
-    next_analysis: Option<AnalysisHook>,
 }
 
 static MEMBER: OnceLock<Member> = OnceLock::new();
@@ -37,13 +37,25 @@ static IS_USED: AtomicBool = AtomicBool::new(false);
 static IS_SUSPECT: AtomicBool = AtomicBool::new(false);
 /// The unnamed statement was parsed, and its Bind is still to come.
 static AWAITS_BIND: AtomicBool = AtomicBool::new(false);
-/// The statement that was analyzed last has a name, if it came in a Parse.
-static IS_NAMED: AtomicBool = AtomicBool::new(false);
+/// The gateway is about to send a request, which must not wait in PgBouncer's queue.
+static IS_CLAIMED: AtomicBool = AtomicBool::new(false);
+/// The claim failed, so not even the state of a login trigger pins this backend.
+static IS_REFUSED: AtomicBool = AtomicBool::new(false);
+/// A client has newer defaults, so the next reset ends this backend.
+static IS_STALE: AtomicBool = AtomicBool::new(false);
+/// The response to the last claim.
+static VERDICT: AtomicPtr<c_char> = AtomicPtr::new(c"".as_ptr().cast_mut());
 static IS_RELEASED: AtomicBool = AtomicBool::new(false);
 
 pub(super) fn begin() {
     static UNUSED: AtomicPtr<c_char> = AtomicPtr::new(ptr::null_mut());
-    server::define(c"lakebed.pool", &UNUSED, Context::User, Some(on_command), None);
+    server::define(
+        c"lakebed.pool",
+        &UNUSED,
+        Context::User,
+        Some(on_command),
+        Some(show_verdict),
+    );
 }
 
 pub(super) fn is_member() -> bool {
@@ -79,7 +91,7 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
         (b'Z', b"I") if stays_pinned() => return b"P",
         (b'Z', b"I") => IS_USED.store(false, Relaxed),
         (b'C', b"SET\0") => {}
-        (b'C', _) if member.has_login_state && is_resetting() => retire(),
+        (b'C', _) if (member.has_login_state || IS_STALE.load(Relaxed)) && is_resetting() => retire(),
         (b'C', b"DISCARD ALL\0") => {
             IS_SUSPECT.store(false, Relaxed);
             AWAITS_BIND.store(false, Relaxed);
@@ -117,7 +129,10 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
 
 fn stays_pinned() -> bool {
     let is_released = IS_RELEASED.swap(false, Relaxed);
-    if !IS_USED.load(Relaxed) {
+    if IS_CLAIMED.swap(false, Relaxed) {
+        return true;
+    }
+    if IS_REFUSED.swap(false, Relaxed) || !IS_USED.load(Relaxed) {
         return false;
     }
     if !is_released && (IS_SUSPECT.load(Relaxed) || AWAITS_BIND.load(Relaxed)) {
@@ -155,9 +170,10 @@ unsafe extern "C" fn on_command(value: *mut Text, _extra: Opaque, _source: c_int
             // SAFETY: a static variable of Postgres.
             next_utility: unsafe { server.utility_hook.replace(Some(on_utility)) }
                 .unwrap_or(server.standard_utility),
-            // SAFETY: likewise.
-            next_analysis: unsafe { server.analysis_hook.replace(Some(on_analysis)) },
         });
+    }
+    if let Some(stamp) = command.strip_prefix(b"claim ").filter(|_| is_member()) {
+        claim(stamp);
     }
     IS_RELEASED.store(command == b"release", Relaxed);
     true
@@ -202,13 +218,24 @@ unsafe extern "C" fn on_utility(
     }
 }
 
-unsafe extern "C" fn on_analysis(parser: Opaque, query: Opaque, jumble: Opaque) {
-    // SAFETY: static variables of Postgres, and the caller's arguments.
-    unsafe {
-        // `exec_parse_message` gives only the unnamed statement a memory context of its own.
-        IS_NAMED.store(*server().current_memory == *server().message_memory, Relaxed);
-        if let Some(next) = MEMBER.get().and_then(|member| member.next_analysis) {
-            next(parser, query, jumble);
+extern "C" fn show_verdict() -> Text {
+    VERDICT.load(Relaxed)
+}
+
+/// Serves a client only if it has this backend's defaults.
+fn claim(stamp: &[u8]) {
+    IS_USED.store(true, Relaxed);
+    let verdict = match defaults::compare(stamp) {
+        Ordering::Equal => {
+            IS_CLAIMED.store(true, Relaxed);
+            c"granted"
         }
-    }
+        Ordering::Less => {
+            IS_STALE.store(true, Relaxed);
+            IS_REFUSED.store(true, Relaxed);
+            c"stale backend"
+        }
+        Ordering::Greater => c"stale session",
+    };
+    VERDICT.store(verdict.as_ptr().cast_mut(), Relaxed);
 }

@@ -67,6 +67,16 @@ impl Setting {
         unsafe { CStr::from_ptr(self.name) }.to_bytes()
     }
 
+    pub fn value(&self) -> &[u8] {
+        // SAFETY: every setting has a name.
+        value(unsafe { CStr::from_ptr(self.name) })
+    }
+
+    /// Whether the value is from `ALTER ROLE` or `ALTER DATABASE`.
+    pub fn is_from_catalog(&self) -> bool {
+        (PGC_S_ARGV + 1..PGC_S_CLIENT).contains(&self.source)
+    }
+
     pub fn is_set_by_session(&self) -> bool {
         self.source == PGC_S_SESSION
     }
@@ -164,6 +174,19 @@ pub(super) fn setting<'a>(name: &[u8]) -> Option<&'a Setting> {
         .iter()
         .copied()
         .find(|setting| setting.name().eq_ignore_ascii_case(name))
+}
+
+/// A setting's value, which the next call may overwrite.
+pub(super) fn value<'a>(name: &CStr) -> &'a [u8] {
+    // SAFETY: it returns null or a C string, and with these arguments raises no error.
+    unsafe {
+        let value = (server().get_setting)(name.as_ptr(), true, false);
+        if value.is_null() {
+            &[]
+        } else {
+            CStr::from_ptr(value).to_bytes()
+        }
+    }
 }
 
 /// Makes a setting's current value its default, as if it had come in the startup packet. Needs a transaction.

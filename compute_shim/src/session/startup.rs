@@ -17,7 +17,7 @@ const NAMES: [&CStr; 6] = [
     c"IntervalStyle",
 ];
 
-fn find(name: &[u8]) -> Option<&'static CStr> {
+pub(super) fn find(name: &[u8]) -> Option<&'static CStr> {
     NAMES
         .into_iter()
         .find(|own| own.to_bytes().eq_ignore_ascii_case(name))

@@ -10,7 +10,7 @@ use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering::Relaxed};
 use libc::{c_char, c_int};
 
 use super::server::{self, Context, Opaque, Setting, Text, server};
-use super::{is_listed, pool};
+use super::{is_listed, literals, pool};
 
 /// Libraries that keep only caches and settings between transactions.
 const STATELESS: &[u8] = b"_int amcheck autoinc bloom btree_gin btree_gist citext cube dict_int dict_snowball dict_xsyn \
@@ -85,6 +85,8 @@ pub(super) fn held<'a>() -> Option<[&'a [u8]; 2]> {
         Some([b"a seed for random()", b""])
     } else if pool::has_login_state() {
         Some([b"the effects of a login trigger", b""])
+    } else if literals::is_full() {
+        Some([b"too many prepared statements with literals", b""])
     } else if origin != 0 {
         Some([b"a replication origin", b""])
     } else if backup != 0 {

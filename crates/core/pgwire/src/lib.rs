@@ -19,6 +19,7 @@
 pub mod auth;
 pub mod backup;
 pub mod channel_binding;
+pub mod claim;
 mod conninfo;
 pub mod frontend;
 pub mod mentions;

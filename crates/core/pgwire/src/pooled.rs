@@ -4,7 +4,7 @@ use crate::route::words;
 use crate::startup::Startup;
 
 /// The settings that PgBouncer applies to each backend that it assigns; the last one since 1.20.
-const CARRIED: [&str; 6] = [
+pub(crate) const CARRIED: [&str; 6] = [
     "application_name",
     "client_encoding",
     "DateStyle",

@@ -51,7 +51,11 @@ const REPORT: &[u8] = b"\
 SELECT 'held', COALESCE(pg_catalog.current_setting('lakebed.session_holds', true),
  'a session whose compute does not report its state'), '', ''
 UNION ALL SELECT 'reported', name, pg_catalog.left(pg_catalog.current_setting(name), $1), '' FROM pg_catalog.unnest(
- pg_catalog.string_to_array(pg_catalog.current_setting('lakebed.session_settings', true), ',')) AS name";
+ pg_catalog.string_to_array(pg_catalog.current_setting('lakebed.session_settings', true), ',')) AS name
+UNION ALL SELECT DISTINCT 'stale', kind, '', '' FROM (SELECT 'unnamed', 0 UNION ALL
+ SELECT 'named', NULLIF(pg_catalog.octet_length(statement), 0) FROM pg_catalog.pg_prepared_statements) AS parsed (kind, bytes)
+ WHERE bytes::pg_catalog.text OPERATOR(pg_catalog.=) ANY
+ ((SELECT pg_catalog.string_to_array(pg_catalog.current_setting('lakebed.stale_statements', true), ','))::pg_catalog.text[])";
 
 /// All defaults of this database and role, including those that the session has overridden and could return to.
 const DEFAULTS: &[u8] = b"\
@@ -133,8 +137,20 @@ impl Script {
 
     /// Returns a pinned backend to the pool. It is one request, because a second would wait for another backend.
     pub fn release() -> Script {
+        Script::simple("SET lakebed.pool = 'release'")
+    }
+
+    /// The first value of the first row.
+    pub(crate) fn value(&self) -> &[u8] {
+        self.rows
+            .first()
+            .and_then(|row| row.first()?.as_deref())
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn simple(query: &str) -> Script {
         let mut request = BytesMut::new();
-        frontend::query(&mut request, "SET lakebed.pool = 'release'");
+        frontend::query(&mut request, query);
         Script {
             request,
             due: 1,
@@ -232,6 +248,8 @@ impl Script {
                 continue;
             };
             match (&kind[..], &name[..]) {
+                (b"stale", b"named") => state.has_stale_named = true,
+                (b"stale", _) => state.has_stale_unnamed = true,
                 (b"held", b"") => {}
                 (b"held", _) => state.held.push(String::from_utf8_lossy(name).into_owned()),
                 // Setting it without need would pin the next backend.
@@ -284,6 +302,9 @@ pub struct SessionState {
     pub held: Vec<String>,
     settings: Vec<(Vec<u8>, Vec<u8>)>,
     statements: Vec<Statement>,
+    /// A statement's literals could have other values if it were parsed now.
+    pub(crate) has_stale_named: bool,
+    pub(crate) has_stale_unnamed: bool,
     timeout: Option<Vec<u8>>,
     /// The database's OID, and the defaults from `ALTER ROLE` and `ALTER DATABASE`. A new session may get others.
     pub origin: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -308,10 +329,6 @@ impl SessionState {
             .find(|(name, _)| !known.contains(&name.to_ascii_lowercase()));
         let added = added.map(|(name, _)| format!("the setting {}", name.escape_ascii()));
         added.or_else(|| self.held.first().cloned())
-    }
-
-    pub(crate) fn has_statements(&self) -> bool {
-        !self.statements.is_empty()
     }
 }
 
@@ -356,7 +373,11 @@ fn count(out: &mut BytesMut, items: usize) {
 fn parse(out: &mut BytesMut, name: &[u8], query: &[u8], types: &[u32]) {
     message(out, Some(b'P'), |out| {
         text(out, name);
-        text(out, query);
+        // The comment tells the shim that this is not a client's statement.
+        match name {
+            STATEMENT => text(out, [query, b"/* lakebed gateway */"].concat()),
+            _ => text(out, query),
+        }
         count(out, types.len());
         types.iter().for_each(|&oid| out.put_u32(oid));
     });

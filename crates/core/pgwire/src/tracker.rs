@@ -14,13 +14,6 @@ use crate::raw::RawMessage;
 const PINNED: u8 = b'P';
 /// Set in the first byte of a ParameterStatus that a pooled backend hides from PgBouncer.
 const MASK: u8 = 0x80;
-/// Reported settings that decide what a literal means.
-const LITERAL_SETTINGS: [&[u8]; 4] = [
-    b"DateStyle\0",
-    b"IntervalStyle\0",
-    b"TimeZone\0",
-    b"standard_conforming_strings\0",
-];
 
 /// An unnamed Parse with a longer body is not recorded.
 pub const MAX_UNNAMED_BYTES: usize = 8 << 10;
@@ -125,10 +118,8 @@ pub struct Tracker {
     mentions: Mentions,
     ignores_text: bool,
     is_pinned: bool,
-    /// A named statement may exist.
-    has_parsed: bool,
-    /// One of [`LITERAL_SETTINGS`] has changed since.
-    literals_changed: bool,
+    /// The server will certainly answer the last message with ReadyForQuery or begin a copy.
+    ends_request: bool,
 }
 
 impl Tracker {
@@ -148,12 +139,17 @@ impl Tracker {
     }
 
     /// As [`Tracker::client_sent`], and changes the case of a `SET` that a pooled backend would take for PgBouncer's.
-    pub fn client_sent_to_pool(&mut self, bytes: &mut [u8]) {
+    ///
+    /// With `one_request` it stops once [`Tracker::awaits_response`]. Returns the number of bytes to send.
+    pub fn client_sent_to_pool(&mut self, bytes: &mut [u8], one_request: bool) -> usize {
         let mut end = 0;
         loop {
+            if one_request && self.awaits_response() {
+                return end;
+            }
             let mut rest = &bytes[end..];
             let Some(piece) = self.client.next(&mut rest) else {
-                return;
+                return bytes.len();
             };
             end = bytes.len() - rest.len();
             self.client_piece(&piece);
@@ -162,6 +158,11 @@ impl Tracker {
                 bytes[start] = b's';
             }
         }
+    }
+
+    /// Whether a complete request was sent, whose response may return the backend to the pool.
+    pub fn awaits_response(&self) -> bool {
+        self.ends_request && self.client.is_between_messages()
     }
 
     fn client_piece(&mut self, piece: &Piece<'_>) {
@@ -181,6 +182,12 @@ impl Tracker {
         if self.due == 0 && !self.unsynced {
             self.copy = CopyIn::Off;
         }
+        self.ends_request = match piece.kind {
+            b'Q' | b'F' => !self.unsynced,
+            b'S' => self.copy != CopyIn::Running,
+            b'c' | b'f' => self.copy == CopyIn::Running && !self.unsynced,
+            _ => false,
+        };
         match piece.kind {
             b'Q' | b'F' => {
                 self.due += 1;
@@ -206,7 +213,6 @@ impl Tracker {
                 self.unnamed
                     .reserve_exact(if self.recording { piece.length } else { 0 });
             }
-            (b'P', _) => self.has_parsed = true,
             _ => {}
         }
     }
@@ -252,20 +258,12 @@ impl Tracker {
 
     fn server_message(&mut self, piece: &Piece<'_>) {
         self.server_failed = piece.kind == b'E';
+        self.ends_request &= !matches!(piece.kind, b'Z' | b'G');
         match piece.kind {
             b'Z' => {
                 self.due = self.due.saturating_sub(1);
                 self.is_pinned = piece.bytes == [PINNED];
                 self.in_transaction = piece.bytes != b"I" && !self.is_pinned;
-            }
-            // A name that is cut short counts as a match.
-            b'S' => {
-                let is_named = |name: &&[u8]| {
-                    name.iter()
-                        .zip(piece.bytes)
-                        .all(|(own, sent)| *own == sent & !MASK)
-                };
-                self.literals_changed |= self.has_parsed && LITERAL_SETTINGS.iter().any(is_named);
             }
             b'G' if self.copy == CopyIn::EndedEarly => self.copy = CopyIn::Off,
             b'G' => {
@@ -292,11 +290,8 @@ impl Tracker {
     }
 
     /// Whether the prepared statements in the session's current `state` would mean the same if they were parsed now.
-    pub fn can_parse_again(&mut self, state: &SessionState) -> bool {
-        if !state.has_statements() {
-            (self.has_parsed, self.literals_changed) = (false, false);
-        }
-        !self.literals_changed
+    pub fn can_parse_again(&self, state: &SessionState) -> bool {
+        !state.has_stale_named && (!state.has_stale_unnamed || self.unnamed.is_empty())
     }
 
     /// What the session is doing.

@@ -216,10 +216,13 @@ impl Registration {
         }
     }
 
-    pub fn point_at(&self, target: Option<Target>) {
-        if let Some(issued) = lock(&self.cancels.state).find(&self.key) {
-            issued.target = target;
-        }
+    pub fn is_requested(&self) -> bool {
+        *self.is_requested.borrow()
+    }
+
+    /// Returns the previous target.
+    pub fn point_at(&self, target: Option<Target>) -> Option<Target> {
+        std::mem::replace(&mut lock(&self.cancels.state).find(&self.key)?.target, target)
     }
 }
 

@@ -82,6 +82,8 @@ impl Members {
     }
 }
 
+const MAX_ADMISSIONS: usize = 4;
+
 pub struct Link {
     /// The latest Awake, and its endpoint with the agent's address.
     current: Mutex<(Arc<v1::Awake>, Route)>,
@@ -89,6 +91,8 @@ pub struct Link {
     members: Mutex<Members>,
     /// Wakes the driver when `members` has changed.
     changed: Notify,
+    /// Limits the direct logins of pooled clients, so that a burst does not exhaust `max_connections`.
+    pub admissions: tokio::sync::Semaphore,
 }
 
 fn describe(mut awake: v1::Awake, resolved: &v1::EndpointInfo) -> (Arc<v1::Awake>, Route) {
@@ -118,6 +122,7 @@ impl Link {
             current: Mutex::new(describe(awake, &route)),
             phase: watch::Sender::new(Phase::Open),
             members: Mutex::default(),
+            admissions: tokio::sync::Semaphore::new(MAX_ADMISSIONS),
             changed: Notify::new(),
         });
         let driver = Driver {

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use ipnet::IpNet;
+use lakebed_pgwire::claim::Defaults;
 use lakebed_pgwire::message::Authentication;
 use lakebed_pgwire::raw::RawMessage;
 use lakebed_pgwire::route::Route;
@@ -21,7 +22,7 @@ use lakebed_pgwire::startup::{CancelKey, Startup};
 use lakebed_pgwire::{Backend as Message, frontend, reply};
 use lakebed_proto::v1;
 use lakebed_proto::v1::verifier::Source;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::backend;
 use crate::endpoint::{Endpoint, Retry};
@@ -55,6 +56,8 @@ pub struct Backend {
     pub wire: BackendWire,
     pub member: Member,
     pub key: Option<CancelKey>,
+    /// Of a session that goes through PgBouncer.
+    pub defaults: Option<Defaults>,
 }
 
 impl Account {
@@ -404,8 +407,17 @@ impl Login<'_> {
         link: &Link,
         encode: fn(&Startup, &mut BytesMut),
     ) -> Result<(BackendWire, Request), Failure> {
+        self.dial_at(link, self.account.pooler, encode).await
+    }
+
+    async fn dial_at(
+        &mut self,
+        link: &Link,
+        pooler: bool,
+        encode: fn(&Startup, &mut BytesMut),
+    ) -> Result<(BackendWire, Request), Failure> {
         let connecting = async {
-            let wire = backend::connect(&self.shared.environment, link, self.account.pooler).await;
+            let wire = backend::connect(&self.shared.environment, link, pooler).await;
             wire.map_err(|error| Failure::Transient(format!("cannot connect to its compute: {error}")))
         };
         let mut wire = self
@@ -527,17 +539,66 @@ impl Login<'_> {
     }
 
     async fn greet(&mut self, mut wire: BackendWire, member: Member) -> Result<Backend, Failure> {
-        if !self.is_resuming {
+        let (link, awake) = (&member.link, member.link.awake());
+        let is_shared =
+            self.account.pooler && awake.pooler_port != awake.port && !self.account.startup.is_replication();
+        let mut defaults = None;
+        if is_shared {
+            defaults = Some(Box::pin(self.admit(link)).await?);
+        } else if !self.is_resuming {
             reply::authentication_ok(&mut self.client.wire.output);
         }
+        // PgBouncer reports the parameters of its first backend, which may be outdated.
+        let key = self.until_ready(link, &mut wire, |_| !is_shared).await?;
+        Ok(Backend {
+            wire,
+            member,
+            key,
+            defaults,
+        })
+    }
+
+    /// Logs an authenticated client of the pool in to Postgres itself, which checks its privileges and yields its defaults.
+    async fn admit(&mut self, link: &Link) -> Result<Defaults, Failure> {
+        let _permit = timeout_at(self.deadline, link.admissions.acquire())
+            .await
+            .map_err(|_| {
+                Reason::Limit.because("too many pooled connections are starting; try again later")
+            })?;
+        let (wire, request) = self.dial_at(link, false, Startup::encode).await?;
+        let mut wire = self.answer(link, wire, request).await?;
+        reply::authentication_ok(&mut self.client.wire.output);
+        let mut defaults = Defaults::default();
+        let mut note = |message: &RawMessage| {
+            defaults.read(message);
+            true
+        };
+        self.until_ready(link, &mut wire, &mut note).await?;
+        frontend::query(&mut wire.output, Defaults::QUERY);
+        frontend::terminate(&mut wire.output);
+        self.until_ready(link, &mut wire, &mut note).await?;
+        // The backend counts towards connection limits until it has exited.
+        wire.close().await;
+        Ok(defaults)
+    }
+
+    /// `note` sees each message, and says whether the client gets it if it is a parameter or notice.
+    async fn until_ready(
+        &mut self,
+        link: &Link,
+        wire: &mut BackendWire,
+        mut note: impl FnMut(&RawMessage) -> bool,
+    ) -> Result<Option<CancelKey>, Failure> {
         let mut key = None;
         while self.client.wire.output.len() < MAX_GREETING_BYTES {
-            let message = self.backend_message(&member.link, &mut wire).await?;
+            let message = self.backend_message(link, wire).await?;
+            let is_wanted = note(&message);
             match message.kind() {
-                b'Z' => return Ok(Backend { wire, member, key }),
+                b'Z' => return Ok(key),
                 b'K' => key = CancelKey::parse(message.body()),
                 b'N' if self.is_resuming => {}
-                b'S' | b'N' => self.client.wire.output.extend_from_slice(message.bytes()),
+                b'S' | b'N' if is_wanted => self.client.wire.output.extend_from_slice(message.bytes()),
+                b'S' | b'N' | b'T' | b'D' | b'C' => {}
                 b'E' => {
                     self.client.wire.output.extend_from_slice(message.bytes());
                     return Err(Failure::Forwarded);

@@ -6,6 +6,7 @@
 use std::io;
 use std::time::Duration;
 
+use lakebed_pgwire::claim::{Defaults, Verdict};
 use lakebed_pgwire::probe::{Script, SessionState};
 use tokio::time::Instant;
 
@@ -16,6 +17,8 @@ use crate::wire::BackendWire;
 const TURN: Duration = Duration::from_millis(25);
 /// The least time between examinations of a backend whose state cannot be moved.
 const RETRY: Duration = Duration::from_secs(1);
+/// How long a session keeps trying while its claims fail or reach outdated backends.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 pub struct Pinning {
@@ -81,12 +84,43 @@ impl Pinning {
         Ok(())
     }
 
-    /// Gives the saved state to a backend, which that pins. After an error the session must end.
+    /// Claims a backend, and gives it any saved state. After an error the session must end.
     pub async fn restore(&mut self, relay: &mut Relay, wire: &mut BackendWire) -> io::Result<()> {
-        let (state, shapes) = *self.saved.take().expect("state was saved");
+        claim(relay, wire).await?;
+        // The backend must be released even if the request is cancelled.
+        relay.has_forwarded = true;
+        let Some(saved) = self.saved.take() else {
+            return Ok(());
+        };
+        let (state, shapes) = *saved;
         if !state.is_empty() {
             relay.restore(wire, &state, Some(shapes)).await?;
         }
         relay.restore_unnamed(wire).await
     }
+}
+
+async fn claim(relay: &mut Relay, wire: &mut BackendWire) -> io::Result<()> {
+    let deadline = Instant::now() + CLAIM_TIMEOUT;
+    while let Some(script) = relay.defaults.as_ref().map(Defaults::claim) {
+        if Instant::now() > deadline {
+            return Err(io::Error::other(
+                "the pool has no backend with the session's defaults",
+            ));
+        }
+        let claimed = relay.run(wire, script).await?;
+        match (claimed.error(), Verdict::of(&claimed)) {
+            // A late cancel request or a statement timeout can hit the claim.
+            (Some(error), _) if error.code == "57014" && !relay.tracker.is_pinned() => {}
+            (Some(error), _) => return Err(io::Error::other(error.message.clone())),
+            (None, Verdict::Granted) => {
+                relay.defaults.iter_mut().for_each(Defaults::note_granted);
+                break;
+            }
+            (None, Verdict::StaleBackend) => {}
+            (None, Verdict::Unsupported) => relay.defaults = None,
+            (None, _) => return Err(io::Error::other("a default of the database or role has changed")),
+        }
+    }
+    Ok(())
 }

@@ -12,7 +12,7 @@ use lakebed_proto::v1::{self, IdlePolicy};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use crate::cancel::{Registration, Target};
+use crate::cancel::Target;
 use crate::endpoint::Route;
 use crate::handshake::Client;
 use crate::link::{Member, Phase};
@@ -48,7 +48,6 @@ pub struct Session {
     shared: Arc<Shared>,
     account: Account,
     relay: Relay,
-    cancel: Registration,
     probe: Option<Box<Probe>>,
     pinning: Pinning,
     _place: (OwnedSemaphorePermit, Counted),
@@ -79,9 +78,8 @@ impl Session {
         let _place = (permit, Counted::new(&shared.environment.metrics.sessions));
         Session {
             shared,
-            relay: Relay::new(client, account.pooler),
+            relay: Relay::new(client, cancel, account.pooler),
             account,
-            cancel,
             probe: None,
             pinning: Pinning::default(),
             _place,
@@ -93,7 +91,7 @@ impl Session {
         let error = loop {
             let parting = self.serve(&mut backend).await;
             let route = backend.member.link.route();
-            self.cancel.point_at(None);
+            self.relay.cancel.point_at(None);
             if self.relay.activity(&backend.wire) == Activity::Idle {
                 frontend::terminate(&mut backend.wire.output);
                 let _ = backend
@@ -117,20 +115,27 @@ impl Session {
     }
 
     async fn serve(&mut self, backend: &mut Backend) -> Parting {
-        let Backend { wire, member, key } = backend;
+        let Backend {
+            wire,
+            member,
+            key,
+            defaults,
+        } = backend;
+        self.relay.defaults = defaults.take();
         let pooler = self.account.pooler;
         member.establish(
             self.account.startup.user(),
             key.as_ref().filter(|_| !pooler).map(|key| key.process),
         );
-        self.cancel.point_at(key.take().map(|key| Target {
+        self.relay.cancel.point_at(key.take().map(|key| Target {
             link: member.link.clone(),
             pooler,
             key,
         }));
         let mut hold = false;
         loop {
-            let holds_request = self.relay.holds_request();
+            // While an earlier request of a pipeline runs, cancel requests are for that one.
+            let holds_request = self.relay.holds_request() && self.relay.tracker.activity() == Activity::Idle;
             // A waiting request goes first, or a slow restore would be undone before it is used.
             let may_release = !hold
                 && !holds_request
@@ -141,7 +146,7 @@ impl Session {
                 self.pinning.schedule();
             }
             let has_saved = self.pinning.has_saved();
-            if has_saved && !hold && holds_request {
+            if (has_saved || self.relay.needs_claim()) && !hold && holds_request {
                 if self.relay.wants_to_leave() {
                     return Parting::Close(None);
                 }
@@ -150,9 +155,20 @@ impl Session {
                     Err(why) => return Parting::Close(Some(why)),
                 }
             }
+            if holds_request && self.relay.cancel.is_requested() {
+                let is_answered = pooler
+                    && tokio::select! {
+                        answered = self.relay.cancel_held() => answered.is_ok(),
+                        _ = member.stopping() => false,
+                    };
+                match is_answered {
+                    true => continue,
+                    false => return Parting::Close(Some(cancelled())),
+                }
+            }
             let phase = tokio::select! {
                 biased;
-                () = self.cancel.requested(), if holds_request => return Parting::Close(Some(cancelled())),
+                () = self.relay.cancel.requested(), if holds_request => continue,
                 phase = member.next_phase() => phase,
                 () = self.pinning.due(), if may_release => match Box::pin(self.release_pooled(wire, member)).await {
                     Ok(()) => continue,
@@ -161,7 +177,7 @@ impl Session {
                 event = self.relay.pump(wire, hold || has_saved) => match event {
                     Event::Held if self.relay.wants_to_leave() => return Parting::Close(None),
                     Event::Held => {
-                        self.cancel.clear();
+                        self.relay.cancel.clear();
                         if hold {
                             member.disturb();
                         }
@@ -224,7 +240,7 @@ impl Session {
 
     async fn release_pooled(&mut self, wire: &mut BackendWire, member: &Member) -> Result<(), Parting> {
         self.shared.environment.metrics.probes.inc();
-        self.cancel.clear();
+        self.relay.cancel.clear();
         tokio::select! {
             released = self.pinning.release(&mut self.relay, wire, self.account.startup.user()) => released.map_err(|_| self.lost()),
             why = member.stopping() => Err(Parting::Close(Some(why))),
@@ -233,12 +249,15 @@ impl Session {
 
     /// PgBouncer limits the wait for a backend.
     async fn restore_pooled(&mut self, wire: &mut BackendWire, member: &Member) -> Result<(), Refusal> {
-        tokio::select! {
+        // Until the request is sent, the relay serves cancel requests. In the backend they would hit the restore.
+        let target = self.relay.cancel.point_at(None);
+        let restored = tokio::select! {
             biased;
-            () = self.cancel.requested() => Err(cancelled()),
             restored = self.pinning.restore(&mut self.relay, wire) => restored.map_err(|error| not_restored("pooled", &error.to_string())),
             why = member.stopping() => Err(why),
-        }
+        };
+        self.relay.cancel.point_at(target);
+        restored
     }
 
     fn lost(&self) -> Parting {
@@ -291,7 +310,7 @@ impl Session {
         }
         self.shared.environment.metrics.probes.inc();
         if !self.relay.holds_request() {
-            self.cancel.clear();
+            self.relay.cancel.clear();
         }
         let script = match is_for_parking {
             true => Script::examine_for_parking(),
@@ -309,7 +328,7 @@ impl Session {
         if is_for_parking && state.held.is_empty() && !self.relay.tracker.can_parse_again(&state) {
             state
                 .held
-                .push("statements that were prepared under another time zone or literal style".to_owned());
+                .push("statements that were prepared under another time zone or literal style, or with a literal such as 'now'".to_owned());
         }
         let mut shapes = None;
         if is_for_parking && state.held.is_empty() {
@@ -332,7 +351,7 @@ impl Session {
         let waiting = async {
             if !self.relay.holds_request() {
                 self.relay.client.wire.fill().await.map_err(|_| None)?;
-                self.cancel.clear();
+                self.relay.cancel.clear();
             }
             if self.relay.wants_to_leave() {
                 return Err(None);
@@ -340,7 +359,7 @@ impl Session {
             drop(parked);
             let resumed = tokio::select! {
                 biased;
-                () = self.cancel.requested() => return Err(Some(cancelled())),
+                () = self.relay.cancel.requested() => return Err(Some(cancelled())),
                 resumed = Box::pin(self.resume(route, probe)) => resumed,
             };
             environment

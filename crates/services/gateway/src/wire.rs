@@ -29,7 +29,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for S {}
 pub type ClientWire = Wire<Box<dyn Stream>>;
 pub type BackendWire = Wire<Socket>;
 
-/// All methods are cancel-safe.
+/// Methods are cancel-safe unless they say otherwise.
 pub struct Wire<S> {
     pub stream: S,
     /// Read, and not consumed yet.
@@ -132,6 +132,21 @@ impl<S: Stream> Wire<S> {
             }
             self.fill().await?;
         }
+    }
+
+    /// Discards the next message, of any length, and returns its type. Not cancel-safe.
+    pub async fn skip_message(&mut self) -> io::Result<u8> {
+        while self.input.len() < 5 {
+            self.fill().await?;
+        }
+        let kind = self.input.get_u8();
+        let mut rest = (self.input.get_u32() as usize).saturating_sub(4);
+        while rest > self.input.len() {
+            rest -= std::mem::take(&mut self.input).len();
+            self.fill().await?;
+        }
+        self.input.advance(rest);
+        Ok(kind)
     }
 
     /// Sends what is queued, and waits for the peer to close. Closing with unread bytes would reset the connection, and

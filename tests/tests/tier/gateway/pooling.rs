@@ -210,16 +210,129 @@ fn a_moved_session_continues_or_gets_an_error() {
     slow.prepare("", "select '{1}'::slow[]");
     other.query("select");
     assert_eq!(slow.execute(""), "2 ({1}) C Z");
+}
 
-    other.query("begin");
-    slow.begin("insert into t values (2)");
-    // A cancel request that overtakes its statement has no effect, as in Postgres.
-    wait_until("the cancellation", || {
-        slow.cancel(port(&cluster));
-        slow.has_response()
-    });
-    assert_has(&slow.responses(), "its request was cancelled");
-    assert_eq!(other.query("commit; select count(*) from t"), "C T (1) C Z");
+#[test]
+fn a_request_that_is_cancelled_in_the_queue_never_runs() {
+    let cluster = hosted(&Installation::default_15());
+    cluster.sql(DIRECT, "create table t (a int)");
+    cluster.update(DIRECT, &["--pool-size=1"]);
+    let [mut waiting, mut other] = [(); 2].map(|()| log_in(port(&cluster), &format!("postgres@{POOLED}")));
+    for state in ["select", "set app.tenant = 1"] {
+        waiting.query(state);
+        other.query("begin");
+        for is_simple in [true, false] {
+            if is_simple {
+                waiting.begin("insert into t values (1)");
+            } else {
+                waiting.send(b'P', b"\0insert into t values (1)\0\0\0");
+                waiting.send(b'B', &[0; 8]);
+                waiting.send(b'E', &[0; 5]);
+            }
+            // A cancel request that overtakes its statement has no effect, as in Postgres.
+            wait_until("the cancellation", || {
+                waiting.cancel(port(&cluster));
+                waiting.has_response()
+            });
+            if !is_simple {
+                waiting.send(b'S', &[]);
+            }
+            assert_eq!(
+                waiting.responses(),
+                "[57014 canceling statement due to user request] Z"
+            );
+        }
+        other.query("commit");
+        for client in [&mut other, &mut waiting] {
+            assert_eq!(client.query("select count(*) from t"), "T (0) C Z");
+        }
+    }
+    assert_eq!(waiting.query("show app.tenant"), "T (1) C Z");
+
+    // Each request of a pipeline gets a backend, also around a copy.
+    let mut pipeline = BytesMut::new();
+    frontend::query(&mut pipeline, "select 1");
+    frontend::query(&mut pipeline, "copy t from stdin");
+    frontend::copy_data(&mut pipeline, b"2\n");
+    frontend::copy_done(&mut pipeline);
+    frontend::query(&mut pipeline, "table t");
+    other.write(&pipeline);
+    for expected in ["T (1) C Z", "G C Z", "T (2) C Z"] {
+        assert_eq!(other.responses(), expected);
+    }
+}
+
+#[test]
+fn a_new_client_gets_current_defaults_and_privileges() {
+    let cluster = hosted(&Installation::default_15());
+    cluster.sql(
+        DIRECT,
+        "alter role app nosuperuser; alter role app set app.tenant = 1",
+    );
+    cluster.update(DIRECT, &["--pool-size=1"]);
+    let (port, database) = (port(&cluster), format!("postgres@{POOLED}"));
+    let observe = "select current_setting('app.tenant'), to_timestamp(0), interval '1 day', current_setting('application_name')";
+    let mut old = log_in(port, &database);
+    let before = old.query(observe);
+    for change in [
+        "timezone = 'Asia/Tokyo'",
+        "intervalstyle = iso_8601",
+        r"application_name = 'a\''b'",
+        "app.tenant = 2",
+    ] {
+        assert_eq!(old.query(observe), before);
+        cluster.sql(DIRECT, &format!("alter role app set {change}"));
+        let (mut new, mut direct) = (log_in(port, &database), log_in(port, "postgres"));
+        for request in [observe, "reset all", observe] {
+            assert_eq!(new.query(request), direct.query(request), "{change}");
+        }
+    }
+    assert_has(
+        &old.query(observe),
+        "a default of the database or role has changed",
+    );
+    for (change, code) in [
+        ("alter role app connection limit 0", "53300"),
+        (
+            "alter role app connection limit -1; revoke connect on database postgres from public",
+            "42501",
+        ),
+    ] {
+        cluster.sql(DIRECT, change);
+        assert_has(
+            &Raw::open(port, &Raw::startup(0, "app", &database)).responses(),
+            code,
+        );
+    }
+}
+
+#[test]
+fn a_statement_moves_only_if_it_keeps_its_meaning() {
+    let cluster = hosted(&Installation::default_15());
+    cluster.update(DIRECT, &["--pool-size=1", "--idle-policy=park"]);
+    let connect = |endpoint| log_in(port(&cluster), &format!("postgres@{endpoint}"));
+    for (name, statement, change) in [
+        ("s", "select 'now'::timestamptz", "select"),
+        ("s", "select null = null", "set transform_null_equals = on"),
+        ("s", "select '{NULL}'::text[]", "set array_nulls = off"),
+        ("", "select $$Today$$::date", "select"),
+    ] {
+        let mut client = connect(DIRECT);
+        client.prepare(name, statement);
+        client.prepare("change", change);
+        client.execute("change");
+        cluster.refuses(&["endpoint", "suspend", DIRECT], "literal");
+        client.query("discard all");
+    }
+
+    let mut client = connect(POOLED);
+    client.prepare("before", "select '2020-01-01'::timestamptz");
+    let before = client.execute("before");
+    client.query("begin; set local timezone = 'Asia/Tokyo'");
+    client.prepare("within", "select 1, 'a', now(), 'b'");
+    client.query("commit");
+    assert_eq!(connect(POOLED).query("select 1"), "T (1) C Z");
+    assert_eq!(client.execute("before"), before);
 }
 
 #[test]
@@ -296,5 +409,5 @@ fn the_same_holds_with_a_pgbouncer_that_tracks_prepared_statements() {
         "gateway::pooling::",
         "gateway::differential::",
     ]);
-    assert_has(&run(&mut tests), " 6 passed");
+    assert_has(&run(&mut tests), " 9 passed");
 }

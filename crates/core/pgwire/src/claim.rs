@@ -1,0 +1,82 @@
+//! Claims a pooled backend that has a session's defaults, before the session's request is sent to it.
+
+use crate::pooled::CARRIED;
+use crate::probe::Script;
+use crate::raw::RawMessage;
+
+/// What a direct login gave a pooled session.
+#[derive(Debug, Default)]
+pub struct Defaults {
+    /// Startup settings, with their values as the contents of escape strings.
+    settings: Vec<(&'static str, String)>,
+    /// Identifies all other defaults.
+    stamp: String,
+}
+
+/// A backend's response to a claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Verdict {
+    /// It is pinned until the end of the next request.
+    Granted,
+    /// It has older defaults, and ends.
+    StaleBackend,
+    /// It has newer defaults.
+    StaleSession,
+    /// The pool does not pin.
+    Unsupported,
+}
+
+impl Verdict {
+    /// Reads the result of [`Defaults::claim`].
+    pub fn of(claim: &Script) -> Verdict {
+        match claim.value() {
+            b"granted" => Verdict::Granted,
+            b"stale backend" => Verdict::StaleBackend,
+            b"stale session" => Verdict::StaleSession,
+            _ => Verdict::Unsupported,
+        }
+    }
+}
+
+impl Defaults {
+    /// To be run after the direct login.
+    pub const QUERY: &str = "SELECT pg_catalog.current_setting('lakebed.session_defaults', true)";
+
+    /// Reads a message of the direct login, or a response to [`Defaults::QUERY`].
+    pub fn read(&mut self, message: &RawMessage) {
+        match (message.kind(), message.body()) {
+            (b'S', body) => {
+                let mut parts = body.split(|&byte| byte == 0);
+                let (name, value) = (parts.next(), parts.next().unwrap_or_default());
+                let name = CARRIED.into_iter().find(|own| Some(own.as_bytes()) == name);
+                self.settings.extend(name.map(|name| (name, escape(value))));
+            }
+            (b'D', [0, 1, _, _, _, _, stamp @ ..]) => self.stamp = escape(stamp),
+            _ => {}
+        }
+    }
+
+    /// The assignments have PgBouncer's form, so the backend makes them its defaults.
+    pub fn claim(&self) -> Script {
+        let settings = self
+            .settings
+            .iter()
+            .map(|(name, value)| format!("SET {name}=E'{value}';"));
+        Script::simple(&format!(
+            "{}SET lakebed.pool=E'claim {}';SHOW lakebed.pool",
+            settings.collect::<Vec<_>>().concat(),
+            self.stamp
+        ))
+    }
+
+    /// After the first claim PgBouncer applies the settings, except for one that it tracks only since 1.20.
+    pub fn note_granted(&mut self) {
+        self.settings.retain(|(name, _)| *name == "IntervalStyle");
+    }
+}
+
+/// `backslash_quote` can forbid `\'`.
+fn escape(value: &[u8]) -> String {
+    value.escape_ascii().to_string().replace("\\'", "''")
+}
