@@ -54,6 +54,8 @@ pub struct ShardObjects {
     pub candidates: Vec<(Version, Lsn)>,
     /// Why the others are.
     pub rejected: BTreeMap<Version, String>,
+    /// Paths of the manifests, as first listed.
+    listed: Vec<String>,
     manifests: BTreeMap<Version, Object>,
     layer_bytes: BTreeMap<String, u64>,
 }
@@ -90,12 +92,24 @@ impl ShardObjects {
                 .map(|(version, object)| (*version, object.disk_consistent()))
                 .collect(),
             rejected,
+            listed,
             manifests,
             layer_bytes: layers
                 .into_iter()
                 .map(|layer| (layer.path, layer.bytes))
                 .collect(),
         })
+    }
+
+    /// Fails if a manifest was deleted since the listing. Its layers and WAL may have followed, which is no loss.
+    pub async fn check_unchanged(&self, store: &BlobStore) -> Result<(), BlobError> {
+        let now = store
+            .list(&format!("{}/{}", self.directory, paths::MANIFESTS))
+            .await?;
+        match self.listed.iter().find(|path| !now.contains(path)) {
+            Some(deleted) => Err(BlobError::NotFound(store.full_path(deleted))),
+            None => Ok(()),
+        }
     }
 
     /// The LSN that the newest layers reach.

@@ -216,7 +216,7 @@ impl World {
             .collect();
         let record = self.recover(steps)?;
         let mut rows = BTreeMap::new();
-        for branch in serde_json::from_value::<Report>(record.report)?.branches {
+        for branch in serde_json::from_value::<Report>(record.report.clone())?.branches {
             if let Some(end) = branch.last_lsn {
                 let before = &old.branches[&branch.timeline];
                 ensure!(archived[&before.id] <= end, "lost rows: {branch:?}");
@@ -228,7 +228,8 @@ impl World {
             old.branches.contains_key(&CHILD) && archived[&MAIN] >= CHILD_START && !old.has_deleted.get();
         ensure!(
             rows.contains_key(&MAIN) && (rows.contains_key(&CHILD) || !needs_child),
-            "lost a branch"
+            "lost a branch: {}",
+            record.report
         );
         self.start_site(decode(&record.state)?, rows);
         // A released version purges without asking anyone.
@@ -401,7 +402,8 @@ async fn simulate(seed: u64, mutant: Option<Mutant>) -> anyhow::Result<()> {
 #[tokio::test]
 async fn no_request_of_an_old_site_changes_what_a_recovered_one_reads() {
     let seeds = std::env::var("LAKEBED_RECOVERY_SEEDS").map_or(STEPS, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
+    // In the first, parts of the last WAL page are old enough to expire.
+    for seed in [1029].into_iter().chain(0..seeds) {
         simulate(seed, None)
             .await
             .unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));

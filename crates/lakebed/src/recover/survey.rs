@@ -118,7 +118,7 @@ impl Survey<'_> {
         let directories = tenant
             .shards_in_force()
             .map(|(shard, _)| paths::timeline(id, shard, name.1));
-        let shards =
+        let mut shards =
             try_join_all(directories.map(|directory| ShardObjects::read(&layers, directory))).await?;
         let archive = Archive::new(self.store.in_epoch(Epoch::of(known.safekeepers.generation)), name);
         let wal = ArchivedWal::list(archive.with_keyring(self.keyring.clone())).await?;
@@ -130,7 +130,10 @@ impl Survey<'_> {
             membership: None,
         };
         if self.restored.contains(&name) {
-            in_store(known, shards, wal, &mut plan).await?;
+            in_store(known, &mut shards, wal, &mut plan).await?;
+            if plan.report.incomplete {
+                try_join_all(shards.iter().map(|shard| shard.check_unchanged(&layers))).await?;
+            }
             return Ok(plan);
         }
         // After the listings, since computes may be running.
@@ -187,7 +190,7 @@ fn current_manifests(
 /// Plans the restore of a timeline from object storage. Each round rejects an object, or ends.
 async fn in_store(
     known: &Timeline,
-    mut shards: Vec<ShardObjects>,
+    shards: &mut [ShardObjects],
     mut wal: ArchivedWal,
     plan: &mut BranchPlan,
 ) -> anyhow::Result<()> {
@@ -201,7 +204,7 @@ async fn in_store(
         let Some(cut) = cut::last_sound(start, &wal.objects, &shards.iter().map(lsns).collect::<Vec<_>>())
         else {
             plan.report.incomplete = true;
-            plan.lose(why_unsound(&shards, &wal));
+            plan.lose(why_unsound(shards, &wal));
             return Ok(());
         };
         let chosen = shards.iter_mut().zip(&cut.manifests);

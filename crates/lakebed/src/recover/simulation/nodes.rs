@@ -123,7 +123,10 @@ impl Branch {
         let mut unneeded = plan::superfluous(&objects);
         unneeded.extend(plan::expired(
             &listed,
-            (Lsn(needed.0 - 1), plan::expiry_limit(&listed)),
+            (
+                Lsn(needed.0 - 1),
+                plan::expiry_limit(&listed).min(plan::last_page(&listed)),
+            ),
             i64::MAX,
         ));
         Ok(archive

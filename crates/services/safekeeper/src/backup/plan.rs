@@ -194,6 +194,13 @@ pub fn expiry_limit(objects: &[(WalObject, i64)]) -> Lsn {
     newest.map_or(Lsn::INVALID, |(_, begin)| begin)
 }
 
+/// The start of the last WAL page of a listing. A compute that starts there reads the whole page, and after a recovery no
+/// safekeeper has its first part, so it must not expire.
+pub fn last_page(objects: &[(WalObject, i64)]) -> Lsn {
+    let end = objects.iter().map(|(object, _)| object.end.0).max().unwrap_or(0);
+    Lsn(end - end % lakebed_wal::page::WAL_PAGE_BYTES)
+}
+
 /// What every shard has in layers. `None` while [`shards`] is.
 pub fn consumed(members: &BTreeSet<NodeId>, reports: &[Report]) -> Option<Lsn> {
     let told = shards(members, reports)?;

@@ -421,7 +421,9 @@ impl Look<'_> {
         let retention = i64::try_from(self.backup.config.retention_s).unwrap_or(i64::MAX);
         let limits = (
             self.working.files.start(),
-            unneeded.min(plan::expiry_limit(&oldest)),
+            unneeded
+                .min(plan::expiry_limit(&oldest))
+                .min(plan::last_page(&oldest)),
         );
         let expired = plan::expired(&oldest, limits, unix_s().saturating_sub(retention));
         if !expired.is_empty() && !self.backup.store.list(HOLDS).await?.is_empty() {
