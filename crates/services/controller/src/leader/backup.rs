@@ -8,6 +8,7 @@ use anyhow::Context;
 use lakebed_blobstore::{BlobError, BlobStore, file_address};
 use lakebed_control_client::backups;
 use lakebed_control_client::recoveries::{ControlListing, Incumbent};
+use lakebed_placement::recovery::aftermath;
 use lakebed_placement::{Change, State, StateVersion, TimelineState};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -339,7 +340,8 @@ fn has_deletions(state: &State) -> bool {
 /// Whether a backup under another cluster ID describes the data that this controller would manage. Clusters with different
 /// tenants may share a store.
 fn objection(own: &State, other: Option<&State>) -> Option<&'static str> {
-    if own.tenants.is_empty() && other.is_none_or(|other| !other.tenants.is_empty()) {
+    let has_data = |other: &State| !other.tenants.is_empty() || aftermath::left_out(other).next().is_some();
+    if own.tenants.is_empty() && other.is_none_or(has_data) {
         return Some("this controller knows no tenants, but the object store holds a cluster");
     }
     let shares_tenant = other.is_some_and(|other| {
