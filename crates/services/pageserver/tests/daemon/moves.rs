@@ -62,13 +62,22 @@ async fn read_hot_page(node: &Node) -> bytes::Bytes {
     timeline.obtaining(read).await.unwrap().0
 }
 
+/// An owner at generation 2 with nothing to compact. Compaction would store objects and read cold layers.
+async fn idle_owner(family: &Family) -> Arc<Node> {
+    let imported = family.node.timeline(TENANT, shard(), ROOT).unwrap();
+    family.node.stop().await;
+    imported.compact().await.unwrap();
+    let owner = node(&family.home.path().join("owner"), &family.store);
+    owner.attach(attachment(2, &family.timelines)).await.unwrap();
+    owner
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_shard_is_forgotten_and_its_objects_stay() {
     let family = Family::new().await;
-    let (owner, key) = (&family.node, (TENANT, shard()));
-    owner.attach(attachment(2, &family.timelines)).await.unwrap();
+    let (owner, key) = (&idle_owner(&family).await, (TENANT, shard()));
     read_hot_page(owner).await;
-    let stored = objects(&family.store).await;
+    let before = objects(&family.store).await;
 
     owner.release_shard(key, Generation(1)).await.unwrap();
     assert_eq!(owner.held_shards(), HashMap::from([(key, Generation(2))]));
@@ -77,6 +86,12 @@ async fn a_released_shard_is_forgotten_and_its_objects_stay() {
         owner.release_shard(key, Generation(2)).await.unwrap();
         assert!(owner.held_shards().is_empty() && !has_files(owner));
     }
+    // The owner may store objects until the release, but not afterwards.
+    let stored = objects(&family.store).await;
+    assert!(
+        before.iter().all(|object| stored.contains(object)),
+        "{before:?} {stored:?}"
+    );
     let read = owner.find(TENANT, shard(), ROOT).await;
     assert!(matches!(read, Err(NodeError::NotAttached { .. })));
     assert!(owner.attach(attachment(2, &family.timelines)).await.is_err());
@@ -105,12 +120,7 @@ async fn a_released_shard_is_forgotten_and_its_objects_stay() {
 async fn a_secondary_serves_hot_pages_without_a_download() {
     let family = Family::new().await;
     let key = (TENANT, shard());
-    // Compaction would read cold layers too.
-    let imported = family.node.timeline(TENANT, shard(), ROOT).unwrap();
-    family.node.stop().await;
-    imported.compact().await.unwrap();
-    let owner = node(&family.home.path().join("owner"), &family.store);
-    owner.attach(attachment(2, &family.timelines)).await.unwrap();
+    let owner = idle_owner(&family).await;
     let page = read_hot_page(&owner).await;
     owner.stop().await;
     let stored = objects(&family.store).await;
