@@ -10,6 +10,11 @@ use postgres::{Client, NoTls};
 /// Table that it writes to.
 pub const TABLE: &str = "create table if not exists recorded (client int, n bigint, primary key (client, n))";
 
+/// Commits at full speed after the test has last asked for progress. Tests inject their faults at such moments.
+const BURST: u64 = 200;
+/// The pause between later commits, which leaves the processors to other tests while this one waits for a timeout.
+const PAUSE: Duration = Duration::from_millis(20);
+
 /// What a recorder saw.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
@@ -24,11 +29,15 @@ pub struct Record {
 }
 
 /// Inserts 1, 2, 3, … one transaction each, until stopped or the first error.
+///
+/// Except in a full run, it slows down while nobody calls [`Recorder::acknowledged`].
 #[derive(Debug)]
 pub struct Recorder {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
     attempted: Arc<AtomicU64>,
+    /// What [`Recorder::acknowledged`] last returned.
+    observed: Arc<AtomicU64>,
     thread: JoinHandle<Record>,
 }
 
@@ -43,6 +52,8 @@ impl Recorder {
             attempted.clone(),
             url.to_owned(),
         );
+        let observed = Arc::new(AtomicU64::new(from));
+        let (last_observed, is_paced) = (observed.clone(), !lakebed_pgtest::is_full_run());
         let thread = std::thread::spawn(move || {
             let mut record = Record {
                 acknowledged: from,
@@ -68,6 +79,9 @@ impl Recorder {
                 record.longest = record.longest.max(begin.elapsed());
                 record.acknowledged = record.attempted;
                 acked.store(record.acknowledged, Ordering::Release);
+                if is_paced && record.acknowledged > last_observed.load(Ordering::Relaxed) + BURST {
+                    std::thread::sleep(PAUSE);
+                }
             }
             record
         });
@@ -75,13 +89,16 @@ impl Recorder {
             stop,
             acknowledged,
             attempted,
+            observed,
             thread,
         }
     }
 
     /// Acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
-        self.acknowledged.load(Ordering::Acquire)
+        let acknowledged = self.acknowledged.load(Ordering::Acquire);
+        self.observed.store(acknowledged, Ordering::Relaxed);
+        acknowledged
     }
 
     /// Sent so far.

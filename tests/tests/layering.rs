@@ -28,11 +28,15 @@ fn folder(root: &Path, package: &Value) -> String {
     first.to_string_lossy().into_owned()
 }
 
-#[test]
-fn crates_depend_only_on_the_layers_below_them() {
+fn metadata() -> Value {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["metadata", "--no-deps", "--offline", "--format-version=1"]);
-    let metadata: Value = serde_json::from_str(&lakebed_pgtest::run(&mut cargo)).expect("JSON");
+    serde_json::from_str(&lakebed_pgtest::run(&mut cargo)).expect("JSON")
+}
+
+#[test]
+fn crates_depend_only_on_the_layers_below_them() {
+    let metadata = metadata();
     let root = Path::new(metadata["workspace_root"].as_str().expect("a root"));
     let packages = metadata["packages"].as_array().expect("packages");
     let name = |package: &Value| package["name"].as_str().expect("a name").to_owned();
@@ -93,4 +97,46 @@ fn only_the_lake_worker_compiles_arrow() {
     // `./run` builds the first two.
     let packages = ["lakebed", "lakebed-compute-shim", "lakebed-lake"];
     assert_eq!(packages.map(has_arrow), [false, false, true]);
+}
+
+/// The text of a Rust file, or of all those below a directory.
+fn sources(path: &Path) -> String {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.map(|entry| sources(&entry.unwrap().path())).collect(),
+        Err(_) if path.extension().is_some_and(|extension| extension == "rs") => {
+            std::fs::read_to_string(path).unwrap()
+        }
+        Err(_) => String::new(),
+    }
+}
+
+/// Manifests turn off empty test programs to save build time, and Cargo would skip a new test there silently.
+#[test]
+fn no_manifest_turns_off_a_test_that_exists() {
+    for package in metadata()["packages"].as_array().unwrap() {
+        let targets = package["targets"].as_array().unwrap();
+        let has_library = targets.iter().any(|target| target["kind"][0] == "lib");
+        for target in targets {
+            let root = Path::new(target["src_path"].as_str().unwrap());
+            let text = match target["kind"][0].as_str().unwrap() {
+                "bin" if has_library => sources(root),
+                "bin" | "lib" | "cdylib" => sources(root.parent().unwrap()),
+                _ => continue,
+            };
+            let has_tests = text.contains("#[test]") || text.contains("#[tokio::test");
+            assert!(
+                target["test"] == true || !has_tests,
+                "remove `test = false` for {root:?}"
+            );
+            let fences = text.lines().filter_map(|line| {
+                let line = line.trim_start();
+                line.strip_prefix("/// ```").or(line.strip_prefix("//! ```"))
+            });
+            let has_examples = fences.step_by(2).any(|language| language != "text");
+            assert!(
+                target["doctest"] == true || !has_examples,
+                "remove `doctest = false` for {root:?}"
+            );
+        }
+    }
 }

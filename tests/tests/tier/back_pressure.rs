@@ -60,7 +60,6 @@ fn postgres_writes_less_for_a_pageserver_that_stands_still_and_goes_on() {
 
 /// To code WAL takes much longer than to write it, and while that goes on safekeepers have to be heard.
 #[test]
-#[ignore = "writes much WAL: run ./test --full"]
 fn a_compute_that_codes_much_wal_keeps_its_lease() {
     let tier = Tier::start(&Shape::default());
     let compute = tier.compute_with("main", "first", &["--wire-wal=compact", "--lease-ms=3000"]);

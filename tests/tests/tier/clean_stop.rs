@@ -117,7 +117,6 @@ fn stops_as_stock(postgres: Installation, data_checksums: bool) {
 }
 
 #[test]
-#[ignore = "a second version: run ./test --full"]
 fn imports_clean_stops_and_crashes_keep_what_stock_15_keeps() {
     stops_as_stock(Installation::default_15(), false);
 }
@@ -128,7 +127,6 @@ fn imports_clean_stops_and_crashes_keep_what_stock_18_keeps_with_checksums() {
 }
 
 #[test]
-#[ignore = "starts many computes: run ./test --full"]
 fn unlogged_rows_outlast_a_failed_start_and_eviction_and_do_not_disturb_stock_recovery() {
     let mut base = Cluster::init();
     let mut tier = Tier::start_from(&Shape::default(), Some(&base.data_dir()));
@@ -181,7 +179,6 @@ fn unlogged_rows_outlast_a_failed_start_and_eviction_and_do_not_disturb_stock_re
 }
 
 #[test]
-#[ignore = "starts many computes: run ./test --full"]
 fn free_space_after_a_crash_and_on_a_branch_is_no_worse_than_after_a_promotion() {
     let mut standby = Cluster::init();
     let shape = Shape {

@@ -48,7 +48,6 @@ fn one_flipped_byte_is_found(pages: &Pages, at: Lsn, directory: &Path, path: &st
 
 /// Test 5: a branch taken under load is what stock recovery to its LSN makes.
 #[test]
-#[ignore = "`compaction` also compares a branch with recovery: run ./test --full"]
 fn a_branch_under_load_equals_stock_recovery_to_its_lsn() {
     let mut base = Cluster::init();
     let mut tier = Tier::start_from(&Shape::default(), Some(&base.data_dir()));

@@ -44,13 +44,15 @@ pub fn start_all(cluster: &mut Deployment) {
 }
 
 /// Spares a recovery the time for which it watches a recent pulse.
-fn forget_pulse(cluster: &Deployment) {
-    for pulse in files(&cluster.path("objects/control"))
-        .iter()
-        .filter(|path| path.ends_with("pulse"))
-    {
-        fs::remove_file(pulse).unwrap();
-    }
+pub fn forget_pulse(cluster: &Deployment) {
+    let variables = lakebed_s3test::CREDENTIALS.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let store =
+        lakebed_blobstore::BlobStore::open_as(&cluster.store(), Default::default(), variables).unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let mut paths = store.list("control").await.unwrap();
+        paths.retain(|path| path.ends_with("/pulse"));
+        store.delete_all(paths).await.unwrap();
+    });
 }
 
 pub fn recover(cluster: &Deployment, more: &[&str]) -> Value {
@@ -178,6 +180,7 @@ fn everything_comes_back_from_the_bucket_alone() {
         .chain(NODES.map(str::to_owned))
         .collect();
     all.iter().for_each(|name| cluster.destroy(name));
+    forget_pulse(&cluster);
     let offline: Value = serde_json::from_str(&lakebed(&[
         "recover",
         "--from",

@@ -13,7 +13,8 @@ use crate::load::{Load, check, prepare};
 /// Longer than any test: these computes must not lose patience.
 const LONG_LEASE: &str = "--lease-ms=120000";
 /// Room for the WAL of a test; filling up what is left of it takes a moment only.
-const DISK_BYTES: u64 = 512 << 20;
+const DISK_BYTES: u64 = 256 << 20;
+const SWITCH: &str = "select pg_logical_emit_message(false, '', ''), pg_switch_wal()";
 
 fn tier() -> Tier {
     Tier::start(&Shape {
@@ -85,7 +86,6 @@ fn disks_that_hang_for_longer_than_the_lease_stop_nobody() {
 }
 
 #[test]
-#[ignore = "takes a minute; the campaign also fills disks: run ./test --full"]
 fn full_disks_are_waited_for_and_nothing_is_lost() {
     let tier = tier();
     let compute = tier.compute_with("main", "first", &[LONG_LEASE]);
@@ -94,7 +94,11 @@ fn full_disks_are_waited_for_and_nothing_is_lost() {
     let names = tier.names("safekeeper");
     let is_full = |name: &str| reason(&tier, name, "full_reason");
     tier.disk(&names[0]).fill();
-    wait_until("the full disk to be told of", || is_full(&names[0]).is_some());
+    // The current segment is allocated already, so only a new one needs room.
+    wait_until("the full disk to be told of", || {
+        compute.sql(&[SWITCH]);
+        is_full(&names[0]).is_some()
+    });
     load.advance(50);
     assert_eq!(reason(&tier, &names[0], "stopped_reason"), None);
     for name in &names[1..] {
@@ -102,6 +106,8 @@ fn full_disks_are_waited_for_and_nothing_is_lost() {
     }
     // Without a quorum no more WAL comes, and what comes may fit into what the third has allocated.
     let full = || names[1..].iter().find(|name| is_full(name).is_some());
+    let mut session = compute.connection();
+    let switching = std::thread::spawn(move || session.batch_execute(&[SWITCH; 3].join(";")));
     wait_until("the quorum's disks to be full", || full().is_some());
     let full = full().expect("a full disk");
     let why = is_full(full).expect("a reason");
@@ -111,6 +117,7 @@ fn full_disks_are_waited_for_and_nothing_is_lost() {
     for name in &names {
         tier.disk(name).make_room();
     }
+    switching.join().unwrap().unwrap();
     load.advance(50);
     wait_until("all to take WAL again", || {
         names.iter().all(|name| is_full(name).is_none())

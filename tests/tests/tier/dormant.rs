@@ -168,7 +168,6 @@ fn dormant_branches_cost_nothing_and_still_serve_everything() {
 }
 
 #[test]
-#[ignore = "waits for timeouts: run ./test --full"]
 fn new_wal_wakes_a_branch_whatever_happened_to_its_safekeepers() {
     let (mut tier, _objects) = start();
     let compute = tier.compute("main", "first");
@@ -213,7 +212,6 @@ fn new_wal_wakes_a_branch_whatever_happened_to_its_safekeepers() {
 }
 
 #[test]
-#[ignore = "waits for timeouts: run ./test --full"]
 fn a_new_owner_does_not_wait_for_a_frozen_safekeeper() {
     let (mut tier, _objects) = start();
     let compute = tier.compute("main", "first");

@@ -272,6 +272,7 @@ fn an_encrypted_tenant_moves_splits_and_comes_back_from_the_bucket_and_the_key()
     for name in ["c1", "s1", "s2", "s3", "s4", "p101", "p102"] {
         cluster.destroy(name);
     }
+    crate::disaster::forget_pulse(&cluster);
     for name in ["c1", "s2", "s3", "s4", "p103"] {
         cluster.up(name);
     }
@@ -293,7 +294,6 @@ fn an_encrypted_tenant_moves_splits_and_comes_back_from_the_bucket_and_the_key()
 }
 
 #[test]
-#[ignore = "waits for a node that is down: run ./test --full"]
 fn encryption_does_not_end_while_a_node_with_plaintext_is_down() {
     let mut cluster = start(&["s1", "s2", "s3", "p101"]);
     cluster.create_tenant("acme", 1);

@@ -183,7 +183,6 @@ fn jdbc_works_across_suspensions() {
 }
 
 #[test]
-#[ignore = "pauses for 20 seconds: run ./test --full"]
 fn a_tunnel_outlasts_a_client_that_stops_reading() {
     use lakebed_tests::deployment::{Deployment, Settings};
     let settings = Settings {

@@ -214,7 +214,6 @@ fn a_branch_is_taken_back_in_place_and_its_head_stays() {
 }
 
 #[test]
-#[ignore = "waits for an expiry: run ./test --full"]
 fn a_branch_with_a_time_goes_by_itself_once_nobody_uses_it() {
     let tier = Tier::start(&Shape::default());
     let main = tier.compute("main", "main");
@@ -244,7 +243,6 @@ fn present(tier: &Tier, timeline: &Value) -> u64 {
 }
 
 #[test]
-#[ignore = "waits for retention: run ./test --full"]
 fn what_is_dropped_truncated_or_gone_with_its_database_gives_its_space_back() {
     let shape = Shape {
         flush_bytes: 512 << 10,

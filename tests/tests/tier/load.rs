@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use lakebed_pgtest::wait_until;
+use lakebed_pgtest::{is_full_run, wait_until};
 use lakebed_tests::recorder::{Record, Recorder, TABLE};
 use lakebed_tests::{Compute, process_exists};
 
@@ -50,6 +50,7 @@ impl Load {
         let mut pgbench = compute.program("pgbench");
         pgbench
             .args(["-n", "-c", "2", "-T", "3600"])
+            .args((!is_full_run()).then_some("--rate=60"))
             .stdout(Stdio::null());
         pgbench.stderr(File::create(&errors).expect("a file"));
         let pgbench = pgbench.spawn().expect("pgbench");

@@ -43,7 +43,6 @@ fn pages_that_were_taken_out_come_back_under_load() {
 
 /// Postgres 18 reads and writes several pages at a time, and by processes of their own.
 #[test]
-#[ignore = "a second version: run ./test --full"]
 fn pages_come_back_to_processes_that_read_for_others() {
     let shape = Shape {
         postgres: Installation::newest(),
@@ -149,7 +148,6 @@ fn a_database_larger_than_the_disk_needs_no_option() {
 
 /// Postgres copies all files before it writes the record of that, and has no transaction meanwhile.
 #[test]
-#[ignore = "a further workload under eviction: run ./test --full"]
 fn a_database_that_moves_takes_all_its_pages_along() {
     let tier = Tier::start(&Shape::default());
     let compute = tier.compute_with("main", "first", &SETTINGS);
@@ -159,11 +157,13 @@ fn a_database_that_moves_takes_all_its_pages_along() {
         directory.path().display()
     );
     compute.sql(&["create database large", &tablespace]);
-    compute.run("pgbench", &["-i", "-q", "-s", "10", "large"]);
+    // At least twice the cache.
+    let scale = if is_full_run() { "10" } else { "3" };
+    compute.run("pgbench", &["-i", "-q", "-s", scale, "large"]);
     let sums = "select count(*), sum(aid), sum(hashtext(filler)) from pgbench_accounts";
     let sums = || compute.run("psql", &["-XqAt", "-d", "large", "-c", sums]);
     let expected = sums();
-    assert!(expected.starts_with("1000000|"), "{expected}");
+    assert!(expected.starts_with(&format!("{scale}00000|")), "{expected}");
     for tablespace in ["other", "pg_default"] {
         let before = evicted(&compute);
         compute.sql(&[&format!("alter database large set tablespace {tablespace}")]);
@@ -178,7 +178,6 @@ fn a_database_that_moves_takes_all_its_pages_along() {
 
 /// Redo does not know in which order a transaction did things: pages that it wrote must not come from there while it runs.
 #[test]
-#[ignore = "a further workload under eviction: run ./test --full"]
 fn a_transaction_sees_its_own_rows_in_their_order() {
     let tier = Tier::start(&Shape::default());
     let compute = tier.compute_with("main", "first", &SETTINGS);

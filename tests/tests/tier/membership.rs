@@ -93,7 +93,6 @@ fn a_safekeeper_is_replaced_under_load() {
 
 /// Two of the three that are to follow get no further: were they members, no transaction would commit.
 #[test]
-#[ignore = "writes much WAL: run ./test --full"]
 fn commits_do_not_wait_for_those_who_catch_up() {
     let mut tier = Tier::start(&Shape::default());
     let compute = tier.compute("main", "first");
@@ -148,7 +147,6 @@ fn commits_do_not_wait_for_those_who_catch_up() {
 
 /// A change whose joiner never comes ends by itself, and says so; it may be asked for again.
 #[test]
-#[ignore = "waits for a timeout: run ./test --full"]
 fn who_does_not_catch_up_in_time_does_not_join() {
     let mut tier = Tier::start(&Shape::default());
     let compute = tier.compute("main", "first");
@@ -192,7 +190,6 @@ fn who_does_not_catch_up_in_time_does_not_join() {
 
 /// The one who joins is away, so that the change cannot go on; then the controller and a member die in the middle of it.
 #[test]
-#[ignore = "repeats the change several times: run ./test --full"]
 fn a_change_may_be_given_up_repeated_and_interrupted() {
     let mut tier = Tier::start(&Shape::default());
     let compute = tier.compute("main", "first");
@@ -281,7 +278,6 @@ fn a_change_may_be_given_up_repeated_and_interrupted() {
 
 /// Who joins gets only what the others still have, and what was removed everywhere is not missed.
 #[test]
-#[ignore = "takes a minute: run ./test --full"]
 fn a_safekeeper_joins_where_wal_was_removed_and_all_three_are_exchanged() {
     let objects = lakebed_pgtest::temp_dir();
     let mut tier = Tier::start(&Shape {

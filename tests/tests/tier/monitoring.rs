@@ -264,7 +264,6 @@ fn dashboard_queries() -> Vec<String> {
 }
 
 #[test]
-#[ignore = "waits for scrapes: run ./test --full"]
 fn prometheus_discovers_a_tier_with_tls_and_every_dashboard_query_has_data() {
     let settings = Settings {
         controller: "default_safekeepers = 1".to_owned(),

@@ -172,7 +172,6 @@ fn upload_removal_reads_and_idle_expiry_do_not_list_a_large_archive() {
 }
 
 #[test]
-#[ignore = "lists 300,000 objects twice: run ./test --full"]
 fn scrub_finds_a_gap_in_a_large_archive() {
     let server = MemoryS3::start();
     let directory = format!("tenants/{0}/wal/{0}", "1".repeat(32));

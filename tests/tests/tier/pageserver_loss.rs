@@ -94,7 +94,6 @@ fn branches_of(tier: &Tier) -> Vec<Value> {
 }
 
 #[test]
-#[ignore = "`disaster` also runs computes without controllers: run ./test --full"]
 fn the_tier_goes_on_without_its_controller() {
     let mut tier = Tier::start(&shape());
     let compute = tier.compute("main", "first");

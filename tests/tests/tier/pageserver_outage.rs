@@ -213,7 +213,6 @@ fn interrupts_end_the_wait_for_a_pageserver() {
 }
 
 #[test]
-#[ignore = "waits for timeouts: run ./test --full"]
 fn a_compute_stops_while_a_query_waits_for_a_dead_pageserver() {
     let mut tier = Tier::start(&one_shard(&Installation::default_15()));
     let compute = cold_compute(&tier);

@@ -90,7 +90,6 @@ fn a_point_read_fetches_ranges_and_a_scan_whole_layers() {
 }
 
 #[test]
-#[ignore = "repeats a test with encryption: run ./test --full"]
 fn encrypted_layers_are_read_in_ranges_too() {
     read_cold(true);
 }

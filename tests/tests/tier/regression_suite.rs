@@ -84,7 +84,7 @@ impl Suite {
 }
 
 #[test]
-#[ignore = "needs Postgres's regression suite, which is compiled: run ./test --full"]
+#[ignore = "a longer run, with a new compute for each group: run ./test --full"]
 fn the_regression_suite_passes_and_every_page_is_right_after_each_group() {
     let suite = Suite::find();
     let mut base = Cluster::init_with(&suite.server, &InitOptions::default());
@@ -124,12 +124,15 @@ fn the_regression_suite_passes_and_every_page_is_right_after_each_group() {
         "{} groups, {pages} pages of relations compared with the primary",
         groups.len()
     );
-    // What nothing excuses: the same WAL through stock recovery.
-    let branch = Pages::of(&tier, "main");
-    let wal = wal_directory(&tier, "safekeeper-1", &branch);
-    recover(&mut base, branch.start(), &wal, at);
-    let result = compare(&branch, at, &base.data_dir(), &Writer::Recovery);
-    result.assert_equal();
+    assert_equals_recovery(&tier, &mut base, at);
+}
+
+/// Replays the same WAL with stock Postgres, and compares every page.
+fn assert_equals_recovery(tier: &Tier, base: &mut Cluster, at: lakebed_types::Lsn) {
+    let branch = Pages::of(tier, "main");
+    let wal = wal_directory(tier, "safekeeper-1", &branch);
+    recover(base, branch.start(), &wal, at);
+    compare(&branch, at, &base.data_dir(), &Writer::Recovery).assert_equal();
 }
 
 fn compute_directory(tier: &Tier, number: usize) -> PathBuf {
@@ -148,11 +151,11 @@ const SMALL: [&str; 6] = [
 ];
 
 #[test]
-#[ignore = "needs Postgres's regression suite, which is compiled: run ./test --full"]
 fn the_regression_suite_passes_while_pages_come_and_go() {
     let suite = Suite::find();
-    let base = Cluster::init_with(&suite.server, &InitOptions::default());
+    let mut base = Cluster::init_with(&suite.server, &InitOptions::default());
     let shape = Shape {
+        safekeepers: 1,
         postgres: suite.server.clone(),
         ..Shape::default()
     };
@@ -167,5 +170,7 @@ fn the_regression_suite_passes_while_pages_come_and_go() {
     let cache = &compute.status()["local_cache"];
     println!("{cache}");
     assert!(cache["pages_evicted"].as_u64() > Some(10_000), "{cache}");
+    let (at, _) = quiet_position(&compute);
     compute.stop();
+    assert_equals_recovery(&tier, &mut base, at);
 }

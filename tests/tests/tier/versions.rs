@@ -231,7 +231,6 @@ fn a_damaged_page_is_not_imported() {
 
 /// Tenants of every version in one tier, all running; each refuses the programs of another version and says what to do.
 #[test]
-#[ignore = "`up` also serves two versions: run ./test --full"]
 fn tenants_of_different_versions_side_by_side() {
     let all = Installation::tested_majors();
     let tier = Tier::start(&Shape::default());

@@ -65,7 +65,6 @@ fn load(compute: &Compute) {
 
 /// Test 7.
 #[test]
-#[ignore = "starts many computes: run ./test --full"]
 fn the_wal_of_several_computes_is_one_chain_on_every_safekeeper() {
     let mut tier = Tier::start(&Shape::default());
     let first = tier.compute("main", "first");

@@ -383,7 +383,6 @@ fn in_the_middle(keeper: &Process) {
 /// Everybody who takes part in a base backup dies in the middle of it; the next one begins by itself, and nothing is left
 /// of those before.
 #[test]
-#[ignore = "takes five throttled base backups: run ./test --full"]
 fn a_base_backup_that_is_interrupted_begins_again() {
     let mut server = Server::start(&Installation::default_15(), false);
     let loaded = pgbench(&server, &["-i", "-q", "-s", "3"])

@@ -1,8 +1,6 @@
-//! `lakebed wal-client` with promoted servers, configuration outside the data directory and slow or cancelled backups.
+//! `lakebed wal-client` with promoted servers, configuration outside the data directory and cancelled backups.
 
-use std::time::Duration;
-
-use lakebed_pgtest::{Cluster, Stop, free_port, is_full_run, wait_until};
+use lakebed_pgtest::{Cluster, Stop, free_port, wait_until};
 use lakebed_tests::{Process, Tier};
 use lakebed_types::Lsn;
 use rustix::process::{Pid, Signal, kill_process};
@@ -76,7 +74,7 @@ fn a_promoted_server_is_imported_and_followed_through_another_promotion() {
 }
 
 #[test]
-fn a_base_backup_waits_for_its_checkpoint_and_leaves_nothing_when_cancelled() {
+fn a_cancelled_base_backup_leaves_nothing() {
     let (mut server, port) = (Cluster::init(), free_port());
     server.start_on(port, &[]);
     let tier = empty_tier(server.installation());
@@ -87,11 +85,6 @@ fn a_base_backup_waits_for_its_checkpoint_and_leaves_nothing_when_cancelled() {
     wait_until("the backup to begin", || {
         client.status()["phase"] == "base_backup"
     });
-    if is_full_run() {
-        // Longer than the timeout of other commands.
-        std::thread::sleep(Duration::from_secs(65));
-    }
-    assert_eq!(client.status()["restarts"], 0);
     assert!(client.stop().success());
     kill_process(checkpointer, Signal::CONT).unwrap();
     assert_eq!(server.sql("select count(*) from pg_replication_slots"), "0");

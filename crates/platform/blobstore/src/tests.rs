@@ -74,18 +74,17 @@ pub(crate) async fn keeps_its_word(store: BlobStore) {
 /// Writes and reads an object in parts.
 async fn large(store: &BlobStore, path: &str, bytes: u64) {
     let byte = |at: u64| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8;
-    let content = move |range: Range<u64>| Ok(range.map(byte).collect::<Vec<_>>().into());
+    // The period is a prime, so that no two parts are equal.
+    let period: Vec<u8> = (0..65_521).map(byte).collect();
+    let expected = Bytes::from(period.repeat(bytes as usize / period.len() + 1)).slice(..bytes as usize);
+    let source = expected.clone();
+    let content = move |range: Range<u64>| Ok(source.slice(range.start as usize..range.end as usize));
     store.put_large(path, bytes, content).await.unwrap();
     assert_eq!(store.size(path).await.unwrap(), Some(bytes));
     let read: Vec<Bytes> = store.parts(path, bytes).try_collect().await.unwrap();
     assert!(read.iter().all(|part| part.len() as u64 <= parts::PART_BYTES));
     let read = read.concat();
-    assert!(
-        (0..)
-            .map(byte)
-            .zip(&read)
-            .all(|(expected, found)| expected == *found)
-    );
+    assert!(read == expected);
     assert_eq!(read.len() as u64, bytes);
     let too_long: Result<Vec<Bytes>, _> = store.parts(path, bytes + 1).try_collect().await;
     assert!(too_long.is_err(), "{too_long:?}");

@@ -206,7 +206,15 @@ async fn a_store_that_is_down_is_said_to_be_and_is_not_flooded() {
         "{timeout:?}"
     );
     proxy.set(|_| Fault::Unavailable);
-    let store = open(&proxy.address, "down", LIMITS);
+    // Later attempts would wait for seconds.
+    let store = open(
+        &proxy.address,
+        "down",
+        Limits {
+            attempts: 3,
+            ..LIMITS
+        },
+    );
     let before = proxy.seen().len();
     for _ in 0..60 {
         let failed = store.get("d/1").await;

@@ -22,6 +22,7 @@ mod workers;
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use lakebed_control_client::controller::Client;
 use lakebed_page_client::configuration::Stored;
 use lakebed_placement::{Command, Outcome, State};
@@ -65,36 +66,61 @@ impl Service {
 
 type Answer<T> = Result<Response<T>, Status>;
 
+/// Implements RPCs by the inherent method of the same name, or the one named after `=`.
+macro_rules! delegate {
+    ($($rpc:ident($request:ident) -> $response:ident $(= $method:ident)?;)*) => {$(
+        fn $rpc<'a: 'b, 'b>(&'a self, request: Request<v1::$request>) -> BoxFuture<'b, Answer<v1::$response>> {
+            // Under the trait's lifetime bounds, the compiler would prove `Send` anew for every RPC, which is slow.
+            fn start(service: &Service, request: v1::$request) -> BoxFuture<'_, Answer<v1::$response>> {
+                Box::pin(async move { delegate!(@method $($method)? $rpc)(service, request).await.map(Response::new) })
+            }
+            start(self, request.into_inner())
+        }
+    )*};
+    (@method $method:ident $($rpc:ident)?) => { Service::$method };
+}
+
 #[tonic::async_trait]
 impl v1::controller_server::Controller for Service {
-    async fn register_node(
-        &self,
-        request: Request<v1::RegisterNodeRequest>,
-    ) -> Answer<v1::RegisterNodeResponse> {
-        Ok(Response::new(self.register_node(request.into_inner()).await?))
-    }
-
-    async fn create_tenant(
-        &self,
-        request: Request<v1::CreateTenantRequest>,
-    ) -> Answer<v1::CreateTenantResponse> {
-        Ok(Response::new(self.create_tenant(request.into_inner()).await?))
-    }
-
-    async fn split_tenant(&self, request: Request<v1::SplitTenantRequest>) -> Answer<v1::TenantInfo> {
-        Ok(Response::new(self.split_tenant(request.into_inner()).await?))
-    }
-
-    async fn abort_split(&self, request: Request<v1::AbortSplitRequest>) -> Answer<v1::TenantInfo> {
-        Ok(Response::new(self.abort_split(request.into_inner()).await?))
-    }
-
-    async fn move_shard(&self, request: Request<v1::MoveShardRequest>) -> Answer<v1::TenantInfo> {
-        Ok(Response::new(self.move_shard(request.into_inner()).await?))
-    }
-
-    async fn finish_import(&self, request: Request<v1::FinishImportRequest>) -> Answer<v1::TenantInfo> {
-        Ok(Response::new(self.finish_import(request.into_inner()).await?))
+    delegate! {
+        register_node(RegisterNodeRequest) -> RegisterNodeResponse;
+        create_tenant(CreateTenantRequest) -> CreateTenantResponse;
+        split_tenant(SplitTenantRequest) -> TenantInfo;
+        abort_split(AbortSplitRequest) -> TenantInfo;
+        move_shard(MoveShardRequest) -> TenantInfo;
+        finish_import(FinishImportRequest) -> TenantInfo;
+        set_retention(SetRetentionRequest) -> TenantInfo;
+        set_image_bounds(SetImageBoundsRequest) -> TenantInfo;
+        delete_tenant(DeleteTenantRequest) -> DeleteTenantResponse;
+        resolve_branch(ResolveBranchRequest) -> BranchInfo;
+        create_branch(CreateBranchRequest) -> BranchInfo;
+        list_branches(ListBranchesRequest) -> ListBranchesResponse;
+        delete_branch(DeleteBranchRequest) -> DeleteBranchResponse;
+        change_safekeepers(ChangeSafekeepersRequest) -> SafekeepersInfo;
+        abort_safekeeper_change(AbortSafekeeperChangeRequest) -> SafekeepersInfo;
+        drain_safekeeper(DrainSafekeeperRequest) -> DrainSafekeeperResponse;
+        undelete_tenant(UndeleteTenantRequest) -> TenantInfo;
+        undelete_branch(UndeleteBranchRequest) -> BranchInfo;
+        protect_tenant(ProtectTenantRequest) -> TenantInfo;
+        protect_branch(ProtectBranchRequest) -> BranchInfo;
+        drain_node(DrainNodeRequest) -> RegisteredNode;
+        decommission_node(DecommissionNodeRequest) -> RegisteredNode;
+        rebalance(RebalanceRequest) -> RebalanceResponse;
+        set_secondaries(SetTenantSecondariesRequest) -> TenantInfo;
+        encrypt_tenant(EncryptTenantRequest) -> TenantInfo;
+        rotate_tenant_key(RotateTenantKeyRequest) -> TenantInfo;
+        add_controller(AddControllerRequest) -> AddControllerResponse;
+        remove_controller(RemoveControllerRequest) -> RemoveControllerResponse;
+        recover(RecoverRequest) -> RecoverResponse;
+        create_endpoint(CreateEndpointRequest) -> EndpointInfo;
+        update_endpoint(UpdateEndpointRequest) -> EndpointInfo;
+        control_endpoint(ControlRequest) -> EndpointInfo;
+        register_agent(RegisterAgentRequest) -> RegisterAgentResponse;
+        claim_endpoint(ClaimEndpointRequest) -> EndpointInfo;
+        register_gateway(GatewayInfo) -> RegisterGatewayResponse;
+        delete_lake_job(DeleteLakeJobRequest) -> DeleteLakeJobResponse = delete_job;
+        register_lake_worker(RegisterLakeWorkerRequest) -> RegisterLakeWorkerResponse = register_worker;
+        resolve_lake_endpoint(ResolveLakeEndpointRequest) -> EndpointInfo = resolve_job_endpoint;
     }
 
     async fn get_tenant(&self, request: Request<v1::GetTenantRequest>) -> Answer<v1::TenantInfo> {
@@ -111,41 +137,11 @@ impl v1::controller_server::Controller for Service {
         ))
     }
 
-    async fn set_retention(&self, request: Request<v1::SetRetentionRequest>) -> Answer<v1::TenantInfo> {
-        Ok(Response::new(self.set_retention(request.into_inner()).await?))
-    }
-
-    async fn set_image_bounds(&self, request: Request<v1::SetImageBoundsRequest>) -> Answer<v1::TenantInfo> {
-        Ok(Response::new(self.set_image_bounds(request.into_inner()).await?))
-    }
-
     async fn restore_branch(
         &self,
         request: Request<v1::RestoreBranchRequest>,
     ) -> Answer<v1::RestoreBranchResponse> {
         self.restore_branch(request.into_inner()).await
-    }
-
-    async fn delete_tenant(
-        &self,
-        request: Request<v1::DeleteTenantRequest>,
-    ) -> Answer<v1::DeleteTenantResponse> {
-        Ok(Response::new(self.delete_tenant(request.into_inner()).await?))
-    }
-
-    async fn resolve_branch(&self, request: Request<v1::ResolveBranchRequest>) -> Answer<v1::BranchInfo> {
-        Ok(Response::new(self.resolve_branch(request.into_inner()).await?))
-    }
-
-    async fn create_branch(&self, request: Request<v1::CreateBranchRequest>) -> Answer<v1::BranchInfo> {
-        Ok(Response::new(self.create_branch(request.into_inner()).await?))
-    }
-
-    async fn list_branches(
-        &self,
-        request: Request<v1::ListBranchesRequest>,
-    ) -> Answer<v1::ListBranchesResponse> {
-        Ok(Response::new(self.list_branches(request.into_inner()).await?))
     }
 
     async fn detach_branch(&self, request: Request<v1::DetachBranchRequest>) -> Answer<v1::BranchInfo> {
@@ -167,13 +163,6 @@ impl v1::controller_server::Controller for Service {
             Ok(wire::branch_info(state, tenant, wire::branch(tenant.1, &name)?))
         });
         Ok(Response::new(info.await?))
-    }
-
-    async fn delete_branch(
-        &self,
-        request: Request<v1::DeleteBranchRequest>,
-    ) -> Answer<v1::DeleteBranchResponse> {
-        Ok(Response::new(self.delete_branch(request.into_inner()).await?))
     }
 
     async fn acquire_lease(
@@ -214,24 +203,6 @@ impl v1::controller_server::Controller for Service {
         Ok(Response::new(v1::ReleaseLeaseResponse {}))
     }
 
-    async fn change_safekeepers(
-        &self,
-        request: Request<v1::ChangeSafekeepersRequest>,
-    ) -> Answer<v1::SafekeepersInfo> {
-        Ok(Response::new(
-            self.change_safekeepers(request.into_inner()).await?,
-        ))
-    }
-
-    async fn abort_safekeeper_change(
-        &self,
-        request: Request<v1::AbortSafekeeperChangeRequest>,
-    ) -> Answer<v1::SafekeepersInfo> {
-        Ok(Response::new(
-            self.abort_safekeeper_change(request.into_inner()).await?,
-        ))
-    }
-
     async fn get_safekeepers(
         &self,
         request: Request<v1::GetSafekeepersRequest>,
@@ -257,89 +228,11 @@ impl v1::controller_server::Controller for Service {
         Ok(Response::new(v1::ReportCaughtUpResponse {}))
     }
 
-    async fn drain_safekeeper(
-        &self,
-        request: Request<v1::DrainSafekeeperRequest>,
-    ) -> Answer<v1::DrainSafekeeperResponse> {
-        Ok(Response::new(self.drain_safekeeper(request.into_inner()).await?))
-    }
-
-    async fn undelete_tenant(&self, request: Request<v1::UndeleteTenantRequest>) -> Answer<v1::TenantInfo> {
-        Ok(Response::new(self.undelete_tenant(request.into_inner()).await?))
-    }
-
-    async fn undelete_branch(&self, request: Request<v1::UndeleteBranchRequest>) -> Answer<v1::BranchInfo> {
-        Ok(Response::new(self.undelete_branch(request.into_inner()).await?))
-    }
-
-    async fn protect_tenant(&self, request: Request<v1::ProtectTenantRequest>) -> Answer<v1::TenantInfo> {
-        Ok(Response::new(self.protect_tenant(request.into_inner()).await?))
-    }
-
-    async fn protect_branch(&self, request: Request<v1::ProtectBranchRequest>) -> Answer<v1::BranchInfo> {
-        Ok(Response::new(self.protect_branch(request.into_inner()).await?))
-    }
-
-    async fn drain_node(&self, request: Request<v1::DrainNodeRequest>) -> Answer<v1::RegisteredNode> {
-        Ok(Response::new(self.drain_node(request.into_inner()).await?))
-    }
-
-    async fn decommission_node(
-        &self,
-        request: Request<v1::DecommissionNodeRequest>,
-    ) -> Answer<v1::RegisteredNode> {
-        Ok(Response::new(self.decommission_node(request.into_inner()).await?))
-    }
-
-    async fn rebalance(&self, request: Request<v1::RebalanceRequest>) -> Answer<v1::RebalanceResponse> {
-        Ok(Response::new(self.rebalance(request.into_inner()).await?))
-    }
-
-    async fn set_secondaries(
-        &self,
-        request: Request<v1::SetTenantSecondariesRequest>,
-    ) -> Answer<v1::TenantInfo> {
-        Ok(Response::new(self.set_secondaries(request.into_inner()).await?))
-    }
-
-    async fn encrypt_tenant(&self, request: Request<v1::EncryptTenantRequest>) -> Answer<v1::TenantInfo> {
-        Ok(Response::new(self.encrypt_tenant(request.into_inner()).await?))
-    }
-
-    async fn rotate_tenant_key(
-        &self,
-        request: Request<v1::RotateTenantKeyRequest>,
-    ) -> Answer<v1::TenantInfo> {
-        Ok(Response::new(self.rotate_tenant_key(request.into_inner()).await?))
-    }
-
-    async fn add_controller(
-        &self,
-        request: Request<v1::AddControllerRequest>,
-    ) -> Answer<v1::AddControllerResponse> {
-        Ok(Response::new(self.add_controller(request.into_inner()).await?))
-    }
-
-    async fn remove_controller(
-        &self,
-        request: Request<v1::RemoveControllerRequest>,
-    ) -> Answer<v1::RemoveControllerResponse> {
-        Ok(Response::new(self.remove_controller(request.into_inner()).await?))
-    }
-
-    async fn recover(&self, request: Request<v1::RecoverRequest>) -> Answer<v1::RecoverResponse> {
-        Ok(Response::new(self.recover(request.into_inner()).await?))
-    }
-
     async fn reset_branch(
         &self,
         request: Request<v1::ResetBranchRequest>,
     ) -> Answer<v1::RestoreBranchResponse> {
         self.reset_branch(request.into_inner()).await
-    }
-
-    async fn create_endpoint(&self, request: Request<v1::CreateEndpointRequest>) -> Answer<v1::EndpointInfo> {
-        Ok(Response::new(self.create_endpoint(request.into_inner()).await?))
     }
 
     async fn get_endpoint(&self, request: Request<v1::EndpointRef>) -> Answer<v1::EndpointInfo> {
@@ -356,41 +249,15 @@ impl v1::controller_server::Controller for Service {
         ))
     }
 
-    async fn update_endpoint(&self, request: Request<v1::UpdateEndpointRequest>) -> Answer<v1::EndpointInfo> {
-        Ok(Response::new(self.update_endpoint(request.into_inner()).await?))
-    }
-
     async fn delete_endpoint(&self, request: Request<v1::EndpointRef>) -> Answer<v1::DeleteEndpointResponse> {
         self.delete_endpoint(&request.get_ref().name).await?;
         Ok(Response::new(v1::DeleteEndpointResponse {}))
-    }
-
-    async fn control_endpoint(&self, request: Request<v1::ControlRequest>) -> Answer<v1::EndpointInfo> {
-        Ok(Response::new(self.control_endpoint(request.into_inner()).await?))
-    }
-
-    async fn register_agent(
-        &self,
-        request: Request<v1::RegisterAgentRequest>,
-    ) -> Answer<v1::RegisterAgentResponse> {
-        Ok(Response::new(self.register_agent(request.into_inner()).await?))
-    }
-
-    async fn claim_endpoint(&self, request: Request<v1::ClaimEndpointRequest>) -> Answer<v1::EndpointInfo> {
-        Ok(Response::new(self.claim_endpoint(request.into_inner()).await?))
     }
 
     async fn resolve_endpoint(&self, request: Request<v1::EndpointRef>) -> Answer<v1::EndpointInfo> {
         Ok(Response::new(
             self.resolve_endpoint(&request.get_ref().name).await?,
         ))
-    }
-
-    async fn register_gateway(
-        &self,
-        request: Request<v1::GatewayInfo>,
-    ) -> Answer<v1::RegisterGatewayResponse> {
-        Ok(Response::new(self.register_gateway(request.into_inner()).await?))
     }
 
     async fn get_member(&self, request: Request<v1::GetMemberRequest>) -> Answer<v1::MemberInfo> {
@@ -489,29 +356,6 @@ impl v1::controller_server::Controller for Service {
         let caller = caller(&request)?.principal;
         Ok(Response::new(
             self.control_job(&caller, request.into_inner()).await?,
-        ))
-    }
-
-    async fn delete_lake_job(
-        &self,
-        request: Request<v1::DeleteLakeJobRequest>,
-    ) -> Answer<v1::DeleteLakeJobResponse> {
-        Ok(Response::new(self.delete_job(request.into_inner()).await?))
-    }
-
-    async fn register_lake_worker(
-        &self,
-        request: Request<v1::RegisterLakeWorkerRequest>,
-    ) -> Answer<v1::RegisterLakeWorkerResponse> {
-        Ok(Response::new(self.register_worker(request.into_inner()).await?))
-    }
-
-    async fn resolve_lake_endpoint(
-        &self,
-        request: Request<v1::ResolveLakeEndpointRequest>,
-    ) -> Answer<v1::EndpointInfo> {
-        Ok(Response::new(
-            self.resolve_job_endpoint(request.into_inner()).await?,
         ))
     }
 

@@ -218,3 +218,49 @@ async fn backup_end(connection: &mut Connection) -> anyhow::Result<Lsn> {
     let lsn = end.text("recptr").and_then(|text| text.parse().ok());
     lsn.context("the server did not report the end LSN of the base backup")
 }
+
+#[cfg(test)]
+mod tests {
+    use lakebed_pgtest::{Cluster, free_port};
+    use rustix::process::{Pid, Signal, kill_process};
+    use tokio::time;
+
+    use super::*;
+    use crate::connection::SILENCE;
+
+    #[tokio::test]
+    async fn a_base_backup_waits_for_its_checkpoint_longer_than_other_commands_do() {
+        let (mut cluster, port) = (Cluster::init(), free_port());
+        cluster.start_on(port, &["fsync=off"]);
+        let checkpointer =
+            cluster.sql("select pid from pg_stat_activity where backend_type = 'checkpointer'");
+        let checkpointer = Pid::from_raw(checkpointer.parse().unwrap()).unwrap();
+        let server = RunningServer {
+            target: format!("postgresql://postgres@127.0.0.1:{port}/postgres")
+                .parse()
+                .unwrap(),
+            name: "test".to_owned(),
+            slot: "test".to_owned(),
+            rate_kib: None,
+            config: None,
+            created_slot: Arc::default(),
+            progress: Arc::default(),
+        };
+        let mut connection = Connection::open(&server.target, &server.name).await.unwrap();
+        kill_process(checkpointer, Signal::STOP).unwrap();
+        connection
+            .send_command(&format!("BASE_BACKUP ({OPTIONS})"))
+            .await
+            .unwrap();
+
+        time::pause();
+        let other = connection.receive_soon("a command").await;
+        let mut announced = std::pin::pin!(server.announced(&mut connection));
+        let early = time::timeout(30 * SILENCE, &mut announced).await;
+        time::resume();
+        kill_process(checkpointer, Signal::CONT).unwrap();
+        assert!(matches!(other, Err(ConnectionError::Late(_))), "{other:?}");
+        assert!(early.is_err(), "{early:?}");
+        announced.await.unwrap();
+    }
+}

@@ -22,7 +22,7 @@ pub enum Stop {
 }
 
 /// What a cluster is made with.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub struct InitOptions {
     /// Whether its pages have checksums. Off unless asked for, in every version: `initdb` of 18 would switch them on.
     pub data_checksums: bool,
@@ -49,17 +49,7 @@ impl Cluster {
     /// A cluster of that installation, with trust for local connections.
     pub fn init_with(installation: &Installation, options: &InitOptions) -> Cluster {
         let home = temp_dir();
-        let mut initdb = installation.program("initdb");
-        initdb
-            .current_dir(home.path())
-            .args(["-U", "postgres", "-A", "trust", "-N", "-E", "UTF8"]);
-        if options.data_checksums {
-            initdb.arg("--data-checksums");
-        } else if installation.major >= 18 {
-            initdb.arg("--no-data-checksums");
-        }
-        initdb.args(&options.arguments);
-        run(initdb.args(["--locale", "C", "-D"]).arg(home.path().join("data")));
+        crate::initdb::create(installation, options, &home.path().join("data"));
         Cluster {
             installation: installation.clone(),
             home,

@@ -4,7 +4,7 @@ use std::os::unix::process::CommandExt;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::{env, fmt, fs, thread};
 
 use crate::{is_full_run, other_user, run};
@@ -65,7 +65,7 @@ fn cache_dir() -> PathBuf {
 }
 
 /// The programs of one release of Postgres.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Installation {
     /// Major version, as in 17 of `17.11`.
     pub major: u16,
@@ -78,11 +78,17 @@ pub struct Installation {
 impl Installation {
     /// What is served where nothing else is asked for: see [`bin_dir`].
     pub fn default_15() -> Installation {
-        Installation::in_dir(bin_dir())
+        static FOUND: LazyLock<Installation> = LazyLock::new(|| Installation::in_dir(bin_dir()));
+        FOUND.clone()
     }
 
     /// Every installation that there is, the lowest version first: version 15 and what `tests/postgres-builds` made.
     pub fn all() -> Vec<Installation> {
+        static FOUND: LazyLock<Vec<Installation>> = LazyLock::new(Installation::find_all);
+        FOUND.clone()
+    }
+
+    fn find_all() -> Vec<Installation> {
         let cached = fs::read_dir(cache_dir()).into_iter().flatten();
         let mut all: Vec<Installation> = cached
             .map(|entry| entry.expect("an entry of the cache of builds").path().join("bin"))

@@ -9,7 +9,9 @@
 //! This crate is for tests alone: what goes wrong is a panic that says which command failed and shows its output.
 #![forbid(unsafe_code)]
 
+mod cache;
 mod cluster;
+mod initdb;
 mod installation;
 mod ports;
 mod small_disk;
@@ -20,6 +22,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+pub use cache::cached;
 pub use cluster::{Cluster, InitOptions, Stop};
 pub use installation::{Installation, RELEASES, as_postgres, bin_dir, program};
 pub use ports::free_port;
@@ -60,7 +63,7 @@ pub fn run(command: &mut Command) -> String {
         match child.try_wait().expect("its state") {
             Some(status) => break Some(status),
             None if begin.elapsed() > PROGRAM_LIMIT => break None,
-            None => thread::sleep(Duration::from_millis(1)),
+            None => thread::sleep(poll_interval(begin.elapsed() / 4)),
         }
     };
     if status.is_none() {
@@ -124,6 +127,11 @@ pub fn wait_long(what: &str, deadline: Duration, mut condition: impl FnMut() -> 
     let begin = Instant::now();
     while !condition() {
         assert!(begin.elapsed() < deadline, "waited {deadline:?} in vain: {what}");
-        thread::sleep(Duration::from_millis(5));
+        thread::sleep(poll_interval(begin.elapsed()).max(Duration::from_millis(5)));
     }
+}
+
+/// Grows with the wait: many conditions start a program, and would take a processor from what they wait for.
+fn poll_interval(waited: Duration) -> Duration {
+    (waited / 8).clamp(Duration::from_millis(1), Duration::from_millis(200))
 }

@@ -1,11 +1,10 @@
 //! moto, an S3 server in one process and in memory. `tests/moto` provides it.
 
 use std::fs::File;
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use lakebed_pgtest::{run, temp_dir, wait_until};
+use lakebed_pgtest::{free_port, run, temp_dir, wait_until};
 
 use crate::http::{Method, request};
 use tempfile::TempDir;
@@ -39,10 +38,7 @@ impl S3Server {
         let program = run(&mut Command::new(script));
         let home = temp_dir();
         let log = File::create(home.path().join("log")).expect("a log file");
-        // Should another process take it in between, the server ends and the wait below says so.
-        let chosen = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let port = chosen.local_addr().expect("its address").port();
-        drop(chosen);
+        let port = free_port();
         let mut command = Command::new("sh");
         command
             .args(["-c", UNTIL_CLOSED, program.trim()])

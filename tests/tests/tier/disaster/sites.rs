@@ -75,6 +75,7 @@ fn a_frozen_site_that_thaws_after_a_recovery_changes_nothing() {
     compute.stop();
     new.wait_until_uploaded();
     all.iter().for_each(|name| new.destroy(name));
+    super::forget_pulse(&new);
     all.iter().for_each(|name| new.up(name));
     new.run(&["recover", "--from", &store]);
     let compute = new.compute("acme/main");

@@ -169,6 +169,7 @@ fn changes_and_refusals_are_recorded_without_secrets_and_outlive_the_controllers
     for name in cluster.controllers() {
         cluster.destroy(&name);
     }
+    crate::disaster::forget_pulse(&cluster);
     for name in cluster.controllers() {
         cluster.up(&name);
     }

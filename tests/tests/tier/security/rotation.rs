@@ -162,7 +162,6 @@ fn certificates_and_keys_rotate_without_a_failed_transaction() {
 }
 
 #[test]
-#[ignore = "restarts every node several times: run ./test --full"]
 fn a_running_cluster_switches_to_tls_node_by_node() {
     let nodes = ["c1", "c2", "c3", "s1", "s2", "s3", "p101"];
     let mut cluster = Deployment::start(

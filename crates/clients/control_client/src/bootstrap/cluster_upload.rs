@@ -153,7 +153,8 @@ impl ClusterUpload {
         let (data, offset) = (file.piece.split().freeze(), file.offset);
         file.offset += data.len() as u64;
         // The receiver's files are sparse.
-        if data.iter().all(|&byte| byte == 0) {
+        static ZEROS: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
+        if data.chunks(PAGE_SIZE).all(|page| *page == ZEROS[..page.len()]) {
             return Ok(());
         }
         let shards = match file.kind {

@@ -312,7 +312,6 @@ fn extensions_and_the_initial_databases_are_copied() {
 }
 
 #[test]
-#[ignore = "copies 400 MB: run ./test --full"]
 fn memory_does_not_grow_with_the_rows() {
     let peak_kib = || {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();

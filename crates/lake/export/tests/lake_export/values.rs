@@ -205,7 +205,6 @@ fn the_indexes_of_many_tables_share_the_memory_despite_small_commits() {
 }
 
 #[test]
-#[ignore = "exports 500 MB: run ./test --full"]
 fn large_toast_values_after_small_ones_are_read_a_few_at_a_time() {
     let mut world = World::new(&Installation::default_15());
     world.sql(

@@ -26,12 +26,16 @@ pub const SETTINGS: [&str; 7] = [
     "track_commit_timestamp=on",
 ];
 
+/// Each row that goes into an index goes into its table first. Those images take time, and show no more than what
+/// [`workloads::DDL`] does.
+pub const ONLY_INDEX_IMAGES: &str = "SET wal_consistency_checking = 'hash,gin,gist,spgist,brin,generic';\n";
+
 impl History {
     /// Runs every workload on Postgres 15.
     pub fn of_everything() -> History {
         History::of(&Installation::default_15(), |primary, tablespace| {
             primary.sql(workloads::DDL);
-            primary.sql(workloads::INDEXES);
+            primary.sql(&format!("{ONLY_INDEX_IMAGES}{}", workloads::INDEXES));
             primary.sql(&format!("{WITHOUT_GIST_IMAGES}{}", workloads::GIST_DEAD));
             primary.sql(MULTIXACTS);
             primary.sql(&format!(

@@ -143,7 +143,6 @@ const CHECKED: &[(&str, &[&str])] = &[
 ];
 
 #[test]
-#[ignore = "replays gigabytes of WAL four times: run ./test --full"]
 fn a_workload_of_everything_is_verified_and_every_wrong_redo_is_reported() {
     let history = History::of_everything();
     let recovered = history.recover();

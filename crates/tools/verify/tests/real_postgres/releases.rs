@@ -17,7 +17,7 @@ use lakebed_wal::page::WalFormat;
 use lakebed_wal::record::{BlockRef, DecodedRecord};
 
 use crate::corpus_writer::CorpusWriter;
-use crate::history::{History, START_AUTOVACUUM, WITHOUT_GIST_IMAGES};
+use crate::history::{History, ONLY_INDEX_IMAGES, START_AUTOVACUUM, WITHOUT_GIST_IMAGES};
 use crate::{assert_ok, verified};
 
 /// Redo that goes through the stored form too, and takes note of what it met.
@@ -132,10 +132,6 @@ fn is_latest_of_its_major(installation: &Installation) -> bool {
         .iter()
         .all(|other| other.major != installation.major || other.minor <= installation.minor)
 }
-
-/// Each row that goes into an index goes into its table first. Those images take time, and show no more than what
-/// [`workloads::DDL`] does.
-const ONLY_INDEX_IMAGES: &str = "SET wal_consistency_checking = 'hash,gin,gist,spgist,brin,generic';\n";
 
 fn load(primary: &Cluster, everything: bool) {
     run(primary.client("pgbench").args(["-i", "-q", "-s", "2"]));

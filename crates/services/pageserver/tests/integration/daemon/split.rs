@@ -1,0 +1,151 @@
+//! A shard that is split off, and what happens meanwhile.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lakebed_blobstore::BlobStore;
+use lakebed_pageserver::import::Circumstances;
+use lakebed_pageserver::manifest::Parent;
+use lakebed_pageserver::node::{Attachment, Node, NodeError, TimelineSpec};
+use lakebed_pageserver::timeline::Changes;
+use lakebed_types::{Generation, Lsn, ShardCount, ShardIdentity, TimelineId};
+
+use crate::daemon::deletion::{Family, node, spec};
+use crate::daemon::node::{TENANT, TIMELINE as MAIN, shard};
+
+const LATE: TimelineId = TimelineId([3; 16]);
+
+fn half() -> ShardIdentity {
+    ShardIdentity::new(0, ShardCount::new(2).unwrap()).unwrap()
+}
+
+fn attachment(shard: ShardIdentity, generation: u64, timelines: &[TimelineSpec]) -> Attachment {
+    Attachment {
+        tenant: TENANT,
+        shard,
+        generation: Generation(generation),
+        timelines: timelines.to_vec(),
+        retired: false,
+    }
+}
+
+async fn fill(node: &Arc<Node>, generation: u64, timelines: &[TimelineId]) {
+    let (new, old) = ((TENANT, half()), (TENANT, shard()));
+    let fill = || node.fill_shard(new, Generation(generation), old, timelines.to_vec());
+    while !fill().await.unwrap().done {
+        tokio::task::yield_now().await;
+    }
+}
+
+/// The branch is made after its parent was copied, so the copy of the branch begins where that of its parent has not been yet.
+#[tokio::test]
+async fn a_branch_that_was_made_during_a_split_waits_for_its_parent() {
+    let (home, store) = (tempfile::tempdir().unwrap(), BlobStore::open("memory:").unwrap());
+    let old = node(&home.path().join("1"), &store);
+    let cluster = lakebed_pgtest::Cluster::init();
+    let data = cluster.data_dir();
+    let imported = old.import(
+        (TENANT, shard()),
+        Generation(1),
+        MAIN,
+        &data,
+        Circumstances::default(),
+    );
+    let taken = imported.await.unwrap();
+    let main = spec(MAIN, None, taken.cluster);
+    old.attach(attachment(shard(), 1, std::slice::from_ref(&main)))
+        .await
+        .unwrap();
+    let new = node(&home.path().join("2"), &store);
+    fill(&new, 2, &[MAIN]).await;
+
+    let lsn = Lsn(taken.start.0 + 64);
+    let written = old.timeline(TENANT, shard(), MAIN).unwrap();
+    written.publish(Changes::default(), lsn);
+    let at = Parent { timeline: MAIN, lsn };
+    let timelines = [main, spec(LATE, Some(at), taken.cluster)];
+    old.attach(attachment(shard(), 1, &timelines)).await.unwrap();
+    // Its owner begins anew.
+    fill(&new, 3, &[MAIN, LATE]).await;
+
+    let attached = new.attach(attachment(half(), 3, &timelines));
+    let parent_goes_on = async {
+        let parent = loop {
+            match new.timeline(TENANT, half(), MAIN) {
+                Ok(parent) => break parent,
+                Err(_) => tokio::task::yield_now().await,
+            }
+        };
+        assert!(parent.last_record() < lsn);
+        // Somebody waits for WAL.
+        parent.complaint().await;
+        let late = new.timeline(TENANT, half(), LATE);
+        assert!(matches!(late, Err(NodeError::NoTimeline(LATE))), "{late:?}");
+        parent.publish(Changes::default(), lsn);
+    };
+    let both = async { tokio::join!(attached, parent_goes_on) };
+    let (attached, ()) = tokio::time::timeout(std::time::Duration::from_secs(60), both)
+        .await
+        .expect("the branch is opened once its parent is there, and asks for it");
+    attached.unwrap();
+    assert_eq!(new.timeline(TENANT, half(), LATE).unwrap().last_record(), lsn);
+}
+
+#[tokio::test]
+async fn each_branch_has_its_own_settings_after_a_split() {
+    const SETTINGS: &str = "postgresql.auto.conf";
+    const HBA: &str = "pg_hba.conf";
+    const CHILD: TimelineId = TimelineId([5; 16]);
+    let Family {
+        home,
+        store,
+        node: old,
+        mut timelines,
+    } = Family::new().await;
+    let put = async |timeline, path: &str, content: Option<&'static str>| {
+        let timeline = old.timeline(TENANT, shard(), timeline).unwrap();
+        timeline
+            .put_file(path.to_owned(), content.map(Bytes::from))
+            .unwrap();
+        timeline.flush().await.unwrap();
+    };
+    let lsn = timelines[1].parent.unwrap().lsn;
+    let files = |node: &Arc<Node>, shard, timeline| {
+        let timeline = node.timeline(TENANT, shard, timeline).unwrap();
+        [SETTINGS, HBA].map(|path| timeline.catalogue(|catalogue| catalogue.file(path, lsn)))
+    };
+    let early = timelines[1].timeline;
+    let before = files(&old, shard(), early);
+    let new = node(&home.path().join("new"), &store);
+    fill(&new, 2, &[MAIN, early]).await;
+
+    // All as of the same LSN. One branch was there before, another one is made after the change.
+    put(MAIN, SETTINGS, Some("work_mem = '1GB'")).await;
+    put(MAIN, HBA, None).await;
+    timelines.push(spec(CHILD, timelines[1].parent, timelines[0].cluster));
+    old.attach(attachment(shard(), 1, &timelines)).await.unwrap();
+    put(CHILD, HBA, Some("local all all trust")).await;
+    let all = [MAIN, early, CHILD];
+    let expected = all.map(|timeline| files(&old, shard(), timeline));
+    // Who begins there later gets what there was then.
+    let main = old.timeline(TENANT, shard(), MAIN).unwrap();
+    main.publish(Changes::default(), Lsn(lsn.0 + 64));
+    put(MAIN, SETTINGS, Some("work_mem = '2GB'")).await;
+    assert_eq!(expected[1], before);
+    assert!(expected[0] != before && expected[2] != expected[0]);
+
+    old.retire_shard((TENANT, shard()), Generation(1)).await.unwrap();
+    new.attach(attachment(half(), 2, &timelines)).await.unwrap();
+    let main = new.timeline(TENANT, half(), MAIN).unwrap();
+    main.publish(Changes::default(), Lsn(lsn.0 + 128));
+    let taken_over = new.take_over((TENANT, half()), Generation(2), (TENANT, shard()));
+    taken_over.await.unwrap();
+    let next = node(&home.path().join("next"), &store);
+    next.attach(attachment(half(), 3, &timelines)).await.unwrap();
+    for node in [&new, &next] {
+        assert_eq!(all.map(|timeline| files(node, half(), timeline)), expected);
+        let main = node.timeline(TENANT, half(), MAIN).unwrap();
+        let newest = main.catalogue(|catalogue| catalogue.file(SETTINGS, main.last_record()));
+        assert_eq!(newest.as_deref(), Some(&b"work_mem = '2GB'"[..]));
+    }
+}

@@ -1,0 +1,4 @@
+//! The pageserver through its public interface.
+
+mod daemon;
+mod timelines;

@@ -1,0 +1,5 @@
+//! The safekeeper through its public interface.
+
+mod backup_plan;
+mod daemon;
+mod real_wal;
