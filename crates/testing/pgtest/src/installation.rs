@@ -208,13 +208,22 @@ impl Installation {
         }
     }
 
+    fn suites_dir(&self) -> PathBuf {
+        cache_dir().join(self.to_string()).join("suites")
+    }
+
+    /// Whether [`Installation::suites`] exist.
+    pub fn has_suites(&self) -> bool {
+        self.suites_dir().exists()
+    }
+
     /// Directory of Postgres's own suites for this release: `regress` and `isolation` below it have the programs and
     /// the files.
     ///
     /// # Panics
     /// When it is missing, with the command that provides it.
     pub fn suites(&self) -> PathBuf {
-        let dir = cache_dir().join(self.to_string()).join("suites");
+        let dir = self.suites_dir();
         assert!(
             dir.exists(),
             "the suites of Postgres {self} are not here: run `tests/postgres-builds --suites`"
