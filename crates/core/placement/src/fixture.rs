@@ -8,10 +8,17 @@ use crate::state::*;
 
 pub fn apply(state: &mut State, command: Command) -> Result<Outcome, Rejection> {
     let at_unix_micros = state.clock_unix_micros + 1;
-    state.apply(&Stamped {
+    // Some tests edit the state by hand, and some are too large for a check after every command.
+    let is_checked = state.nodes.len() + state.tenants.len() < 50 && crate::invariants::check(state).is_ok();
+    let stamped = Stamped {
         at_unix_micros,
         command,
-    })
+    };
+    let outcome = state.apply(&stamped);
+    if is_checked {
+        assert_eq!(crate::invariants::check(state), Ok(()), "{stamped:?}");
+    }
+    outcome
 }
 
 pub fn tenant_id(n: u8) -> TenantId {

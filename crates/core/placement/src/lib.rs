@@ -18,6 +18,8 @@
 //! * [`access`]: tokens and the audit log.
 //! * [`retention`]: how long history is kept.
 //! * [`plan`](mod@plan): what has to be called so that the nodes become what the state says.
+//! * [`reconcile`]: when each of those calls is made.
+//! * [`invariants`]: what holds after every command.
 //! * [`liveness`] and [`repair`]: which nodes are up, and what moves because of that.
 //! * [`recovery`]: a backed-up state, adapted to the nodes that exist after a disaster.
 //!
@@ -34,10 +36,12 @@ pub mod command;
 pub mod encryption;
 pub mod endpoint;
 mod fleet;
+pub mod invariants;
 pub mod lake;
 pub mod liveness;
 pub mod name;
 pub mod plan;
+pub mod reconcile;
 pub mod recovery;
 mod rejection;
 pub mod repair;

@@ -14,6 +14,7 @@
 
 pub mod data_directory;
 pub mod epoch;
+pub mod fence;
 pub mod id;
 pub mod image_bounds;
 pub mod key;

@@ -11,6 +11,7 @@ pub mod convert;
 pub mod differences;
 pub mod epoch;
 pub mod fed;
+pub mod fence;
 pub mod outbound;
 pub mod quorum;
 pub mod stream;

@@ -40,6 +40,22 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// Whether the call may have been sent, and the node has not said that it has ended.
+    pub(crate) fn may_still_arrive(&self) -> bool {
+        match self {
+            NodeError::Connect { .. } => false,
+            NodeError::TimedOut { .. } => true,
+            // tonic reports a broken connection as a status too, with its cause.
+            NodeError::Answered { status, .. } => {
+                std::error::Error::source(status).is_some()
+                    || matches!(
+                        status.code(),
+                        Code::Cancelled | Code::Unknown | Code::DeadlineExceeded
+                    )
+            }
+        }
+    }
+
     /// The code of a node's own answer.
     pub fn code(&self) -> Option<Code> {
         match self {

@@ -4,24 +4,20 @@
 //!  state, observed ─► plan ─► due steps ─► tasks: call a node, propose what it confirmed ─► state, observed
 //! ```
 //!
-//! The plan is made anew after each change, so nothing has to be remembered: a controller that restarts at any step
-//! plans what is left. A step that fails is repeated with growing pauses for as long as it is planned; so is one that
-//! only began something at a node, until it is done there. A node that registers anew is a different step, and is called
-//! at once. Steps on the same object of one node are never under way together, so that a late creation cannot overtake a
-//! deletion, and a node that does not answer holds up nobody else ([`lanes`]).
+//! The [scheduler](lakebed_placement::reconcile) makes the decisions. This module runs its steps and reports on them.
 
 mod call;
-mod lanes;
 mod uploaded;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lakebed_placement::plan::{Action, timed_out};
-use lakebed_placement::{Call, Command, Condition, Intent, NodeRole, plan};
+use lakebed_placement::plan::Action;
+use lakebed_placement::reconcile::{Completion, Scheduler, Step, due};
+use lakebed_placement::{Call, Command, Intent, NodeRole, State};
 use lakebed_proto::v1;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
 use crate::leader::keys;
@@ -29,42 +25,17 @@ use crate::lock;
 use crate::raft_node::unix_micros;
 use crate::server::{Controller, PROPOSE_TIMEOUT};
 pub(crate) use call::{CallError, PEER_PATIENCE, Progress};
-use lanes::Lanes;
 
 /// Steps that failed or are under way, as shown to people.
 const MAX_WAITING_SHOWN: usize = 100;
 const MAX_PROGRESS_SHOWN: usize = 1000;
 const SLOW_PLAN: Duration = Duration::from_millis(10);
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(3);
-/// While something has a deadline, the clock is looked at so often.
-const LOOK_AT_CLOCK: Duration = Duration::from_secs(5);
-
-/// A step that failed, or only began what it is to bring about, and is still planned.
-struct Failed {
-    times: u32,
-    due: Instant,
-    error: String,
-    /// How far it is, when nothing but time is lacking.
-    under_way: Option<Progress>,
-}
-
-impl std::fmt::Display for Failed {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.under_way {
-            Some(progress) => write!(out, "{} ({progress})", self.error),
-            None => write!(out, "{} (tried {} times)", self.error, self.times),
-        }
-    }
-}
 
 struct Reconciler {
     controller: Arc<Controller>,
-    running: JoinSet<(Intent, Result<(), CallError>)>,
-    lanes: Lanes,
-    failed: BTreeMap<Intent, Failed>,
-    /// Since when each step has been waiting for its lane.
-    queued: BTreeMap<Intent, Instant>,
+    scheduler: Scheduler<CallError>,
+    running: JoinSet<(Step, Completion<CallError>)>,
+    origin: Instant,
 }
 
 /// The steps that failed or are in progress, for people.
@@ -78,31 +49,24 @@ pub(crate) struct Waiting {
 pub(crate) async fn run(controller: Arc<Controller>) {
     let mut reconciler = Reconciler {
         controller: controller.clone(),
+        scheduler: Scheduler::default(),
         running: JoinSet::new(),
-        lanes: Lanes::default(),
-        failed: BTreeMap::new(),
-        queued: BTreeMap::new(),
+        origin: Instant::now(),
     };
     let (mut status, mut conditions) = (controller.raft.status(), controller.conditions.subscribe());
     loop {
         status.mark_unchanged();
         let began = Instant::now();
-        let next_due = reconciler.start_steps();
+        let pause = reconciler.start_steps();
         // Planning blocks the log. In a large cluster, results are gathered for as long as it took.
         if began.elapsed() > SLOW_PLAN {
             tokio::time::sleep(began.elapsed()).await;
         }
-        let due = async {
-            match next_due {
-                Some(at) => tokio::time::sleep_until(at).await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             Ok(()) = status.changed() => {}
             Ok(()) = conditions.changed() => {}
             Some(finished) = reconciler.running.join_next() => reconciler.finish(finished),
-            () = due => {}
+            () = tokio::time::sleep(pause.unwrap_or(Duration::MAX)) => {}
         }
         while let Some(finished) = reconciler.running.try_join_next() {
             reconciler.finish(finished);
@@ -111,180 +75,158 @@ pub(crate) async fn run(controller: Arc<Controller>) {
 }
 
 impl Reconciler {
-    /// Starts what is planned and due; returns when something else becomes due.
-    fn start_steps(&mut self) -> Option<Instant> {
+    /// Starts what is due, and returns how soon something else becomes due.
+    fn start_steps(&mut self) -> Option<Duration> {
         let (planned, deadline) = self.plan();
-        if !self.failed.is_empty() {
-            let planned: BTreeSet<&Intent> = planned.iter().collect();
-            self.failed.retain(|intent, _| planned.contains(intent));
-        }
-        // First come, first served, so that neither new steps nor one that fails again and again starve the others.
-        let (now, queued) = (Instant::now(), std::mem::take(&mut self.queued));
-        let since = |intent: &Intent| {
-            self.failed
-                .get(intent)
-                .map(|failed| failed.due)
-                .or_else(|| queued.get(intent).copied())
-        };
-        let mut planned: Vec<_> = planned
-            .into_iter()
-            .map(|intent| (since(&intent).unwrap_or(now), intent))
-            .collect();
-        planned.sort_by_key(|(since, _)| *since);
-        let mut started = Vec::new();
-        for (since, intent) in planned.into_iter().filter(|(since, _)| *since <= now) {
-            if self.lanes.take(&intent) {
-                started.push(intent);
-            } else {
-                self.queued.insert(intent, since);
-            }
-        }
+        let now = self.origin.elapsed();
         // The runtime begins with the task that it was given last, and that is to be the first step: shards, which take longest.
-        for intent in started.into_iter().rev() {
+        for step in self.scheduler.start(planned, now).into_iter().rev() {
             let controller = self.controller.clone();
             self.running.spawn(async move {
-                let result = take_step(&controller, &intent).await;
-                (intent, result)
+                let completion = complete(&controller, &step).await;
+                (step, completion)
             });
         }
         self.show_waiting();
-        // What is due and has no lane or no room is started when a step ends.
-        let repeated = self.failed.values().map(|failed| failed.due);
-        repeated.filter(|due| *due > now).chain(deadline).min()
+        self.scheduler.next_retry(now).into_iter().chain(deadline).min()
     }
 
-    /// What is planned, and when the time of something that waits is over.
-    fn plan(&mut self) -> (Vec<Intent>, Option<Instant>) {
+    fn plan(&self) -> (Vec<Intent>, Option<Duration>) {
         let controller = &self.controller;
         let raft = controller.raft_status();
+        controller.metrics.applied_index.set(gauge(raft.applied));
+        controller.metrics.term.set(gauge(raft.term));
+        let conditions = controller.conditions.borrow().clone();
         let state = controller.raft.state();
         let addresses: BTreeSet<&str> = state.nodes.values().map(|node| node.address.as_str()).collect();
         controller.nodes.keep(&addresses);
-
-        let metrics = &controller.metrics;
-        let set = |gauge: &prometheus_client::metrics::gauge::Gauge, to: usize| {
-            gauge.set(i64::try_from(to).unwrap_or(i64::MAX));
-        };
-        metrics
-            .applied_index
-            .set(i64::try_from(raft.applied).unwrap_or(i64::MAX));
-        metrics.term.set(i64::try_from(raft.term).unwrap_or(i64::MAX));
-        set(&metrics.nodes, state.nodes.len());
-        set(&metrics.tenants, state.tenants.len());
-        let timelines = state.tenants.values().map(|tenant| tenant.timelines.len());
-        set(&metrics.timelines, timelines.sum());
-        let changing = state
-            .tenants
-            .values()
-            .flat_map(|tenant| tenant.timelines.values());
-        let changing = changing.filter(|timeline| timeline.is_changing());
-        set(&metrics.safekeepers_changing, changing.count());
-
-        // Only tells those who wait when something they could wait for went away, which nobody does.
+        self.count(&state);
+        // Nobody waits for something to be forgotten.
         controller.observed.send_if_modified(|observed| {
             observed.prune(&state);
             false
         });
-        let now = unix_micros();
-        let (over, next) = timed_out(&state, now);
-        let left = next.map(|at| Duration::from_micros(at.saturating_sub(now).unsigned_abs()));
-        // The clock of the deadline may jump, that of the pause does not.
-        let deadline = left.map(|left| Instant::now() + left.min(LOOK_AT_CLOCK));
-        let mut planned = plan(&state, &controller.observed.borrow());
-        planned.extend(over);
-        let conditions = controller.conditions.borrow();
-        planned.retain(
-            |intent| !matches!(intent, Intent::Call(call) if conditions.of(call.node) == Condition::Gone),
-        );
-        (planned, deadline)
+        due(&state, &controller.observed.borrow(), &conditions, unix_micros())
     }
 
-    fn finish(&mut self, finished: Result<(Intent, Result<(), CallError>), tokio::task::JoinError>) {
-        let (intent, result) = match finished {
-            Ok(finished) => finished,
+    fn count(&self, state: &State) {
+        let metrics = &self.controller.metrics;
+        let timelines = || {
+            state
+                .tenants
+                .values()
+                .flat_map(|tenant| tenant.timelines.values())
+        };
+        metrics.nodes.set(gauge(state.nodes.len()));
+        metrics.tenants.set(gauge(state.tenants.len()));
+        metrics.timelines.set(gauge(timelines().count()));
+        let changing = timelines().filter(|timeline| timeline.is_changing());
+        metrics.safekeepers_changing.set(gauge(changing.count()));
+    }
+
+    fn finish(&mut self, finished: Result<(Step, Completion<CallError>), JoinError>) {
+        match finished {
+            Ok((step, completion)) => {
+                self.report(&step.intent, &completion);
+                self.scheduler.finish(step, completion, self.origin.elapsed());
+            }
             Err(error) => {
                 // A panic in a step. Which lane it held is not known, so all steps begin anew.
                 tracing::error!(%error, "a step of the reconciler failed");
-                self.running = JoinSet::new();
-                self.lanes.clear();
-                return;
+                (self.running, self.scheduler) = Default::default();
             }
-        };
-        self.lanes.leave(&intent);
+        }
+    }
+
+    fn report(&self, intent: &Intent, completion: &Completion<CallError>) {
         let metrics = &self.controller.metrics;
-        let Err(error) = result else {
+        let (Completion::Incomplete(reason) | Completion::Unanswered(reason)) = completion else {
             metrics.calls.inc();
-            self.failed.remove(&intent);
             return;
         };
-        let under_way = match error {
-            CallError::UnderWay(progress) => Some(progress),
-            _ => None,
+        let is_in_progress = matches!(reason, CallError::UnderWay(_));
+        match is_in_progress {
+            true => metrics.calls.inc(),
+            false => metrics.call_failures.inc(),
         };
-        match under_way {
-            Some(_) => metrics.calls.inc(),
-            None => metrics.call_failures.inc(),
-        };
-        let error = error.to_string();
-        let step = call::describe(&intent);
-        let times = self
-            .failed
-            .get(&intent)
-            .map_or(1, |failed| failed.times.saturating_add(1));
+        let (step, error) = (call::describe(intent), reason.to_string());
         // Once per reason; the pauses in between are short.
-        match self.failed.get(&intent) {
-            Some(before) if before.error == error => tracing::debug!(step, error, times, "still not done"),
-            _ if under_way.is_some() => tracing::info!(step, "reconciler step is in progress on the node"),
+        match self.scheduler.retries().get(intent) {
+            Some(before) if before.reason.to_string() == error => {
+                tracing::debug!(step, error, "still not done")
+            }
+            _ if is_in_progress => tracing::info!(step, "reconciler step is in progress on the node"),
             _ => tracing::warn!(step, error, "reconciler step failed; retrying"),
         }
-        let pause = FIRST_PAUSE.saturating_mul(1 << times.min(10)).min(LONGEST_PAUSE);
-        let due = Instant::now() + pause;
-        let failed = Failed {
-            times,
-            due,
-            error,
-            under_way,
-        };
-        self.failed.insert(intent, failed);
     }
 
     fn show_waiting(&self) {
-        let metrics = &self.controller.metrics;
-        metrics
-            .waiting
-            .set(i64::try_from(self.failed.len()).unwrap_or(i64::MAX));
-        let shown = self.failed.iter().take(MAX_WAITING_SHOWN);
-        let text = |(intent, failed): (&Intent, &Failed)| format!("{}: {failed}", call::describe(intent));
-        let progress = |(intent, failed): (&Intent, &Failed)| {
-            let (Intent::Call(call), Some(progress)) = (intent, failed.under_way) else {
-                return None;
-            };
-            let timeline = match &call.action {
-                Action::DetachOnShard { timeline, .. } => timeline.0.to_vec(),
-                _ => Vec::new(),
-            };
-            Some(v1::StepProgress {
-                tenant: call.tenant.0.to_vec().into(),
-                timeline: timeline.into(),
-                done: progress.done,
-                total: progress.known,
-                unit: progress.of.to_owned(),
-            })
-        };
+        let retries = self.scheduler.retries();
+        self.controller.metrics.waiting.set(gauge(retries.len()));
+        let lines = retries.iter().map(|(intent, retry)| {
+            format!(
+                "{}: {}",
+                call::describe(intent),
+                describe_retry(&retry.reason, retry.attempts)
+            )
+        });
+        let progress = retries
+            .iter()
+            .filter_map(|(intent, retry)| match (intent, &retry.reason) {
+                (Intent::Call(call), CallError::UnderWay(progress)) => Some(step_progress(call, progress)),
+                _ => None,
+            });
         *lock(&self.controller.waiting) = Waiting {
-            lines: shown.map(text).collect(),
-            progress: self
-                .failed
-                .iter()
-                .filter_map(progress)
-                .take(MAX_PROGRESS_SHOWN)
-                .collect(),
+            lines: lines.take(MAX_WAITING_SHOWN).collect(),
+            progress: progress.take(MAX_PROGRESS_SHOWN).collect(),
         };
     }
 }
 
+fn gauge(value: impl TryInto<i64>) -> i64 {
+    value.try_into().unwrap_or(i64::MAX)
+}
+
+fn describe_retry(reason: &CallError, attempts: u32) -> String {
+    match reason {
+        CallError::UnderWay(progress) => format!("{reason} ({progress})"),
+        _ => format!("{reason} (tried {attempts} times)"),
+    }
+}
+
+fn step_progress(call: &Call, progress: &Progress) -> v1::StepProgress {
+    let timeline = match &call.action {
+        Action::DetachOnShard { timeline, .. } => timeline.0.to_vec(),
+        _ => Vec::new(),
+    };
+    v1::StepProgress {
+        tenant: call.tenant.0.to_vec().into(),
+        timeline: timeline.into(),
+        done: progress.done,
+        total: progress.known,
+        unit: progress.of.to_owned(),
+    }
+}
+
+async fn complete(controller: &Controller, step: &Step) -> Completion<CallError> {
+    let Err(error) = take_step(controller, step).await else {
+        return Completion::Done;
+    };
+    if let Some(token) = error.issued_token()
+        && controller.raft.read_barrier(PROPOSE_TIMEOUT).await.is_ok()
+        && controller.raft_status().in_charge
+    {
+        return Completion::Fenced(token);
+    }
+    match &error {
+        CallError::Node(cause) if cause.may_still_arrive() => Completion::Unanswered(error),
+        _ => Completion::Incomplete(error),
+    }
+}
+
 /// One step: a call and the command that remembers it, or a command alone.
-async fn take_step(controller: &Controller, intent: &Intent) -> Result<(), CallError> {
+async fn take_step(controller: &Controller, step: &Step) -> Result<(), CallError> {
+    let intent = &step.intent;
     match intent {
         Intent::Propose(Command::BranchDetached { tenant, timeline }) => {
             uploaded::wait(controller, *tenant, Some(*timeline)).await
@@ -307,7 +249,7 @@ async fn take_step(controller: &Controller, intent: &Intent) -> Result<(), CallE
                 return Err(CallError::NotBackedUp);
             }
             keys::precede(controller, call).await?;
-            let not_opened = call::execute(controller, call).await?;
+            let not_opened = call::execute(controller, call, step.token()).await?;
             tracing::info!(step = call::describe(intent), "done");
             confirm(controller, &call.clone().without(&not_opened))
         }
@@ -348,19 +290,8 @@ mod tests {
         let error = |done| CallError::UnderWay(progress(done));
         // Otherwise each look would be logged.
         assert_eq!(error(3).to_string(), error(4).to_string());
-        let shown = |under_way, error: &str| {
-            let failed = Failed {
-                times: 7,
-                due: Instant::now(),
-                error: error.to_owned(),
-                under_way,
-            };
-            failed.to_string()
-        };
-        assert_eq!(
-            shown(Some(progress(3)), &error(3).to_string()),
-            "it is under way (3 of 10 pages)"
-        );
-        assert_eq!(shown(None, "no"), "no (tried 7 times)");
+        assert_eq!(describe_retry(&error(3), 7), "it is under way (3 of 10 pages)");
+        let failed = CallError::AllStopped;
+        assert_eq!(describe_retry(&failed, 7), format!("{failed} (tried 7 times)"));
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::Stream;
 use lakebed_crypto::Access;
 use lakebed_proto::convert::{self, InvalidMessage};
+use lakebed_proto::fence::{Admission, SharedFence};
 use lakebed_proto::v1::pageserver_server::Pageserver;
 use lakebed_proto::v1::{self, import_message};
 use lakebed_types::data_directory::is_inside;
@@ -40,12 +41,16 @@ const BASEBACKUP_WAIT: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub struct PageService {
     node: Arc<Node>,
+    fence: SharedFence,
 }
 
 impl PageService {
     /// Serves a node's timelines.
     pub fn new(node: Arc<Node>) -> PageService {
-        PageService { node }
+        PageService {
+            node,
+            fence: SharedFence::default(),
+        }
     }
 
     /// The timeline that a request about the catalogue names.
@@ -60,6 +65,7 @@ impl PageService {
         shard: Option<v1::ShardRef>,
         generation: u64,
         timelines: Vec<v1::PageserverTimeline>,
+        admission: Admission,
     ) -> Result<Result<(), NodeError>, Status> {
         let (tenant, shard) = convert::shard(shard.as_ref()).map_err(invalid)?;
         let timelines = timelines.into_iter().map(spec).collect::<Result<_, _>>()?;
@@ -70,7 +76,7 @@ impl PageService {
             timelines,
             retired: false,
         };
-        Ok(self.node.attach(attachment).await)
+        self.node.attach_if(attachment, || admission.check()).await
     }
 }
 
@@ -174,9 +180,10 @@ impl Pageserver for PageService {
         &self,
         request: Request<v1::AttachShardRequest>,
     ) -> Result<Response<v1::AttachShardResponse>, Status> {
+        let admission = self.fence.admission(&request)?;
         let request = request.into_inner();
         let attached = self
-            .attach(request.shard, request.generation, request.timelines)
+            .attach(request.shard, request.generation, request.timelines, admission)
             .await?;
         let not_opened = match attached {
             Err(NodeError::NotOpened(errors)) => errors,
@@ -279,9 +286,10 @@ impl Pageserver for PageService {
         &self,
         request: Request<v1::CreatePageserverTimelineRequest>,
     ) -> Result<Response<v1::CreatePageserverTimelineResponse>, Status> {
+        let admission = self.fence.admission(&request)?;
         let request = request.into_inner();
         let timeline = request.timeline.ok_or_else(|| missing("timeline"))?;
-        self.attach(request.shard, request.generation, vec![timeline])
+        self.attach(request.shard, request.generation, vec![timeline], admission)
             .await?
             .map_err(status)?;
         Ok(Response::new(v1::CreatePageserverTimelineResponse {}))
@@ -291,6 +299,8 @@ impl Pageserver for PageService {
         &self,
         request: Request<v1::DeletePageserverTimelineRequest>,
     ) -> Result<Response<v1::DeletePageserverTimelineResponse>, Status> {
+        // A deletion is final and cannot be late, so this needs no lock. It fences earlier creations.
+        self.fence.admission(&request)?.check()?;
         let request = request.into_inner();
         let key = convert::shard(request.shard.as_ref()).map_err(invalid)?;
         self.node

@@ -17,6 +17,7 @@ use anyhow::Context;
 use futures::future::BoxFuture;
 use lakebed_crypto::Keyring;
 use lakebed_proto::access::protect;
+use lakebed_proto::fence::Admission;
 use lakebed_proto::stream::{self, door::Door};
 use lakebed_proto::v1;
 use lakebed_proto::v1::safekeeper_server::SafekeeperServer;
@@ -409,9 +410,10 @@ impl Safekeeper {
         self: &Arc<Self>,
         name: Name,
         request: v1::CreateSafekeeperTimelineRequest,
+        admission: Admission,
     ) -> Result<Arc<Timeline>, Status> {
         let safekeeper = self.clone();
-        self.to_the_end(async move { safekeeper.make(name, &request).await })
+        self.to_the_end(async move { safekeeper.make(name, &request, admission).await })
             .await
     }
 
@@ -419,9 +421,11 @@ impl Safekeeper {
         &self,
         name: Name,
         request: &v1::CreateSafekeeperTimelineRequest,
+        admission: Admission,
     ) -> Result<Arc<Timeline>, Status> {
         let state = new_state(request)?;
         let _changing = self.changing.lock().await;
+        admission.check()?;
         if self.ending.is_cancelled() {
             return Err(Self::unavailable());
         }
@@ -488,8 +492,13 @@ impl Safekeeper {
 
     /// Ends and removes a timeline that is given up for ever, and what object storage has of its WAL. Each of its safekeepers
     /// is told; what one of them uploads in its last moment is deleted by those that are told later.
-    pub(crate) async fn give_up(self: &Arc<Self>, name: Name, epoch: Epoch) -> Result<(), Status> {
-        self.delete(name, epoch).await?;
+    pub(crate) async fn give_up(
+        self: &Arc<Self>,
+        name: Name,
+        epoch: Epoch,
+        admission: Admission,
+    ) -> Result<(), Status> {
+        self.delete(name, epoch, admission).await?;
         let Some(backup) = &self.backup else {
             return Ok(());
         };
@@ -509,14 +518,20 @@ impl Safekeeper {
     }
 
     /// Ends and removes a timeline, if it is there; also when the caller does not wait for it.
-    pub(crate) async fn delete(self: &Arc<Self>, name: Name, epoch: Epoch) -> Result<(), Status> {
+    pub(crate) async fn delete(
+        self: &Arc<Self>,
+        name: Name,
+        epoch: Epoch,
+        admission: Admission,
+    ) -> Result<(), Status> {
         let safekeeper = self.clone();
-        self.to_the_end(async move { safekeeper.remove(name, epoch).await })
+        self.to_the_end(async move { safekeeper.remove(name, epoch, admission).await })
             .await
     }
 
-    async fn remove(&self, name: Name, epoch: Epoch) -> Result<(), Status> {
+    async fn remove(&self, name: Name, epoch: Epoch, admission: Admission) -> Result<(), Status> {
         let _changing = self.changing.lock().await;
+        admission.check()?;
         let timeline = self.timeline(name).ok();
         if let Some(timeline) = &timeline {
             // A later epoch may remove what an earlier one left here.
@@ -640,14 +655,20 @@ mod tests {
             }),
             ..Default::default()
         };
-        give_up_at_once(safekeeper.create(name, request.clone())).await;
+        give_up_at_once(safekeeper.create(name, request.clone(), Admission::default())).await;
         soon(|| safekeeper.directory(name).exists()).await;
-        let timeline = safekeeper.create(name, request.clone()).await.unwrap();
+        let timeline = safekeeper
+            .create(name, request.clone(), Admission::default())
+            .await
+            .unwrap();
         assert!(timeline.working.is_some());
 
-        give_up_at_once(safekeeper.delete(name, Epoch::ORIGINAL)).await;
+        give_up_at_once(safekeeper.delete(name, Epoch::ORIGINAL, Admission::default())).await;
         soon(|| !safekeeper.directory(name).exists()).await;
-        let timeline = safekeeper.create(name, request).await.unwrap();
+        let timeline = safekeeper
+            .create(name, request, Admission::default())
+            .await
+            .unwrap();
         assert_eq!(timeline.view().borrow().stopped, None);
         assert!(safekeeper.directory(name).exists());
     }

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use lakebed_proto::fence::SharedFence;
 use lakebed_proto::{convert, epoch, v1};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
@@ -15,11 +16,11 @@ use crate::server::Safekeeper;
 use crate::{feed, read_wal, wire};
 
 /// The service of one safekeeper.
-pub(crate) struct Service(Arc<Safekeeper>);
+pub(crate) struct Service(Arc<Safekeeper>, SharedFence);
 
 impl Service {
     pub(crate) fn new(safekeeper: Arc<Safekeeper>) -> Service {
-        Service(safekeeper)
+        Service(safekeeper, SharedFence::default())
     }
 
     /// What is to be deleted, if this safekeeper is meant: another one may have had its address, and a timeline that
@@ -47,9 +48,10 @@ impl v1::safekeeper_server::Safekeeper for Service {
         &self,
         request: Request<v1::CreateSafekeeperTimelineRequest>,
     ) -> Result<Response<v1::SafekeeperTimelineStatus>, Status> {
+        let admission = self.1.admission(&request)?;
         let request = request.into_inner();
         let name = name(request.timeline.as_ref())?;
-        let timeline = self.0.create(name, request).await?;
+        let timeline = self.0.create(name, request, admission).await?;
         Ok(Response::new(timeline.status()))
     }
 
@@ -69,7 +71,11 @@ impl v1::safekeeper_server::Safekeeper for Service {
         request: Request<v1::DeleteTimelineRequest>,
     ) -> Result<Response<v1::DeleteTimelineResponse>, Status> {
         self.0
-            .delete(self.to_delete(request.get_ref())?, epoch::of(&request)?)
+            .delete(
+                self.to_delete(request.get_ref())?,
+                epoch::of(&request)?,
+                self.1.admission(&request)?,
+            )
             .await?;
         Ok(Response::new(v1::DeleteTimelineResponse {}))
     }
@@ -79,7 +85,11 @@ impl v1::safekeeper_server::Safekeeper for Service {
         request: Request<v1::DeleteTimelineRequest>,
     ) -> Result<Response<v1::DeleteTimelineResponse>, Status> {
         self.0
-            .give_up(self.to_delete(request.get_ref())?, epoch::of(&request)?)
+            .give_up(
+                self.to_delete(request.get_ref())?,
+                epoch::of(&request)?,
+                self.1.admission(&request)?,
+            )
             .await?;
         Ok(Response::new(v1::DeleteTimelineResponse {}))
     }

@@ -40,6 +40,19 @@ impl Call {
 }
 
 impl Action {
+    /// Whether it carries a [fencing token](lakebed_types::fence). Generations order the other calls.
+    pub fn is_fenced(&self) -> bool {
+        matches!(
+            self,
+            Action::AttachShard { .. }
+                | Action::CreateOnShard { .. }
+                | Action::DeleteOnShard { .. }
+                | Action::CreateOnSafekeeper { .. }
+                | Action::LeaveSafekeeper { .. }
+                | Action::DeleteOnSafekeeper { .. }
+        )
+    }
+
     /// Whether it destroys data that an earlier state of the controllers refers to.
     pub fn is_destructive(&self) -> bool {
         matches!(

@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lakebed_placement::plan::Action;
-use lakebed_placement::{Command, Intent};
 use lakebed_types::{NodeId, ShardIdentity, TenantId, TimelineId};
+
+use crate::plan::Action;
+use crate::{Command, Intent};
 
 /// Steps under way at a time on one node, and proposals to the log.
 const MAX_RUNNING: usize = 32;
@@ -65,16 +66,11 @@ impl Lanes {
             }
         }
     }
-
-    /// All steps have ended.
-    pub(super) fn clear(&mut self) {
-        self.0.clear();
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use lakebed_placement::Call;
+    use crate::Call;
 
     use super::*;
 

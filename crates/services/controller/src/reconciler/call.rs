@@ -7,7 +7,8 @@ use lakebed_placement::recovery::relocation::wal_epoch;
 use lakebed_placement::{Call, Command, Intent, NodeRole};
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
-use lakebed_proto::{convert, epoch, v1};
+use lakebed_proto::{convert, epoch, fence, v1};
+use lakebed_types::fence::FencingToken;
 use lakebed_types::{TenantId, TimelineId};
 
 use super::role_text;
@@ -45,6 +46,16 @@ pub(crate) enum CallError {
     /// logged once.
     #[error("it is under way")]
     UnderWay(Progress),
+}
+
+impl CallError {
+    /// The token that the node has issued instead of executing the call.
+    pub(super) fn issued_token(&self) -> Option<FencingToken> {
+        match self {
+            CallError::Node(NodeError::Answered { status, .. }) => fence::issued(status),
+            _ => None,
+        }
+    }
 }
 
 /// How far something that goes on at a node is.
@@ -87,7 +98,11 @@ fn spec(timeline: &TimelineSpec) -> v1::PageserverTimeline {
 }
 
 /// Makes a call and waits for its answer: timelines for which it could not be done.
-pub(super) async fn execute(controller: &Controller, call: &Call) -> Result<Vec<TimelineId>, CallError> {
+pub(super) async fn execute(
+    controller: &Controller,
+    call: &Call,
+    token: FencingToken,
+) -> Result<Vec<TimelineId>, CallError> {
     let mut not_opened = Vec::new();
     let (nodes, address, tenant) = (&controller.nodes, call.address.as_str(), call.tenant);
     let deletion = |timeline: TimelineId| {
@@ -96,7 +111,7 @@ pub(super) async fn execute(controller: &Controller, call: &Call) -> Result<Vec<
             node_id: call.node.0,
         };
         let known = wal_epoch(&controller.raft.state(), (tenant, timeline));
-        epoch::request(request, known.unwrap_or_default())
+        fence::request::<v1::DeleteTimelineRequest>(epoch::request(request, known.unwrap_or_default()), token)
     };
     match &call.action {
         Action::AttachShard { shard, timelines } => {
@@ -107,7 +122,9 @@ pub(super) async fn execute(controller: &Controller, call: &Call) -> Result<Vec<
             };
             let answer = nodes
                 .call(address, PAGESERVER_PATIENCE, async |channel| {
-                    PageserverClient::new(channel).attach_shard(request).await
+                    PageserverClient::new(channel)
+                        .attach_shard(fence::request(request, token))
+                        .await
                 })
                 .await?;
             let left = |spec: &&TimelineSpec| answer.not_opened.iter().any(|id| **id == spec.timeline.0);
@@ -121,7 +138,9 @@ pub(super) async fn execute(controller: &Controller, call: &Call) -> Result<Vec<
             };
             nodes
                 .call(address, PAGESERVER_PATIENCE, async |channel| {
-                    PageserverClient::new(channel).create_timeline(request).await
+                    PageserverClient::new(channel)
+                        .create_timeline(fence::request(request, token))
+                        .await
                 })
                 .await?;
         }
@@ -133,7 +152,9 @@ pub(super) async fn execute(controller: &Controller, call: &Call) -> Result<Vec<
             };
             nodes
                 .call(address, PAGESERVER_PATIENCE, async |channel| {
-                    PageserverClient::new(channel).delete_timeline(request).await
+                    PageserverClient::new(channel)
+                        .delete_timeline(fence::request(request, token))
+                        .await
                 })
                 .await?;
         }
@@ -234,7 +255,9 @@ pub(super) async fn execute(controller: &Controller, call: &Call) -> Result<Vec<
             };
             nodes
                 .call(address, SAFEKEEPER_PATIENCE, async |channel| {
-                    SafekeeperClient::new(channel).create_timeline(request).await
+                    SafekeeperClient::new(channel)
+                        .create_timeline(fence::request(request, token))
+                        .await
                 })
                 .await?;
         }

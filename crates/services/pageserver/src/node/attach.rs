@@ -40,9 +40,19 @@ impl Node {
     /// # Errors
     /// See [`NodeError`].
     pub async fn attach(self: &Arc<Self>, attachment: Attachment) -> Result<(), NodeError> {
+        self.attach_if(attachment, || Ok::<_, NodeError>(())).await?
+    }
+
+    /// As [`Node::attach`], if `admit` succeeds once no other change of the shard is in progress.
+    pub(crate) async fn attach_if<E>(
+        self: &Arc<Self>,
+        attachment: Attachment,
+        admit: impl FnOnce() -> Result<(), E>,
+    ) -> Result<Result<(), NodeError>, E> {
         let _one = self.change((attachment.tenant, attachment.shard)).await;
+        admit()?;
         let _expected = self.expect_new(&attachment);
-        self.attach_now(attachment, Begin::Branches).await
+        Ok(self.attach_now(attachment, Begin::Branches).await)
     }
 
     /// [`Node::attach`] for who has the shard's turn.

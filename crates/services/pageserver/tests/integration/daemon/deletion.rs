@@ -276,3 +276,45 @@ async fn a_branch_keeps_its_settings_when_those_of_its_parent_change() {
     let kept = root.catalogue(|catalogue| catalogue.files_below(".lakebed/branch/", Lsn::MAX).count());
     assert_eq!(kept, 0);
 }
+
+#[tokio::test]
+async fn a_late_creation_does_not_bring_back_a_deleted_branch() {
+    use lakebed_proto::fence::{issued, request};
+    use lakebed_proto::v1::pageserver_server::Pageserver;
+    use lakebed_proto::{convert, v1};
+
+    let family = Family::new().await;
+    let service = lakebed_pageserver::service::PageService::new(family.node.clone());
+    let (shard, child) = (Some(convert::shard_ref(TENANT, key().1)), &family.timelines[1]);
+    let creation = v1::CreatePageserverTimelineRequest {
+        shard: shard.clone(),
+        generation: 1,
+        timeline: Some(v1::PageserverTimeline {
+            timeline: CHILD.0.to_vec().into(),
+            parent: ROOT.0.to_vec().into(),
+            branch_lsn: child.parent.unwrap().lsn.0,
+            cluster: Some(v1::ClusterIdentity {
+                system_identifier: child.cluster.system_identifier,
+                postgres_major: 15,
+                wal_segment_bytes: child.cluster.wal_segment_bytes,
+                data_checksums: false,
+            }),
+            ..Default::default()
+        }),
+    };
+    let deletion = v1::DeletePageserverTimelineRequest {
+        shard,
+        generation: 1,
+        timeline: CHILD.0.to_vec().into(),
+    };
+    let create = |token| service.create_timeline(request(creation.clone(), token));
+    let delete = |token| service.delete_timeline(request(deletion.clone(), token));
+
+    let first = issued(&create(Default::default()).await.unwrap_err()).unwrap();
+    create(first).await.unwrap();
+    let second = issued(&delete(Default::default()).await.unwrap_err()).unwrap();
+    delete(second).await.unwrap();
+    assert!(issued(&create(first).await.unwrap_err()).is_some());
+    assert_eq!(objects(&family.store, CHILD).await, 0);
+    assert_eq!(branches(&family.node, &family.store).await, []);
+}

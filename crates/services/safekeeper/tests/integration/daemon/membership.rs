@@ -138,3 +138,40 @@ async fn one_who_joins_begins_where_others_have_removed_wal_and_then_counts() {
     let driver = Driver::start_as(&nodes.addresses, alone, 0);
     driver.commit(sample().at_percent(70)).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_calls_of_a_controller_neither_delete_nor_recreate_a_timeline() {
+    use lakebed_proto::fence::{issued, request};
+
+    use crate::daemon::node::{create_request, timeline_ref};
+
+    let nodes = Nodes::start(1).await;
+    let client = nodes.client(1).await;
+    let deletion = || lakebed_proto::v1::DeleteTimelineRequest {
+        timeline: Some(timeline_ref()),
+        node_id: 1,
+    };
+    let delete = async |token| client.clone().delete_timeline(request(deletion(), token)).await;
+    let create = async |token| {
+        client
+            .clone()
+            .create_timeline(request(create_request(&[1]), token))
+            .await
+    };
+    let exists = async || client.clone().get_timeline_status(timeline_ref()).await.is_ok();
+
+    let first = issued(&delete(Default::default()).await.unwrap_err()).unwrap();
+    assert!(exists().await);
+    delete(first).await.unwrap();
+    let second = issued(&create(Default::default()).await.unwrap_err()).unwrap();
+    create(second).await.unwrap();
+    let third = issued(&delete(first).await.unwrap_err()).unwrap();
+    assert!(exists().await);
+    client
+        .clone()
+        .give_up_timeline(request(deletion(), third))
+        .await
+        .unwrap();
+    assert!(issued(&create(second).await.unwrap_err()).is_some());
+    assert!(!exists().await);
+}

@@ -1,0 +1,109 @@
+//! What must hold between the controllers' state and the nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use lakebed_placement::plan::{Action, TimelineSpec};
+use lakebed_placement::{Call, Intent, Observed, State, TimelineState, plan};
+use lakebed_types::NodeId;
+
+use crate::nodes::Nodes;
+use crate::proposers::Commits;
+
+/// At all times: nothing in use is lost.
+pub fn safety(state: &State, nodes: &Nodes, commits: &Commits) -> Result<(), String> {
+    for (&tenant, found) in &state.tenants {
+        for (id, timeline) in found
+            .timelines
+            .iter()
+            .filter(|(_, timeline)| timeline.state == TimelineState::Active)
+        {
+            let replica = |node: &NodeId| nodes.safekeepers[node].0.get(id);
+            if let Some(node) = timeline
+                .created_on
+                .difference(&timeline.leaving)
+                .find(|node| replica(node).is_none())
+            {
+                return Err(format!("a member has lost timeline {id}: safekeeper {node}"));
+            }
+            let lacks_commit = |node| {
+                replica(&node).map_or(0, |replica| replica.commits) < commits.get(id).copied().unwrap_or(0)
+            };
+            if timeline.safekeepers.is_quorum(lacks_commit) {
+                return Err(format!("a quorum of timeline {id} lacks an acknowledged commit"));
+            }
+            for (shard, _) in found.shards_in_force() {
+                let manifest = nodes
+                    .store
+                    .get(&(tenant, shard))
+                    .and_then(|stored| stored.get(id));
+                if manifest
+                    .is_none_or(|manifest| manifest.parent.is_some() && manifest.parent != timeline.parent)
+                {
+                    return Err(format!(
+                        "timeline {id} is unreadable on shard {shard}: {manifest:?}"
+                    ));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Once nothing is planned: the nodes hold exactly what the state says.
+pub fn settled(state: &State, nodes: &Nodes) -> Result<(), String> {
+    let timelines = || {
+        state
+            .tenants
+            .values()
+            .filter(|tenant| tenant.cluster.is_some())
+            .flat_map(|tenant| &tenant.timelines)
+    };
+    if let Some(stuck) = timelines()
+        .find(|(_, found)| found.state != TimelineState::Active || found.is_changing() || found.detaching)
+    {
+        return Err(format!("an operation does not end: {stuck:?}"));
+    }
+    for (node, safekeeper) in &nodes.safekeepers {
+        let expected: BTreeSet<_> = timelines()
+            .filter(|(_, found)| found.keepers().contains(node))
+            .map(|(id, _)| id)
+            .collect();
+        if !safekeeper.0.keys().eq(expected) {
+            return Err(format!(
+                "safekeeper {node} does not hold what it should: {safekeeper:?}"
+            ));
+        }
+    }
+    // A new leader describes every shard in full, and must find nothing else to do.
+    for intent in plan(state, &Observed::default()) {
+        let Intent::Call(Call {
+            node,
+            tenant,
+            action: Action::AttachShard { shard, timelines },
+            ..
+        }) = &intent
+        else {
+            return Err(format!("an operation does not end: {intent:?}"));
+        };
+        // After a detach, the manifest decides about the parent.
+        let entry = |spec: &TimelineSpec| {
+            (
+                spec.timeline,
+                TimelineSpec {
+                    parent: None,
+                    ..spec.clone()
+                },
+            )
+        };
+        let expected: BTreeMap<_, _> = timelines.iter().map(entry).collect();
+        let held = nodes.pageservers[node].0.get(&(*tenant, shard.shard));
+        if !held.is_some_and(|held| {
+            held.generation == shard.generation && held.running.values().map(entry).eq(expected)
+        }) {
+            return Err(format!(
+                "pageserver {node} does not hold {intent:?}, but {held:?}"
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,274 @@
+//! What users and operators ask for. Many requests are invalid by the time that they arrive.
+
+use std::collections::BTreeSet;
+
+use lakebed_placement::{
+    Change, ClusterIdentity, Command, Evacuation, Horizon, Name, Retention, Tenant, TenantState,
+};
+use lakebed_types::{ImageBounds, Lsn, NodeId, PgVersion, TenantId, TimelineId};
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, IteratorRandom};
+
+use crate::log::Log;
+use crate::nodes::{self, PAGESERVERS, SAFEKEEPERS};
+use crate::pageserver::{Manifest, Store};
+
+const MAX_TIMELINES: usize = 5;
+const MAX_SHARDS: usize = 4;
+
+type Area = fn(&mut Clients, TenantId, &Tenant, i64) -> Option<Command>;
+
+pub struct Clients {
+    random: StdRng,
+    /// Each seed concentrates on some areas, so that long sequences within one occur.
+    areas: Vec<Area>,
+    last_id: u128,
+}
+
+impl Clients {
+    pub fn new(mut random: StdRng) -> Clients {
+        let all: [Area; 5] = [
+            Clients::branch,
+            Clients::deletion,
+            Clients::shards,
+            Clients::membership,
+            Clients::settings,
+        ];
+        let areas = (0..random.random_range(1..8))
+            .map(|_| all[random.random_range(0..all.len())])
+            .collect();
+        Clients {
+            random,
+            areas,
+            last_id: 0,
+        }
+    }
+
+    pub fn request(&mut self, log: &Log, store: &mut Store) -> Option<Command> {
+        let tenants = log
+            .state
+            .tenants
+            .iter()
+            .filter(|(_, tenant)| tenant.state != TenantState::Deleting);
+        match tenants.choose(&mut self.random) {
+            None => Some(self.tenant()),
+            Some((&id, tenant)) if tenant.cluster.is_none() => Some(import(id, tenant, store)),
+            Some((&id, tenant)) => {
+                (*self.areas.choose(&mut self.random)?)(self, id, tenant, log.unix_micros())
+            }
+        }
+    }
+
+    fn fresh(&mut self) -> ([u8; 16], Name) {
+        self.last_id += 1;
+        (
+            self.last_id.to_be_bytes(),
+            format!("n{}", self.last_id).parse().expect("a name"),
+        )
+    }
+
+    fn pageservers(&mut self, count: usize) -> Vec<NodeId> {
+        (0..count)
+            .filter_map(|_| PAGESERVERS.choose(&mut self.random).copied())
+            .collect()
+    }
+
+    fn safekeepers(&mut self) -> BTreeSet<NodeId> {
+        let count = self.random.random_range(1..=3);
+        SAFEKEEPERS
+            .choose_multiple(&mut self.random, count)
+            .copied()
+            .collect()
+    }
+
+    fn tenant(&mut self) -> Command {
+        let (id, name) = self.fresh();
+        Command::CreateTenant {
+            tenant: TenantId(id),
+            name: name.clone(),
+            branch: name,
+            timeline: TimelineId(id),
+            shards: self.pageservers(1),
+            safekeepers: self.safekeepers(),
+            retention: Retention::USUAL,
+        }
+    }
+
+    fn branch(&mut self, tenant: TenantId, found: &Tenant, now: i64) -> Option<Command> {
+        let (name, of) = found.branches.clone().into_iter().choose(&mut self.random)?;
+        let parent = *found.branches.values().choose(&mut self.random)?;
+        let (id, new_name) = self.fresh();
+        let (timeline, lsn, last_record) = (TimelineId(id), Lsn(now as u64), Lsn(1));
+        let safekeepers = Some(self.safekeepers());
+        let restore = Command::RestoreBranch {
+            tenant,
+            name: name.clone(),
+            of,
+            keep_as: new_name.clone(),
+            timeline,
+            parent,
+            lsn,
+            last_record,
+            safekeepers: None,
+        };
+        Some(match self.random.random_range(0..8) {
+            0..2 => Command::DetachBranch { tenant, name },
+            choice if choice == 2 || found.timelines.len() >= MAX_TIMELINES => {
+                Command::DeleteBranch { tenant, name }
+            }
+            3 => restore,
+            4 => Change::ResetBranch {
+                restore: Box::new(restore),
+                discard: true,
+                purge_unix_micros: None,
+            }
+            .into(),
+            _ => Command::CreateBranch {
+                tenant,
+                name: new_name,
+                timeline,
+                parent,
+                lsn,
+                last_record,
+                safekeepers,
+                expires_unix_micros: Some(now),
+            },
+        })
+    }
+
+    fn deletion(&mut self, tenant: TenantId, found: &Tenant, now: i64) -> Option<Command> {
+        let (&timeline, chosen) = found.timelines.iter().choose(&mut self.random)?;
+        let change = match self.random.random_range(0..12) {
+            0 => return Some(Command::ExpireBranch { tenant, timeline }),
+            1 => Change::SoftDeleteTenant {
+                tenant,
+                purge_unix_micros: now,
+            },
+            2 => Change::UndeleteTenant {
+                tenant,
+                name: self.fresh().1,
+            },
+            3 => Change::Purge {
+                tenant,
+                timeline: None,
+                purge_unix_micros: found.purge_unix_micros?,
+            },
+            4 => Change::Protect {
+                tenant,
+                branch: found.name_of(timeline).cloned(),
+                protected: self.random.random_ratio(1, 4),
+            },
+            5..8 => Change::SoftDeleteBranch {
+                tenant,
+                timeline,
+                purge_unix_micros: now,
+            },
+            8..10 => Change::UndeleteBranch {
+                tenant,
+                timeline,
+                name: self.fresh().1,
+            },
+            _ => Change::Purge {
+                tenant,
+                timeline: Some(timeline),
+                purge_unix_micros: chosen.deleted.as_ref()?.purge_unix_micros,
+            },
+        };
+        Some(change.into())
+    }
+
+    fn shards(&mut self, tenant: TenantId, found: &Tenant, _: i64) -> Option<Command> {
+        let count = found.shards.len();
+        Some(match self.random.random_range(0..5) {
+            0 => Command::MoveShard {
+                tenant,
+                shard: self.random.random_range(0..count as u8),
+                to: self.pageservers(1)[0],
+            },
+            1..3 => Command::AbortSplit { tenant },
+            _ => Command::SplitShards {
+                tenant,
+                shards: self.pageservers((2 * count).min(MAX_SHARDS)),
+            },
+        })
+    }
+
+    fn membership(&mut self, tenant: TenantId, found: &Tenant, now: i64) -> Option<Command> {
+        let (&timeline, chosen) = found.timelines.iter().choose(&mut self.random)?;
+        let (generation, safekeepers) = (chosen.safekeepers.generation, self.safekeepers());
+        Some(if self.random.random_ratio(1, 6) {
+            Command::AbortSafekeeperChange {
+                tenant,
+                timeline,
+                generation,
+            }
+        } else if safekeepers.is_subset(&chosen.safekeepers.current) {
+            Command::ChangeSafekeepers {
+                tenant,
+                timeline,
+                generation,
+                safekeepers,
+            }
+        } else {
+            Command::LetJoin {
+                tenant,
+                timeline,
+                generation,
+                safekeepers,
+                within_bytes: 0,
+                until_unix_micros: now + 8_000_000,
+            }
+        })
+    }
+
+    fn settings(&mut self, tenant: TenantId, found: &Tenant, now: i64) -> Option<Command> {
+        let timeline = *found.timelines.keys().choose(&mut self.random)?;
+        let node = nodes::all().choose(&mut self.random)?;
+        Some(match self.random.random_range(0..5) {
+            0 => Command::RaiseHorizon {
+                tenant,
+                timeline,
+                horizon: Horizon {
+                    lsn: Lsn(now as u64),
+                    unix_micros: now,
+                },
+            },
+            1 => Command::SetImageBounds {
+                tenant,
+                images: ImageBounds {
+                    deltas: Some(self.random.random_range(1..3)),
+                    bytes: None,
+                },
+            },
+            2 => Change::SetRebalancing { rebalancing: true }.into(),
+            _ => Change::Evacuate {
+                node,
+                evacuation: self.random.random_ratio(1, 4).then_some(Evacuation::Drain),
+            }
+            .into(),
+        })
+    }
+}
+
+fn import(tenant: TenantId, found: &Tenant, store: &mut Store) -> Command {
+    for (shard, owner) in found.shards_in_force() {
+        let manifest = Manifest {
+            generation: owner.generation,
+            parent: None,
+        };
+        store.insert((tenant, shard), [(TimelineId(tenant.0), manifest)].into());
+    }
+    Command::FinishImport {
+        tenant,
+        start_lsn: Lsn(2),
+        start_last_record: Lsn(1),
+        cluster: ClusterIdentity {
+            system_identifier: 1,
+            postgres_major: PgVersion::V15,
+            wal_segment_bytes: 1 << 24,
+            data_checksums: false,
+        },
+        consistent_lsn: Lsn::INVALID,
+    }
+}

@@ -1,0 +1,96 @@
+//! Messages in flight, and links that are down.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use lakebed_placement::{Call, Command};
+use lakebed_types::NodeId;
+use lakebed_types::fence::FencingToken;
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use crate::nodes::Answer;
+
+/// A leader's term, and the number of one of its steps.
+pub type StepId = (u64, u64);
+
+pub enum Message {
+    Call(StepId, Call, FencingToken),
+    Answer(StepId, Answer),
+    /// The leader gives up on a call.
+    Timeout(StepId),
+    /// A step's command reaches the log.
+    Proposal(StepId, Command),
+    /// A command of a client, a proposer or a repair, decided on an earlier state.
+    Request(Command),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Link {
+    To(NodeId),
+    From(NodeId),
+}
+
+pub struct Network {
+    random: StdRng,
+    /// The share of messages that are lost or very late.
+    pub trouble: f64,
+    /// Until when.
+    pub down: BTreeMap<Link, Duration>,
+    queue: BTreeMap<(Duration, u64), Message>,
+    sent: u64,
+}
+
+impl Network {
+    pub fn new(random: StdRng, trouble: f64) -> Network {
+        Network {
+            random,
+            trouble,
+            down: BTreeMap::new(),
+            queue: BTreeMap::new(),
+            sent: 0,
+        }
+    }
+
+    pub fn is_up(&self, link: Link, now: Duration) -> bool {
+        self.down.get(&link).is_none_or(|until| *until <= now)
+    }
+
+    pub fn schedule(&mut self, message: Message, at: Duration) {
+        self.sent += 1;
+        self.queue.insert((at, self.sent), message);
+    }
+
+    /// Sends a message that is not lost.
+    pub fn deliver(&mut self, message: Message, now: Duration) {
+        let longest_ms = if self.random.random_bool(self.trouble) {
+            5000
+        } else {
+            100
+        };
+        let delay = Duration::from_millis(self.random.random_range(0..longest_ms));
+        self.schedule(message, now + delay);
+    }
+
+    pub fn send(&mut self, link: Link, message: Message, now: Duration) {
+        if self.is_up(link, now) && !self.random.random_bool(self.trouble) {
+            self.deliver(message, now);
+        } else if self.random.random_bool(0.7) {
+            let delay = Duration::from_millis(self.random.random_range(0..60_000));
+            self.schedule(message, now + delay);
+        }
+    }
+
+    pub fn receive(&mut self, now: Duration) -> Option<Message> {
+        Some(
+            self.queue
+                .first_entry()
+                .filter(|next| next.key().0 <= now)?
+                .remove(),
+        )
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.queue.is_empty()
+    }
+}
