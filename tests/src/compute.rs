@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::http;
 use crate::process::{Process, tail};
+use crate::programs::is_first_release;
 
 /// A compute; killed when dropped.
 #[derive(Debug)]
@@ -62,7 +63,7 @@ impl Compute {
             arguments.push("--lease-ms=60000".to_owned());
         }
         // Many tests need a cold compute. The first release has no such option.
-        if programs == crate::build_dir() && !more.iter().any(|argument| argument.starts_with("--prewarm")) {
+        if !is_first_release(programs) && !more.iter().any(|argument| argument.starts_with("--prewarm")) {
             arguments.push("--prewarm=off".to_owned());
         }
         arguments.extend(more.iter().map(|&argument| argument.to_owned()));

@@ -25,6 +25,29 @@ pub struct Process {
     pub admin: String,
 }
 
+/// A process that has yet to report its addresses.
+pub(crate) struct Starting(Process);
+
+impl Starting {
+    /// Waits until it serves. If it exits instead, returns its status and the end of its log.
+    pub(crate) fn ready(self) -> Result<Process, String> {
+        let Starting(mut process) = self;
+        let out = process.child.stdout.take().expect("its output");
+        let mut line = String::new();
+        BufReader::new(out).read_line(&mut line).expect("a line");
+        let Ok(ready) = serde_json::from_str::<Value>(&line) else {
+            let (status, name) = (process.child.wait().expect("its end"), &process.name);
+            return Err(format!(
+                "{name} ended at its start: {status}\n{}",
+                tail(&process.log)
+            ));
+        };
+        let text = |key: &str| ready[key].as_str().expect("an address").to_owned();
+        (process.address, process.admin) = (text("address"), text("admin"));
+        Ok(process)
+    }
+}
+
 impl Process {
     /// Starts `lakebed` and waits until it says that it serves.
     pub fn start(name: &str, arguments: &[String], log: &Path) -> Process {
@@ -57,6 +80,17 @@ impl Process {
         log: &Path,
         faults: Option<&Faults>,
     ) -> Result<Process, String> {
+        Process::spawn(programs, name, arguments, log, faults).ready()
+    }
+
+    /// Starts it without waiting. It is stopped when the calling thread ends, so concurrent starts cannot use threads.
+    pub(crate) fn spawn(
+        programs: &Path,
+        name: &str,
+        arguments: &[String],
+        log: &Path,
+        faults: Option<&Faults>,
+    ) -> Starting {
         let file = File::options()
             .create(true)
             .append(true)
@@ -67,23 +101,15 @@ impl Process {
         command.envs(CREDENTIALS);
         command.envs(faults.into_iter().flat_map(Faults::environment));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(file);
-        let mut child = command
+        let child = command
             .spawn()
             .unwrap_or_else(|error| panic!("{command:?}: {error}"));
-        let out = child.stdout.take().expect("its output");
-        let mut line = String::new();
-        BufReader::new(out).read_line(&mut line).expect("a line");
-        let Ok(ready) = serde_json::from_str::<Value>(&line) else {
-            let status = child.wait().expect("its end");
-            return Err(format!("{name} ended at its start: {status}\n{}", tail(log)));
-        };
-        let text = |key: &str| ready[key].as_str().expect("an address").to_owned();
-        Ok(Process {
+        Starting(Process {
             name: name.to_owned(),
             child,
             log: log.to_owned(),
-            address: text("address"),
-            admin: text("admin"),
+            address: String::new(),
+            admin: String::new(),
         })
     }
 
