@@ -3,13 +3,15 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use lakebed_controller::bootstrap::{NewTenant, create_tenant};
-use lakebed_pgtest::{Cluster, Stop};
+use lakebed_pgtest::{Cluster, DEADLINE, Stop};
 use lakebed_proto::v1;
+use lakebed_tests::deployment::Deployment;
 use lakebed_types::Lsn;
 use tonic::Code;
 
-use crate::tier::{At, DEADLINE, Tier, fresh_cluster, new_tenant, refused, until};
-use crate::wal::Wal;
+use super::client::{Api, At, new_tenant, pageserver, refused, safekeeper, until};
+use super::wal::Wal;
+use super::{fresh_cluster, start};
 
 const SETTINGS: &[&str] = &["wal_keep_size=1GB", "fsync=off", "autovacuum=off"];
 
@@ -23,9 +25,9 @@ fn lsn(text: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn branches_start_at_the_head_at_a_boundary_and_at_a_time_and_outlive_a_restart() {
-    let mut tier = Tier::with_nodes(3, 2).await;
+    let (mut tier, api) = start(3, 2);
     let mut cluster = Cluster::init();
-    let made = tier.bootstrap("acme", &cluster.data_dir()).await.unwrap();
+    let made = api.bootstrap("acme", &cluster.data_dir()).await.unwrap();
     let main = made.branch;
     assert!(!made.existed);
     assert_eq!(
@@ -46,7 +48,7 @@ async fn branches_start_at_the_head_at_a_boundary_and_at_a_time_and_outlive_a_re
     wal.commit(&tier, &main).await;
 
     // At the head.
-    let head = tier.branch("acme", "head", None).await.unwrap();
+    let head = api.branch("acme", "head", None).await.unwrap();
     assert_eq!(head.state(), v1::BranchState::Active);
     assert_eq!((head.last_record_start, head.start_lsn), {
         let (start, end) = *wal.records.last().unwrap();
@@ -58,14 +60,14 @@ async fn branches_start_at_the_head_at_a_boundary_and_at_a_time_and_outlive_a_re
     // At a position: on a boundary, inside the record after it, and at the very start.
     let (record_start, record_end) = wal.records[wal.records.len() / 2];
     for (name, at) in [("exact", record_end.0), ("inside", record_end.0 + 3)] {
-        let branch = tier.branch("acme", name, Some(At::AtLsn(at))).await.unwrap();
+        let branch = api.branch("acme", name, Some(At::AtLsn(at))).await.unwrap();
         assert_eq!(
             (branch.last_record_start, branch.start_lsn),
             (record_start.0, record_end.0),
             "{name}"
         );
     }
-    let first = tier
+    let first = api
         .branch("acme", "first", Some(At::AtLsn(main.start_lsn + 1)))
         .await
         .unwrap();
@@ -75,14 +77,14 @@ async fn branches_start_at_the_head_at_a_boundary_and_at_a_time_and_outlive_a_re
     );
 
     // A branch of a branch, before the point where the latter begins, is one of the common ancestor.
-    let of_ancestor = tier.branch_from("acme", "of-ancestor", "head", Some(At::AtLsn(record_end.0)));
+    let of_ancestor = api.branch_from("acme", "of-ancestor", "head", Some(At::AtLsn(record_end.0)));
     let of_ancestor = of_ancestor.await.unwrap();
     assert_eq!(
         (of_ancestor.parent_name.as_str(), of_ancestor.start_lsn),
         ("main", record_end.0)
     );
     // At the point itself, it is one of the branch.
-    let of_branch = tier.branch_from("acme", "of-branch", "head", None).await.unwrap();
+    let of_branch = api.branch_from("acme", "of-branch", "head", None).await.unwrap();
     assert_eq!(
         (of_branch.parent_name.as_str(), of_branch.start_lsn),
         ("head", head.start_lsn)
@@ -90,7 +92,7 @@ async fn branches_start_at_the_head_at_a_boundary_and_at_a_time_and_outlive_a_re
 
     // At a time: the commit before it and not the one after.
     for (name, from) in [("then", "main"), ("then-of-branch", "head")] {
-        let then = tier
+        let then = api
             .branch_from("acme", name, from, Some(At::AtUnixMicros(between)))
             .await
             .unwrap();
@@ -104,101 +106,96 @@ async fn branches_start_at_the_head_at_a_boundary_and_at_a_time_and_outlive_a_re
     // Before the first commit, but after the cluster was there.
     let at = Some(At::AtUnixMicros(main.created_unix_micros));
     assert_eq!(
-        tier.branch("acme", "new", at).await.unwrap().start_lsn,
+        api.branch("acme", "new", at).await.unwrap().start_lsn,
         main.start_lsn
     );
 
     // Outside history.
-    let beyond = tier.branch("acme", "x", Some(At::AtLsn(wal.end().0 + 1))).await;
+    let beyond = api.branch("acme", "x", Some(At::AtLsn(wal.end().0 + 1))).await;
     refused(
         beyond,
         Code::OutOfRange,
         &format!("committed up to {}", wal.end()),
     );
-    let early = tier
-        .branch("acme", "x", Some(At::AtLsn(main.start_lsn - 1)))
-        .await;
+    let early = api.branch("acme", "x", Some(At::AtLsn(main.start_lsn - 1))).await;
     refused(
         early,
         Code::OutOfRange,
         &format!("starts at {}", Lsn(main.start_lsn)),
     );
-    let early = tier
+    let early = api
         .branch("acme", "x", Some(At::AtUnixMicros(main.created_unix_micros - 1)))
         .await;
     refused(early, Code::OutOfRange, "before the history");
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as i64;
-    let late = tier
+    let late = api
         .branch("acme", "x", Some(At::AtUnixMicros(now + 3_600_000_000)))
         .await;
     refused(late, Code::OutOfRange, "in the future");
     refused(
-        tier.branch("acme", "head", None).await,
+        api.branch("acme", "head", None).await,
         Code::AlreadyExists,
         "'head' already exists",
     );
     refused(
-        tier.branch_from("acme", "x", "nobody", None).await,
+        api.branch_from("acme", "x", "nobody", None).await,
         Code::NotFound,
         "no branch 'nobody'",
     );
 
     // Nothing is lost with the controller, and the pageservers do not need it.
-    let names = tier.branch_names("acme").await;
+    let names = api.branch_names("acme").await;
     assert_eq!(names.len(), 10, "{names:?}");
-    tier.stop("controller").await;
+    tier.stop("c1");
     let owner = head.shards[0].node.as_ref().unwrap().node_id;
     let question = v1::GetLsnByTimeRequest {
         timeline: main.timeline.clone(),
         unix_micros: between,
     };
-    let told = tier
-        .pageserver(owner)
+    let told = pageserver(&tier, owner)
         .await
         .get_lsn_by_time(question)
         .await
         .unwrap()
         .into_inner();
     assert!(before < told.lsn && told.lsn <= after);
-    tier.start_controller().await;
-    assert_eq!(tier.branch_names("acme").await, names);
-    assert_eq!(tier.resolve("acme", "head").await.unwrap(), head);
+    tier.up("c1");
+    assert_eq!(api.branch_names("acme").await, names);
+    assert_eq!(api.resolve("acme", "head").await.unwrap(), head);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_branch_is_deleted_everywhere_and_not_before_its_children() {
-    let tier = Tier::with_nodes(3, 1).await;
-    tier.bootstrap("acme", &crate::tier::fresh_cluster())
-        .await
-        .unwrap();
-    let parent = tier.branch("acme", "parent", None).await.unwrap();
-    let child = tier.branch_from("acme", "child", "parent", None).await.unwrap();
+    let (tier, api) = start(3, 1);
+    api.bootstrap("acme", &fresh_cluster()).await.unwrap();
+    let parent = api.branch("acme", "parent", None).await.unwrap();
+    let child = api.branch_from("acme", "child", "parent", None).await.unwrap();
 
-    let refusal = tier.delete_branch("acme", "parent").await;
+    let refusal = api.delete_branch("acme", "parent").await;
     refused(
         refusal,
         Code::FailedPrecondition,
         "other branches start from it: child",
     );
     refused(
-        tier.delete_branch("acme", "main").await,
+        api.delete_branch("acme", "main").await,
         Code::FailedPrecondition,
         "delete",
     );
     refused(
-        tier.delete_branch("acme", "nobody").await,
+        api.delete_branch("acme", "nobody").await,
         Code::NotFound,
         "no branch 'nobody'",
     );
 
-    tier.delete_branch("acme", "child").await.unwrap();
-    tier.delete_branch("acme", "parent").await.unwrap();
-    assert_eq!(tier.branch_names("acme").await, ["main"]);
+    api.delete_branch("acme", "child").await.unwrap();
+    api.delete_branch("acme", "parent").await.unwrap();
+    assert_eq!(api.branch_names("acme").await, ["main"]);
     for branch in [&child, &parent] {
         for id in 1..=3 {
             until("the timeline to leave the safekeeper", || async {
                 let name = branch.timeline.clone().unwrap();
-                let asked = tier.safekeeper(id).await.get_timeline_status(name).await;
+                let asked = safekeeper(&tier, id).await.get_timeline_status(name).await;
                 asked.err().filter(|status| status.code() == Code::NotFound)
             })
             .await;
@@ -208,44 +205,44 @@ async fn a_branch_is_deleted_everywhere_and_not_before_its_children() {
                 timeline: branch.timeline.clone(),
                 unix_micros: 0,
             };
-            let asked = tier.pageserver(11).await.get_lsn_by_time(question).await;
+            let asked = pageserver(&tier, 11).await.get_lsn_by_time(question).await;
             asked.err().filter(|status| status.code() == Code::NotFound)
         })
         .await;
     }
     // The name is free.
-    let again = tier.branch("acme", "parent", None).await.unwrap();
+    let again = api.branch("acme", "parent", None).await.unwrap();
     assert_ne!(again.timeline, parent.timeline);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_branch_that_was_detached_outlives_its_parent() {
-    let tier = Tier::with_nodes(3, 2).await;
-    let data = crate::tier::fresh_cluster();
-    let main = tier.bootstrap("acme", &data).await.unwrap().branch;
-    let child = tier.branch("acme", "child", None).await.unwrap();
+    let (tier, api) = start(3, 2);
+    let data = fresh_cluster();
+    let main = api.bootstrap("acme", &data).await.unwrap().branch;
+    let child = api.branch("acme", "child", None).await.unwrap();
     refused(
-        tier.delete_branch("acme", "main").await,
+        api.delete_branch("acme", "main").await,
         Code::FailedPrecondition,
         "start from it: child; `lakebed branch detach CHILD`",
     );
     refused(
-        tier.detach_branch("acme", "nobody").await,
+        api.detach_branch("acme", "nobody").await,
         Code::NotFound,
         "no branch 'nobody'",
     );
-    let unnamed = tier.detach_branch("acme", "").await;
+    let unnamed = api.detach_branch("acme", "").await;
     assert_eq!(unnamed.unwrap_err().code(), Code::InvalidArgument);
     assert_eq!(
-        tier.detach_branch("acme", "main").await.unwrap(),
+        api.detach_branch("acme", "main").await.unwrap(),
         main,
         "has no parent"
     );
 
-    let begun = tier.detach_branch("acme", "child").await.unwrap();
+    let begun = api.detach_branch("acme", "child").await.unwrap();
     assert_eq!(begun.timeline, child.timeline);
     let done = until("the branch to be detached", || async {
-        let now = tier.resolve("acme", "child").await.unwrap();
+        let now = api.resolve("acme", "child").await.unwrap();
         assert_eq!(now.detaching, !now.parent.is_empty());
         (!now.detaching).then_some(now)
     })
@@ -256,24 +253,24 @@ async fn a_branch_that_was_detached_outlives_its_parent() {
         ..child
     };
     assert_eq!(done, expected);
-    assert_eq!(tier.detach_branch("acme", "child").await.unwrap(), done);
+    assert_eq!(api.detach_branch("acme", "child").await.unwrap(), done);
 
-    tier.delete_branch("acme", "main").await.unwrap();
+    api.delete_branch("acme", "main").await.unwrap();
     for id in 1..=3 {
         until("the timeline to leave the safekeeper", || async {
             let name = main.timeline.clone().unwrap();
-            let asked = tier.safekeeper(id).await.get_timeline_status(name).await;
+            let asked = safekeeper(&tier, id).await.get_timeline_status(name).await;
             asked.err().filter(|status| status.code() == Code::NotFound)
         })
         .await;
     }
     refused(
-        tier.delete_branch("acme", "child").await,
+        api.delete_branch("acme", "child").await,
         Code::FailedPrecondition,
         "'child' is the only branch of its tenant",
     );
     refused(
-        tier.branch_from("acme", "early", "child", Some(At::AtLsn(done.start_lsn - 8)))
+        api.branch_from("acme", "early", "child", Some(At::AtLsn(done.start_lsn - 8)))
             .await,
         Code::OutOfRange,
         &format!(
@@ -282,97 +279,97 @@ async fn a_branch_that_was_detached_outlives_its_parent() {
         ),
     );
     // Its own children are as those of any other, and the name of its former parent is free.
-    let again = tier.branch_from("acme", "main", "child", None).await.unwrap();
+    let again = api.branch_from("acme", "main", "child", None).await.unwrap();
     assert_eq!(again.parent_name, "child");
-    let made = tier.bootstrap("acme", &data).await.unwrap();
+    let made = api.bootstrap("acme", &data).await.unwrap();
     assert!(made.existed);
     assert_eq!(made.branch.timeline, done.timeline);
 }
 
 /// A tier with the branch `main`, and WAL for it that no safekeeper has yet.
-async fn with_wal() -> (Tier, v1::BranchInfo, Wal) {
-    let tier = Tier::with_nodes(3, 1).await;
+async fn with_wal() -> (Deployment, Api, v1::BranchInfo, Wal) {
+    let (tier, api) = start(3, 1);
     let mut cluster = Cluster::init();
-    let main = tier.bootstrap("acme", &cluster.data_dir()).await.unwrap().branch;
+    let main = api.bootstrap("acme", &cluster.data_dir()).await.unwrap().branch;
     cluster.start(SETTINGS);
     cluster.sql("create table t (a int)");
     cluster.stop(Stop::Clean);
     let wal = Wal::read(&cluster.data_dir(), &main);
-    (tier, main, wal)
+    (tier, api, main, wal)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_only_a_quorum_knows_as_committed_is_not_left_out_of_a_branch() {
-    let (tier, main, wal) = with_wal().await;
+    let (tier, api, main, wal) = with_wal().await;
     // Two safekeepers have everything, and were told of less.
     let told = wal.records[wal.records.len() / 2].1;
     for id in 1..=2 {
         wal.propose(&tier, id, &main, 1, told).await;
     }
     // Up to what is known, it works.
-    let known = tier
+    let known = api
         .branch("acme", "known", Some(At::AtLsn(told.0)))
         .await
         .unwrap();
     assert_eq!(known.start_lsn, told.0);
     // No compute is left to report the rest, so the controller holds an election.
     assert_eq!(
-        tier.branch("acme", "head", None).await.unwrap().start_lsn,
+        api.branch("acme", "head", None).await.unwrap().start_lsn,
         wal.end().0
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_silent_safekeeper_may_have_is_not_left_out_of_a_branch() {
-    let (mut tier, main, wal) = with_wal().await;
+    let (mut tier, api, main, wal) = with_wal().await;
     let told = wal.records[wal.records.len() / 2].1;
     // Two have what was told, and one of them has more. That was acknowledged if the third has it too.
     wal.propose(&tier, 1, &main, 1, told).await;
     wal.up_to(told).propose(&tier, 2, &main, 1, told).await;
-    tier.stop("safekeeper-3").await;
-    let head = tier.branch("acme", "head", None).await.unwrap();
+    tier.stop("s3");
+    let head = api.branch("acme", "head", None).await.unwrap();
     assert_eq!(head.start_lsn, wal.end().0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_branch_goes_by_itself_only_when_its_time_is_over_by_a_pageservers_clock_too() {
-    let mut tier = Tier::with_nodes(3, 2).await;
+    let (mut tier, api) = start(3, 2);
     let mut owners = Vec::new();
     for name in ["one", "two"] {
         let tenant = NewTenant {
             shards: 1,
             ..new_tenant(name)
         };
-        let made = create_tenant(&tier.address("controller"), &tenant, &fresh_cluster(), DEADLINE).await;
+        let made = create_tenant(&tier.address("c1"), &tenant, &fresh_cluster(), DEADLINE).await;
         owners.push(made.unwrap().branch.shards[0].node.as_ref().unwrap().node_id);
     }
     assert_ne!(owners[0], owners[1], "one pageserver each");
-    let brief = async |tier: &Tier, tenant: &str, name: &str, ttl_seconds: u64| {
+    let brief = async |tenant: &str, name: &str, ttl_seconds: u64| {
         let request = v1::CreateBranchRequest {
             tenant: tenant.to_owned(),
             name: name.to_owned(),
             ttl_seconds,
             ..Default::default()
         };
-        tier.controller().await.create_branch(request).await.unwrap();
+        api.controller().await.create_branch(request).await.unwrap();
     };
-    let gone = async |tier: &Tier, tenant: &str| {
+    let gone = async |tenant: &str| {
         until("a branch to go by itself", || async {
-            (tier.branch_names(tenant).await == ["main"]).then_some(())
+            (api.branch_names(tenant).await == ["main"]).then_some(())
         })
         .await;
     };
-    brief(&tier, "two", "early", 20).await;
+    brief("two", "early", 20).await;
     // It must not go before its pageserver does.
-    tier.stop("controller").await;
-    tier.stop(&format!("pageserver-{}", owners[1])).await;
-    tier.start_controller().await;
+    tier.stop("c1");
+    tier.stop(&format!("p{}", owners[1]));
+    tier.up("c1");
     // When the second of these goes, the controller has looked at all whose time was over when the first one went.
     for (name, ttl_seconds) in [("later", 20), ("last", 1)] {
-        brief(&tier, "one", name, ttl_seconds).await;
-        gone(&tier, "one").await;
+        brief("one", name, ttl_seconds).await;
+        gone("one").await;
     }
-    assert_eq!(tier.branch_names("two").await, ["early", "main"]);
-    tier.start_pageserver(owners[1]).await;
-    gone(&tier, "two").await;
+    assert_eq!(api.branch_names("two").await, ["early", "main"]);
+    tier.up(&format!("p{}", owners[1]));
+    gone("two").await;
 }

@@ -6,12 +6,13 @@ use bytes::BytesMut;
 use lakebed_proto::frame::{self, Frame, Inbound};
 use lakebed_proto::v1::proposer_message::Message;
 use lakebed_proto::{stream, v1};
+use lakebed_tests::deployment::Deployment;
 use lakebed_types::{Lsn, PgVersion};
 use lakebed_wal::page::WalFormat;
 use lakebed_wal::stream::WalDecoder;
 use tokio::io::AsyncWriteExt;
 
-use crate::tier::{Tier, soon};
+use super::client::soon;
 
 /// WAL from where a branch starts.
 pub struct Wal {
@@ -73,14 +74,14 @@ impl Wal {
     /// all is committed up to `commit`.
     pub async fn propose(
         &self,
-        tier: &Tier,
+        tier: &Deployment,
         safekeeper: u64,
         branch: &v1::BranchInfo,
         term: u64,
         commit: Lsn,
     ) {
         let takes_over = term > 1;
-        let address = tier.address(&format!("safekeeper-{safekeeper}"));
+        let address = tier.address(&format!("s{safekeeper}"));
         let connected = soon("a proposer's stream", stream::connect(&address)).await;
         let (mut read, mut write) = connected.unwrap().into_split();
         write.write_all(stream::PROPOSE.bytes()).await.unwrap();
@@ -167,7 +168,7 @@ impl Wal {
     }
 
     /// On safekeepers 1 to 3, all committed.
-    pub async fn commit(&self, tier: &Tier, branch: &v1::BranchInfo) {
+    pub async fn commit(&self, tier: &Deployment, branch: &v1::BranchInfo) {
         for id in 1..=3 {
             self.propose(tier, id, branch, 1, self.end()).await;
         }

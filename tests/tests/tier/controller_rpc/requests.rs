@@ -3,16 +3,17 @@
 use lakebed_proto::v1;
 use tonic::Code;
 
-use crate::tier::{At, Tier, refused};
+use super::client::{At, refused};
+use super::start;
 
 fn text(text: &str) -> String {
     text.to_owned()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn bad_names_and_unknown_tenants_are_refused_by_name() {
-    let tier = Tier::new().await;
-    let mut controller = tier.controller().await;
+    let (_tier, api) = start(0, 0);
+    let mut controller = api.controller().await;
     let long = "x".repeat(1 << 16);
     for bad in ["", "a/b", "../x", "a\nb", "\u{0}", "-rf", &long] {
         let request = v1::CreateTenantRequest {
@@ -32,25 +33,25 @@ async fn bad_names_and_unknown_tenants_are_refused_by_name() {
             "an answer does not repeat all that was sent"
         );
         refused(
-            tier.branch("acme", bad, None).await,
+            api.branch("acme", bad, None).await,
             Code::InvalidArgument,
             "is not a valid name",
         );
         refused(
-            tier.delete_branch("acme", bad).await,
+            api.delete_branch("acme", bad).await,
             Code::InvalidArgument,
             "is not a valid name",
         );
     }
     let unknown = "00000000000000000000000000000000";
     for tenant in ["nobody", unknown] {
-        refused(tier.resolve(tenant, "main").await, Code::NotFound, tenant);
+        refused(api.resolve(tenant, "main").await, Code::NotFound, tenant);
         refused(
-            tier.branch(tenant, "b", Some(At::AtLsn(u64::MAX))).await,
+            api.branch(tenant, "b", Some(At::AtLsn(u64::MAX))).await,
             Code::NotFound,
             tenant,
         );
-        refused(tier.delete_branch(tenant, "b").await, Code::NotFound, tenant);
+        refused(api.delete_branch(tenant, "b").await, Code::NotFound, tenant);
         let request = v1::DeleteTenantRequest {
             tenant: text(tenant),
             ..Default::default()
@@ -59,10 +60,10 @@ async fn bad_names_and_unknown_tenants_are_refused_by_name() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn values_out_of_range_are_refused_by_field() {
-    let tier = Tier::new().await;
-    let mut controller = tier.controller().await;
+    let (_tier, api) = start(0, 0);
+    let mut controller = api.controller().await;
     let node = v1::RegisterNodeRequest {
         node_id: 1,
         role: 1,
@@ -148,18 +149,18 @@ async fn values_out_of_range_are_refused_by_field() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lease_has_one_holder_and_outlives_a_restart() {
-    let mut tier = Tier::new().await;
+    let (mut tier, api) = start(0, 0);
     let lease = |holder| v1::AcquireLeaseRequest {
         name: text("compute-main"),
         holder: text(holder),
         duration_ms: 3_600_000,
     };
-    tier.controller().await.acquire_lease(lease("a")).await.unwrap();
-    tier.stop("controller").await;
-    tier.start_controller().await;
-    let mut controller = tier.controller().await;
+    api.controller().await.acquire_lease(lease("a")).await.unwrap();
+    tier.stop("c1");
+    tier.up("c1");
+    let mut controller = api.controller().await;
     refused(
         controller.acquire_lease(lease("b")).await,
         Code::FailedPrecondition,
