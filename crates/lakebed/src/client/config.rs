@@ -28,6 +28,11 @@ pub async fn set_isolated(target: BranchTarget, isolated: bool, as_json: bool) -
             "branch {name} is {state} from the next start of its compute; restart one that is running"
         ),
     }
+    if !isolated && !as_json {
+        eprintln!(
+            "on a new branch, that start deactivates and lists any pg_cron jobs for other hosts, which may be the parent"
+        );
+    }
     Ok(())
 }
 

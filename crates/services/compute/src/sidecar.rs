@@ -291,7 +291,7 @@ async fn boot(
         None => Vec::new(),
     };
     let isolation = isolation_of(&branch, &catalogue, &mut start_notices).await;
-    let isolation = isolation.map_err(|status| {
+    let (isolation, branched) = isolation.map_err(|status| {
         anyhow!(
             "cannot determine whether the branch is isolated: {}",
             status.message()
@@ -350,7 +350,12 @@ async fn boot(
         let _ = source_ended.send(source.run());
     };
     thread.spawn(body).context("starting a thread")?;
-    let readdressed = cron_jobs::readdress(&config, &mut settings, memory.path(), owner).await;
+    let origin = cron_jobs::Origin {
+        timeline: branch.timeline,
+        branched,
+        is_new: won.start == branch.start,
+    };
+    let readdressed = cron_jobs::readdress(&config, origin, &mut settings, memory.path(), owner).await;
     if let Some(notice) = readdressed.inspect_err(|_| source_stop.store(true, Ordering::Release))? {
         tracing::warn!("{notice}");
         start_notices.push(notice);
@@ -462,11 +467,12 @@ async fn boot(
 }
 
 /// Reads whether the branch is isolated.
+/// Also returns whether the timeline was created from another.
 async fn isolation_of(
     branch: &Branch,
     catalogue: &CatalogueClient,
     notices: &mut Vec<String>,
-) -> Result<Isolation, tonic::Status> {
+) -> Result<(Isolation, bool), tonic::Status> {
     let stored = catalogue.configuration(false).await?;
     if stored.branched && stored.predates_isolation && stored.activated_as.is_none() {
         // Recorded under its name, so that it ends with a restore like any other activation.
@@ -479,7 +485,7 @@ async fn isolation_of(
              schedulers stay on; `lakebed branch isolate` turns them off".to_owned(),
         );
     }
-    Ok(Isolation::of(branch, &stored))
+    Ok((Isolation::of(branch, &stored), stored.branched))
 }
 
 /// Waits until Postgres accepts connections and its shim has connected.
