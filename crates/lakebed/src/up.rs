@@ -4,7 +4,7 @@ use anyhow::Context;
 use lakebed_agent::computes::{Common, Wanted};
 use lakebed_agent::config::default_max_computes;
 use lakebed_agent::daemons::{Daemons, Told, start_daemons, start_gateway, start_lake, wait_for_controllers};
-use lakebed_agent::endpoints::Agent;
+use lakebed_agent::endpoints::{Agent, PASSWORDS_HINT};
 use lakebed_agent::layout::{self, Needs, UpDirectory};
 use lakebed_agent::progress::Step;
 use lakebed_agent::{misplaced_objects, tenant};
@@ -108,6 +108,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             settings,
         },
     )?;
+    agent.expect_by_hand(tenant::first_branch(), directory.postgres.port);
     let listener = tokio::net::TcpListener::bind(layout.supervisor()).await;
     let listener = listener.with_context(|| format!("listening on {}", layout.supervisor()))?;
     let (served, service) = (agent.clone().serve(listener, true), CancellationToken::new());
@@ -139,8 +140,12 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         let compute = agent.start_by_hand(tenant::first_branch(), wanted).await;
         match &compute {
             Ok(compute) => crate::client::compute::print_notices(compute),
-            // `lakebed config` needs the tier.
-            Err(status) if status.message().contains(lakebed_pghost::REPAIR_HINT) => {
+            // The repair needs the tier.
+            Err(status)
+                if [lakebed_pghost::REPAIR_HINT, PASSWORDS_HINT]
+                    .iter()
+                    .any(|hint| status.message().contains(hint)) =>
+            {
                 drop(step);
                 eprintln!("error: {}", status.message());
                 eprintln!("the tier stays up for the repair; afterwards run `lakebed compute start main`");

@@ -18,6 +18,7 @@ use tonic::Status;
 use crate::cgroup::{self, Cgroup, Limits};
 use crate::child::{COMPUTE_END, Recipe};
 use crate::endpoints::credentials;
+use crate::endpoints::passwords::PASSWORDS_FROM;
 use crate::lock;
 use crate::ports::{Reservation, usual_port};
 use crate::target::{Target, compute_directory};
@@ -187,6 +188,8 @@ struct Entry {
     last: Option<Arc<Process>>,
     /// No other compute takes this port, even while this one is stopped.
     claimed_port: Option<u16>,
+    /// The port of a compute that has not run yet, in place of its usual one.
+    expected_port: Option<u16>,
 }
 
 /// All computes.
@@ -218,6 +221,20 @@ impl Computes {
         let is_free = entries.values().all(|entry| entry.claimed_port != Some(port));
         entries.entry(key.clone()).or_default().claimed_port = is_free.then_some(port);
         is_free
+    }
+
+    /// Sets the port of a compute's first start. The caller keeps it reserved.
+    pub fn expect_port(&self, key: Key, port: u16) {
+        lock(&self.entries).entry(key).or_default().expected_port = Some(port);
+    }
+
+    /// Takes a stopped compute off the list.
+    pub fn forget(&self, key: &Key) {
+        if let Some(entry) = lock(&self.entries).get_mut(key)
+            && entry.last.take_if(|last| last.ended.is_cancelled()).is_some()
+        {
+            entry.claimed_port = None;
+        }
     }
 
     /// Whether the compute is starting or running.
@@ -278,6 +295,7 @@ impl Computes {
         let preferred = last
             .as_ref()
             .map(|last| last.port)
+            .or_else(|| lock(&self.entries).get(&key)?.expected_port)
             .or_else(|| usual.filter(|port| self.claim_port(&key, *port)));
         let reserved = tokio::task::block_in_place(|| match wanted.port {
             0 => Reservation::preferring(preferred.unwrap_or(0)),
@@ -288,9 +306,10 @@ impl Computes {
         let had = last
             .and_then(|last| last.pg_bin.clone())
             .filter(|directory| directory.exists());
-        let options = endpoint
+        let mut options = endpoint
             .and_then(|endpoint| endpoint.options.clone())
             .unwrap_or_default();
+        options.settings.remove(PASSWORDS_FROM);
         let limits = Limits {
             memory_bytes: options.memory_bytes,
             cpu_millis: options.cpu_millis,
@@ -508,7 +527,8 @@ impl Computes {
                 .is_some_and(|name| name.to_string_lossy().starts_with("compute-"))
                 && busy.iter().all(|key| self.log(key) != path)
         })?;
-        entries.retain(|key, entry| is_busy(entry) || self.log(key).exists());
+        entries
+            .retain(|key, entry| is_busy(entry) || entry.expected_port.is_some() || self.log(key).exists());
         Ok(())
     }
 }

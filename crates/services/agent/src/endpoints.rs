@@ -10,7 +10,7 @@ mod idle;
 mod lake;
 mod monitor;
 mod monitoring;
-mod passwords;
+pub(crate) mod passwords;
 mod pooler;
 mod run;
 mod samples;
@@ -40,6 +40,8 @@ use controllers::Controllers;
 use monitor::Roles;
 use run::Run;
 
+/// Part of the error of a start that an unfinished reset or restore prevents.
+pub const PASSWORDS_HINT: &str = "cannot carry passwords over from the branch's previous state; another reset or restore goes on without them";
 /// How long a wake waits for another writer of the branch to go, such as a compute that is still stopping.
 const IN_USE_TIME: Duration = Duration::from_secs(5);
 /// A compute that fails sooner after its start counts as failing repeatedly.
@@ -96,7 +98,7 @@ impl Slot {
             },
             (None, None) => of(EndpointState::Suspended),
         };
-        status.notices.extend(state.passwords.notice());
+        status.notices.extend(state.passwords.notice.clone());
         v1::EndpointStatus {
             starts: state.starts,
             ..status
@@ -269,8 +271,11 @@ impl Agent {
             self.write_credentials(&endpoint.name).await?;
             lock(&slot.state).starting = true;
             let target = Target::new(&endpoint.tenant_name, &endpoint.branch);
-            let process = self.computes.start(&target, Some(&endpoint), by_hand).await;
-            let process = process.map_err(|status| Status::aborted(status.message()))?;
+            let start = async {
+                let process = self.computes.start(&target, Some(&endpoint), by_hand).await;
+                process.map_err(|status| Status::aborted(status.message()))
+            };
+            let process = self.start_with_passwords(slot, &endpoint, start).await?;
             Ok::<_, Status>(self.watch(slot, endpoint, process).await)
         };
         let started = started.await;
@@ -322,7 +327,6 @@ impl Agent {
         process: Arc<Process>,
     ) -> Arc<Run> {
         tracing::info!(endpoint = endpoint.name, port = process.port, "endpoint started");
-        self.write_saved_passwords(slot, &endpoint, &process).await;
         let run = Run::start(endpoint, process, self.owner).await;
         self.metrics.starts.inc();
         self.metrics.running.inc();

@@ -25,6 +25,7 @@ use tonic::Status;
 use crate::audit::archive;
 use crate::raft_node::log_file::truncation_marker;
 use crate::server::{Controller, PROPOSE_TIMEOUT};
+use crate::service::Service;
 use crate::{lock, random, reconciler, wire};
 
 /// How often the nodes' conditions are judged.
@@ -117,6 +118,7 @@ async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
                 work.spawn(residents::run(controller.clone()));
                 work.spawn(maintenance::run(controller.clone()));
                 work.spawn(endpoints::run(controller.clone()));
+                work.spawn(Service::resume_handovers(controller.clone()));
                 work.spawn(lake::run(controller.clone()));
                 work.spawn(history::run(controller.clone()));
                 work.spawn(set_aside::run(controller.clone()));

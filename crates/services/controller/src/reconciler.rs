@@ -228,6 +228,9 @@ async fn complete(controller: &Controller, step: &Step) -> Completion<CallError>
 async fn take_step(controller: &Controller, step: &Step) -> Result<(), CallError> {
     let intent = &step.intent;
     match intent {
+        Intent::Propose(Command::TimelineReady { tenant, timeline, .. }) => {
+            controller.inherit_from_parent(*tenant, *timeline).await?
+        }
         Intent::Propose(Command::BranchDetached { tenant, timeline }) => {
             uploaded::wait(controller, *tenant, Some(*timeline)).await
         }

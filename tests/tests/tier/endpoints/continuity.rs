@@ -1,5 +1,7 @@
 //! Passwords, ports, settings and scheduled jobs across resets, moves and branches.
 
+use std::process::{Child, Stdio};
+
 use lakebed_pgtest::wait_until;
 use postgres::NoTls;
 use serde_json::json;
@@ -62,6 +64,123 @@ fn a_reset_or_restore_keeps_the_passwords_of_the_endpoint_and_no_others() {
     assert!(admits(&cluster, ROLE, &of_parent));
     let notices = String::from_utf8_lossy(&reset.stderr);
     assert!(notices.contains("could not keep passwords"), "{notices}");
+}
+
+#[test]
+fn a_reset_names_the_passwords_that_it_changes_and_keeps_a_concurrent_change() {
+    let cluster = Hosted::start(&["a1"]);
+    cluster.sql("acme-main", "create role app login; create role unmarked login");
+    cluster.run(&["branch", "create", "acme/dev"]);
+    issue(&cluster, "acme-dev", "app");
+    // All that an agent of an earlier release did.
+    cluster.sql("acme-dev", "alter role unmarked password 'issued'");
+    let mut client = cluster.client("acme-dev");
+    let reset = spawn(&cluster, &["branch", "reset", "acme/dev"]);
+    // Postgres stores an MD5 verifier as it is, which makes this loop fast.
+    let verifier = |number: u32| format!("md5{number:032}");
+    let unconfirmed = (0..u32::MAX)
+        .find(|number| {
+            client
+                .batch_execute(&format!("alter role app password '{}'", verifier(*number)))
+                .is_err()
+        })
+        .unwrap();
+    let notices = String::from_utf8(reset.wait_with_output().unwrap().stderr).unwrap();
+    let kept = cluster.sql(
+        "acme-dev",
+        "select rolpassword from pg_authid where rolname = 'app'",
+    );
+    assert!(
+        unconfirmed == 0 || kept >= verifier(unconfirmed - 1),
+        "{kept} of {unconfirmed}"
+    );
+    assert!(notices.contains("stays: \"unmarked\"\n"), "{notices}");
+}
+
+fn spawn(cluster: &Hosted, arguments: &[&str]) -> Child {
+    cluster
+        .command(arguments)
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap()
+}
+
+fn has_branch(cluster: &Hosted, prefix: &str) -> bool {
+    let endpoints = cluster.json(&["endpoint", "list"]);
+    endpoints.iter().any(|row| {
+        row["name"]
+            .as_str()
+            .unwrap()
+            .starts_with(&format!("acme-{prefix}"))
+    })
+}
+
+/// Kills the command, the controller and the agent once a branch with this prefix is recorded.
+fn interrupt(cluster: &mut Hosted, arguments: &[&str], prefix: &str) {
+    // The new timeline cannot become active meanwhile.
+    cluster.process("p101").pause();
+    let mut command = spawn(cluster, arguments);
+    wait_until("the branch", || has_branch(cluster, prefix));
+    command.kill().unwrap();
+    assert!(!command.wait().unwrap().success());
+    cluster.0.take("c1").kill();
+    cluster.0.take("a1").kill();
+    cluster.process("p101").resume();
+    cluster.0.up("c1");
+}
+
+#[test]
+fn an_interrupted_reset_is_finished_before_clients_are_admitted() {
+    let mut cluster = Hosted::start(&["a1"]);
+    cluster.sql("acme-main", "create role app login");
+    let of_parent = issue(&cluster, "acme-main", "app");
+    cluster.run(&["branch", "create", "acme/dev"]);
+    let own = issue(&cluster, "acme-dev", "app");
+    cluster.update("acme-main", &["--set=app.a=1"]);
+    for endpoint in ["acme-main", "acme-dev"] {
+        cluster.run(&["endpoint", "suspend", endpoint, "--force"]);
+    }
+    interrupt(&mut cluster, &["branch", "reset", "acme/dev"], "dev-before");
+    cluster.0.up("a1");
+    wait_until("the endpoint", || {
+        assert!(!admits(&cluster, "app", &of_parent));
+        admits(&cluster, "app", &own)
+    });
+    assert_eq!(cluster.sql("acme-dev", "show app.a"), "1");
+    wait_until("the deletion", || !has_branch(&cluster, "dev-before"));
+    assert_eq!(cluster.show("acme-dev")["settings"], json!({ "app.a": "1" }));
+
+    // If the passwords are lost before they were copied, no client is admitted until a user has been told.
+    cluster.run(&["endpoint", "suspend", "acme-dev", "--force"]);
+    interrupt(
+        &mut cluster,
+        &["branch", "reset", "acme/dev", "--keep-as=old"],
+        "old",
+    );
+    wait_until("the controller", || {
+        cluster.try_run(&["branch", "delete", "acme/old"]).is_ok()
+    });
+    cluster.0.up("a1");
+    wait_until("the refusal", || {
+        cluster
+            .try_run(&["endpoint", "start", "acme-dev"])
+            .unwrap_err()
+            .contains("cannot carry passwords")
+    });
+    cluster.refuses(
+        &["endpoint", "update", "acme-dev", "--unset=lakebed.passwords_from"],
+        "reserved",
+    );
+    let reset = cluster
+        .command(&["branch", "reset", "acme/dev"])
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&reset.stderr).contains("could not keep passwords"),
+        "{reset:?}"
+    );
+    assert!(admits(&cluster, "app", &of_parent));
 }
 
 #[test]
@@ -144,7 +263,7 @@ fn cron_jobs_run_on_their_own_branch_after_a_restart_or_move() {
          update cron.job set nodename = '127.0.0.1' where jobid = 1;
          update cron.job set nodename = '/nonexistent' where jobid = 2;
          select cron.schedule('remote', '0 0 31 2 *', 'select');
-         update cron.job set nodename = 'other.invalid', nodeport = 1, active = false where jobid = 3",
+         update cron.job set nodename = '127.0.0.2', nodeport = 1 where jobid = 3",
     );
     let port = cluster.sql("acme-main", "show port");
     cluster.0.up("a2");
@@ -164,4 +283,13 @@ fn cron_jobs_run_on_their_own_branch_after_a_restart_or_move() {
         "1"
     );
     assert_eq!(cluster.sql("acme-main", TICKS), "2");
+
+    // That host may be the parent, so the job waits until a user activates it.
+    let is_active = |endpoint| cluster.sql(endpoint, "select active from cron.job where jobid = 3") == "t";
+    assert!(is_active("acme-main") && !is_active("acme-dev"));
+    let notices = cluster.show("acme-dev")["notices"].to_string();
+    assert!(notices.contains("parent: 3 (inactive);"), "{notices}");
+    cluster.sql("acme-dev", "update cron.job set active = true");
+    cluster.run(&["endpoint", "restart", "acme-dev"]);
+    assert!(is_active("acme-dev"));
 }

@@ -1,12 +1,46 @@
-//! `lakebed up` keeps the tier running when a setting keeps Postgres from starting.
+//! `lakebed up` keeps running when a setting keeps Postgres from starting, or a client starts it first.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 
-use lakebed_pgtest::{free_port, temp_dir, wait_until};
-use lakebed_tests::lakebed;
+use lakebed_pgtest::{free_port, run, temp_dir, wait_until};
+use lakebed_tests::{build_dir, lakebed};
 
 use super::{Up, up_command};
+
+#[test]
+fn main_has_its_port_whoever_starts_it() {
+    let home = temp_dir();
+    fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let (directory, port) = (home.path().join("up"), free_port());
+    let up = Up::start(&directory, port);
+    let connection = up.connection.clone();
+    up.interrupt();
+
+    // `up` starts the gateway before main, and blocks on a log that is a FIFO until that has a reader.
+    let (log, output) = (directory.join("log/gateway.log"), home.path().join("output"));
+    fs::remove_file(&log).unwrap();
+    run(Command::new("mkfifo").arg(&log));
+    let child = up_command(&directory, port)
+        .stdout(File::create(&output).unwrap())
+        .spawn()
+        .unwrap();
+    let mut up = Up { child, connection };
+    wait_until("main to wake", || {
+        let mut wake = Command::new(build_dir().join("lakebed"));
+        wake.args(["endpoint", "start", "main", "--dir"]).arg(&directory);
+        wake.output().unwrap().status.success()
+    });
+    assert_eq!(fs::read_to_string(&output).unwrap(), "");
+    let _reader = File::open(&log).unwrap();
+    wait_until("the connection string", || {
+        assert_eq!(up.child.try_wait().unwrap(), None);
+        fs::read_to_string(&output).unwrap().contains(&up.connection)
+    });
+    assert_eq!(up.sql("show port"), port.to_string());
+    up.interrupt();
+}
 
 #[test]
 fn a_bad_setting_is_repaired_while_up_runs() {

@@ -55,11 +55,14 @@ const ROLES: &str = "
 
 /// A role's setting with the ID of the endpoint through which it was given a password.
 const ISSUER: &str = "lakebed.password_issuer";
-const ISSUED: &str = "
-    select rolname::text, rolpassword from pg_authid
-    where oid in (select setrole from pg_db_role_setting where $1 = any(setconfig))
-    limit $2";
-const MISSING_ROLES: &str = "select unnest($1) except select rolname::text from pg_authid";
+/// The admin role's setting with the timeline to which passwords were last carried over.
+const CARRIED_TO: &str = "lakebed.password_carried_to";
+const PASSWORDS: &str = "
+    select rolname::text, rolpassword, oid in (select setrole from pg_db_role_setting where $1 = any(setconfig))
+    from pg_authid limit $2";
+const HAS_MARK: &str = "select from pg_db_role_setting where $1 = any(setconfig) limit 1";
+/// The most roles, with or without a password, that a reset compares.
+const MAX_COMPARED: i64 = 100_000;
 
 const STATISTICS: &str = "
     select (select coalesce(sum(blks_hit + blks_read), 0) from pg_stat_database)::int8,
@@ -86,6 +89,21 @@ pub(super) type Roles = BTreeMap<String, (String, Option<SystemTime>)>;
 
 /// `rolpassword` by role.
 pub(super) type Verifiers = BTreeMap<String, Option<String>>;
+
+/// The passwords of all roles.
+#[derive(Default)]
+pub(super) struct Passwords {
+    /// Of the roles that were given one through the endpoint.
+    pub issued: Verifiers,
+    pub others: Verifiers,
+}
+
+impl Passwords {
+    /// None if the role does not exist.
+    pub fn of(&self, role: &str) -> Option<&Option<String>> {
+        self.issued.get(role).or_else(|| self.others.get(role))
+    }
+}
 
 pub(super) struct Monitor {
     directory: PathBuf,
@@ -288,52 +306,68 @@ impl Monitor {
     ) -> anyhow::Result<()> {
         let verifiers = Verifiers::from([(of.to_owned(), Some(verifier.to_owned()))]);
         self.request(role, WRITE_TIMEOUT, async |client| {
-            issue(client, endpoint, &verifiers).await
+            issue(client, endpoint, &verifiers, None).await
         })
         .await
     }
 
-    /// The current passwords of the roles that were given one through this endpoint.
-    pub async fn issued_passwords(&self, role: &str, endpoint: u64) -> anyhow::Result<Verifiers> {
+    pub async fn passwords(&self, role: &str, endpoint: u64) -> anyhow::Result<Passwords> {
         let mark = format!("{ISSUER}={endpoint}");
         self.request(role, WRITE_TIMEOUT, async |client| {
             let rows = client
-                .query_typed(ISSUED, &[(&mark, Type::TEXT), (&(MAX_ROLES + 1), Type::INT8)])
+                .query_typed(
+                    PASSWORDS,
+                    &[(&mark, Type::TEXT), (&(MAX_COMPARED + 1), Type::INT8)],
+                )
                 .await?;
             ensure!(
-                rows.len() as i64 <= MAX_ROLES,
-                "more than {MAX_ROLES} roles have passwords"
+                rows.len() as i64 <= MAX_COMPARED,
+                "there are more than {MAX_COMPARED} roles"
             );
-            rows.iter()
-                .map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
-                .collect()
+            let mut all = Passwords::default();
+            for row in rows {
+                let group = if row.try_get(2)? {
+                    &mut all.issued
+                } else {
+                    &mut all.others
+                };
+                group.insert(row.try_get(0)?, row.try_get(1)?);
+            }
+            Ok(all)
         })
         .await
     }
 
-    /// Sets the passwords of those of the roles that exist.
-    pub async fn reissue_passwords(
+    /// Sets passwords once for each timeline, so that a repetition does not undo a later change.
+    pub async fn carry_passwords(
         &self,
         role: &str,
         endpoint: u64,
-        mut verifiers: Verifiers,
+        timeline: &str,
+        verifiers: &Verifiers,
     ) -> anyhow::Result<()> {
-        let names: Vec<String> = verifiers.keys().cloned().collect();
-        self.request(role, WRITE_TIMEOUT, async move |client| {
-            for row in client
-                .query_typed(MISSING_ROLES, &[(&names, Type::TEXT_ARRAY)])
+        let mark = format!("{CARRIED_TO}={timeline}");
+        self.request(role, WRITE_TIMEOUT, async |client| {
+            if client
+                .query_typed(HAS_MARK, &[(&mark, Type::TEXT)])
                 .await?
+                .is_empty()
             {
-                verifiers.remove(row.try_get::<_, &str>(0)?);
+                issue(client, endpoint, verifiers, Some((role, timeline))).await?;
             }
-            issue(client, endpoint, &verifiers).await
+            Ok(())
         })
         .await
     }
 }
 
-/// Sets passwords and their [`ISSUER`] in one transaction.
-async fn issue(client: &Client, endpoint: u64, verifiers: &Verifiers) -> anyhow::Result<()> {
+/// Sets passwords, their [`ISSUER`] and optionally a role's [`CARRIED_TO`] in one transaction.
+async fn issue(
+    client: &Client,
+    endpoint: u64,
+    verifiers: &Verifiers,
+    carried_to: Option<(&str, &str)>,
+) -> anyhow::Result<()> {
     // No session or dump sees a setting for template0.
     let template = client
         .query_typed("select from pg_database where datname = 'template0'", &[])
@@ -349,6 +383,13 @@ async fn issue(client: &Client, endpoint: u64, verifiers: &Verifiers) -> anyhow:
         let password = verifier.as_deref().map_or("null".to_owned(), escape_literal);
         statements += &format!(
             "alter role {role} password {password}; alter role {role} {scope} set {ISSUER} = '{endpoint}';"
+        );
+    }
+    if let Some((role, timeline)) = carried_to {
+        let (role, timeline) = (escape_identifier(role), escape_literal(timeline));
+        // The source is deleted next, so the commit must be durable.
+        statements += &format!(
+            "alter role {role} {scope} set {CARRIED_TO} = {timeline}; set local synchronous_commit = local"
         );
     }
     Ok(client.batch_execute(&statements).await?)

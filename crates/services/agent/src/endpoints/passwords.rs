@@ -1,139 +1,215 @@
 //! Keeps the passwords that were set through an endpoint when a reset or restore gives it another timeline.
 //!
-//! Postgres has the only durable copy, so that a later `ALTER ROLE` is never undone. The agent reads the verifiers
-//! before the move, and the first start after it writes them before any gateway is attached.
+//! Postgres has the only durable copy. The controllers keep the previous timeline, and name it in [`PASSWORDS_FROM`]
+//! until an agent has confirmed the copy. Until then, every start copies the verifiers before any gateway is attached.
+//! They are read after the move, so no client of the endpoint can change them any more.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use lakebed_proto::v1;
 use lakebed_proto::v1::endpoint_passwords_server::EndpointPasswords;
-use tonic::{Request, Response, Status};
+use lakebed_proto::{convert, v1};
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Response, Status};
 
-use super::monitor::{Monitor, Verifiers};
-use super::run::Run;
+use super::monitor::{Monitor, Passwords};
 use super::service::Service;
-use super::{Agent, Slot, detached};
+use super::{Agent, PASSWORDS_HINT, Slot, detached};
 use crate::computes::{Key, Process};
 use crate::lock;
+use crate::target::Target;
 
+/// An endpoint's setting, `TIMELINE/ENDPOINT`, that is not for Postgres.
+pub(crate) const PASSWORDS_FROM: &str = "lakebed.passwords_from";
+/// Response metadata that controllers pass on to their client.
+const NOTICE_HEADER: &str = "lakebed-notice-bin";
 /// A branch that does not start must still be restorable.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// The most roles that a notice names.
+const MAX_NAMED: usize = 10;
 
-/// The progress of an endpoint's last move.
+/// What the agent remembers of an endpoint's last move. All of it can be derived again.
 #[derive(Default)]
-pub(super) enum Handover {
-    #[default]
-    None,
-    /// The endpoint before the move, and its verifiers or why they are unknown.
-    Saved(Box<v1::EndpointInfo>, Result<Verifiers, String>),
-    Applied,
-    Failed(String),
+pub(super) struct Handover {
+    /// The previous timeline and its passwords.
+    saved: Option<(String, Arc<Passwords>)>,
+    /// Names the roles whose passwords changed.
+    pub notice: Option<String>,
 }
 
-impl Handover {
-    pub(super) fn notice(&self) -> Option<String> {
-        // A failure to save is no loss yet: the reset may be refused.
-        let Handover::Failed(cause) = self else {
-            return None;
-        };
-        Some(format!(
-            "the reset or restore could not keep passwords from `lakebed endpoint password`: {cause}"
-        ))
-    }
-
-    /// Notes a password that was just set, possibly while a reset is under way.
-    pub(super) fn note_set(&mut self, role: String, verifier: String) {
-        match self {
-            Handover::Saved(_, Ok(verifiers)) => drop(verifiers.insert(role, Some(verifier))),
-            Handover::Failed(_) | Handover::Saved(_, Err(_)) => *self = Handover::None,
-            _ => {}
-        }
-    }
-
-    /// What was saved, if the endpoint has since moved to another timeline and has not run elsewhere.
-    fn take_for(&mut self, now: &v1::EndpointInfo) -> Option<Result<Verifiers, String>> {
-        let Handover::Saved(before, verifiers) = self else {
-            return None;
-        };
-        if (before.id, before.generation) == (now.id, now.generation) && verifiers.is_ok() {
-            return None;
-        }
-        let has_moved =
-            before.id == now.id && before.generation + 1 == now.generation && before.timeline != now.timeline;
-        let saved = has_moved.then(|| verifiers.clone());
-        *self = Handover::None;
-        saved
-    }
+/// The timeline whose passwords have yet to be carried over, and the name of its endpoint.
+fn source(endpoint: &v1::EndpointInfo) -> Option<(&str, &str)> {
+    endpoint
+        .options
+        .as_ref()?
+        .settings
+        .get(PASSWORDS_FROM)?
+        .split_once('/')
 }
 
-async fn read(run: &Run) -> Result<Verifiers, String> {
-    let verifiers = run
-        .monitor
-        .issued_passwords(&run.options().admin_role, run.endpoint().id)
-        .await;
-    verifiers.map_err(|error| format!("{error:#}"))
+fn timeline_of(endpoint: &v1::EndpointInfo) -> Result<String, Status> {
+    let (_, timeline) = convert::timeline(endpoint.timeline.as_ref()).map_err(failed)?;
+    Ok(timeline.to_string())
+}
+
+fn failed(error: impl std::fmt::Display) -> Status {
+    Status::aborted(format!("{error:#}"))
+}
+
+/// A password from an agent that did not mark it cannot be told from one set by SQL, so every change is reported.
+fn notice(before: &Passwords, after: &Passwords) -> Option<String> {
+    let changed = before
+        .others
+        .iter()
+        .filter(|(role, verifier)| verifier.is_some() && after.of(role).is_some_and(|now| now != *verifier));
+    let mut roles: Vec<String> = changed.map(|(role, _)| format!("{role:?}")).collect();
+    if roles.len() > MAX_NAMED {
+        let more = roles.split_off(MAX_NAMED).len();
+        roles.push(format!("and {more} more"));
+    }
+    (!roles.is_empty()).then(|| {
+        format!(
+            "the reset or restore changed the passwords of these roles, which were inherited or were set by SQL or an \
+             earlier release; `lakebed endpoint password` sets one that stays: {}",
+            roles.join(", ")
+        )
+    })
 }
 
 impl Agent {
-    async fn save_passwords(self: Arc<Self>, name: String) -> Result<u64, Status> {
-        let slot = self.slot(&name);
-        let _changing = slot.changing.lock().await;
-        let endpoint = self.controllers.resolve(&name).await?;
-        let mut start = std::pin::pin!(self.ensure_running(&name, &slot, None));
-        let started = loop {
-            match tokio::time::timeout(START_TIMEOUT, &mut start).await {
-                Ok(started) => break started,
-                Err(_) => self.computes.cancel_start(&Key::of(&endpoint)),
-            }
-        };
-        let verifiers = match started {
-            Ok(run) => read(&run).await,
-            // Those of the previous move may still be waiting for a start.
-            Err(status) => lock(&slot.state)
-                .passwords
-                .take_for(&endpoint)
-                .unwrap_or_else(|| Err(status.message().to_owned())),
-        };
-        let roles = verifiers.as_ref().map(|verifiers| verifiers.len() as u64);
-        let roles = roles.map_err(Status::failed_precondition);
-        lock(&slot.state).passwords = Handover::Saved(Box::new(endpoint), verifiers);
-        roles
+    fn monitor_of(&self, process: &Process) -> Monitor {
+        Monitor::new(process.directory.clone(), process.port, self.owner)
     }
 
-    /// Called at every start. The caller holds `slot.changing`.
-    pub(super) async fn write_saved_passwords(
+    /// The passwords of the previous state, if they are due. The caller holds `slot.changing`.
+    async fn previous_passwords(
+        &self,
+        slot: &Slot,
+        endpoint: &v1::EndpointInfo,
+    ) -> Result<Option<Arc<Passwords>>, Status> {
+        let Some((timeline, name)) = source(endpoint) else {
+            lock(&slot.state).passwords.saved = None;
+            return Ok(None);
+        };
+        let saved = lock(&slot.state).passwords.saved.clone();
+        if let Some((_, passwords)) = saved.filter(|(of, _)| of == timeline) {
+            return Ok(Some(passwords));
+        }
+        let passwords = Arc::new(self.read_passwords(timeline, name, endpoint.id).await?);
+        lock(&slot.state).passwords = Handover {
+            saved: Some((timeline.to_owned(), passwords.clone())),
+            notice: None,
+        };
+        Ok(Some(passwords))
+    }
+
+    /// Runs the previous state's endpoint on this agent, so that the verifiers do not cross the network.
+    async fn read_passwords(&self, timeline: &str, name: &str, issuer: u64) -> Result<Passwords, Status> {
+        let check = |previous: v1::EndpointInfo| match timeline_of(&previous)? == timeline {
+            true => Ok(previous),
+            false => Err(failed("the previous state was deleted or replaced")),
+        };
+        if name.is_empty() {
+            return Err(failed("the previous state or its endpoint was deleted"));
+        }
+        check(self.controllers.resolve(name).await?)?;
+        // Slots are locked from the newer timeline to the older.
+        let slot = self.slot(name);
+        let _changing = slot.changing.lock().await;
+        self.controllers.claim(name, &self.info.name, true).await?;
+        let previous = check(self.claim(name).await?)?;
+        self.write_credentials(name).await?;
+        let target = Target::new(&previous.tenant_name, &previous.branch);
+        let mut start = std::pin::pin!(self.computes.start(&target, Some(&previous), None));
+        let process = loop {
+            match tokio::time::timeout(START_TIMEOUT, &mut start).await {
+                Ok(started) => break started.map_err(|status| failed(status.message()))?,
+                Err(_) => self.computes.cancel_start(&Key::of(&previous)),
+            }
+        };
+        let role = previous.options.clone().unwrap_or_default().admin_role;
+        let passwords = self.monitor_of(&process).passwords(&role, issuer).await;
+        if slot.run().is_none() && !process.is_pinned() {
+            self.computes.stop(&process.key, Some(&process)).await;
+            self.computes.forget(&process.key);
+        }
+        passwords.map_err(failed)
+    }
+
+    /// Starts an endpoint's compute with the passwords that it is due. The caller holds `slot.changing`.
+    pub(super) async fn start_with_passwords(
+        &self,
+        slot: &Slot,
+        endpoint: &v1::EndpointInfo,
+        start: impl Future<Output = Result<Arc<Process>, Status>>,
+    ) -> Result<Arc<Process>, Status> {
+        let explain = |status: Status| match status.code() {
+            Code::Unavailable | Code::DeadlineExceeded => status,
+            _ => failed(format!("{PASSWORDS_HINT}: {}", status.message())),
+        };
+        let before = self.previous_passwords(slot, endpoint).await.map_err(explain)?;
+        let process = start.await?;
+        if let Some(before) = before
+            && let Err(status) = self.write_passwords(slot, endpoint, &process, &before).await
+        {
+            self.computes.stop(&process.key, Some(&process)).await;
+            return Err(explain(status));
+        }
+        Ok(process)
+    }
+
+    async fn write_passwords(
         &self,
         slot: &Slot,
         endpoint: &v1::EndpointInfo,
         process: &Process,
-    ) {
-        let Some(saved) = lock(&slot.state).passwords.take_for(endpoint) else {
-            return;
-        };
-        let written = match saved {
-            Ok(verifiers) if !verifiers.is_empty() => {
-                let monitor = Monitor::new(process.directory.clone(), process.port, self.owner);
-                let written = monitor.reissue_passwords(&process.options.admin_role, endpoint.id, verifiers);
-                written.await.map_err(|error| format!("{error:#}"))
-            }
-            saved => saved.map(drop),
-        };
-        lock(&slot.state).passwords = written.map_or_else(Handover::Failed, |()| Handover::Applied);
+        before: &Passwords,
+    ) -> Result<(), Status> {
+        let (monitor, timeline) = (self.monitor_of(process), timeline_of(endpoint)?);
+        let role = endpoint.options.clone().unwrap_or_default().admin_role;
+        let after = monitor.passwords(&role, endpoint.id).await.map_err(failed)?;
+        let mut kept = before.issued.clone();
+        kept.retain(|role, _| after.of(role).is_some());
+        if !kept.is_empty() {
+            monitor
+                .carry_passwords(&role, endpoint.id, &timeline, &kept)
+                .await
+                .map_err(failed)?;
+        }
+        lock(&slot.state).passwords.notice = notice(before, &after);
+        Ok(())
     }
 
-    async fn apply_passwords(self: Arc<Self>, name: String) -> Result<(), Status> {
+    /// Returns the number of passwords to keep or compare.
+    async fn save_passwords(self: Arc<Self>, name: String) -> Result<u64, Status> {
         let slot = self.slot(&name);
         let _changing = slot.changing.lock().await;
-        if slot.run().is_none() {
-            self.ensure_running(&name, &slot, None).await?;
-            // An activation or a change of settings may follow, and takes effect only at a start.
+        let endpoint = self.controllers.resolve(&name).await?;
+        let saved = self.previous_passwords(&slot, &endpoint).await?;
+        Ok(saved.map_or(0, |saved| {
+            saved.issued.len() + saved.others.values().flatten().count()
+        }) as u64)
+    }
+
+    async fn apply_passwords(self: Arc<Self>, name: String) -> Result<Option<String>, Status> {
+        let slot = self.slot(&name);
+        let _changing = slot.changing.lock().await;
+        let endpoint = self.controllers.resolve(&name).await?;
+        if !slot.run().is_some_and(|run| run.serves(&endpoint)) {
             self.stop_run(&slot).await;
+            // An activation or a change of settings may follow, and takes effect only at a start.
+            if !self.ensure_running(&name, &slot, None).await?.process.is_pinned() {
+                self.stop_run(&slot).await;
+            }
         }
-        match &lock(&slot.state).passwords {
-            Handover::Applied => Ok(()),
-            Handover::Failed(cause) => Err(Status::failed_precondition(cause)),
-            _ => Err(Status::failed_precondition("the agent no longer has them")),
+        Ok(lock(&slot.state).passwords.notice.clone())
+    }
+
+    /// What fails because this agent is stopping is left to the next one.
+    fn retry_if_stopping(&self, status: Status) -> Status {
+        match self.stopping.is_cancelled() {
+            true => Status::unavailable(status.message()),
+            false => status,
         }
     }
 }
@@ -144,7 +220,8 @@ impl EndpointPasswords for Service {
         &self,
         request: Request<v1::EndpointRef>,
     ) -> Result<Response<v1::SavePasswordsResponse>, Status> {
-        let roles = detached(self.0.clone().save_passwords(request.into_inner().name)).await?;
+        let roles = detached(self.0.clone().save_passwords(request.into_inner().name)).await;
+        let roles = roles.map_err(|status| self.0.retry_if_stopping(status))?;
         Ok(Response::new(v1::SavePasswordsResponse { roles }))
     }
 
@@ -152,7 +229,13 @@ impl EndpointPasswords for Service {
         &self,
         request: Request<v1::EndpointRef>,
     ) -> Result<Response<v1::ApplyPasswordsResponse>, Status> {
-        detached(self.0.clone().apply_passwords(request.into_inner().name)).await?;
-        Ok(Response::new(v1::ApplyPasswordsResponse {}))
+        let notice = detached(self.0.clone().apply_passwords(request.into_inner().name)).await;
+        let mut response = Response::new(v1::ApplyPasswordsResponse {});
+        if let Some(notice) = notice.map_err(|status| self.0.retry_if_stopping(status))? {
+            response
+                .metadata_mut()
+                .insert_bin(NOTICE_HEADER, MetadataValue::from_bytes(notice.as_bytes()));
+        }
+        Ok(response)
     }
 }

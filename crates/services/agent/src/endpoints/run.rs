@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::idle::Observation;
 use super::lake;
 use super::monitor::{Monitor, Roles};
+use super::passwords::PASSWORDS_FROM;
 use super::pooler::{Pooler, resets};
 use super::samples::{self, Samples, metric};
 use super::suspend::Gateways;
@@ -347,7 +348,8 @@ impl Run {
     }
 
     pub fn status(&self) -> v1::EndpointStatus {
-        let (info, options, started) = (self.process.info(), self.options(), &self.process.options);
+        let (info, mut options, started) = (self.process.info(), self.options(), &self.process.options);
+        options.settings.remove(PASSWORDS_FROM);
         let mut notices = info.notices;
         if (&options.settings, options.memory_bytes, options.cpu_millis)
             != (&started.settings, started.memory_bytes, started.cpu_millis)

@@ -233,7 +233,7 @@ impl v1::agent_server::Agent for Service {
                 set.map_err(|error| {
                     Status::failed_precondition(format!("cannot set the password: {error:#}"))
                 })?;
-                lock(&slot.state).passwords.note_set(role, scram);
+                lock(&slot.state).passwords.notice = None;
             }
             Some(Action::Run(action)) => match EndpointAction::try_from(action) {
                 Ok(EndpointAction::Unspecified) => {

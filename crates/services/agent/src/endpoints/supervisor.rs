@@ -15,6 +15,11 @@ use crate::computes::{Key, Wanted};
 use crate::target::Target;
 
 impl Agent {
+    /// Announces [`start_by_hand`](Agent::start_by_hand) with this port, so that a compute that is woken before it uses the port too.
+    pub fn expect_by_hand(&self, target: Target, port: u16) {
+        self.computes.expect_port(Key::Branch(target), port);
+    }
+
     /// Starts a compute that fences any other of its branch, or finds the one that runs here.
     ///
     /// # Errors
@@ -32,10 +37,8 @@ impl Agent {
             };
             let slot = agent.slot(&endpoint.name);
             let _changing = slot.changing.lock().await;
-            let process = agent
-                .computes
-                .start(&target, Some(&endpoint), Some(wanted))
-                .await?;
+            let start = agent.computes.start(&target, Some(&endpoint), Some(wanted));
+            let process = agent.start_with_passwords(&slot, &endpoint, start).await?;
             if !slot.run().is_some_and(|run| Arc::ptr_eq(&run.process, &process)) {
                 agent.stop_run(&slot).await;
                 agent.watch(&slot, endpoint, process.clone()).await;

@@ -29,16 +29,18 @@ pub(crate) struct Endpoints {
     due: Mutex<BTreeMap<Name, Vec<String>>>,
     /// Timelines that are being restored, and by how many requests.
     held: Mutex<BTreeMap<TimelineId, usize>>,
+    /// New timelines whose handover a request is carrying out.
+    attended: Mutex<BTreeMap<TimelineId, usize>>,
     /// Connections to agents.
     pub connections: Nodes,
 }
 
-/// No compute is started on a timeline until this is dropped.
-pub(crate) struct Hold<'a>(&'a Endpoints, TimelineId);
+/// Keeps a timeline held or attended until it is dropped.
+pub(crate) struct Hold<'a>(&'a Mutex<BTreeMap<TimelineId, usize>>, TimelineId);
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        lock(&self.0.held).retain(|timeline, count| {
+        lock(self.0).retain(|timeline, count| {
             *count -= usize::from(*timeline == self.1);
             *count > 0
         });
@@ -53,6 +55,7 @@ impl Endpoints {
             hosts: Mutex::new(Hosts::new(timeout, Duration::ZERO)),
             due: Mutex::default(),
             held: Mutex::default(),
+            attended: Mutex::default(),
             connections: Nodes::default(),
         }
     }
@@ -83,9 +86,20 @@ impl Endpoints {
             .for_each(|names| names.retain(|name| name != endpoint));
     }
 
+    /// Keeps computes from starting on a timeline.
     pub fn hold(&self, timeline: TimelineId) -> Hold<'_> {
         *lock(&self.held).entry(timeline).or_default() += 1;
-        Hold(self, timeline)
+        Hold(&self.held, timeline)
+    }
+
+    /// Leaves a handover to the caller, whose client is to get the notices.
+    pub fn attend(&self, timeline: TimelineId) -> Hold<'_> {
+        *lock(&self.attended).entry(timeline).or_default() += 1;
+        Hold(&self.attended, timeline)
+    }
+
+    pub fn is_attended(&self, timeline: TimelineId) -> bool {
+        lock(&self.attended).contains_key(&timeline)
     }
 
     pub fn is_held(&self, timeline: TimelineId) -> bool {

@@ -8,6 +8,7 @@ use lakebed_proto::v1;
 use tonic::Status;
 
 use super::Service;
+use super::endpoints::handover;
 use crate::in_use::Members;
 use crate::raft_node::unix_micros;
 use crate::wire::{self, endpoints};
@@ -87,6 +88,7 @@ impl Service {
         request: v1::ClaimEndpointRequest,
     ) -> Result<v1::EndpointInfo, Status> {
         let agent = wire::name(&request.agent)?;
+        self.settle_settings(&request.name).await?;
         if request.running {
             self.assign_to(&request.name, &agent).await?;
         }
@@ -98,7 +100,10 @@ impl Service {
                     found.name
                 )));
             }
-            if found.timeline.1.state != TimelineState::Active || self.0.endpoints.is_held(found.timeline.0) {
+            if found.timeline.1.state != TimelineState::Active
+                || self.0.endpoints.is_held(found.timeline.0)
+                || handover::blocks_start(found)
+            {
                 return Err(Status::unavailable(format!(
                     "the branch of endpoint {} is being created or restored",
                     found.name

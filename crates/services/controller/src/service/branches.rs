@@ -9,7 +9,6 @@ use lakebed_types::{Lsn, NodeId, TenantId, TimelineId};
 use tonic::Status;
 
 use super::Service;
-use super::endpoints::inheritance;
 use super::tenants::random_id;
 use crate::branch_point::{self, At, BranchPoint, BranchPointError};
 use crate::leader::maintenance::recover_commits;
@@ -36,7 +35,6 @@ impl Service {
             },
         );
         if let Some((tenant, timeline, _)) = self.earlier(&request.tenant, tag.as_ref()).await? {
-            self.finish_inheriting(tenant, &from, timeline).await?;
             return self.active_branch(tenant, timeline).await;
         }
         // Asked of a copy, so that the log goes on while nodes answer; what changes meanwhile is checked when the
@@ -79,9 +77,7 @@ impl Service {
             safekeepers: Some(safekeepers),
             expires_unix_micros,
         };
-        let _hold = self.0.endpoints.hold(timeline);
         let timeline = self.propose_once(command, (id, timeline), tag).await?;
-        self.inherit(inheritance::behaviour, id, parent, timeline).await?;
         tracing::info!(tenant = %id, branch = %name, %timeline, parent = %point.parent, lsn = %point.lsn, "branch recorded");
         self.active_branch(id, timeline).await
     }

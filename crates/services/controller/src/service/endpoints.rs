@@ -1,7 +1,6 @@
 //! Endpoints, as users manage them.
 
-pub(super) mod inheritance;
-mod passwords;
+pub(super) mod handover;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +21,8 @@ use tonic::{Response, Status};
 use super::{Service, lists};
 use crate::branch_point::At;
 use crate::nodes::NodeError;
-use crate::random;
 use crate::wire::{self, endpoints};
+use crate::{inheritance, random};
 
 /// How long an agent may take to start or stop a compute.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(80);

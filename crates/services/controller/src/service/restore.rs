@@ -13,10 +13,12 @@ use tonic::{Response, Status};
 
 use super::Service;
 use super::branches::request_tag;
-use super::endpoints::inheritance;
+use super::endpoints::handover::{is_transient, passwords_lost};
 use super::tenants::random_id;
 use crate::branch_point::At;
+use crate::handover::Handover;
 use crate::in_use::Members;
+use crate::inheritance::{self, options_of, primary_of};
 use crate::leader::endpoints::Hold;
 use crate::raft_node::unix_micros;
 use crate::writers::QUIET;
@@ -51,7 +53,7 @@ impl Service {
             },
         );
         if let Some((tenant, timeline, Some(of))) = self.earlier(&request.tenant, tag.as_ref()).await? {
-            return self.restored(tenant, timeline, of).await.map(Response::new);
+            return self.restored(tenant, timeline, of, Vec::new()).await;
         }
         let (state, id, of) = self
             .look(|state| {
@@ -72,8 +74,13 @@ impl Service {
         let point = self.branch_point(&state, id, of, at).await?;
         let safekeepers = self.branch_safekeepers(id, point.parent).await?;
         let timeline = TimelineId(random_id()?);
-        let passwords = self.save_passwords(id, of).await;
-        let _hold = self.vacate((id, &name), of).await?;
+        let _attended = self.0.endpoints.attend(timeline);
+        let handover = Handover {
+            previous: of,
+            settings_from: Some(timeline),
+            passwords: true,
+            purge_unix_micros: None,
+        };
         let command = Command::RestoreBranch {
             tenant: id,
             name: name.clone(),
@@ -89,13 +96,10 @@ impl Service {
             replaced: Some(of),
             ..tag
         });
-        let timeline = self.propose_once(command, (id, timeline), tag).await?;
+        let switch = |_| self.propose_once(command, (id, timeline), tag);
+        let (timeline, problems) = self.replace((id, &name), timeline, handover, switch).await?;
         tracing::info!(tenant = %id, branch = %name, %timeline, lsn = %point.lsn, %keep_as, "branch restored");
-        let inherited = self.inherit(inheritance::behaviour, id, timeline, of).await;
-        let mut problems = Vec::from_iter(not_inherited("the previous state", inherited));
-        let restored = self.restored(id, timeline, of).await?;
-        problems.extend(self.apply_passwords(passwords).await);
-        Ok(notices::respond(restored, problems))
+        self.restored(id, timeline, of, problems).await
     }
 
     pub(super) async fn reset_branch(
@@ -122,6 +126,13 @@ impl Service {
                     "branch '{name}' cannot be reset from itself"
                 )));
             }
+            let merged = inheritance::settings(options_of(state, id, of), options_of(state, id, source));
+            wire::endpoints::changed(merged, v1::EndpointChange::default()).map_err(|status| {
+                Status::failed_precondition(format!(
+                    "the endpoint of branch '{name}' cannot inherit settings: {}",
+                    status.message()
+                ))
+            })?;
             // Scripts may reset a branch twice in one second.
             let mut generated = (0..).map(|seconds| before(&name, unix_micros() + seconds * 1_000_000));
             let free =
@@ -146,9 +157,15 @@ impl Service {
         let point = self.branch_point(&lineage, id, source, At::Head).await?;
         let safekeepers = self.branch_safekeepers(id, point.parent).await?;
         let timeline = TimelineId(random_id()?);
-        let passwords = self.save_passwords(id, of).await;
-        let _hold = self.vacate((id, &name), of).await?;
-        let new_hold = self.0.endpoints.hold(timeline);
+        let _attended = self.0.endpoints.attend(timeline);
+        let handover = Handover {
+            previous: of,
+            settings_from: Some(source),
+            passwords: true,
+            purge_unix_micros: kept
+                .is_none()
+                .then(|| purge_unix_micros.unwrap_or_else(unix_micros)),
+        };
         let restore = Box::new(Command::RestoreBranch {
             tenant: id,
             name: name.clone(),
@@ -160,20 +177,21 @@ impl Service {
             last_record: point.last_record,
             safekeepers: Some(safekeepers),
         });
-        self.propose(Change::ResetBranch {
-            restore,
-            discard: kept.is_none(),
-            purge_unix_micros,
-        })
-        .await?;
+        let switch = |is_needed: bool| async move {
+            let discard = kept.is_none() && !is_needed;
+            self.propose(Change::ResetBranch {
+                restore,
+                discard,
+                purge_unix_micros,
+            })
+            .await?;
+            Ok(timeline)
+        };
+        let (_, mut problems) = self.replace((id, &name), timeline, handover, switch).await?;
         tracing::info!(tenant = %id, branch = %name, %timeline, lsn = %point.lsn, "branch reset");
-        let inherited = self.inherit(inheritance::behaviour, id, timeline, of).await;
-        let mut problems = Vec::from_iter(not_inherited("the previous state", inherited));
-        let inherited = self.inherit(inheritance::settings, id, source, timeline).await;
-        problems.extend(not_inherited("the branch", inherited));
-        drop(new_hold);
         let branch = self.active_branch(id, timeline).await?;
-        problems.extend(self.apply_passwords(passwords).await);
+        problems.extend(self.conclude_handover(id, timeline).await);
+        self.0.backed_up().await;
         let reset = v1::RestoreBranchResponse {
             branch: Some(branch),
             // Without a grace period it may be gone already.
@@ -184,6 +202,48 @@ impl Service {
                 .filter(|before| !before.name.is_empty()),
         };
         Ok(notices::respond(reset, problems))
+    }
+
+    /// Vacates a branch, records its handover to `timeline` and calls `switch`, which is told whether the previous state is
+    /// still needed. Returns the branch's new timeline, and notices.
+    async fn replace<F: Future<Output = Result<TimelineId, Status>>>(
+        &self,
+        (tenant, name): (TenantId, &Name),
+        timeline: TimelineId,
+        mut handover: Handover,
+        switch: impl FnOnce(bool) -> F,
+    ) -> Result<(TimelineId, Vec<String>), Status> {
+        let (of, mut problems) = (handover.previous, Vec::new());
+        // An earlier handover whose passwords cannot be had ends with the switch.
+        self.hand_over_settings(tenant, of).await?;
+        let mut failure = self
+            .finish_handover(tenant, of, |_| false, &mut problems)
+            .await
+            .err();
+        let _hold = self.vacate((tenant, name), of).await?;
+        // At generation 0, no agent has ever run it.
+        let primary =
+            primary_of(&self.0.raft.state(), tenant, of).filter(|(_, endpoint)| endpoint.generation > 0);
+        if let (Some((endpoint, _)), None) = (&primary, &failure) {
+            failure = self.0.place_endpoint(endpoint.as_str()).await.err();
+        }
+        problems.extend(failure.as_ref().map(passwords_lost));
+        if primary.is_none() || failure.is_some() {
+            (handover.passwords, handover.purge_unix_micros) = (false, None);
+        }
+        let recorded = self
+            .0
+            .edit_primary(tenant, of, |_, options| handover.write(options, timeline));
+        recorded.await.map_err(wire::not_proposed)?;
+        let switched = switch(handover.passwords).await;
+        if switched.as_ref().is_err_and(|status| !is_transient(status)) {
+            // A record that stays behind has no effect, and the next handover drops it.
+            let _ = self
+                .0
+                .edit_primary(tenant, of, |_, options| Handover::remove(options, timeline))
+                .await;
+        }
+        Ok((switched?, problems))
     }
 
     /// Stops a branch's endpoints and keeps them from waking. Refuses while any other compute runs on it; one that starts after
@@ -204,11 +264,17 @@ impl Service {
         tenant: TenantId,
         timeline: TimelineId,
         before: TimelineId,
-    ) -> Result<v1::RestoreBranchResponse, Status> {
-        Ok(v1::RestoreBranchResponse {
-            branch: Some(self.active_branch(tenant, timeline).await?),
+        mut problems: Vec<String>,
+    ) -> Result<Response<v1::RestoreBranchResponse>, Status> {
+        let _attended = self.0.endpoints.attend(timeline);
+        let branch = self.active_branch(tenant, timeline).await?;
+        problems.extend(self.conclude_handover(tenant, timeline).await);
+        self.0.backed_up().await;
+        let restored = v1::RestoreBranchResponse {
+            branch: Some(branch),
             before: Some(self.timeline_info(tenant, before).await?),
-        })
+        };
+        Ok(notices::respond(restored, problems))
     }
 
     /// Refuses while a compute, or another proposer, is connected to the safekeepers of a branch.
@@ -249,16 +315,6 @@ impl Service {
             ))),
         }
     }
-}
-
-/// The branch has been replaced by now, and an error would invite the client to replace it again.
-fn not_inherited(heir: &str, outcome: Result<(), Status>) -> Option<String> {
-    outcome.err().map(|status| {
-        format!(
-            "the endpoint of {heir} could not inherit settings; use `lakebed endpoint update`: {}",
-            status.message()
-        )
-    })
 }
 
 /// The name of what a branch was until now.

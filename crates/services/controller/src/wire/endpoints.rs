@@ -8,6 +8,8 @@ use lakebed_placement::{Rejection, State};
 use lakebed_proto::{convert, v1};
 use tonic::Status;
 
+use crate::handover;
+
 const MAX_ITEMS: usize = 100;
 const MAX_VALUE_BYTES: usize = 1024;
 const MAX_IDLE_TIMEOUT_MS: u64 = 30 * 86_400_000;
@@ -63,7 +65,7 @@ pub fn info(found: Located<'_>, branch: Option<&lakebed_placement::Name>) -> v1:
         options: Some(v1::EndpointOptions {
             idle_timeout_ms: options.idle_timeout_ms,
             idle_policy: idle_policy.into(),
-            settings: options.settings.into_iter().collect(),
+            settings: handover::visible_settings(found).into_iter().collect(),
             memory_bytes: options.memory_bytes,
             cpu_millis: options.cpu_millis,
             pool_size: options.pool_size,
@@ -105,6 +107,16 @@ pub fn changed(mut options: Options, change: v1::EndpointChange) -> Result<Optio
     options.custom_settings = change
         .custom_settings
         .map_or(options.custom_settings, |list| list.items);
+    if change
+        .set
+        .keys()
+        .chain(&change.unset)
+        .any(|name| handover::is_reserved(&canonical(name)))
+    {
+        return Err(Status::invalid_argument(
+            "lakebed.handover_* and lakebed.passwords_from are reserved for resets and restores",
+        ));
+    }
     for name in &change.unset {
         options.settings.remove(&canonical(name));
     }
@@ -120,7 +132,11 @@ pub fn changed(mut options: Options, change: v1::EndpointChange) -> Result<Optio
 
 fn check(options: &Options) -> Result<(), String> {
     let lists = [
-        options.settings.len(),
+        options
+            .settings
+            .keys()
+            .filter(|name| !handover::is_reserved(name))
+            .count(),
         options.allowed_networks.len(),
         options.custom_settings.len(),
     ];

@@ -1,0 +1,97 @@
+//! The record of what a reset or restore has yet to do after it has moved an endpoint to a new timeline.
+//!
+//! It is stored before the move, as a hidden setting of the primary endpoint that is named after the new timeline. It
+//! therefore takes effect atomically with the move, and never if the move is refused. Each step is idempotent, and is
+//! removed from the record once it is done.
+
+use std::collections::BTreeMap;
+
+use lakebed_placement::endpoint::{Located, Options};
+use lakebed_placement::{State, Timeline};
+use lakebed_types::{TenantId, TimelineId};
+use serde::{Deserialize, Serialize};
+
+const PREFIX: &str = "lakebed.handover_";
+/// Tells agents the timeline whose passwords they must carry over, and its endpoint.
+const PASSWORDS_FROM: &str = "lakebed.passwords_from";
+
+/// The remaining steps, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Handover {
+    /// The timeline that the endpoint has left.
+    pub previous: TimelineId,
+    /// The previous state inherits the endpoint's options, and the endpoint then the settings of this timeline.
+    pub settings_from: Option<TimelineId>,
+    /// The agent copies passwords from the previous state.
+    pub passwords: bool,
+    /// The previous state is deleted, with a grace period until this time.
+    pub purge_unix_micros: Option<i64>,
+}
+
+fn key(timeline: TimelineId) -> String {
+    format!("{PREFIX}{timeline}")
+}
+
+/// Whether users can neither set nor inherit this setting.
+pub(crate) fn is_reserved(setting: &str) -> bool {
+    setting.starts_with(PREFIX) || setting == PASSWORDS_FROM
+}
+
+impl Handover {
+    pub fn read(options: &Options, timeline: TimelineId) -> Option<Handover> {
+        serde_json::from_str(options.settings.get(&key(timeline))?).ok()
+    }
+
+    /// That of the move to this timeline, if it is unfinished.
+    pub fn of((id, timeline): (TimelineId, &Timeline)) -> Option<Handover> {
+        Handover::read(timeline.endpoints[timeline.primary()?].options.as_ref()?, id)
+    }
+
+    pub fn find(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<Handover> {
+        Handover::of((timeline, state.tenants.get(&tenant)?.timelines.get(&timeline)?))
+    }
+
+    pub fn write(self, options: &mut Options, timeline: TimelineId) {
+        options
+            .settings
+            .insert(key(timeline), serde_json::json!(self).to_string());
+    }
+
+    pub fn remove(options: &mut Options, timeline: TimelineId) {
+        options.settings.remove(&key(timeline));
+    }
+
+    /// Notes progress of the move to `timeline`, and drops the records that can no longer take effect.
+    pub fn advance(options: &mut Options, timeline: TimelineId, step: impl FnOnce(&mut Handover)) {
+        let Some(mut own) = Handover::read(options, timeline) else {
+            return;
+        };
+        options.settings.retain(|name, value| {
+            !name.starts_with(PREFIX)
+                || serde_json::from_str(value).is_ok_and(|next: Handover| next.previous == timeline)
+        });
+        step(&mut own);
+        if own.settings_from.is_some() || own.passwords || own.purge_unix_micros.is_some() {
+            own.write(options, timeline);
+        }
+    }
+}
+
+/// An endpoint's settings as agents and users see them.
+pub(crate) fn visible_settings(found: Located<'_>) -> BTreeMap<String, String> {
+    let options = found.endpoint.options();
+    let pending = Handover::read(&options, found.timeline.0).filter(|pending| pending.passwords);
+    let mut settings = options.settings;
+    settings.retain(|name, _| !is_reserved(name));
+    if let Some(Handover { previous, .. }) = pending {
+        let endpoint = found
+            .tenant
+            .1
+            .timelines
+            .get(&previous)
+            .and_then(Timeline::primary);
+        let endpoint = endpoint.map_or("", |name| name.as_str());
+        settings.insert(PASSWORDS_FROM.to_owned(), format!("{previous}/{endpoint}"));
+    }
+    settings
+}

@@ -1,0 +1,310 @@
+//! Carries out the steps of a [`Handover`]: within the reset or restore, or in the background if that was interrupted.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use lakebed_placement::Change;
+use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
+use lakebed_proto::v1;
+use lakebed_proto::v1::endpoint_passwords_client::EndpointPasswordsClient;
+use lakebed_types::{TenantId, TimelineId};
+use tonic::{Code, Response, Status};
+
+use crate::handover::Handover;
+use crate::inheritance::{self, primary_of};
+use crate::raft_node::unix_micros;
+use crate::server::Controller;
+use crate::service::Service;
+use crate::{notices, wire};
+
+/// Longer than the agent allows for the start of the previous state.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// How often the leader looks for interrupted handovers, and retries those whose agent was unavailable.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after any other failure, since each attempt starts computes.
+const FAILURE_PAUSE: Duration = Duration::from_secs(60);
+
+/// Whether the request may succeed later, or may even have succeeded.
+pub(in crate::service) fn is_transient(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
+    )
+}
+
+pub(in crate::service) fn passwords_lost(failure: &Status) -> String {
+    let cause = match failure.code() {
+        Code::Unimplemented => "the endpoint's agent needs an upgrade",
+        _ => failure.message(),
+    };
+    format!(
+        "could not keep passwords from `lakebed endpoint password`, so earlier ones or the parent's may be \
+         valid; if you had set any, set them again: {cause}"
+    )
+}
+
+impl Service {
+    fn handover(&self, tenant: TenantId, timeline: TimelineId) -> Option<Handover> {
+        Handover::find(&self.0.raft.state(), tenant, timeline)
+    }
+
+    /// Finishes a handover for a waiting client, and returns its notices. A broken branch must be restorable, so passwords
+    /// that cannot be carried over are given up. An error would invite the client to replace the branch again.
+    pub(in crate::service) async fn conclude_handover(
+        &self,
+        tenant: TenantId,
+        timeline: TimelineId,
+    ) -> Vec<String> {
+        let mut notices = Vec::new();
+        let finished = self.finish_handover(tenant, timeline, |failure| !is_transient(failure), &mut notices);
+        if let Err(status) = finished.await {
+            notices.push(format!(
+                "the endpoint's settings and passwords will be carried over before it next admits clients: {}",
+                status.message()
+            ));
+        }
+        notices
+    }
+
+    /// Takes the remaining steps. `gives_up` selects the failures after which it goes on without the passwords.
+    pub(in crate::service) async fn finish_handover(
+        &self,
+        tenant: TenantId,
+        timeline: TimelineId,
+        gives_up: fn(&Status) -> bool,
+        notices: &mut Vec<String>,
+    ) -> Result<(), Status> {
+        self.hand_over_settings(tenant, timeline).await?;
+        let Some(pending) = self.handover(tenant, timeline) else {
+            return Ok(());
+        };
+        if pending.passwords {
+            match self.carry_passwords(tenant, timeline, pending.previous).await {
+                Ok(changed) => notices.extend(changed),
+                // A concurrent attempt has finished.
+                Err(_) if !self.handover(tenant, timeline).is_some_and(|now| now.passwords) => {}
+                Err(failure) if gives_up(&failure) => notices.push(passwords_lost(&failure)),
+                Err(failure) => return Err(failure),
+            }
+            self.advance(tenant, timeline, |rest| rest.passwords = false)
+                .await?;
+        }
+        if let Some(purge_unix_micros) = pending.purge_unix_micros {
+            self.discard(tenant, pending.previous, purge_unix_micros).await?;
+            self.advance(tenant, timeline, |rest| rest.purge_unix_micros = None)
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn advance(
+        &self,
+        tenant: TenantId,
+        timeline: TimelineId,
+        step: fn(&mut Handover),
+    ) -> Result<(), Status> {
+        let edited = self.0.edit_primary(tenant, timeline, |_, options| {
+            Handover::advance(options, timeline, step)
+        });
+        edited.await.map_err(wire::not_proposed)
+    }
+
+    /// The first step, which needs no agent.
+    pub(in crate::service) async fn hand_over_settings(
+        &self,
+        tenant: TenantId,
+        timeline: TimelineId,
+    ) -> Result<(), Status> {
+        let Some(Handover {
+            previous,
+            settings_from: Some(source),
+            ..
+        }) = self.handover(tenant, timeline)
+        else {
+            return Ok(());
+        };
+        let is_due =
+            |options: &_| Handover::read(options, timeline).is_some_and(|now| now.settings_from.is_some());
+        let edited = self.0.edit_primary(tenant, previous, |state, options| {
+            let moved = inheritance::options_of(state, tenant, timeline);
+            if is_due(&moved) {
+                *options = inheritance::behaviour(options.clone(), moved);
+            }
+        });
+        edited.await.map_err(wire::not_proposed)?;
+        let edited = self.0.edit_primary(tenant, timeline, |state, options| {
+            if is_due(options) {
+                *options =
+                    inheritance::settings(options.clone(), inheritance::options_of(state, tenant, source));
+                Handover::advance(options, timeline, |rest| rest.settings_from = None);
+            }
+        });
+        edited.await.map_err(wire::not_proposed)
+    }
+
+    /// Gives an endpoint that is about to start the settings that a handover still owes it.
+    pub(in crate::service) async fn settle_settings(&self, endpoint: &str) -> Result<(), Status> {
+        let due = self
+            .0
+            .raft
+            .state()
+            .find_endpoint(endpoint)
+            .and_then(awaited_settings);
+        match due {
+            Some((tenant, timeline)) => self.hand_over_settings(tenant, timeline).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the agent's notices.
+    async fn carry_passwords(
+        &self,
+        tenant: TenantId,
+        timeline: TimelineId,
+        previous: TimelineId,
+    ) -> Result<Vec<String>, Status> {
+        let name = self.active_branch(tenant, timeline).await?.endpoint;
+        let info = self.0.place_endpoint(&name).await?;
+        // A timeline that a wal-client created gets none by default.
+        if primary_of(&self.0.raft.state(), tenant, previous).is_none() {
+            let options = self.look(|state| {
+                let moved = wire::endpoints::find(state, &name)?;
+                Ok(inheritance::behaviour(
+                    moved.timeline.1.inherited_options(),
+                    moved.endpoint.options(),
+                ))
+            });
+            self.propose(EndpointChange::Create {
+                tenant,
+                timeline: previous,
+                name: None,
+                id: info.id,
+                mode: Mode::Primary,
+                options: options.await?,
+            })
+            .await?;
+        }
+        let request = v1::EndpointRef { name: name.clone() };
+        let save = async |channel| {
+            EndpointPasswordsClient::new(channel)
+                .save_passwords(request)
+                .await
+        };
+        if self.call_agent(&info, TIMEOUT, save).await?.roles == 0 {
+            return Ok(Vec::new());
+        }
+        let request = v1::EndpointRef { name };
+        let apply = async |channel| {
+            let applied = EndpointPasswordsClient::new(channel)
+                .apply_passwords(request)
+                .await?;
+            Ok(Response::new(notices::of(&applied)))
+        };
+        self.call_agent(&info, TIMEOUT, apply).await
+    }
+
+    /// Deletes the previous state, unless it is protected, or has children or an endpoint at a fixed LSN.
+    async fn discard(
+        &self,
+        tenant: TenantId,
+        timeline: TimelineId,
+        purge_unix_micros: i64,
+    ) -> Result<(), Status> {
+        let hosted = {
+            let state = self.0.raft.state();
+            if state
+                .endpoints()
+                .any(|found| found.timeline.0 == timeline && found.endpoint.mode != Mode::Primary)
+            {
+                return Ok(());
+            }
+            self.hosted_endpoints(&state, tenant, Some(timeline))
+        };
+        match self
+            .propose(Change::SoftDeleteBranch {
+                tenant,
+                timeline,
+                purge_unix_micros,
+            })
+            .await
+        {
+            Ok(_) => self.forget_endpoints(hosted).await,
+            Err(status) if is_transient(&status) => return Err(status),
+            Err(_) => {}
+        }
+        if purge_unix_micros <= unix_micros() {
+            self.propose(Change::Purge {
+                tenant,
+                timeline: Some(timeline),
+                purge_unix_micros,
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Finishes the handovers of interrupted requests. Runs while this member manages the cluster.
+    pub(crate) async fn resume_handovers(controller: Arc<Controller>) {
+        let service = Service::new(controller);
+        let (mut attempts, mut running) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut ticks = tokio::time::interval(INTERVAL);
+        loop {
+            tokio::select! {
+                Some(timeline) = attempts.next() => {
+                    running.remove(&timeline);
+                    continue;
+                }
+                _ = ticks.tick() => {}
+            }
+            for found in service.0.raft.state().endpoints() {
+                let timeline = found.timeline.0;
+                if Handover::of(found.timeline).is_some()
+                    && !service.0.endpoints.is_attended(timeline)
+                    && running.insert(timeline)
+                {
+                    attempts.push(service.resume_handover(found.tenant.0, timeline));
+                }
+            }
+        }
+    }
+
+    async fn resume_handover(&self, tenant: TenantId, timeline: TimelineId) -> TimelineId {
+        let mut notices = Vec::new();
+        // An older agent admits clients regardless, so a later copy could undo their changes.
+        let gives_up = |failure: &Status| failure.code() == Code::Unimplemented;
+        let finished = self
+            .finish_handover(tenant, timeline, gives_up, &mut notices)
+            .await;
+        for notice in notices {
+            tracing::warn!(%tenant, %timeline, "{notice}");
+        }
+        match finished {
+            Ok(()) => tracing::info!(%tenant, %timeline, "finished an interrupted reset or restore"),
+            Err(status) if is_transient(&status) => {}
+            Err(status) => {
+                tracing::warn!(%tenant, %timeline, error = status.message(), "cannot finish a reset or restore; retrying");
+                tokio::time::sleep(FAILURE_PAUSE).await;
+            }
+        }
+        timeline
+    }
+}
+
+/// The new timeline of a handover that has yet to change this endpoint's settings.
+fn awaited_settings(found: Located<'_>) -> Option<(TenantId, TimelineId)> {
+    found.tenant.1.timelines.iter().find_map(|(id, timeline)| {
+        let pending = Handover::of((*id, timeline))?;
+        (pending.settings_from.is_some() && [*id, pending.previous].contains(&found.timeline.0))
+            .then_some((found.tenant.0, *id))
+    })
+}
+
+/// Whether a handover keeps the endpoint from starting. A primary's agent carries passwords over by itself.
+pub(in crate::service) fn blocks_start(found: Located<'_>) -> bool {
+    awaited_settings(found).is_some()
+        || found.endpoint.mode != Mode::Primary
+            && Handover::of(found.timeline).is_some_and(|pending| pending.passwords)
+}
