@@ -1,9 +1,8 @@
 //! A branch that starts very often accumulates nothing, also beside nodes of the first release.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
-use lakebed_pgtest::{run, wait_until};
+use lakebed_pgtest::wait_until;
 use lakebed_tests::deployment::{Deployment, Settings};
 
 /// Enough for one fold, and few enough for no second one.
@@ -36,8 +35,7 @@ fn up(cluster: &mut Deployment, name: &str, release: Option<&PathBuf>) {
 #[test]
 #[ignore = "compiles the first release and starts 140 computes: run ./test --full"]
 fn terms_are_folded_after_the_upgrade_and_nothing_else_accumulates() {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("released-build");
-    let released = PathBuf::from(run(&mut Command::new(script)).trim_end());
+    let released = lakebed_tests::released_build("42762df");
     let settings = Settings {
         controllers: 1,
         released: Some(released.clone()),

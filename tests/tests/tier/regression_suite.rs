@@ -39,7 +39,9 @@ struct Suite {
 impl Suite {
     /// The suites belong to one minor release, and this is the one that has them.
     fn find() -> Suite {
-        let server = Installation::all().into_iter().find(|server| server.major == 15 && server.has_suites());
+        let server = Installation::all()
+            .into_iter()
+            .find(|server| server.major == 15 && server.has_suites());
         let server = server.expect("no regression suite: run `tests/postgres-builds --suites 15`");
         Suite {
             directory: server.suites().join("regress"),

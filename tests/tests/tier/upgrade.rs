@@ -1,25 +1,33 @@
-//! A cluster of the first release is upgraded node by node under pgbench.
+//! A cluster of each release is upgraded node by node under load.
 
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::PathBuf;
+use std::process::Stdio;
 
-use lakebed_pgtest::{run, wait_until};
+use lakebed_pgtest::wait_until;
 use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::recorder::{Recorder, TABLE};
+use lakebed_tests::released_build;
+
+use crate::endpoints::Hosted;
 
 const NODES: [&str; 5] = ["s1", "s2", "s3", "p101", "p102"];
 const BALANCED: &str =
     "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)";
 
+/// Restarts a node with a release's program, or with the one under test.
+fn replace(cluster: &mut Deployment, name: &str, release: Option<&PathBuf>) {
+    assert!(cluster.take(name).stop().success(), "{name}");
+    cluster.settings.released = release.cloned();
+    cluster.up(name);
+    wait_until("the node to be healthy", || {
+        cluster.process(name).health().0 == 200
+    });
+}
+
 #[test]
 #[ignore = "compiles the first release: run ./test --full"]
 fn the_first_release_is_upgraded_node_by_node_under_load() {
-    let released = PathBuf::from(
-        run(&mut Command::new(
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("released-build"),
-        ))
-        .trim_end(),
-    );
+    let released = released_build("42762df");
     let mut cluster = Deployment::start(
         Settings {
             controllers: 1,
@@ -43,12 +51,7 @@ fn the_first_release_is_upgraded_node_by_node_under_load() {
         .unwrap();
     let recorder = Recorder::start(&compute.url(), 0, 0);
     let restart = |cluster: &mut Deployment, name: &str, release: Option<&PathBuf>| {
-        assert!(cluster.take(name).stop().success(), "{name}");
-        cluster.settings.released = release.cloned();
-        cluster.up(name);
-        wait_until("the node to be healthy", || {
-            cluster.process(name).health().0 == 200
-        });
+        replace(cluster, name, release);
         let before = recorder.acknowledged();
         wait_until("more commits", || recorder.acknowledged() > before + 100);
     };
@@ -102,4 +105,58 @@ fn the_first_release_is_upgraded_node_by_node_under_load() {
     );
     let has_all = format!("select count(*) >= {before_branch} from recorded");
     assert_eq!(cluster.compute("acme/mixed").sql(&[&has_all, BALANCED]), "t\nt");
+}
+
+#[test]
+#[ignore = "compiles the second release: run ./test --full"]
+fn the_second_release_is_upgraded_node_by_node_under_load() {
+    const COUNT: &str = "select count(*) from recorded";
+    let released = released_build("1dda518");
+    let settings = Settings {
+        released: Some(released.clone()),
+        ..Settings::default()
+    };
+    let mut cluster = Hosted::on(Deployment::start(settings, &[&NODES[..], &["a1", "g1"]].concat()));
+    cluster.update("acme-main", &["--pool-size=2"]);
+    cluster.sql("acme-main", TABLE);
+    let recorder = Recorder::start(&cluster.url_at("g1", "acme-main"), 0, 0);
+    let restart = |cluster: &mut Hosted, name: &str, release: Option<&PathBuf>| {
+        replace(&mut cluster.0, name, release);
+        let before = recorder.acknowledged();
+        wait_until("more commits", || recorder.acknowledged() > before + 100);
+    };
+
+    // Each role can go back while a node of the old release remains.
+    for name in ["c1", "c2", "c3", "s1", "p101"] {
+        restart(&mut cluster, name, None);
+    }
+    let before_branch = recorder.acknowledged();
+    cluster.run(&["branch", "create", "acme/mixed"]);
+    for name in ["p101", "s1", "c3", "c2", "c1"] {
+        restart(&mut cluster, name, Some(&released));
+    }
+    let mixed = cluster.sql("acme-mixed", COUNT);
+    assert!(mixed.parse::<u64>().unwrap() >= before_branch);
+    for name in ["c1", "c2", "c3"].into_iter().chain(NODES) {
+        restart(&mut cluster, name, None);
+    }
+    let record = recorder.stop();
+    assert_eq!(record.error, None);
+
+    // These restarts end sessions. Every pairing of an old and a new gateway and agent serves.
+    let mut rows = record.acknowledged;
+    for (name, release) in [("g1", None), ("a1", None), ("g1", Some(&released)), ("g1", None)] {
+        replace(&mut cluster.0, name, release);
+        for endpoint in ["acme-main", "acme-main-pooler"] {
+            rows += 1;
+            let statements = format!("insert into recorded values (0, {rows}); {COUNT}");
+            assert_eq!(
+                cluster.sql(endpoint, &statements),
+                rows.to_string(),
+                "{name} {release:?}"
+            );
+        }
+    }
+    assert_eq!(cluster.sql("acme-mixed", COUNT), mixed);
+    cluster.wait_until_healthy();
 }
