@@ -7,6 +7,7 @@
 
 mod defaults;
 mod literals;
+mod placeholders;
 mod pool;
 mod server;
 mod startup;
@@ -63,6 +64,7 @@ fn begin() {
     });
     // SAFETY: likewise.
     NEXT_ANALYSIS.get_or_init(|| unsafe { server().analysis_hook.replace(Some(on_analysis)) });
+    startup::begin();
     defaults::begin();
     literals::begin();
     state::begin();
@@ -70,7 +72,6 @@ fn begin() {
 }
 
 unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int {
-    let (_, put) = OUTPUT.get().expect("set with the hook");
     if kind == b'Z' && NEXT.get().is_none() {
         begin();
     }
@@ -81,14 +82,21 @@ unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int
         } else {
             slice::from_raw_parts(body, len)
         };
-        match (kind, body) {
-            (b'1', _) => literals::note_parse(IS_NAMED.load(Relaxed)),
-            (b'C', b"DISCARD ALL\0" | b"DEALLOCATE ALL\0") => literals::forget(),
-            _ => {}
-        }
-        let body = pool::outgoing(kind, body);
-        put(kind, body.as_ptr(), body.len())
+        send(kind, pool::outgoing(kind, literals::outgoing(kind, body)))
     }
+}
+
+fn send(kind: u8, body: &[u8]) -> c_int {
+    let (_, put) = OUTPUT.get().expect("set with the hook");
+    // SAFETY: the body has that many bytes.
+    unsafe { put(kind, body.as_ptr(), body.len()) }
+}
+
+fn send_parameter(name: &[u8], value: &[u8]) {
+    let body = server::allocate(name.len() + value.len() + 2);
+    body[..name.len()].copy_from_slice(name);
+    body[name.len() + 1..][..value.len()].copy_from_slice(value);
+    send(b'S', body);
 }
 
 unsafe extern "C" fn on_access(access: c_int, class: u32, object: u32, part: c_int, argument: *mut c_void) {
@@ -128,10 +136,12 @@ unsafe extern "C" fn on_analysis(parser: Opaque, query: Opaque, jumble: Opaque) 
     // SAFETY: static variables of Postgres, and the caller's arguments.
     unsafe {
         // `exec_parse_message` gives only the unnamed statement a memory context of its own.
-        IS_NAMED.store(*server().current_memory == *server().message_memory, Relaxed);
+        let is_named = *server().current_memory == *server().message_memory;
         if let Some(Some(next)) = NEXT_ANALYSIS.get() {
             next(parser, query, jumble);
         }
+        IS_NAMED.store(is_named, Relaxed);
+        literals::note_analysis(parser, query, is_named);
     }
 }
 

@@ -1,134 +1,215 @@
-//! Finds prepared statements that could mean something else if they were parsed again.
+//! Fingerprints the literals of prepared statements, so that the gateway can tell whether a second parse means the same.
 //!
-//! Postgres evaluates literals while it parses, with the clock and the settings of that moment. `lakebed.stale_statements`
-//! lists the lengths of the affected statements' texts, and 0 for the unnamed statement. Hooks see no names, and two
-//! statements of one length only cost a needless pin.
+//! Postgres evaluates literals while it parses, with the clock, settings and catalogs of that moment. When
+//! `lakebed.literals` is set to a statement's name, it shows a hash of the resulting constants.
 
-use core::ffi::CStr;
 use core::hash::{Hash, Hasher};
-use core::ptr;
-use core::sync::atomic::AtomicPtr;
-use std::collections::BTreeSet;
+use core::sync::atomic::{AtomicI32, AtomicPtr, AtomicU8, AtomicU64, Ordering::Relaxed};
+use core::{mem, ptr, slice};
 use std::hash::DefaultHasher;
+use std::io::Write;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use libc::c_char;
+use libc::{c_char, c_int};
 
-use super::is_listed;
-use super::server::{self, Context, Text};
+use super::server::{self, Context, Opaque, Text, server};
 
-/// Ends the gateway's own statements.
-const PROBE_MARK: &[u8] = b"/* lakebed gateway */";
-const MAX_RECORDS: usize = 4096;
-/// The settings that matter to quoted digits, to backslashes and to `NULL`.
-const SETTINGS: [&[&CStr]; 3] = [
-    &[
-        c"TimeZone",
-        c"DateStyle",
-        c"IntervalStyle",
-        c"timezone_abbreviations",
-        c"lc_monetary",
-    ],
-    &[c"standard_conforming_strings"],
-    &[c"array_nulls", c"transform_null_equals"],
-];
+/// What the gateway prepares in place of a statement that has changed its meaning. Binding it divides by zero.
+const STAND_IN: &[u8] = b"SELECT pg_catalog.int4div(1, 0) /* lakebed: outdated statement */";
+/// Drivers recognize the code and the routine, and prepare the statement again.
+const OUTDATED: &[u8] = b"SERROR\0VERROR\0C0A000\0Mcached plan must not change result type\0\
+DThe session has moved to another backend, where the statement has another result type or a literal has another value.\0\
+HPrepare the statement again.\0RRevalidateCachedQuery\0\0";
+/// `CachedPlanSource` has its memory context within this many words, and is longer.
+const MAX_CONTEXT_OFFSET: usize = 16;
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Dependency {
-    Clock,
-    /// Groups of [`SETTINGS`], and the hash of their values.
-    Settings([bool; 3], u64),
+/// The beginning of `Query` of `nodes/parsenodes.h`.
+#[repr(C)]
+struct Query {
+    tag_command_and_source: [c_int; 3],
+    id: u64,
+    can_set_tag: bool,
+    utility: Opaque,
 }
 
-/// By the length of the text.
-fn records() -> MutexGuard<'static, BTreeSet<(usize, Dependency)>> {
-    static RECORDS: Mutex<BTreeSet<(usize, Dependency)>> = Mutex::new(BTreeSet::new());
-    RECORDS.lock().unwrap_or_else(PoisonError::into_inner)
+/// The beginning of `CallStmt`.
+#[repr(C)]
+struct Call {
+    tag: c_int,
+    raw: Opaque,
+    analyzed: Opaque,
+}
+
+/// `Const` of `nodes/primnodes.h`.
+#[repr(C)]
+struct Constant {
+    tag: c_int,
+    type_modifier_and_collation: [u32; 3],
+    length: c_int,
+    value: usize,
+    is_null: bool,
+    is_by_value: bool,
+    location: c_int,
+}
+
+/// The beginning of `PreparedStatement` of `commands/prepare.h`.
+#[repr(C)]
+struct Prepared {
+    name: [c_char; 64],
+    source: *mut Opaque,
+}
+
+static NAME: AtomicPtr<c_char> = AtomicPtr::new(ptr::null_mut());
+/// Node tags differ between versions, so they are read from nodes.
+static QUERY_TAG: AtomicI32 = AtomicI32::new(0);
+static CONSTANT_TAG: AtomicI32 = AtomicI32::new(0);
+/// Postgres does not export the unnamed statement, so its fingerprint is taken when it is parsed.
+static UNNAMED: AtomicU64 = AtomicU64::new(0);
+/// Becomes [`UNNAMED`] if the next message is ParseComplete. An empty statement is not analyzed, and leaves it 0.
+static PENDING: AtomicU64 = AtomicU64::new(0);
+/// A bit for each [`string_syntax`] under which a backslash was parsed.
+static SYNTAXES: AtomicU8 = AtomicU8::new(0);
+
+/// The hashes of a walk. They are static because an error can jump out of it.
+fn found() -> MutexGuard<'static, Vec<u64>> {
+    static FOUND: Mutex<Vec<u64>> = Mutex::new(Vec::new());
+    FOUND.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) fn begin() {
-    static UNUSED: AtomicPtr<c_char> = AtomicPtr::new(ptr::null_mut());
-    server::define(
-        c"lakebed.stale_statements",
-        &UNUSED,
-        Context::Nobody,
-        None,
-        Some(show_stale),
-    );
+    // SAFETY: it returns a node, which begins with its tag.
+    CONSTANT_TAG.store(unsafe { *(server().make_boolean)(false, false) }, Relaxed);
+    server::define(c"lakebed.literals", &NAME, Context::User, None, Some(show));
 }
 
-pub(super) fn note_parse(is_named: bool) {
-    let text = server::current_query();
-    if text.ends_with(PROBE_MARK) || is_full() {
+/// # Safety
+/// The pointers are the arguments of `post_parse_analyze_hook`.
+pub(super) unsafe fn note_analysis(parser: Opaque, query: Opaque, is_named: bool) {
+    // SAFETY: a node begins with its tag, and the second word of a `ParseState` is the text.
+    unsafe {
+        QUERY_TAG.store(*query.cast(), Relaxed);
+        let is_unnamed = !is_named && *parser.cast::<Text>().add(1) == *server().current_query;
+        let pending = if is_unnamed {
+            fingerprint(query)
+        } else {
+            UNNAMED.load(Relaxed)
+        };
+        PENDING.store(pending, Relaxed);
+    }
+}
+
+/// Notes a message to the client, and returns the body to send.
+pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
+    match (kind, body) {
+        (b'N', _) => return body,
+        (b'1', _) => {
+            UNNAMED.store(PENDING.load(Relaxed), Relaxed);
+            if server::current_query().contains(&b'\\') {
+                SYNTAXES.fetch_or(string_syntax(), Relaxed);
+            }
+        }
+        (b'C', b"DISCARD ALL\0") => SYNTAXES.store(0, Relaxed),
+        _ => {}
+    }
+    PENDING.store(0, Relaxed);
+    let is_outdated = kind == b'E'
+        && server::current_query() == STAND_IN
+        && body.split(|&byte| byte == 0).any(|field| field == b"C22012");
+    if is_outdated { OUTDATED } else { body }
+}
+
+/// Whether the lexer would now read a string differently. Most utility commands have no constants to show that.
+pub(super) fn has_other_syntax() -> bool {
+    SYNTAXES.load(Relaxed) & !string_syntax() != 0
+}
+
+fn string_syntax() -> u8 {
+    1 << u8::from(server::value(c"standard_conforming_strings") == b"on")
+}
+
+/// Ignores order and repetition, which the rewriter changes.
+///
+/// # Safety
+/// `tree` is null, an analyzed query or a list of them.
+unsafe fn fingerprint(tree: Opaque) -> u64 {
+    found().clear();
+    // SAFETY: the caller's promise.
+    unsafe { visit(tree, ptr::null_mut()) };
+    let mut hashes = mem::take(&mut *found());
+    hashes.sort_unstable();
+    hashes.dedup();
+    hashes.into_iter().fold(0, u64::wrapping_add)
+}
+
+unsafe extern "C" fn visit(node: Opaque, context: Opaque) -> bool {
+    if node.is_null() {
+        return false;
+    }
+    // SAFETY: each node is read as the type that its tag names.
+    unsafe {
+        let tag = *node.cast::<c_int>();
+        if tag == CONSTANT_TAG.load(Relaxed) {
+            note_constant(&*node.cast());
+            return false;
+        }
+        if tag != QUERY_TAG.load(Relaxed) {
+            return (server().walk_expression)(node, visit, context);
+        }
+        let utility = (*node.cast::<Query>()).utility;
+        if utility.is_null() {
+            (server().walk_query)(node, visit, context, 0)
+        } else if server::command_name(utility) == b"CALL" {
+            visit((*utility.cast::<Call>()).analyzed, context)
+        } else {
+            visit((server().contained_query)(utility), context)
+        }
+    }
+}
+
+fn note_constant(constant: &Constant) {
+    // Those of views, policies and column defaults have no location. Postgres too follows changes of them.
+    if constant.location < 0 {
         return;
     }
-    let found = dependency(text);
-    let mut records = records();
-    if !is_named && matches!(records.first(), Some((0, _))) {
-        records.pop_first();
-    }
-    records.extend(found.map(|found| (if is_named { text.len() } else { 0 }, found)));
-}
-
-/// All named statements were deallocated.
-pub(super) fn forget() {
-    records().retain(|(length, _)| *length == 0);
-}
-
-pub(super) fn is_full() -> bool {
-    records().len() >= MAX_RECORDS
-}
-
-/// Everything between the first and the last quote counts as quoted, which needs no lexer.
-fn dependency(text: &[u8]) -> Option<Dependency> {
-    let mut quotes = (0..text.len()).filter(|&at| {
-        text[at] == b'\'' || text[at] == b'$' && !text.get(at + 1).is_some_and(u8::is_ascii_digit)
-    });
-    let quoted = quotes
-        .next()
-        .zip(quotes.next_back())
-        .map_or(&[][..], |(first, last)| &text[first..=last]);
-    let mut words = quoted.split(|byte| !byte.is_ascii_alphabetic());
-    let mut end = 0;
-    if words.any(|word| {
-        end += word.len() + 1;
-        is_listed(word, b"now today tomorrow yesterday") && quoted.get(end - 1) != Some(&b'(')
-    }) {
-        return Some(Dependency::Clock);
-    }
-    let has_escapes = quoted.contains(&b'\\');
-    let groups = [
-        quoted.iter().any(u8::is_ascii_digit),
-        has_escapes,
-        has_escapes || text.windows(4).any(|word| word.eq_ignore_ascii_case(b"null")),
-    ];
-    groups
-        .contains(&true)
-        .then(|| Dependency::Settings(groups, hash(groups)))
-}
-
-fn hash(groups: [bool; 3]) -> u64 {
     let mut hasher = DefaultHasher::new();
-    for (names, _) in SETTINGS.iter().zip(groups).filter(|(_, matters)| *matters) {
-        names
-            .iter()
-            .for_each(|name| server::value(name).hash(&mut hasher));
+    (constant.location, constant.is_null).hash(&mut hasher);
+    match (constant.is_null, constant.is_by_value) {
+        (true, _) => {}
+        (false, true) => hasher.write_usize(constant.value),
+        // SAFETY: the value points to a datum of that size.
+        (false, false) => hasher.write(unsafe {
+            let size = (server().datum_size)(constant.value, false, constant.length);
+            slice::from_raw_parts(constant.value as *const u8, size)
+        }),
     }
-    hasher.finish()
+    found().push(hasher.finish());
 }
 
-extern "C" fn show_stale() -> Text {
-    // Allocating can raise an error, so it precedes the lock. Reading a built-in setting cannot.
-    let count = records().len();
-    let text = server::allocate(count * 21 + 1);
-    let lengths: Vec<_> = records()
-        .iter()
-        .filter(
-            |(_, found)| !matches!(*found, Dependency::Settings(groups, values) if hash(groups) == values),
-        )
-        .map(|(length, _)| length.to_string())
-        .collect();
-    let list = lengths.join(",");
-    text[..list.len()].copy_from_slice(list.as_bytes());
+/// `None` if no statement has the name in [`NAME`].
+fn selected() -> Option<u64> {
+    let name = NAME.load(Relaxed);
+    // SAFETY: the setting is a C string. A `CachedPlanSource` is allocated in its own `context`, whose offset differs
+    // between versions. The next field is `query_list`, which Postgres clears before it frees the queries.
+    unsafe {
+        if *name == 0 {
+            return Some(UNNAMED.load(Relaxed));
+        }
+        let source = (server().find_statement)(name, false)
+            .cast::<Prepared>()
+            .as_ref()?
+            .source;
+        let context = server::context_of(source.cast());
+        let offset = (0..MAX_CONTEXT_OFFSET).find(|&offset| *source.add(offset) == context);
+        Some(fingerprint(
+            *source.add(offset.expect("a plan source names its context") + 1),
+        ))
+    }
+}
+
+extern "C" fn show() -> Text {
+    let text = server::allocate(17);
+    if let Some(hash) = selected() {
+        write!(&mut text[..], "{hash:016x}").expect("16 digits fit");
+    }
     text.as_ptr().cast()
 }

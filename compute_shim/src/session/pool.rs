@@ -4,7 +4,7 @@
 //! the gateway turns back into `I`. If the client leaves, PgBouncer closes the backend. Pinning errs towards state: the
 //! gateway examines the backend, saves what it can restore, and then releases it.
 //!
-//! The setting `lakebed.pool` takes commands: `join` from PgBouncer, and `claim STAMP` and `release` from the gateway.
+//! The setting `lakebed.pool` takes commands: `join` from PgBouncer, and `claim STAMP NAMES` and `release` from the gateway.
 
 use core::cmp::Ordering;
 use core::ffi::CStr;
@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 use libc::{c_char, c_int};
 
 use super::server::{self, Context, Opaque, Text, UtilityHook, server};
-use super::{IS_NAMED, defaults, is_listed, startup, state};
+use super::{IS_NAMED, defaults, is_listed, placeholders, startup, state};
 
 /// The agent's `server_reset_query`.
 const RESET_QUERY: &[u8] = b"DISCARD ALL /* pool */";
@@ -84,14 +84,14 @@ pub(super) fn note_set(name: &[u8]) {
 
 /// Notes a message to the client, and returns the body to send.
 pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
-    let Some(member) = MEMBER.get() else {
+    if !is_member() {
         return body;
-    };
+    }
     match (kind, body) {
         (b'Z', b"I") if stays_pinned() => return b"P",
         (b'Z', b"I") => IS_USED.store(false, Relaxed),
         (b'C', b"SET\0") => {}
-        (b'C', _) if (member.has_login_state || IS_STALE.load(Relaxed)) && is_resetting() => retire(),
+        (b'C', _) if is_resetting() && !is_reusable() => retire(),
         (b'C', b"DISCARD ALL\0") => {
             IS_SUSPECT.store(false, Relaxed);
             AWAITS_BIND.store(false, Relaxed);
@@ -127,6 +127,10 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
     body
 }
 
+fn is_reusable() -> bool {
+    !(has_login_state() || IS_STALE.load(Relaxed) || defaults::has_reloaded() || placeholders::is_cluttered())
+}
+
 fn stays_pinned() -> bool {
     let is_released = IS_RELEASED.swap(false, Relaxed);
     if IS_CLAIMED.swap(false, Relaxed) {
@@ -138,6 +142,7 @@ fn stays_pinned() -> bool {
     if !is_released && (IS_SUSPECT.load(Relaxed) || AWAITS_BIND.load(Relaxed)) {
         return true;
     }
+    placeholders::report();
     state::held().is_some()
         || !is_released && server::settings().iter().any(|setting| state::is_needed(setting))
 }
@@ -193,10 +198,9 @@ unsafe extern "C" fn on_utility(
     if is_resetting() {
         startup::reset();
     }
-    // SAFETY: a planned statement has a tag, whose name is a static C string.
-    let name = unsafe { CStr::from_ptr((server().command_name)((server().command_tag)(statement))) };
+    // SAFETY: a planned statement is the hook's first argument.
+    let name = unsafe { server::command_name(statement) };
     if !name
-        .to_bytes()
         .split(|&byte| byte == b' ')
         .next()
         .is_some_and(|verb| is_listed(verb, HARMLESS))
@@ -223,10 +227,17 @@ extern "C" fn show_verdict() -> Text {
 }
 
 /// Serves a client only if it has this backend's defaults.
-fn claim(stamp: &[u8]) {
+fn claim(text: &[u8]) {
+    let (stamp, names) = defaults::Stamp::split(text);
     IS_USED.store(true, Relaxed);
-    let verdict = match defaults::compare(stamp) {
+    let verdict = match defaults::compare(&stamp) {
         Ordering::Equal => {
+            startup::thaw(stamp.configured, stamp.float_digits);
+            // PgBouncer 1.18 does not know the client's last value, so it would not learn of a new one.
+            if stamp.has_other_configuration() {
+                super::send_parameter(b"IntervalStyle", server::value(c"IntervalStyle"));
+            }
+            placeholders::adopt(names);
             IS_CLAIMED.store(true, Relaxed);
             c"granted"
         }

@@ -1,5 +1,6 @@
 //! The variables and functions of Postgres 15 to 18 that sessions need.
 
+use core::cell::Cell;
 use core::ffi::CStr;
 use core::mem::transmute;
 use core::sync::atomic::AtomicPtr;
@@ -11,11 +12,14 @@ use libc::{c_char, c_int, c_void};
 use crate::output::Methods;
 use crate::real::symbol;
 
+const DEBUG5: c_int = 10;
 const GUC_NO_SHOW_ALL: c_int = 4;
 /// Values of `GucSource`.
+const PGC_S_DEFAULT: c_int = 0;
+pub(super) const PGC_S_DYNAMIC_DEFAULT: c_int = 1;
 const PGC_S_FILE: c_int = 3;
 const PGC_S_ARGV: c_int = 4;
-const PGC_S_CLIENT: c_int = 9;
+pub(super) const PGC_S_CLIENT: c_int = 9;
 const PGC_S_SESSION: c_int = 13;
 /// `config_real` has its check hook within this many words.
 const MAX_HOOK_OFFSET: usize = 24;
@@ -28,6 +32,7 @@ pub(super) type UtilityHook = unsafe extern "C" fn(Opaque, Text, bool, c_int, Op
 pub(super) type AnalysisHook = unsafe extern "C" fn(Opaque, Opaque, Opaque);
 type CheckHook = unsafe extern "C" fn(*mut Text, Opaque, c_int) -> bool;
 pub(super) type RealCheckHook = unsafe extern "C" fn(*mut f64, Opaque, c_int) -> bool;
+type Walker = unsafe extern "C" fn(Opaque, Opaque) -> bool;
 type ShowHook = extern "C" fn() -> Text;
 type DefineString = unsafe extern "C" fn(
     Text,
@@ -58,7 +63,8 @@ pub(super) struct Setting {
     descriptions: [Text; 2],
     flags: c_int,
     type_and_status: [c_int; 2],
-    source: c_int,
+    source: Cell<c_int>,
+    reset_source: Cell<c_int>,
 }
 
 impl Setting {
@@ -74,31 +80,54 @@ impl Setting {
 
     /// Whether the value is from `ALTER ROLE` or `ALTER DATABASE`.
     pub fn is_from_catalog(&self) -> bool {
-        (PGC_S_ARGV + 1..PGC_S_CLIENT).contains(&self.source)
+        (PGC_S_ARGV + 1..PGC_S_CLIENT).contains(&self.source.get())
     }
 
     pub fn is_set_by_session(&self) -> bool {
-        self.source == PGC_S_SESSION
+        self.source.get() == PGC_S_SESSION
+    }
+
+    pub fn has_default(&self) -> bool {
+        self.reset_source.get() != PGC_S_DEFAULT
+    }
+
+    /// The value's source, if that is the server's configuration.
+    pub fn configured_source(&self) -> Option<c_int> {
+        Some(self.source.get().max(PGC_S_DYNAMIC_DEFAULT)).filter(|&source| source <= PGC_S_ARGV)
+    }
+
+    /// Changes the source of the default, which decides whether a reload replaces it. Postgres can only raise a source.
+    pub fn attribute_default(&self, source: c_int) {
+        // Since 16, a list links exactly the settings whose source is not PGC_S_DEFAULT.
+        assert_ne!(source, PGC_S_DEFAULT);
+        self.reset_source.set(source);
+        if !matches!(self.source.get(), PGC_S_DEFAULT | PGC_S_SESSION) {
+            self.source.set(source);
+        }
     }
 
     /// Whether it is a custom setting that neither a library nor the server's configuration defines.
     pub fn is_placeholder(&self) -> bool {
-        // GUC_CUSTOM_PLACEHOLDER was renumbered in 16.
-        let flag = if server().count_settings_15.is_some() {
-            0x80
-        } else {
-            0x200
-        };
-        self.flags & flag != 0 && !matches!(self.source, PGC_S_FILE | PGC_S_ARGV)
+        self.flags & placeholder_flag() != 0 && !matches!(self.source.get(), PGC_S_FILE | PGC_S_ARGV)
+    }
+}
+
+/// `GUC_CUSTOM_PLACEHOLDER` was renumbered in 16.
+fn placeholder_flag() -> c_int {
+    if server().count_settings_15.is_some() {
+        0x80
+    } else {
+        0x200
     }
 }
 
 macro_rules! symbols {
-    ($($field:ident = $name:literal: $type:ty;)*) => {
+    ($($field:ident = $($name:literal)|+: $type:ty;)*) => {
         pub(super) struct Server {
             $(pub $field: $type,)*
             count_settings_15: Option<CountSettings>,
             login_triggers_since_17: Option<Opaque>,
+            context_of_since_16: Option<ContextOf>,
         }
 
         /// Looks the symbols up, in the constructor.
@@ -106,8 +135,9 @@ macro_rules! symbols {
             // SAFETY: each symbol is static, and has this type in Postgres's headers.
             let found = unsafe {
                 Server {
-                    $($field: core::mem::transmute_copy::<Opaque, $type>(&symbol($name)?),)*
+                    $($field: core::mem::transmute_copy::<Opaque, $type>(&[$($name),+].into_iter().find_map(symbol)?),)*
                     login_triggers_since_17: symbol(c"MyDatabaseHasLoginEventTriggers"),
+                    context_of_since_16: symbol(c"GetMemoryChunkContext").map(|found| transmute::<Opaque, ContextOf>(found)),
                     count_settings_15: symbol(c"GetNumConfigOptions").map(|found| transmute::<Opaque, CountSettings>(found)),
                 }
             };
@@ -116,6 +146,7 @@ macro_rules! symbols {
     };
 }
 
+type ContextOf = unsafe extern "C" fn(Opaque) -> Opaque;
 type CountSettings = unsafe extern "C" fn() -> c_int;
 
 symbols! {
@@ -129,6 +160,15 @@ symbols! {
     command_name = c"GetCommandTagName": unsafe extern "C" fn(c_int) -> Text;
     get_setting = c"GetConfigOption": unsafe extern "C" fn(Text, bool, bool) -> Text;
     set_setting = c"SetConfigOption": unsafe extern "C" fn(Text, Text, Context, c_int);
+    try_setting = c"set_config_option": unsafe extern "C" fn(Text, Text, Context, c_int, c_int, bool, c_int, bool) -> c_int;
+    setting_flags = c"GetConfigOptionFlags": unsafe extern "C" fn(Text, bool) -> c_int;
+    reload_time = c"PgReloadTime": *const i64;
+    find_statement = c"FetchPreparedStatement": unsafe extern "C" fn(Text, bool) -> Opaque;
+    walk_query = c"query_tree_walker_impl" | c"query_tree_walker": unsafe extern "C" fn(Opaque, Walker, Opaque, c_int) -> bool;
+    walk_expression = c"expression_tree_walker_impl" | c"expression_tree_walker": unsafe extern "C" fn(Opaque, Walker, Opaque) -> bool;
+    contained_query = c"UtilityContainsQuery": unsafe extern "C" fn(Opaque) -> Opaque;
+    make_boolean = c"makeBoolConst": unsafe extern "C" fn(bool, bool) -> *const c_int;
+    datum_size = c"datumGetSize": unsafe extern "C" fn(usize, bool, c_int) -> usize;
     check_seed = c"check_random_seed": RealCheckHook;
     current_query = c"debug_query_string": *const Text;
     current_memory = c"CurrentMemoryContext": *const Opaque;
@@ -159,6 +199,31 @@ pub(super) fn allocate<'a>(len: usize) -> &'a mut [u8] {
     unsafe { slice::from_raw_parts_mut((server().allocate)(len), len) }
 }
 
+/// # Safety
+/// `chunk` is from `palloc`.
+pub(super) unsafe fn context_of(chunk: Opaque) -> Opaque {
+    // SAFETY: in 15 the function is inline, and reads the word before the chunk.
+    unsafe {
+        match server().context_of_since_16 {
+            Some(context_of) => context_of(chunk),
+            None => *chunk.cast::<Opaque>().sub(1),
+        }
+    }
+}
+
+/// # Safety
+/// `statement` is a raw or planned statement.
+pub(super) unsafe fn command_name(statement: Opaque) -> &'static [u8] {
+    // SAFETY: a statement has a tag, whose name is a static C string.
+    unsafe { CStr::from_ptr((server().command_name)((server().command_tag)(statement))) }.to_bytes()
+}
+
+/// When the configuration was last read. A backend inherits the postmaster's value.
+pub(super) fn reload_time() -> i64 {
+    // SAFETY: a static variable.
+    unsafe { *server().reload_time }
+}
+
 /// All settings, including those that `pg_settings` hides.
 pub(super) fn settings<'a>() -> &'a [&'a Setting] {
     // SAFETY: the array has `count` entries. Postgres 15 takes no argument, and the C calling convention allows a spare one.
@@ -174,6 +239,59 @@ pub(super) fn setting<'a>(name: &[u8]) -> Option<&'a Setting> {
         .iter()
         .copied()
         .find(|setting| setting.name().eq_ignore_ascii_case(name))
+}
+
+pub(super) fn is_placeholder(name: &CStr) -> bool {
+    // SAFETY: a C string. An unknown name has no flags.
+    unsafe { (server().setting_flags)(name.as_ptr(), true) & placeholder_flag() != 0 }
+}
+
+/// Does nothing if a library has reserved the name's prefix. Invalidates the result of [`settings`].
+pub(super) fn create_placeholder(name: &CStr) {
+    // SAFETY: a C string. This only checks whether a RESET would succeed.
+    unsafe {
+        (server().try_setting)(
+            name.as_ptr(),
+            ptr::null(),
+            Context::User,
+            PGC_S_SESSION,
+            0,
+            false,
+            DEBUG5,
+            false,
+        )
+    };
+}
+
+/// Replaces a byte in the name of each placeholder for which `change` returns an offset and the new byte.
+///
+/// Since 16, the hash table's key is that same string, and the entry keeps its first hash. So a lookup finds the
+/// placeholder only while it has its first name. Postgres 15 searches a sorted array.
+pub(super) fn rename_placeholders(mut change: impl FnMut(&Setting) -> Option<(usize, u8)>) {
+    for setting in settings().iter().filter(|setting| setting.is_placeholder()) {
+        if let Some((offset, byte)) = change(setting) {
+            assert!(offset < setting.name().len());
+            // SAFETY: a placeholder owns a heap copy of its name.
+            unsafe { setting.name.cast_mut().cast::<u8>().add(offset).write(byte) };
+        }
+    }
+    if let Some(count) = server().count_settings_15 {
+        // The order of `guc_name_compare`.
+        let key = |setting: &'static Setting| {
+            setting
+                .name()
+                .iter()
+                .map(|byte| byte.to_ascii_lowercase() as c_char)
+        };
+        // SAFETY: Postgres's own array on the heap, which it too sorts whenever it adds a placeholder.
+        let all = unsafe {
+            slice::from_raw_parts_mut(
+                (server().list_settings)(ptr::null_mut()).cast_mut(),
+                count() as usize,
+            )
+        };
+        all.sort_by(|left, right| key(left).cmp(key(right)));
+    }
 }
 
 /// A setting's value, which the next call may overwrite.
@@ -204,9 +322,9 @@ pub(super) fn keep_as_default(name: &CStr) {
     }
 }
 
-pub(super) fn clear_default(name: &CStr) {
+pub(super) fn set_default(name: &CStr, value: &CStr) {
     // SAFETY: two C strings.
-    unsafe { (server().set_setting)(name.as_ptr(), c"".as_ptr(), Context::User, PGC_S_CLIENT) }
+    unsafe { (server().set_setting)(name.as_ptr(), value.as_ptr(), Context::User, PGC_S_CLIENT) }
 }
 
 /// Replaces the check hook of `seed`. Its offset differs between versions, so it is found by its value.

@@ -10,7 +10,7 @@ use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering::Relaxed};
 use libc::{c_char, c_int};
 
 use super::server::{self, Context, Opaque, Setting, Text, server};
-use super::{is_listed, literals, pool};
+use super::{is_listed, literals, placeholders, pool};
 
 /// Libraries that keep only caches and settings between transactions.
 const STATELESS: &[u8] = b"_int amcheck autoinc bloom btree_gin btree_gist citext cube dict_int dict_snowball dict_xsyn \
@@ -22,7 +22,7 @@ unaccent uuid vector";
 const STATEFUL: &[u8] = b"dblink pg_variables plperl plpython3 pltcl plv8";
 /// Settings that describe one transaction, or are commands.
 const TRANSIENT: &[u8] =
-    b"transaction_isolation transaction_read_only transaction_deferrable seed lakebed.pool";
+    b"transaction_isolation transaction_read_only transaction_deferrable seed lakebed.pool lakebed.literals";
 
 static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 static PRELOADED_LIBRARIES: AtomicUsize = AtomicUsize::new(0);
@@ -85,8 +85,13 @@ pub(super) fn held<'a>() -> Option<[&'a [u8]; 2]> {
         Some([b"a seed for random()", b""])
     } else if pool::has_login_state() {
         Some([b"the effects of a login trigger", b""])
-    } else if literals::is_full() {
-        Some([b"too many prepared statements with literals", b""])
+    } else if placeholders::is_full() {
+        Some([b"too many custom settings", b""])
+    } else if literals::has_other_syntax() {
+        Some([
+            b"literals that were parsed under another ",
+            b"standard_conforming_strings",
+        ])
     } else if origin != 0 {
         Some([b"a replication origin", b""])
     } else if backup != 0 {

@@ -3,6 +3,37 @@
 use crate::pooled::CARRIED;
 use crate::probe::Script;
 use crate::raw::RawMessage;
+use crate::tracker::Tracker;
+
+/// The limits of the shim, which keeps a backend pinned instead of reporting more.
+const MAX_REPORT_BYTES: usize = 64;
+const MAX_LIST_BYTES: usize = 16 << 10;
+
+/// The custom settings that a pooled session has defined. Backends report the list in pieces, and claims return it.
+#[derive(Debug, Default)]
+pub(crate) struct Placeholders {
+    list: String,
+    report: Vec<u8>,
+}
+
+impl Placeholders {
+    /// Reads the next part of a ParameterStatus whose body has `length` bytes.
+    pub(crate) fn read(&mut self, part: &[u8], length: usize) {
+        if length > MAX_REPORT_BYTES {
+            return;
+        }
+        self.report.extend_from_slice(part);
+        if self.report.len() >= length
+            && let Some(piece) = std::mem::take(&mut self.report).strip_prefix(b"lakebed.custom\0")
+            && self.list.len() < MAX_LIST_BYTES
+        {
+            let text = piece
+                .iter()
+                .filter(|&&byte| byte.is_ascii_hexdigit() || byte == b',');
+            self.list.extend(text.copied().map(char::from));
+        }
+    }
+}
 
 /// What a direct login gave a pooled session.
 #[derive(Debug, Default)]
@@ -57,16 +88,22 @@ impl Defaults {
         }
     }
 
+    /// Whether the login has run a trigger, which must not run again in another backend.
+    pub fn has_login_trigger(&self) -> bool {
+        self.stamp == "direct"
+    }
+
     /// The assignments have PgBouncer's form, so the backend makes them its defaults.
-    pub fn claim(&self) -> Script {
+    pub fn claim(&self, tracker: &Tracker) -> Script {
         let settings = self
             .settings
             .iter()
             .map(|(name, value)| format!("SET {name}=E'{value}';"));
         Script::simple(&format!(
-            "{}SET lakebed.pool=E'claim {}';SHOW lakebed.pool",
+            "{}SET lakebed.pool=E'claim {}{}';SHOW lakebed.pool",
             settings.collect::<Vec<_>>().concat(),
-            self.stamp
+            self.stamp,
+            tracker.placeholders.list
         ))
     }
 

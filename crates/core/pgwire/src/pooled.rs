@@ -52,13 +52,13 @@ pub fn adapt(startup: &mut Startup) -> Result<(), UnsupportedSetting> {
             .map(|&byte| if byte == b'-' { b'_' } else { byte })
             .collect();
         let value = &assignment[equals + 1..];
-        adapted.extend(carried(&name, value)?.map(|name| (name, value.to_vec())));
+        adapted.push((carried(&name, value)?, value.to_vec()));
     }
     for (name, value) in &startup.parameters {
         let name = match &name[..] {
             b"user" | b"database" => Some(name.clone()),
             b"options" | b"replication" | [b'_', b'p', b'q', b'_', b'.', ..] => None,
-            _ => carried(name, value)?,
+            _ => Some(carried(name, value)?),
         };
         adapted.extend(name.map(|name| (name, value.clone())));
     }
@@ -66,16 +66,16 @@ pub fn adapt(startup: &mut Startup) -> Result<(), UnsupportedSetting> {
     Ok(())
 }
 
-/// The name under which PgBouncer carries a setting; `None` if it need not be set.
-fn carried(name: &[u8], value: &[u8]) -> Result<Option<Vec<u8>>, UnsupportedSetting> {
+/// The name under which PgBouncer accepts a setting.
+fn carried(name: &[u8], value: &[u8]) -> Result<Vec<u8>, UnsupportedSetting> {
     match CARRIED
         .iter()
         .find(|carried| name.eq_ignore_ascii_case(carried.as_bytes()))
     {
-        Some(carried) => Ok(Some(carried.as_bytes().to_vec())),
-        // Many drivers send it. All positive values mean the same as the default.
+        Some(carried) => Ok(carried.as_bytes().to_vec()),
+        // Many drivers send it. Only claims apply it, so a pool without them needs a value that means Postgres's default.
         None if name.eq_ignore_ascii_case(b"extra_float_digits") && matches!(value, [b'1'..=b'3']) => {
-            Ok(None)
+            Ok(name.to_ascii_lowercase())
         }
         None => Err(UnsupportedSetting::new(name)),
     }
@@ -117,7 +117,7 @@ mod tests {
                 r"-c timezone=UTC --application-name=a\ b\\",
                 Ok(r"TimeZone|UTC|application_name|a b\|user|me||"),
             ),
-            ("extra_float_digits", "3", Ok("user|me||")),
+            ("extra_float_digits", "3", Ok("user|me|extra_float_digits|3||")),
             ("extra_float_digits", "0", Err("extra_float_digits")),
             ("search_path", "app", Err("search_path")),
             ("options", "-cuser=root", Err("user")),

@@ -13,6 +13,8 @@ use crate::raw::RawMessage;
 use crate::{Backend, ServerError};
 
 const STATEMENT: &[u8] = b"lakebed gateway";
+/// The name under which a client's statement is parsed for comparison.
+const COPY: &[u8] = b"lakebed gateway copy";
 /// The most settings and statement text that are kept for one session.
 pub const MAX_STATE_BYTES: usize = 1 << 20;
 /// The longest response to a script: a value of [`MAX_STATE_BYTES`] characters and the types of its parameters.
@@ -51,11 +53,7 @@ const REPORT: &[u8] = b"\
 SELECT 'held', COALESCE(pg_catalog.current_setting('lakebed.session_holds', true),
  'a session whose compute does not report its state'), '', ''
 UNION ALL SELECT 'reported', name, pg_catalog.left(pg_catalog.current_setting(name), $1), '' FROM pg_catalog.unnest(
- pg_catalog.string_to_array(pg_catalog.current_setting('lakebed.session_settings', true), ',')) AS name
-UNION ALL SELECT DISTINCT 'stale', kind, '', '' FROM (SELECT 'unnamed', 0 UNION ALL
- SELECT 'named', NULLIF(pg_catalog.octet_length(statement), 0) FROM pg_catalog.pg_prepared_statements) AS parsed (kind, bytes)
- WHERE bytes::pg_catalog.text OPERATOR(pg_catalog.=) ANY
- ((SELECT pg_catalog.string_to_array(pg_catalog.current_setting('lakebed.stale_statements', true), ','))::pg_catalog.text[])";
+ pg_catalog.string_to_array(pg_catalog.current_setting('lakebed.session_settings', true), ',')) AS name";
 
 /// All defaults of this database and role, including those that the session has overridden and could return to.
 const DEFAULTS: &[u8] = b"\
@@ -67,6 +65,25 @@ SELECT 'origin', pg_catalog.concat(setdatabase, ' ', setrole), setconfig::pg_cat
 const LIFT_TIMEOUT: &[u8] = b"SELECT 'timeout', '', pg_catalog.current_setting('statement_timeout'), \
 pg_catalog.set_config('statement_timeout', '0', true)";
 const SET: &[u8] = b"SELECT pg_catalog.set_config($1, $2, false) IS NULL";
+/// The shim's hash of the literals in the statement named `$1`. No other query of a script has two columns.
+const LITERALS: &[u8] = b"SELECT 'literals', pg_catalog.set_config('lakebed.literals', $1, true)";
+/// The shim recognizes this text, and replaces its error with `0A000`.
+const STAND_IN: &[u8] = b"SELECT pg_catalog.int4div(1, 0) /* lakebed: outdated statement */";
+
+/// Hashes of what Postgres fixed when it parsed a statement.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Meaning {
+    parameters: u64,
+    result: u64,
+    literals: u64,
+}
+
+impl Meaning {
+    /// Whether all literals have the same values.
+    pub fn has_literals_of(&self, other: &Meaning) -> bool {
+        self.literals == other.literals
+    }
+}
 
 /// Messages for an idle session, and what came back.
 #[derive(Debug)]
@@ -80,6 +97,9 @@ pub struct Script {
     row_bytes: usize,
     /// Of the descriptions of statements.
     shapes: DefaultHasher,
+    meanings: Vec<Meaning>,
+    /// Of the statement that is being described.
+    meaning: Meaning,
     error: Option<ServerError>,
     is_pooled: bool,
 }
@@ -98,6 +118,7 @@ impl Script {
         write(&mut request);
         sync(&mut request);
         // After an error, Postgres skips everything up to the Sync.
+        close_named(&mut request, COPY);
         close(&mut request);
         sync(&mut request);
         Script {
@@ -107,6 +128,8 @@ impl Script {
             rows: Vec::new(),
             row_bytes: 0,
             shapes: DefaultHasher::new(),
+            meanings: Vec::new(),
+            meaning: Meaning::default(),
             error: None,
             is_pooled: false,
         }
@@ -162,11 +185,50 @@ impl Script {
     /// Describes the prepared statements. This fails if one is no longer valid.
     pub fn describe(state: &SessionState) -> Script {
         Script::new(|out| {
-            state
-                .statements
-                .iter()
-                .for_each(|statement| describe(out, &statement.name))
+            parse(out, STATEMENT, LITERALS, &[]);
+            for statement in &state.statements {
+                describe(out, &statement.name);
+            }
         })
+    }
+
+    /// Describes what the prepared statements would be if they were parsed now, and leaves them as they are.
+    pub fn rehearse(state: &SessionState) -> Script {
+        Script::new(|out| {
+            parse(out, STATEMENT, LITERALS, &[]);
+            for statement in &state.statements {
+                parse(out, COPY, &statement.text, &statement.types);
+                describe(out, COPY);
+                close_named(out, COPY);
+            }
+        })
+    }
+
+    /// Describes the unnamed statement, and then what it would be if the `body` of its Parse were sent now.
+    pub fn rehearse_unnamed(body: &[u8]) -> Script {
+        Script::new(|out| {
+            parse(out, STATEMENT, LITERALS, &[]);
+            describe(out, b"");
+            message(out, Some(b'P'), |out| out.put_slice(&[COPY, body].concat()));
+            describe(out, COPY);
+        })
+    }
+
+    /// Makes each restored statement whose meaning has changed fail when it is used, as Postgres does for a new result type.
+    pub fn invalidate(state: &SessionState, before: &[Meaning], after: &[Meaning]) -> Script {
+        Script::new(|out| {
+            for (index, statement) in state.statements.iter().enumerate() {
+                if before.get(index) != after.get(index) {
+                    close_named(out, &statement.name);
+                    parse(out, &statement.name, STAND_IN, &statement.types);
+                }
+            }
+        })
+    }
+
+    /// Removes the unnamed statement.
+    pub fn close_unnamed() -> Script {
+        Script::new(|out| close_named(out, b""))
     }
 
     /// Restores `state` in a new session. [`Script::shapes`] must then equal that of [`Script::describe`]: clients cache
@@ -177,19 +239,26 @@ impl Script {
             for (name, value) in &state.settings {
                 execute(out, &[name, value]);
             }
+            close(out);
+            parse(out, STATEMENT, LITERALS, &[]);
             for statement in &state.statements {
                 parse(out, &statement.name, &statement.text, &statement.types);
                 describe(out, &statement.name);
             }
             if let Some(timeout) = &state.timeout {
-                execute(out, &[b"statement_timeout", timeout]);
+                close(out);
+                run(out, SET, &[b"statement_timeout", timeout]);
             }
         })
     }
 
-    /// Defines the unnamed statement, from the body of the client's Parse.
+    /// Defines and describes the unnamed statement, from the body of the client's Parse.
     pub fn restore_unnamed(body: &[u8]) -> Script {
-        Script::new(|out| message(out, Some(b'P'), |out| out.put_slice(body)))
+        Script::new(|out| {
+            message(out, Some(b'P'), |out| out.put_slice(body));
+            parse(out, STATEMENT, LITERALS, &[]);
+            describe(out, b"");
+        })
     }
 
     /// Takes the bytes to send.
@@ -208,7 +277,17 @@ impl Script {
             (b'3', _) => self.begun = true,
             (_, false) | (b'A' | b'S', _) => return true,
             (b'Z', _) => self.due = self.due.saturating_sub(1),
-            (b'T' | b't' | b'n', _) => self.shapes.write(message.bytes()),
+            (kind @ (b'T' | b't' | b'n'), _) => {
+                self.shapes.write(message.bytes());
+                match kind {
+                    b't' => self.meaning.parameters = hash(message),
+                    _ => self.meaning.result = hash(message),
+                }
+            }
+            (b'D', _) if message.body().starts_with(&[0, 2]) => self.meanings.push(Meaning {
+                literals: hash(message),
+                ..self.meaning
+            }),
             (b'D', _) => {
                 self.row_bytes += message.body().len();
                 if let (..=MAX_STATE_BYTES, Ok(Backend::DataRow(row))) = (self.row_bytes, message.decode()) {
@@ -239,6 +318,11 @@ impl Script {
         self.shapes.finish()
     }
 
+    /// One for each statement that was described, up to the first error.
+    pub fn meanings(&self) -> &[Meaning] {
+        &self.meanings
+    }
+
     /// The result of an examination in a session of the role `user`.
     pub fn state(self, user: &[u8]) -> SessionState {
         let mut state = SessionState::default();
@@ -248,8 +332,6 @@ impl Script {
                 continue;
             };
             match (&kind[..], &name[..]) {
-                (b"stale", b"named") => state.has_stale_named = true,
-                (b"stale", _) => state.has_stale_unnamed = true,
                 (b"held", b"") => {}
                 (b"held", _) => state.held.push(String::from_utf8_lossy(name).into_owned()),
                 // Setting it without need would pin the next backend.
@@ -302,9 +384,6 @@ pub struct SessionState {
     pub held: Vec<String>,
     settings: Vec<(Vec<u8>, Vec<u8>)>,
     statements: Vec<Statement>,
-    /// A statement's literals could have other values if it were parsed now.
-    pub(crate) has_stale_named: bool,
-    pub(crate) has_stale_unnamed: bool,
     timeout: Option<Vec<u8>>,
     /// The database's OID, and the defaults from `ALTER ROLE` and `ALTER DATABASE`. A new session may get others.
     pub origin: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -337,6 +416,12 @@ struct Statement {
     name: Vec<u8>,
     text: Vec<u8>,
     types: Vec<u32>,
+}
+
+fn hash(message: &RawMessage) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(message.bytes());
+    hasher.finish()
 }
 
 fn report(out: &mut BytesMut) {
@@ -373,11 +458,7 @@ fn count(out: &mut BytesMut, items: usize) {
 fn parse(out: &mut BytesMut, name: &[u8], query: &[u8], types: &[u32]) {
     message(out, Some(b'P'), |out| {
         text(out, name);
-        // The comment tells the shim that this is not a client's statement.
-        match name {
-            STATEMENT => text(out, [query, b"/* lakebed gateway */"].concat()),
-            _ => text(out, query),
-        }
+        text(out, query);
         count(out, types.len());
         types.iter().for_each(|&oid| out.put_u32(oid));
     });
@@ -399,17 +480,23 @@ fn execute(out: &mut BytesMut, parameters: &[&[u8]]) {
     message(out, Some(b'E'), |out| out.put_slice(&[0; 5]));
 }
 
+/// [`STATEMENT`] must be [`LITERALS`].
 fn describe(out: &mut BytesMut, name: &[u8]) {
     message(out, Some(b'D'), |out| {
         out.put_u8(b'S');
         text(out, name);
     });
+    execute(out, &[name]);
 }
 
 fn close(out: &mut BytesMut) {
+    close_named(out, STATEMENT);
+}
+
+fn close_named(out: &mut BytesMut, name: &[u8]) {
     message(out, Some(b'C'), |out| {
         out.put_u8(b'S');
-        text(out, STATEMENT);
+        text(out, name);
     });
 }
 

@@ -5,9 +5,9 @@
 
 use bytes::BytesMut;
 
+use crate::claim::Placeholders;
 use crate::mentions::Mentions;
 use crate::pooled::resembles_assignment;
-use crate::probe::SessionState;
 use crate::raw::RawMessage;
 
 /// The status in ReadyForQuery of a pooled backend that is idle and may hold its client's state.
@@ -120,6 +120,7 @@ pub struct Tracker {
     is_pinned: bool,
     /// The server will certainly answer the last message with ReadyForQuery or begin a copy.
     ends_request: bool,
+    pub(crate) placeholders: Placeholders,
 }
 
 impl Tracker {
@@ -235,6 +236,9 @@ impl Tracker {
                 return;
             };
             end = bytes.len() - rest.len();
+            if piece.kind == b'S' {
+                self.placeholders.read(piece.bytes, piece.length);
+            }
             if piece.is_first {
                 self.server_message(&piece);
                 let (kind, start) = (piece.kind, end - piece.bytes.len());
@@ -245,8 +249,10 @@ impl Tracker {
 
     /// Notes a response to a script, and appends it to `client` if that is given.
     pub fn script_received(&mut self, message: &RawMessage, client: Option<&mut BytesMut>) {
-        if message.kind() == b'Z' {
-            self.is_pinned = message.body() == [PINNED];
+        match message.kind() {
+            b'Z' => self.is_pinned = message.body() == [PINNED],
+            b'S' => self.placeholders.read(message.body(), message.body().len()),
+            _ => {}
         }
         if let Some(client) = client {
             self.server_failed = message.kind() == b'E';
@@ -289,9 +295,9 @@ impl Tracker {
         self.is_pinned
     }
 
-    /// Whether the prepared statements in the session's current `state` would mean the same if they were parsed now.
-    pub fn can_parse_again(&self, state: &SessionState) -> bool {
-        !state.has_stale_named && (!state.has_stale_unnamed || self.unnamed.is_empty())
+    /// Notes that the session's backend lacks the unnamed statement.
+    pub fn forget_unnamed(&mut self) {
+        self.unnamed.clear();
     }
 
     /// What the session is doing.

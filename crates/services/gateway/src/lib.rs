@@ -27,6 +27,7 @@ mod refusal;
 mod relay;
 mod server;
 mod session;
+mod statements;
 mod tls;
 mod wire;
 

@@ -544,7 +544,18 @@ impl Login<'_> {
             self.account.pooler && awake.pooler_port != awake.port && !self.account.startup.is_replication();
         let mut defaults = None;
         if is_shared {
-            defaults = Some(Box::pin(self.admit(link)).await?);
+            match Box::pin(self.admit(link)).await? {
+                Admission::Pooled(found) => defaults = Some(found),
+                Admission::Direct(wire, key) => {
+                    self.account.pooler = false;
+                    return Ok(Backend {
+                        wire,
+                        member,
+                        key,
+                        defaults,
+                    });
+                }
+            }
         } else if !self.is_resuming {
             reply::authentication_ok(&mut self.client.wire.output);
         }
@@ -559,7 +570,7 @@ impl Login<'_> {
     }
 
     /// Logs an authenticated client of the pool in to Postgres itself, which checks its privileges and yields its defaults.
-    async fn admit(&mut self, link: &Link) -> Result<Defaults, Failure> {
+    async fn admit(&mut self, link: &Link) -> Result<Admission, Failure> {
         let _permit = timeout_at(self.deadline, link.admissions.acquire())
             .await
             .map_err(|_| {
@@ -573,13 +584,16 @@ impl Login<'_> {
             defaults.read(message);
             true
         };
-        self.until_ready(link, &mut wire, &mut note).await?;
+        let key = self.until_ready(link, &mut wire, &mut note).await?;
         frontend::query(&mut wire.output, Defaults::QUERY);
-        frontend::terminate(&mut wire.output);
         self.until_ready(link, &mut wire, &mut note).await?;
+        if defaults.has_login_trigger() {
+            return Ok(Admission::Direct(wire, key));
+        }
+        frontend::terminate(&mut wire.output);
         // The backend counts towards connection limits until it has exited.
         wire.close().await;
-        Ok(defaults)
+        Ok(Admission::Pooled(defaults))
     }
 
     /// `note` sees each message, and says whether the client gets it if it is a parameter or notice.
@@ -608,6 +622,12 @@ impl Login<'_> {
         }
         Err(unexpected())
     }
+}
+
+enum Admission {
+    Pooled(Defaults),
+    /// The session keeps the backend in which its login trigger ran.
+    Direct(BackendWire, Option<CancelKey>),
 }
 
 /// An authentication message of the backend.

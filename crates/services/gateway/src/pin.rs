@@ -11,6 +11,7 @@ use lakebed_pgwire::probe::{Script, SessionState};
 use tokio::time::Instant;
 
 use crate::relay::Relay;
+use crate::statements::Statements;
 use crate::wire::BackendWire;
 
 /// How long a session keeps a pinned backend, so that a burst of requests pays for one move.
@@ -26,8 +27,7 @@ pub struct Pinning {
     due: Option<Instant>,
     /// The last examination found state that cannot be moved.
     is_stuck: bool,
-    /// With the shapes of its prepared statements.
-    saved: Option<Box<(SessionState, u64)>>,
+    saved: Option<Box<(SessionState, Statements)>>,
 }
 
 impl Pinning {
@@ -67,19 +67,18 @@ impl Pinning {
             return Ok(());
         }
         let state = examined.state(user);
-        if !state.held.is_empty() || !relay.tracker.can_parse_again(&state) {
+        if !state.held.is_empty() {
             return Ok(());
         }
-        let described = relay.run(wire, Script::describe(&state)).await?;
-        if described.error().is_some() {
+        let Ok(statements) = Statements::examine(relay, wire, &state).await? else {
             return Ok(());
-        }
+        };
         relay.run(wire, Script::release()).await?;
         if relay.tracker.is_pinned() {
             self.schedule();
         } else {
             self.is_stuck = false;
-            self.saved = Some(Box::new((state, described.shapes())));
+            self.saved = Some(Box::new((state, statements)));
         }
         Ok(())
     }
@@ -90,19 +89,24 @@ impl Pinning {
         // The backend must be released even if the request is cancelled.
         relay.has_forwarded = true;
         let Some(saved) = self.saved.take() else {
+            relay.tracker.forget_unnamed();
             return Ok(());
         };
-        let (state, shapes) = *saved;
+        let (state, statements) = *saved;
         if !state.is_empty() {
-            relay.restore(wire, &state, Some(shapes)).await?;
+            statements.restore(relay, wire, &state).await?;
         }
-        relay.restore_unnamed(wire).await
+        statements.restore_unnamed(relay, wire).await
     }
 }
 
 async fn claim(relay: &mut Relay, wire: &mut BackendWire) -> io::Result<()> {
     let deadline = Instant::now() + CLAIM_TIMEOUT;
-    while let Some(script) = relay.defaults.as_ref().map(Defaults::claim) {
+    while let Some(script) = relay
+        .defaults
+        .as_ref()
+        .map(|defaults| defaults.claim(&relay.tracker))
+    {
         if Instant::now() > deadline {
             return Err(io::Error::other(
                 "the pool has no backend with the session's defaults",
@@ -119,7 +123,11 @@ async fn claim(relay: &mut Relay, wire: &mut BackendWire) -> io::Result<()> {
             }
             (None, Verdict::StaleBackend) => {}
             (None, Verdict::Unsupported) => relay.defaults = None,
-            (None, _) => return Err(io::Error::other("a default of the database or role has changed")),
+            (None, _) => {
+                return Err(io::Error::other(
+                    "a default of the database or role has changed, or a login trigger was added",
+                ));
+            }
         }
     }
     Ok(())

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use futures::FutureExt;
 use lakebed_pgwire::claim::Defaults;
-use lakebed_pgwire::probe::{MAX_RESPONSE_BYTES, Script, SessionState};
+use lakebed_pgwire::probe::{MAX_RESPONSE_BYTES, Script};
 use lakebed_pgwire::tracker::{Activity, Tracker};
 use lakebed_pgwire::{ServerError, reply};
 use tokio::io::AsyncWrite;
@@ -239,32 +239,6 @@ impl Relay {
             let _ = self.client.wire.fill().now_or_never();
         }
         Ok(script)
-    }
-
-    /// Gives a session's state to another backend. `shapes` describes the statements as the client knows them.
-    pub async fn restore(
-        &mut self,
-        backend: &mut BackendWire,
-        state: &SessionState,
-        shapes: Option<u64>,
-    ) -> io::Result<()> {
-        let restored = self.run(backend, Script::restore(state)).await?;
-        match restored.error() {
-            Some(error) => Err(io::Error::other(error.message.clone())),
-            None if Some(restored.shapes()) == shapes => Ok(()),
-            None => Err(io::Error::other(
-                "the result type of a prepared statement has changed",
-            )),
-        }
-    }
-
-    /// The statement may be long obsolete, so its error is ignored. A client that still uses it gets one of its own.
-    pub async fn restore_unnamed(&mut self, backend: &mut BackendWire) -> io::Result<()> {
-        let is_replaced = matches!(self.client.wire.input[..], [b'Q', ..] | [b'P', _, _, _, _, 0, ..]);
-        if !is_replaced && let Some(script) = self.tracker.unnamed_statement().map(Script::restore_unnamed) {
-            self.run(backend, script).await?;
-        }
-        Ok(())
     }
 }
 

@@ -22,19 +22,22 @@ use crate::pin::Pinning;
 use crate::refusal::{Failure, Reason, Refusal};
 use crate::relay::{Event, Relay};
 use crate::server::Shared;
+use crate::statements::{Obstacle, Statements};
 use crate::wire::BackendWire;
 
 /// After a link has ended, the time for the backend's last messages and its own error to arrive.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 /// The time for a probe during a forced suspension.
 const LATE_PROBE: Duration = Duration::from_secs(1);
+const CHANGING_LITERAL: &str =
+    "a statement whose literals would change, such as 'now' or a date prepared under another time zone";
 
 /// A probe's result. It is valid until the client sends something.
 struct Probe {
     is_for_parking: bool,
     state: SessionState,
-    /// Of the prepared statements; `None` if the state cannot be restored.
-    shapes: Option<u64>,
+    /// `None` if the state cannot be restored.
+    statements: Option<Statements>,
 }
 
 /// How a session loses its backend.
@@ -270,7 +273,7 @@ impl Session {
     fn park_if(&mut self, is_quiescent: bool) -> Option<Parting> {
         self.probe
             .take()
-            .filter(|probe| is_quiescent && probe.shapes.is_some())
+            .filter(|probe| is_quiescent && probe.statements.is_some())
             .map(Parting::Park)
     }
 
@@ -325,21 +328,19 @@ impl Session {
             )]);
         }
         let mut state = examined.state(self.account.startup.user());
-        if is_for_parking && state.held.is_empty() && !self.relay.tracker.can_parse_again(&state) {
-            state
-                .held
-                .push("statements that were prepared under another time zone or literal style, or with a literal such as 'now'".to_owned());
-        }
-        let mut shapes = None;
+        let mut statements = None;
         if is_for_parking && state.held.is_empty() {
-            let described = self.relay.run(wire, Script::describe(&state)).await?;
-            shapes = described.error().is_none().then(|| described.shapes());
+            match Statements::examine(&mut self.relay, wire, &state).await? {
+                Ok(movable) => statements = Some(movable),
+                Err(Obstacle::Invalid) => {}
+                Err(Obstacle::Literal) => state.held.push(CHANGING_LITERAL.to_owned()),
+            }
         }
         let held = state.held.clone();
         self.probe = Some(Box::new(Probe {
             is_for_parking,
             state,
-            shapes,
+            statements,
         }));
         Ok(held)
     }
@@ -392,8 +393,12 @@ impl Session {
         }
         let limit = self.shared.environment.config.wake_timeout();
         let restoring = async {
-            self.relay
-                .restore(&mut backend.wire, &probe.state, probe.shapes)
+            let statements = probe
+                .statements
+                .as_ref()
+                .expect("a parked session can be restored");
+            statements
+                .restore(&mut self.relay, &mut backend.wire, &probe.state)
                 .await?;
             let script = Script::examine_for_parking();
             let examined = self.relay.run(&mut backend.wire, script).await?;
@@ -409,7 +414,9 @@ impl Session {
             if let Some(surplus) = state.surplus(&probe.state) {
                 return Err(io::Error::other(format!("logging in again has added {surplus}")));
             }
-            self.relay.restore_unnamed(&mut backend.wire).await
+            statements
+                .restore_unnamed(&mut self.relay, &mut backend.wire)
+                .await
         };
         let restored = timeout(limit, restoring)
             .await

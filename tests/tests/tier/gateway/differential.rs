@@ -26,6 +26,9 @@ const MOVABLE: &[&str] = &[
     "begin; set local app.user# = local; commit",
     "begin; set app.tenant = #; rollback",
     "set app.tenant = #; select 1 / 0",
+    "select set_config('App.é.a_name_that_is_reported_in_pieces', '#', true)",
+    "show app.é.a_name_that_is_reported_in_pieces",
+    "set extra_float_digits = #",
     "set work_mem = '1#MB'",
     "set statement_timeout = '1#min'",
     "set search_path = s#, public",
@@ -61,9 +64,9 @@ const TYING: &[&str] = &[
     "select setseed(0.#)",
 ];
 const OBSERVE: &str = "select current_user, session_user, (select sum(i) from notes), to_regclass('t'),
-    array(select case when POOLED then nullif(value, '') else value end
+    array(select value
         from unnest('{app.tenant,app.user0,app.user1,app.user2,app.user3,work_mem,statement_timeout,search_path,
-            application_name,timezone,intervalstyle}'::text[]) name, current_setting(name, true) value),
+            application_name,timezone,intervalstyle,extra_float_digits,app.é.a_name_that_is_reported_in_pieces}'::text[]) name, current_setting(name, true) value),
     array(select objid from pg_locks where locktype = 'advisory' and pid = pg_backend_pid() order by 1),
     array(select pg_listening_channels() order by 1), array(select name from pg_cursors),
     array(select name from pg_prepared_statements where from_sql)";
@@ -114,8 +117,7 @@ impl Program {
 
     /// Returns false in an aborted transaction.
     fn observe(&mut self) -> bool {
-        // A pooled backend remembers the names of custom settings, as empty ones.
-        let mut sql = OBSERVE.replace("POOLED", &(self.endpoint == POOLED).to_string());
+        let mut sql = OBSERVE.to_owned();
         sql.extend(self.is_seeded.then_some(", random()"));
         let is_usable = self.compare("observe", |session| session.query(&sql));
         assert!(is_usable || self.sessions[0].status == b'E');

@@ -7,7 +7,7 @@ use lakebed_proto::v1::IdlePolicy;
 use lakebed_proto::v1::gateway_message::Message as ToAgent;
 use serde_json::json;
 
-use super::rig::{Raw, Rig, assert_has};
+use super::rig::{Raw, Rig, Running, assert_has};
 
 const TRUST: &str = "host all all 127.0.0.1/32 trust";
 const SUSPENDED: &str = "[57P01 terminating connection because endpoint \"dev\" is being suspended]";
@@ -233,6 +233,9 @@ fn parked_sessions_resume_with_their_settings_and_statements() {
             wait_until("the session to end", || gateway.metric("sessions") == 2);
         }
 
+        check_literals(&rig, &gateway);
+        wait_until("the sessions to end", || gateway.metric("sessions") == 2);
+
         // A client that leaves wakes nothing.
         script.suspend();
         let attaches = script.state().attaches;
@@ -241,6 +244,58 @@ fn parked_sessions_resume_with_their_settings_and_statements() {
         wait_until("the sessions to end", || gateway.metric("sessions") == 0);
         assert_eq!(script.state().attaches, attaches);
     }
+}
+
+/// A statement keeps its meaning, keeps the endpoint awake, or fails.
+fn check_literals(rig: &Rig, gateway: &Running) {
+    let mut raw = Raw::log_in(gateway, "postgres");
+    raw.query("create table u (a int); create procedure p(timestamptz) language sql as ''");
+    for (name, statement, change) in [
+        ("s", r"select E'n\x6fw'::timestamptz", "select"),
+        ("s", "call p('now')", "select"),
+        (
+            "s",
+            "explain with w as (select (select 'now'::time)) table w",
+            "select",
+        ),
+        ("s", "select null = null", "set transform_null_equals = on"),
+        ("s", "select '{NULL}'::text[]", "set array_nulls = off"),
+        (
+            "s",
+            r"set app.path = 'a\b'",
+            "set standard_conforming_strings = off",
+        ),
+        ("", "select $$Now$$::timestamp", "select"),
+    ] {
+        raw.prepare(name, statement);
+        raw.prepare("change", change);
+        raw.execute("change");
+        assert_has(&rig.script.quiesce().blockers.concat(), "literal");
+        raw.query("discard all");
+    }
+    raw.query("create role first");
+    raw.prepare("literal", "select 'first'::regrole");
+    raw.prepare("typed", "table u");
+    raw.prepare(
+        "kept",
+        "insert into u values (1) returning 'now', '{1}'::int[], '[1.5]'::jsonb",
+    );
+    raw.prepare("", "select 'first'::regrole");
+    let kept = raw.execute("kept");
+    rig.script.suspend();
+    rig.cluster
+        .sql("alter role first rename to second; create role first; alter table u add b int default 2");
+    assert_has(&raw.execute(""), "[26000");
+    // An empty statement is not analyzed, and must not inherit the literals of the last one.
+    raw.prepare("", "");
+    rig.script.suspend();
+    for name in ["literal", "typed"] {
+        assert_eq!(
+            raw.execute(name),
+            "[0A000 cached plan must not change result type] Z"
+        );
+    }
+    assert_eq!(raw.execute("kept"), kept);
 }
 
 #[test]
@@ -261,7 +316,7 @@ fn a_parked_session_that_cannot_be_restored_is_closed() {
     wait_until("the reload", || {
         loader.query("show lakebed.session_holds") == "T () C Z"
     });
-    let changes: [(&dyn Fn(), &str); 5] = [
+    let changes: [(&dyn Fn(), &str); 4] = [
         (
             &|| drop(rig.cluster.sql("alter role postgres set app.tenant = 1")),
             "a default of the database",
@@ -276,10 +331,6 @@ fn a_parked_session_that_cannot_be_restored_is_closed() {
             "a default of the database",
         ),
         (&|| script.state().info.id += 1, "the endpoint was replaced"),
-        (
-            &|| drop(rig.cluster.sql("alter table t alter a type float4")),
-            "result type of a prepared statement",
-        ),
         (
             &|| drop(rig.cluster.sql("drop table t")),
             "relation \"t\" does not exist",

@@ -73,6 +73,15 @@ fn clients_of_one_backend_keep_their_own_state() {
         assert_eq!(client.execute("s1"), format!("2 ({name},{name}) C Z"));
     }
 
+    // A custom setting exists only for the client that defined it, without pinning or replacing the backend.
+    let backend = connect().query("select pg_backend_pid()");
+    for _ in 0..2 {
+        let mut client = connect();
+        assert_has(&client.query("show app.local"), "[42704");
+        client.query("begin; set local app.local = 1; commit");
+    }
+    assert_eq!(connect().query("select pg_backend_pid()"), backend);
+
     // A cancel request reaches only its own client's statement.
     bob.begin("select pg_sleep(600)");
     let sleeps = || {
@@ -156,6 +165,7 @@ fn a_reset_returns_to_the_startup_settings() {
             ("application_name", "own"),
             ("DateStyle", "SQL, DMY"),
             ("client_encoding", "LATIN1"),
+            ("extra_float_digits", "3"),
         ][..],
         &[],
     ]
@@ -171,7 +181,8 @@ fn a_reset_returns_to_the_startup_settings() {
             raw
         })
     });
-    let observe = "select to_timestamp(0), current_setting('application_name'), chr(233)";
+    let observe =
+        "select to_timestamp(0), current_setting('application_name'), chr(233), pi(), interval '1 day'";
     for sql in [
         &format!("reset all; {observe}")[..],
         "SET TimeZone='Europe/Paris';",
@@ -184,6 +195,30 @@ fn a_reset_returns_to_the_startup_settings() {
             for [direct, pooled] in &mut clients {
                 assert_eq!(pooled.query(request), direct.query(request), "after {sql}");
             }
+        }
+    }
+
+    // A reload changes only the settings that a client did not send, also while its backend is pinned.
+    for (is_pinned, name, value) in [
+        (false, "timezone", "America/Lima"),
+        (false, "extra_float_digits", "-3"),
+        (false, "intervalstyle", "iso_8601"),
+        (true, "timezone", "Asia/Dubai"),
+    ] {
+        let [direct, pooled] = &mut clients[1];
+        if is_pinned {
+            pooled.query("listen news");
+        }
+        let before = direct.query(observe);
+        direct.query(&format!("alter system set {name} = '{value}'"));
+        direct.query("select pg_reload_conf()");
+        wait_until("the reload", || {
+            let after = direct.query(observe);
+            after != before && pooled.query(observe) == after
+        });
+        pooled.query("discard all");
+        for [direct, pooled] in &mut clients {
+            assert_eq!(pooled.query(observe), direct.query(observe), "{name}");
         }
     }
 }
@@ -200,10 +235,14 @@ fn a_moved_session_continues_or_gets_an_error() {
         [(); 3].map(|()| log_in(port(&cluster), &format!("postgres@{POOLED}")));
     typed.prepare("s", "table t");
     other.query("alter table t alter a type float4");
-    assert_has(
-        &typed.execute("s"),
-        "result type of a prepared statement has changed",
-    );
+    for _ in 0..2 {
+        assert_eq!(typed.query("table t"), "T (1) C Z");
+        assert_eq!(
+            typed.execute("s"),
+            "[0A000 cached plan must not change result type] Z"
+        );
+        other.query("select");
+    }
 
     // Parsing this again takes longer than a session's turn.
     slow.query("set app.tenant = 1");
@@ -309,22 +348,8 @@ fn a_new_client_gets_current_defaults_and_privileges() {
 #[test]
 fn a_statement_moves_only_if_it_keeps_its_meaning() {
     let cluster = hosted(&Installation::default_15());
-    cluster.update(DIRECT, &["--pool-size=1", "--idle-policy=park"]);
+    cluster.update(DIRECT, &["--pool-size=1"]);
     let connect = |endpoint| log_in(port(&cluster), &format!("postgres@{endpoint}"));
-    for (name, statement, change) in [
-        ("s", "select 'now'::timestamptz", "select"),
-        ("s", "select null = null", "set transform_null_equals = on"),
-        ("s", "select '{NULL}'::text[]", "set array_nulls = off"),
-        ("", "select $$Today$$::date", "select"),
-    ] {
-        let mut client = connect(DIRECT);
-        client.prepare(name, statement);
-        client.prepare("change", change);
-        client.execute("change");
-        cluster.refuses(&["endpoint", "suspend", DIRECT], "literal");
-        client.query("discard all");
-    }
-
     let mut client = connect(POOLED);
     client.prepare("before", "select '2020-01-01'::timestamptz");
     let before = client.execute("before");
@@ -374,7 +399,11 @@ fn every_client_gets_the_effects_of_a_login_trigger() {
     let cluster = hosted(&Installation::newest());
     cluster.sql(
         DIRECT,
-        "create function enter() returns event_trigger language plpgsql as $$ begin set app.tenant = own; end $$;
+        "create sequence logins;
+         create function enter() returns event_trigger language plpgsql as $$ begin
+             set app.tenant = own;
+             perform nextval('public.logins') where session_user = 'app';
+         end $$;
          create event trigger enter on login execute function enter()",
     );
     cluster.update(DIRECT, &["--pool-size=1"]);
@@ -384,6 +413,8 @@ fn every_client_gets_the_effects_of_a_login_trigger() {
         assert_eq!(client.query("show app.tenant"), "T (own) C Z");
         client.query("discard all");
     }
+    // The first login is PgBouncer's own.
+    assert_eq!(cluster.sql(DIRECT, "select last_value from logins"), "4");
     cluster.sql(DIRECT, "create database listening");
     log_in(port(&cluster), "listening").query(
         "create function enter() returns event_trigger language plpgsql as $$ begin listen news; end $$;

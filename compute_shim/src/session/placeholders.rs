@@ -1,0 +1,131 @@
+//! Gives a pooled backend exactly the custom settings that its client has defined.
+//!
+//! The first use of a name such as `app.tenant` creates a *placeholder*, which reads as `''` instead of null from then on.
+//! The backend reports each new name to the gateway, which lists them all in its claims. Postgres cannot remove a
+//! placeholder, so those of other clients are *hidden*: a space replaces the first dot of the name. Nothing is freed.
+//!
+//! In a list, each name is in hexadecimal, which no client encoding changes, and ends with a comma.
+
+use core::ffi::CStr;
+use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::server::{self, Setting};
+
+/// The name in a ParameterStatus whose value continues the list.
+const PARAMETER: &[u8] = b"lakebed.custom";
+/// Keeps the message within the 64 bytes that PgBouncer can always see in one piece.
+const PIECE_BYTES: usize = 40;
+const MAX_LIST_BYTES: usize = 16 << 10;
+/// A client's first use of a hidden name creates a second placeholder. A backend with this many is replaced.
+const MAX_HIDDEN: usize = 512;
+const DIGITS: &[u8; 16] = b"0123456789abcdef";
+
+static IS_FULL: AtomicBool = AtomicBool::new(false);
+static IS_CLUTTERED: AtomicBool = AtomicBool::new(false);
+
+/// The list that the gateway has.
+fn known() -> MutexGuard<'static, Vec<u8>> {
+    static KNOWN: Mutex<Vec<u8>> = Mutex::new(Vec::new());
+    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Whether a name did not fit in the list.
+pub(super) fn is_full() -> bool {
+    IS_FULL.load(Relaxed)
+}
+
+pub(super) fn is_cluttered() -> bool {
+    IS_CLUTTERED.load(Relaxed)
+}
+
+/// Sends the names that the gateway does not have yet.
+pub(super) fn report() {
+    for setting in server::settings().iter().filter(|setting| is_visible(setting)) {
+        let name = setting.name();
+        if is_full() || contains(&known(), name) {
+            continue;
+        }
+        if known().len() + 2 * name.len() >= MAX_LIST_BYTES {
+            return IS_FULL.store(true, Relaxed);
+        }
+        let entry = server::allocate(2 * name.len() + 1);
+        entry
+            .iter_mut()
+            .zip(encode(name).chain([b',']))
+            .for_each(|(to, from)| *to = from);
+        known().extend_from_slice(entry);
+        for piece in entry.chunks(PIECE_BYTES) {
+            super::send_parameter(PARAMETER, piece);
+        }
+    }
+}
+
+/// Makes exactly the names of `list` exist.
+pub(super) fn adopt(list: &[u8]) {
+    if *known() == list {
+        return;
+    }
+    // If an error interrupts this, no claim may match.
+    *known() = vec![b','];
+    server::rename_placeholders(|setting| {
+        let is_foreign =
+            is_visible(setting) && !setting.is_set_by_session() && !contains(list, setting.name());
+        position(setting.name(), b'.')
+            .filter(|_| is_foreign)
+            .map(|dot| (dot, b' '))
+    });
+    for entry in list.split(|&byte| byte == b',').filter(|entry| !entry.is_empty()) {
+        let name = server::allocate(entry.len() / 2 + 1);
+        for (byte, pair) in name.iter_mut().zip(entry.chunks_exact(2)) {
+            *byte = pair.iter().fold(0, |high, &digit| {
+                (high << 4) | position(DIGITS, digit).unwrap_or(0) as u8
+            });
+        }
+        define(CStr::from_bytes_until_nul(name).expect("the last byte is zero"));
+    }
+    let hidden = server::settings()
+        .iter()
+        .filter(|setting| setting.name().contains(&b' '));
+    IS_CLUTTERED.store(hidden.count() >= MAX_HIDDEN, Relaxed);
+    *known() = list.to_vec();
+}
+
+fn define(name: &CStr) {
+    if server::is_placeholder(name) || server::setting(name.to_bytes()).is_some() {
+        return;
+    }
+    let mut is_missing = true;
+    server::rename_placeholders(|setting| {
+        let space = position(setting.name(), b' ').filter(|_| is_missing)?;
+        let revealed = setting
+            .name()
+            .iter()
+            .map(|byte| if *byte == b' ' { &b'.' } else { byte });
+        is_missing = revealed.ne(name.to_bytes());
+        (!is_missing).then_some((space, b'.'))
+    });
+    if is_missing {
+        server::create_placeholder(name);
+    }
+}
+
+/// Whether it is a placeholder that a new session would lack, and is not hidden.
+fn is_visible(setting: &Setting) -> bool {
+    setting.is_placeholder() && !setting.has_default() && !setting.name().contains(&b' ')
+}
+
+fn contains(list: &[u8], name: &[u8]) -> bool {
+    list.split(|&byte| byte == b',')
+        .any(|entry| encode(name).eq(entry.iter().copied()))
+}
+
+fn encode(name: &[u8]) -> impl Iterator<Item = u8> {
+    name.iter()
+        .flat_map(|byte| [byte >> 4, byte & 15])
+        .map(|digit| DIGITS[usize::from(digit)])
+}
+
+fn position(text: &[u8], wanted: u8) -> Option<usize> {
+    text.iter().position(|&byte| byte == wanted)
+}
