@@ -8,6 +8,15 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::random;
 
+/// Response metadata with a warning about a request that has succeeded.
+pub const NOTICE_HEADER: &str = "lakebed-notice-bin";
+/// An endpoint's setting, `TIMELINE/ENDPOINT`, that tells its agent whose passwords to carry over. Not for Postgres.
+pub const PASSWORDS_FROM: &str = "lakebed.passwords_from";
+/// A compute's option that isolates it even if its branch is active.
+pub const FORCE_ISOLATION: &str = "lakebed.force_isolation";
+/// How the controllers' temporary refusal of a claim ends. Released controllers use the same words.
+pub const BRANCH_NOT_READY: &str = "is being created or restored";
+
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 /// What a connection string names besides the endpoint.

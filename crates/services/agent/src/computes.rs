@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use lakebed_control_client::endpoint::PASSWORDS_FROM;
 use lakebed_pghost::programs::version_of;
 use lakebed_pghost::{ADMIN_ROLE_VARIABLE, installed};
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
@@ -18,7 +19,6 @@ use tonic::Status;
 use crate::cgroup::{self, Cgroup, Limits};
 use crate::child::{COMPUTE_END, Recipe};
 use crate::endpoints::credentials;
-use crate::endpoints::passwords::PASSWORDS_FROM;
 use crate::lock;
 use crate::ports::{Reservation, usual_port};
 use crate::target::{Target, compute_directory};

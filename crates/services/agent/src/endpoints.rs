@@ -10,7 +10,7 @@ mod idle;
 mod lake;
 mod monitor;
 mod monitoring;
-pub(crate) mod passwords;
+mod passwords;
 mod pooler;
 mod run;
 mod samples;

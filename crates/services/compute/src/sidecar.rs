@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
+use lakebed_control_client::endpoint::FORCE_ISOLATION;
 use lakebed_proto::stream::first::go_first;
 use lakebed_shim_abi::region::Life;
 use prometheus_client::registry::Registry;
@@ -290,7 +291,7 @@ async fn boot(
         Some(failed) => failed.adopt(&config, owner, &mut config_files).await?,
         None => Vec::new(),
     };
-    let isolation = isolation_of(&branch, &catalogue, &mut start_notices).await;
+    let isolation = isolation_of(&config, &branch, &catalogue, &mut start_notices).await;
     let (isolation, branched) = isolation.map_err(|status| {
         anyhow!(
             "cannot determine whether the branch is isolated: {}",
@@ -469,11 +470,19 @@ async fn boot(
 /// Reads whether the branch is isolated.
 /// Also returns whether the timeline was created from another.
 async fn isolation_of(
+    config: &ComputeConfig,
     branch: &Branch,
     catalogue: &CatalogueClient,
     notices: &mut Vec<String>,
 ) -> Result<(Isolation, bool), tonic::Status> {
     let stored = catalogue.configuration(false).await?;
+    if config.settings.contains(&format!("{FORCE_ISOLATION}=on")) {
+        let isolation = Isolation {
+            isolated: true,
+            ..Isolation::of(branch, &stored)
+        };
+        return Ok((isolation, stored.branched));
+    }
     if stored.branched && stored.predates_isolation && stored.activated_as.is_none() {
         // Recorded under its name, so that it ends with a restore like any other activation.
         let name = isolation::short_name(branch).to_owned();

@@ -6,14 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use lakebed_control_client::endpoint::PASSWORDS_FROM;
 use lakebed_placement::endpoint::{Located, Options};
 use lakebed_placement::{State, Timeline};
 use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "lakebed.handover_";
-/// Tells agents the timeline whose passwords they must carry over, and its endpoint.
-const PASSWORDS_FROM: &str = "lakebed.passwords_from";
 
 /// The remaining steps, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,8 +23,20 @@ pub(crate) struct Handover {
     pub settings_from: Option<TimelineId>,
     /// The agent copies passwords from the previous state.
     pub passwords: bool,
-    /// The previous state is deleted, with a grace period until this time.
-    pub purge_unix_micros: Option<i64>,
+    /// The previous state is deleted, and its grace period begins.
+    pub discard: bool,
+}
+
+/// The stored form: JSON under a key that names its version.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Record {
+    V1(Handover),
+}
+
+fn decode(text: &str) -> Option<Handover> {
+    let Record::V1(handover) = serde_json::from_str::<Record>(text).ok()?;
+    Some(handover)
 }
 
 fn key(timeline: TimelineId) -> String {
@@ -39,7 +50,15 @@ pub(crate) fn is_reserved(setting: &str) -> bool {
 
 impl Handover {
     pub fn read(options: &Options, timeline: TimelineId) -> Option<Handover> {
-        serde_json::from_str(options.settings.get(&key(timeline))?).ok()
+        decode(options.settings.get(&key(timeline))?)
+    }
+
+    /// Whether the move has a record that is damaged or of a later version. The endpoint must not start then.
+    pub fn is_unreadable(options: &Options, timeline: TimelineId) -> bool {
+        options
+            .settings
+            .get(&key(timeline))
+            .is_some_and(|text| decode(text).is_none())
     }
 
     /// That of the move to this timeline, if it is unfinished.
@@ -54,7 +73,7 @@ impl Handover {
     pub fn write(self, options: &mut Options, timeline: TimelineId) {
         options
             .settings
-            .insert(key(timeline), serde_json::json!(self).to_string());
+            .insert(key(timeline), serde_json::json!(Record::V1(self)).to_string());
     }
 
     pub fn remove(options: &mut Options, timeline: TimelineId) {
@@ -67,11 +86,10 @@ impl Handover {
             return;
         };
         options.settings.retain(|name, value| {
-            !name.starts_with(PREFIX)
-                || serde_json::from_str(value).is_ok_and(|next: Handover| next.previous == timeline)
+            !name.starts_with(PREFIX) || decode(value).is_some_and(|next| next.previous == timeline)
         });
         step(&mut own);
-        if own.settings_from.is_some() || own.passwords || own.purge_unix_micros.is_some() {
+        if own.settings_from.is_some() || own.passwords || own.discard {
             own.write(options, timeline);
         }
     }
@@ -94,4 +112,36 @@ pub(crate) fn visible_settings(found: Located<'_>) -> BTreeMap<String, String> {
         settings.insert(PASSWORDS_FROM.to_owned(), format!("{previous}/{endpoint}"));
     }
     settings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOLDEN: &str = include_str!("../../../../tests/fixtures/handover-1.json");
+
+    #[test]
+    fn version_1_is_frozen_and_other_records_are_unreadable() {
+        let (mut options, timeline) = (Options::default(), TimelineId([0x33; 16]));
+        let name = format!("lakebed.handover_{}", "33".repeat(16));
+        let handover = Handover {
+            previous: TimelineId([0x11; 16]),
+            settings_from: Some(TimelineId([0x22; 16])),
+            passwords: true,
+            discard: true,
+        };
+        assert!(!Handover::is_unreadable(&options, timeline));
+        handover.write(&mut options, timeline);
+        let json = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
+        assert_eq!(json(&options.settings[&name]), json(GOLDEN));
+        for (text, expected) in [
+            (GOLDEN.to_owned(), Some(handover)),
+            (GOLDEN.replace("v1", "v2"), None),
+            ("{".to_owned(), None),
+        ] {
+            options.settings.insert(name.clone(), text);
+            assert_eq!(Handover::read(&options, timeline), expected);
+            assert_eq!(Handover::is_unreadable(&options, timeline), expected.is_none());
+        }
+    }
 }

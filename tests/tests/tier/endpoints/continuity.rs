@@ -142,6 +142,12 @@ fn an_interrupted_reset_is_finished_before_clients_are_admitted() {
         cluster.run(&["endpoint", "suspend", endpoint, "--force"]);
     }
     interrupt(&mut cluster, &["branch", "reset", "acme/dev"], "dev-before");
+    wait_until("the refusal of a second reset", || {
+        cluster
+            .try_run(&["branch", "reset", "acme/dev"])
+            .unwrap_err()
+            .contains("an earlier reset has yet")
+    });
     cluster.0.up("a1");
     wait_until("the endpoint", || {
         assert!(!admits(&cluster, "app", &of_parent));
@@ -272,6 +278,8 @@ fn cron_jobs_run_on_their_own_branch_after_a_restart_or_move() {
     assert_eq!(cluster.sql("acme-main", "table scratch"), "7");
     assert_eq!(cluster.sql("acme-main", "show port"), port);
 
+    // Like a parent that a wal-client feeds.
+    cluster.sql("acme-main", "alter database template0 reset all");
     cluster.run(&["branch", "create", "acme/dev"]);
     cluster.sql("acme-dev", "select cron.schedule('@reboot', 'call tick()')");
     assert_eq!(cluster.sql("acme-dev", TICKS), "2");

@@ -55,12 +55,13 @@ const ROLES: &str = "
 
 /// A role's setting with the ID of the endpoint through which it was given a password.
 const ISSUER: &str = "lakebed.password_issuer";
-/// The admin role's setting with the timeline to which passwords were last carried over.
-const CARRIED_TO: &str = "lakebed.password_carried_to";
+/// A role's setting with the timeline on which it was last given a password through an endpoint.
+const ISSUED_ON: &str = "lakebed.password_issued_on";
 const PASSWORDS: &str = "
     select rolname::text, rolpassword, oid in (select setrole from pg_db_role_setting where $1 = any(setconfig))
     from pg_authid limit $2";
-const HAS_MARK: &str = "select from pg_db_role_setting where $1 = any(setconfig) limit 1";
+const MARKED: &str = "
+    select rolname::text from pg_authid where oid in (select setrole from pg_db_role_setting where $1 = any(setconfig))";
 /// The most roles, with or without a password, that a reset compares.
 const MAX_COMPARED: i64 = 100_000;
 
@@ -301,12 +302,13 @@ impl Monitor {
         &self,
         role: &str,
         endpoint: u64,
+        timeline: &str,
         of: &str,
         verifier: &str,
     ) -> anyhow::Result<()> {
         let verifiers = Verifiers::from([(of.to_owned(), Some(verifier.to_owned()))]);
         self.request(role, WRITE_TIMEOUT, async |client| {
-            issue(client, endpoint, &verifiers, None).await
+            issue(client, endpoint, timeline, &verifiers).await
         })
         .await
     }
@@ -338,7 +340,7 @@ impl Monitor {
         .await
     }
 
-    /// Sets passwords once for each timeline, so that a repetition does not undo a later change.
+    /// Skips the roles that were given a password on this timeline, so that a late or repeated copy undoes no change.
     pub async fn carry_passwords(
         &self,
         role: &str,
@@ -346,28 +348,20 @@ impl Monitor {
         timeline: &str,
         verifiers: &Verifiers,
     ) -> anyhow::Result<()> {
-        let mark = format!("{CARRIED_TO}={timeline}");
+        let mark = format!("{ISSUED_ON}={timeline}");
         self.request(role, WRITE_TIMEOUT, async |client| {
-            if client
-                .query_typed(HAS_MARK, &[(&mark, Type::TEXT)])
-                .await?
-                .is_empty()
-            {
-                issue(client, endpoint, verifiers, Some((role, timeline))).await?;
+            let mut due = verifiers.clone();
+            for row in client.query_typed(MARKED, &[(&mark, Type::TEXT)]).await? {
+                due.remove(row.try_get::<_, &str>(0)?);
             }
-            Ok(())
+            issue(client, endpoint, timeline, &due).await
         })
         .await
     }
 }
 
-/// Sets passwords, their [`ISSUER`] and optionally a role's [`CARRIED_TO`] in one transaction.
-async fn issue(
-    client: &Client,
-    endpoint: u64,
-    verifiers: &Verifiers,
-    carried_to: Option<(&str, &str)>,
-) -> anyhow::Result<()> {
+/// Sets passwords, [`ISSUER`] and [`ISSUED_ON`] in one transaction.
+async fn issue(client: &Client, endpoint: u64, timeline: &str, verifiers: &Verifiers) -> anyhow::Result<()> {
     // No session or dump sees a setting for template0.
     let template = client
         .query_typed("select from pg_database where datname = 'template0'", &[])
@@ -377,6 +371,7 @@ async fn issue(
     } else {
         "in database template0"
     };
+    let timeline = escape_literal(timeline);
     let mut statements = String::new();
     for (role, verifier) in verifiers {
         let role = escape_identifier(role);
@@ -384,14 +379,10 @@ async fn issue(
         statements += &format!(
             "alter role {role} password {password}; alter role {role} {scope} set {ISSUER} = '{endpoint}';"
         );
+        statements += &format!("alter role {role} {scope} set {ISSUED_ON} = {timeline};");
     }
-    if let Some((role, timeline)) = carried_to {
-        let (role, timeline) = (escape_identifier(role), escape_literal(timeline));
-        // The source is deleted next, so the commit must be durable.
-        statements += &format!(
-            "alter role {role} {scope} set {CARRIED_TO} = {timeline}; set local synchronous_commit = local"
-        );
-    }
+    // The source of a copy is deleted next, so the commit must be durable.
+    statements += "set local synchronous_commit = local";
     Ok(client.batch_execute(&statements).await?)
 }
 

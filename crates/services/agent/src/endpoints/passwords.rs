@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lakebed_control_client::endpoint::{FORCE_ISOLATION, NOTICE_HEADER, PASSWORDS_FROM};
 use lakebed_proto::v1::endpoint_passwords_server::EndpointPasswords;
 use lakebed_proto::{convert, v1};
 use tonic::metadata::MetadataValue;
@@ -19,10 +20,6 @@ use crate::computes::{Key, Process};
 use crate::lock;
 use crate::target::Target;
 
-/// An endpoint's setting, `TIMELINE/ENDPOINT`, that is not for Postgres.
-pub(crate) const PASSWORDS_FROM: &str = "lakebed.passwords_from";
-/// Response metadata that controllers pass on to their client.
-const NOTICE_HEADER: &str = "lakebed-notice-bin";
 /// A branch that does not start must still be restorable.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The most roles that a notice names.
@@ -47,7 +44,7 @@ fn source(endpoint: &v1::EndpointInfo) -> Option<(&str, &str)> {
         .split_once('/')
 }
 
-fn timeline_of(endpoint: &v1::EndpointInfo) -> Result<String, Status> {
+pub(super) fn timeline_of(endpoint: &v1::EndpointInfo) -> Result<String, Status> {
     let (_, timeline) = convert::timeline(endpoint.timeline.as_ref()).map_err(failed)?;
     Ok(timeline.to_string())
 }
@@ -112,12 +109,14 @@ impl Agent {
         if name.is_empty() {
             return Err(failed("the previous state or its endpoint was deleted"));
         }
-        check(self.controllers.resolve(name).await?)?;
+        // Unlike placement, a claim needs no room: this compute stops before the endpoint's own starts.
+        check(self.controllers.claim(name, &self.info.name, true).await?)?;
         // Slots are locked from the newer timeline to the older.
         let slot = self.slot(name);
         let _changing = slot.changing.lock().await;
-        self.controllers.claim(name, &self.info.name, true).await?;
-        let previous = check(self.claim(name).await?)?;
+        let mut previous = check(self.claim(name).await?)?;
+        let settings = &mut previous.options.get_or_insert_default().settings;
+        settings.insert(FORCE_ISOLATION.to_owned(), "on".to_owned());
         self.write_credentials(name).await?;
         let target = Target::new(&previous.tenant_name, &previous.branch);
         let mut start = std::pin::pin!(self.computes.start(&target, Some(&previous), None));

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use lakebed_control_client::endpoint::PASSWORDS_FROM;
 use lakebed_fs::owner::Owner;
 use lakebed_proto::v1::{self, EndpointMode, EndpointState};
 use lakebed_transport::stream::network_id;
@@ -13,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::idle::Observation;
 use super::lake;
 use super::monitor::{Monitor, Roles};
-use super::passwords::PASSWORDS_FROM;
+use super::passwords::timeline_of;
 use super::pooler::{Pooler, resets};
 use super::samples::{self, Samples, metric};
 use super::suspend::Gateways;
@@ -197,8 +198,10 @@ impl Run {
 
     pub async fn set_password(&self, role: &str, verifier: &str) -> anyhow::Result<()> {
         self.touch();
+        let endpoint = self.endpoint();
+        let timeline = timeline_of(&endpoint)?;
         self.monitor
-            .set_password(&self.options().admin_role, self.endpoint().id, role, verifier)
+            .set_password(&self.options().admin_role, endpoint.id, &timeline, role, verifier)
             .await
     }
 

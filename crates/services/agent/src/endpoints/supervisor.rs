@@ -4,15 +4,21 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use lakebed_control_client::endpoint::BRANCH_NOT_READY;
 use lakebed_proto::v1::supervisor_server::Supervisor;
 use lakebed_proto::v1::{self, ComputeState};
-use tonic::{Request, Response, Status};
+use lakebed_transport::Backoff;
+use tonic::{Code, Request, Response, Status};
 
 use super::service::Service;
 use super::{Agent, detached};
 use crate::computes::{Key, Wanted};
 use crate::target::Target;
+
+/// How long a start waits for a branch that is being created or restored.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Agent {
     /// Announces [`start_by_hand`](Agent::start_by_hand) with this port, so that a compute that is woken before it uses the port too.
@@ -32,7 +38,7 @@ impl Agent {
         let agent = self.clone();
         detached(async move {
             // The compute itself waits for controllers, and reports a branch that does not exist.
-            let Some(endpoint) = agent.primary_of(&target).await else {
+            let Some(endpoint) = agent.primary_of(&target).await? else {
                 return Ok(agent.computes.start(&target, None, Some(wanted)).await?.info());
             };
             let slot = agent.slot(&endpoint.name);
@@ -48,7 +54,31 @@ impl Agent {
         .await
     }
 
-    async fn primary_of(&self, target: &Target) -> Option<v1::EndpointInfo> {
+    /// Waits for a branch that is not ready, because a compute without its endpoint would miss its settings and passwords.
+    async fn primary_of(&self, target: &Target) -> Result<Option<v1::EndpointInfo>, Status> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
+        let mut was_refused = false;
+        loop {
+            let status = match self.claim_primary(target).await {
+                // The tenant may have been named by its ID.
+                Ok(endpoint) if Key::of(&endpoint) != Key::Branch(target.clone()) => return Ok(None),
+                Ok(endpoint) => return Ok(Some(endpoint)),
+                Err(status) => status,
+            };
+            was_refused |= status.code() == Code::DataLoss || status.message().contains(BRANCH_NOT_READY);
+            if !was_refused {
+                return Ok(None);
+            }
+            if status.code() != Code::Unavailable || Instant::now() > deadline || self.stopping.is_cancelled()
+            {
+                return Err(status);
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    async fn claim_primary(&self, target: &Target) -> Result<v1::EndpointInfo, Status> {
         let request = v1::ResolveBranchRequest {
             tenant: target.tenant().to_owned(),
             branch: target.branch().to_owned(),
@@ -57,15 +87,10 @@ impl Agent {
         let branch = self
             .controllers
             .call(async |mut client| client.resolve_branch(request).await)
-            .await
-            .ok()?;
-        let endpoint = self
-            .controllers
+            .await?;
+        self.controllers
             .claim(&branch.endpoint, &self.info.name, true)
             .await
-            .ok()?;
-        // The tenant may have been named by its ID.
-        (Key::of(&endpoint) == Key::Branch(target.clone())).then_some(endpoint)
     }
 }
 

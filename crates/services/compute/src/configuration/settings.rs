@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use lakebed_control_client::endpoint::FORCE_ISOLATION;
 use lakebed_pgconf::managed::{self, MANAGED, Rule};
 use lakebed_pgconf::{AUTO_FILE, Configuration, MAIN_FILE, Setting, canonical, quote};
 use lakebed_types::PgVersion;
@@ -70,6 +71,7 @@ impl Settings {
     ) -> anyhow::Result<Settings> {
         let major = u32::from(version);
         let mut options = options(&config.settings)?;
+        options.remove(FORCE_ISOLATION);
         let main_file = options
             .remove("config_file")
             .map_or(MAIN_FILE.into(), |file| config.dir.join(file));
@@ -184,13 +186,14 @@ impl Settings {
             == Some(true)
     }
 
+    pub(crate) fn loads_cron(&self) -> bool {
+        self.configured("shared_preload_libraries")
+            .is_some_and(|list| list.contains("pg_cron"))
+    }
+
     /// Whether pg_cron's scheduler will connect to the addresses of its jobs.
     pub(crate) fn runs_cron(&self) -> bool {
-        !self.isolation.isolated
-            && self
-                .configured("shared_preload_libraries")
-                .is_some_and(|list| list.contains("pg_cron"))
-            && !self.is_on("cron.use_background_workers")
+        !self.isolation.isolated && self.loads_cron() && !self.is_on("cron.use_background_workers")
     }
 
     /// What is held off, and which parts of the current configuration are not applied or not stored.

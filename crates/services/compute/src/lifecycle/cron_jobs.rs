@@ -20,7 +20,7 @@ use crate::data_dir::Owner;
 use crate::postgres::Postgres;
 use crate::settings::Settings;
 
-/// A database's setting with the timeline on which the scheduler last ran.
+/// A database's setting with the timeline on which the scheduler last ran, or `inherited` if it has yet to run on a branch.
 const MARK: &str = "lakebed.cron_timeline";
 /// In the compute's directory: the IDs of the jobs for other hosts, and whether each is active.
 const REPORT: &str = "cron-jobs";
@@ -44,7 +44,10 @@ pub(crate) async fn readdress(
     shm: &Path,
     owner: Owner,
 ) -> anyhow::Result<Option<String>> {
-    if !settings.runs_cron() {
+    let runs = settings.runs_cron();
+    // Only the first start can tell that all jobs are inherited, and the parent may have left no mark.
+    let must_mark = origin.branched && origin.is_new && settings.loads_cron();
+    if !runs && !must_mark {
         return Ok(None);
     }
     let setting = |name, default: &str| settings.configured(name).unwrap_or_else(|| default.to_owned());
@@ -67,6 +70,10 @@ pub(crate) async fn readdress(
            mark text := (select split_part(item, '=', 2) from pg_db_role_setting, unnest(setconfig) item, pg_database d \
              where d.oid = setdatabase and datname = home and setrole = 0 and starts_with(item, '{MARK}=')); \
          begin \
+         if not {runs} then \
+           execute format('alter database %I set {MARK} = inherited', home); \
+           return; \
+         end if; \
          if mark is distinct from '{timeline}' then \
            execute format('alter database %I set {MARK} = %L', home, '{timeline}'); \
          end if; \
@@ -84,6 +91,13 @@ pub(crate) async fn readdress(
     let succeeded = Postgres::run_single_user(config, settings, shm, owner, &database, &statement).await;
     if succeeded.context("updating the addresses of pg_cron's jobs")? {
         return take_report(&report).with_context(|| format!("reading {}", report.display()));
+    }
+    if !runs {
+        return Ok(Some(format!(
+            "could not mark pg_cron's jobs in database {database} as inherited, so check those for other hosts before \
+             activating the branch; see {}",
+            config.log_path().display()
+        )));
     }
     settings.pin(
         "cron.use_background_workers",

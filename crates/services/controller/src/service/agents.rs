@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use lakebed_control_client::endpoint::BRANCH_NOT_READY;
 use lakebed_placement::endpoint::{EndpointChange, Mode};
 use lakebed_placement::{Name, TimelineState};
 use lakebed_proto::v1;
@@ -9,6 +10,7 @@ use tonic::Status;
 
 use super::Service;
 use super::endpoints::handover;
+use crate::handover::Handover;
 use crate::in_use::Members;
 use crate::raft_node::unix_micros;
 use crate::wire::{self, endpoints};
@@ -105,7 +107,14 @@ impl Service {
                 || handover::blocks_start(found)
             {
                 return Err(Status::unavailable(format!(
-                    "the branch of endpoint {} is being created or restored",
+                    "the branch of endpoint {} {BRANCH_NOT_READY}",
+                    found.name
+                )));
+            }
+            if Handover::is_unreadable(&found.endpoint.options(), found.timeline.0) {
+                return Err(Status::data_loss(format!(
+                    "cannot read the record of an unfinished reset or restore of endpoint {}: upgrade the \
+                     controllers, or reset or restore the branch and set its passwords again",
                     found.name
                 )));
             }

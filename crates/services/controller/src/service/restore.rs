@@ -79,7 +79,7 @@ impl Service {
             previous: of,
             settings_from: Some(timeline),
             passwords: true,
-            purge_unix_micros: None,
+            discard: false,
         };
         let command = Command::RestoreBranch {
             tenant: id,
@@ -162,9 +162,7 @@ impl Service {
             previous: of,
             settings_from: Some(source),
             passwords: true,
-            purge_unix_micros: kept
-                .is_none()
-                .then(|| purge_unix_micros.unwrap_or_else(unix_micros)),
+            discard: kept.is_none(),
         };
         let restore = Box::new(Command::RestoreBranch {
             tenant: id,
@@ -214,12 +212,7 @@ impl Service {
         switch: impl FnOnce(bool) -> F,
     ) -> Result<(TimelineId, Vec<String>), Status> {
         let (of, mut problems) = (handover.previous, Vec::new());
-        // An earlier handover whose passwords cannot be had ends with the switch.
-        self.hand_over_settings(tenant, of).await?;
-        let mut failure = self
-            .finish_handover(tenant, of, |_| false, &mut problems)
-            .await
-            .err();
+        let mut failure = self.finish_earlier_handover(tenant, of, &mut problems).await?;
         let _hold = self.vacate((tenant, name), of).await?;
         // At generation 0, no agent has ever run it.
         let primary =
@@ -229,7 +222,7 @@ impl Service {
         }
         problems.extend(failure.as_ref().map(passwords_lost));
         if primary.is_none() || failure.is_some() {
-            (handover.passwords, handover.purge_unix_micros) = (false, None);
+            (handover.passwords, handover.discard) = (false, false);
         }
         let recorded = self
             .0

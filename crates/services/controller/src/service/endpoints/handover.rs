@@ -1,6 +1,6 @@
 //! Carries out the steps of a [`Handover`]: within the reset or restore, or in the background if that was interrupted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,8 +69,51 @@ impl Service {
         notices
     }
 
+    /// Finishes the handover to a timeline that is about to be replaced. Returns the cause if its passwords are given up.
+    pub(in crate::service) async fn finish_earlier_handover(
+        &self,
+        tenant: TenantId,
+        timeline: TimelineId,
+        notices: &mut Vec<String>,
+    ) -> Result<Option<Status>, Status> {
+        let Err(failure) = self.finish_handover(tenant, timeline, |_| false, notices).await else {
+            return Ok(None);
+        };
+        let Some(pending) = self.handover(tenant, timeline) else {
+            return Ok(None);
+        };
+        // The other steps need only the controllers, as does the switch.
+        if pending.settings_from.is_some() || !pending.passwords {
+            return Err(failure);
+        }
+        let state = self.0.raft.state();
+        let kept = state
+            .tenants
+            .get(&tenant)
+            .and_then(|found| Some((found, found.name_of(pending.previous)?)));
+        let Some((found, name)) = kept else {
+            return Ok(Some(failure));
+        };
+        // A start that hangs looks transient forever, so the user needs a way out, and a parent cannot be deleted.
+        let is_parent = found
+            .timelines
+            .values()
+            .any(|other| other.parent == Some(pending.previous));
+        if is_transient(&failure) && !is_parent {
+            return Err(Status::failed_precondition(format!(
+                "an earlier reset has yet to carry passwords over from branch '{name}'; try again, or delete that \
+                 branch to go on without them: {}",
+                failure.message()
+            )));
+        }
+        notices.push(format!(
+            "branch '{name}' remains from an unfinished reset or restore, and has the earlier passwords"
+        ));
+        Ok(Some(failure))
+    }
+
     /// Takes the remaining steps. `gives_up` selects the failures after which it goes on without the passwords.
-    pub(in crate::service) async fn finish_handover(
+    async fn finish_handover(
         &self,
         tenant: TenantId,
         timeline: TimelineId,
@@ -92,9 +135,9 @@ impl Service {
             self.advance(tenant, timeline, |rest| rest.passwords = false)
                 .await?;
         }
-        if let Some(purge_unix_micros) = pending.purge_unix_micros {
-            self.discard(tenant, pending.previous, purge_unix_micros).await?;
-            self.advance(tenant, timeline, |rest| rest.purge_unix_micros = None)
+        if pending.discard {
+            self.discard(tenant, pending.previous).await?;
+            self.advance(tenant, timeline, |rest| rest.discard = false)
                 .await?;
         }
         Ok(())
@@ -113,11 +156,7 @@ impl Service {
     }
 
     /// The first step, which needs no agent.
-    pub(in crate::service) async fn hand_over_settings(
-        &self,
-        tenant: TenantId,
-        timeline: TimelineId,
-    ) -> Result<(), Status> {
+    async fn hand_over_settings(&self, tenant: TenantId, timeline: TimelineId) -> Result<(), Status> {
         let Some(Handover {
             previous,
             settings_from: Some(source),
@@ -207,12 +246,7 @@ impl Service {
     }
 
     /// Deletes the previous state, unless it is protected, or has children or an endpoint at a fixed LSN.
-    async fn discard(
-        &self,
-        tenant: TenantId,
-        timeline: TimelineId,
-        purge_unix_micros: i64,
-    ) -> Result<(), Status> {
+    async fn discard(&self, tenant: TenantId, timeline: TimelineId) -> Result<(), Status> {
         let hosted = {
             let state = self.0.raft.state();
             if state
@@ -223,6 +257,9 @@ impl Service {
             }
             self.hosted_endpoints(&state, tenant, Some(timeline))
         };
+        let purge_unix_micros = self
+            .purge_time(&self.0.raft.state(), false)
+            .unwrap_or_else(unix_micros);
         match self
             .propose(Change::SoftDeleteBranch {
                 tenant,
@@ -250,11 +287,14 @@ impl Service {
     pub(crate) async fn resume_handovers(controller: Arc<Controller>) {
         let service = Service::new(controller);
         let (mut attempts, mut running) = (FuturesUnordered::new(), BTreeSet::new());
+        // The last cause logged for each, since retries are frequent.
+        let mut logged = BTreeMap::<TimelineId, String>::new();
         let mut ticks = tokio::time::interval(INTERVAL);
         loop {
             tokio::select! {
-                Some(timeline) = attempts.next() => {
+                Some((timeline, cause)) = attempts.next() => {
                     running.remove(&timeline);
+                    logged.insert(timeline, cause);
                     continue;
                 }
                 _ = ticks.tick() => {}
@@ -265,13 +305,24 @@ impl Service {
                     && !service.0.endpoints.is_attended(timeline)
                     && running.insert(timeline)
                 {
-                    attempts.push(service.resume_handover(found.tenant.0, timeline));
+                    attempts.push(service.resume_handover(
+                        found.tenant.0,
+                        timeline,
+                        logged.remove(&timeline),
+                    ));
                 }
             }
+            logged.clear();
         }
     }
 
-    async fn resume_handover(&self, tenant: TenantId, timeline: TimelineId) -> TimelineId {
+    /// Also returns the cause of a failure.
+    async fn resume_handover(
+        &self,
+        tenant: TenantId,
+        timeline: TimelineId,
+        logged: Option<String>,
+    ) -> (TimelineId, String) {
         let mut notices = Vec::new();
         // An older agent admits clients regardless, so a later copy could undo their changes.
         let gives_up = |failure: &Status| failure.code() == Code::Unimplemented;
@@ -281,15 +332,17 @@ impl Service {
         for notice in notices {
             tracing::warn!(%tenant, %timeline, "{notice}");
         }
-        match finished {
-            Ok(()) => tracing::info!(%tenant, %timeline, "finished an interrupted reset or restore"),
-            Err(status) if is_transient(&status) => {}
-            Err(status) => {
-                tracing::warn!(%tenant, %timeline, error = status.message(), "cannot finish a reset or restore; retrying");
-                tokio::time::sleep(FAILURE_PAUSE).await;
-            }
+        let Err(status) = finished else {
+            tracing::info!(%tenant, %timeline, "finished an interrupted reset or restore");
+            return (timeline, String::new());
+        };
+        if logged.as_deref() != Some(status.message()) || !is_transient(&status) {
+            tracing::warn!(%tenant, %timeline, error = status.message(), "cannot finish a reset or restore; retrying");
         }
-        timeline
+        if !is_transient(&status) {
+            tokio::time::sleep(FAILURE_PAUSE).await;
+        }
+        (timeline, status.message().to_owned())
     }
 }
 
