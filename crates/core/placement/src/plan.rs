@@ -368,7 +368,7 @@ impl Planner<'_> {
     fn detaching(&mut self, id: TimelineId) {
         let mut everywhere = true;
         for (shard, owner) in self.tenant.shards_in_force().chain(self.tenant.shards_to_be()) {
-            if self.observed.detached.contains(&(id, shard)) {
+            if self.observed.detached.contains(&(id, placed(shard, &owner))) {
                 continue;
             }
             everywhere = false;

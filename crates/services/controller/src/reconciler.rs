@@ -252,7 +252,9 @@ async fn take_step(controller: &Controller, step: &Step) -> Result<(), CallError
                 return Err(CallError::NotBackedUp);
             }
             keys::precede(controller, call).await?;
-            let not_opened = call::execute(controller, call, step.token()).await?;
+            let executed = call::execute(controller, call, step.token()).await;
+            let not_opened = executed
+                .inspect_err(|_| controller.observed.send_modify(|observed| observed.failed(call)))?;
             tracing::info!(step = call::describe(intent), "done");
             confirm(controller, &call.clone().without(&not_opened))
         }

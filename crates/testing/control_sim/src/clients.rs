@@ -113,7 +113,7 @@ impl Clients {
             safekeepers: None,
         };
         Some(match self.random.random_range(0..8) {
-            0..2 => Command::DetachBranch { tenant, name },
+            0 | 1 => Command::DetachBranch { tenant, name },
             choice if choice == 2 || found.timelines.len() >= MAX_TIMELINES => {
                 Command::DeleteBranch { tenant, name }
             }
@@ -197,29 +197,31 @@ impl Clients {
     fn membership(&mut self, tenant: TenantId, found: &Tenant, now: i64) -> Option<Command> {
         let (&timeline, chosen) = found.timelines.iter().choose(&mut self.random)?;
         let (generation, safekeepers) = (chosen.safekeepers.generation, self.safekeepers());
-        Some(if self.random.random_ratio(1, 6) {
-            Command::AbortSafekeeperChange {
-                tenant,
-                timeline,
-                generation,
-            }
-        } else if safekeepers.is_subset(&chosen.safekeepers.current) {
-            Command::ChangeSafekeepers {
-                tenant,
-                timeline,
-                generation,
-                safekeepers,
-            }
-        } else {
-            Command::LetJoin {
-                tenant,
-                timeline,
-                generation,
-                safekeepers,
-                within_bytes: 0,
-                until_unix_micros: now + 8_000_000,
-            }
-        })
+        Some(
+            if safekeepers == chosen.safekeepers.current || self.random.random_ratio(1, 10) {
+                Command::AbortSafekeeperChange {
+                    tenant,
+                    timeline,
+                    generation,
+                }
+            } else if safekeepers.is_subset(&chosen.safekeepers.current) {
+                Command::ChangeSafekeepers {
+                    tenant,
+                    timeline,
+                    generation,
+                    safekeepers,
+                }
+            } else {
+                Command::LetJoin {
+                    tenant,
+                    timeline,
+                    generation,
+                    safekeepers,
+                    within_bytes: 0,
+                    until_unix_micros: now + 8_000_000,
+                }
+            },
+        )
     }
 
     fn settings(&mut self, tenant: TenantId, found: &Tenant, now: i64) -> Option<Command> {

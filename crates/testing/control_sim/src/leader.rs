@@ -104,6 +104,9 @@ impl Leader {
         if let (Some(Answer::InProgress), Some(Mutant::ProgressIsCompletion)) = (&answer, log.mutant) {
             answer = Some(Answer::Done(Vec::new()));
         }
+        if !matches!(answer, Some(Answer::Done(_))) {
+            self.observed.failed(call);
+        }
         let leads = self.deposed.is_none() || log.mutant == Some(Mutant::UnconfirmedLeader);
         let completion = match answer {
             Some(Answer::Done(not_opened)) => {

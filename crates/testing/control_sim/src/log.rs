@@ -44,7 +44,9 @@ impl Log {
         };
         let outcome = self.state.apply(&stamped);
         if outcome != Ok(Outcome::Applied) {
-            return match before == self.state {
+            // A repeated drop still reserves its generation.
+            let may_change = matches!(stamped.command, Command::ShardDropped { .. }) && outcome.is_ok();
+            return match may_change || before == self.state {
                 true => Ok(outcome.is_ok()),
                 false => Err(format!("{outcome:?} has changed the state: {stamped:?}")),
             };

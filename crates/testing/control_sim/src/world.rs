@@ -71,7 +71,10 @@ impl World {
         self.network.trouble = 0.0;
         self.network.down.clear();
         let mut planned = Vec::new();
-        for _ in 0..SETTLE_SECONDS {
+        for second in 0..SETTLE_SECONDS {
+            if second == SETTLE_SECONDS / 2 {
+                self.abort_splits_with_stale_copies()?;
+            }
             self.second()?;
             planned = plan(
                 &self.log.state,
@@ -82,6 +85,28 @@ impl World {
             }
         }
         Err(format!("the cluster does not settle: {planned:?}"))
+    }
+
+    /// The one case that needs an operator: an owner in an aborted split stored its copy late, and a later split has adopted it.
+    fn abort_splits_with_stale_copies(&mut self) -> Result<(), String> {
+        for (tenant, found) in self.log.state.tenants.clone() {
+            let copies = found
+                .shards_to_be()
+                .filter_map(|(shard, _)| self.nodes.store.get(&(tenant, shard)));
+            let is_detached = |id| {
+                found
+                    .timelines
+                    .get(id)
+                    .is_some_and(|timeline| timeline.parent.is_none())
+            };
+            if copies
+                .flatten()
+                .any(|(id, copy)| copy.parent.is_some() && is_detached(id))
+            {
+                self.log.apply(Command::AbortSplit { tenant })?;
+            }
+        }
+        Ok(())
     }
 
     fn inject_fault(&mut self) {

@@ -15,8 +15,9 @@ pub struct Observed {
     /// Steps of a split that owners have taken.
     pub(super) split: BTreeSet<(TenantId, SplitStep, PlacedShard, NodeId)>,
     pub(super) deleted: BTreeSet<(TimelineId, Place)>,
-    /// Shards that read nothing from a timeline's parent any more. Durable there, so a later owner has it too.
-    pub(super) detached: BTreeSet<(TimelineId, ShardIdentity)>,
+    /// Shards that read nothing from a timeline's parent any more. By generation, because a repeated split makes the same
+    /// shards anew, from a source that may not be detached yet.
+    pub(super) detached: BTreeSet<(TimelineId, PlacedShard)>,
     /// Safekeepers that have a timeline, until that is in the state.
     pub(super) created: BTreeSet<(TimelineId, NodeId)>,
     /// The generation of its members that a safekeeper was told last.
@@ -37,11 +38,14 @@ pub(super) struct Told {
     safekeepers: Vec<String>,
     kept: Kept,
     images: ImageBounds,
+    /// A later call has failed, but may have taken effect.
+    is_in_doubt: bool,
 }
 
 impl Told {
     pub(super) fn matches(&self, spec: &TimelineSpec) -> bool {
-        (&self.safekeepers, &self.kept, self.images) == (&spec.safekeepers, &spec.kept, spec.images)
+        !self.is_in_doubt
+            && (&self.safekeepers, &self.kept, self.images) == (&spec.safekeepers, &spec.kept, spec.images)
     }
 }
 
@@ -51,6 +55,7 @@ impl From<&TimelineSpec> for Told {
             safekeepers: spec.safekeepers.clone(),
             kept: spec.kept.clone(),
             images: spec.images,
+            is_in_doubt: false,
         }
     }
 }
@@ -95,7 +100,7 @@ impl Observed {
                 self.deleted.insert((*timeline, Place::Shard(shard.shard)));
             }
             Action::DetachOnShard { shard, timeline } => {
-                self.detached.insert((*timeline, shard.shard));
+                self.detached.insert((*timeline, *shard));
             }
             Action::FillShard { shard, .. } => self.stepped(call, SplitStep::Filled, shard),
             Action::RetireShard { shard } => self.stepped(call, SplitStep::Retired, shard),
@@ -135,6 +140,16 @@ impl Observed {
             }
         }
         None
+    }
+
+    /// Notes that a call failed. It may have taken effect, so the node is told again even if the state changes back.
+    pub fn failed(&mut self, call: &Call) {
+        if let Action::CreateOnShard { shard, timeline } = &call.action
+            && let Some(attached) = self.attached.get_mut(&(call.tenant, shard.shard))
+            && let Some(told) = attached.timelines.get_mut(&timeline.timeline)
+        {
+            told.is_in_doubt = true;
+        }
     }
 
     fn stepped(&mut self, call: &Call, step: SplitStep, shard: &PlacedShard) {

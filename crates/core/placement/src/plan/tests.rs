@@ -396,6 +396,25 @@ fn shards_are_told_when_pages_get_images() {
 }
 
 #[test]
+fn a_shard_is_told_again_if_a_change_that_it_may_have_received_is_undone() {
+    let (mut state, mut observed) = with_family();
+    let set = |deltas| Command::SetImageBounds {
+        tenant: tenant_id(1),
+        images: ImageBounds { deltas, bytes: None },
+    };
+    apply(&mut state, set(Some(5))).unwrap();
+    let Intent::Call(call) = plan(&state, &observed).remove(0) else {
+        panic!("no call")
+    };
+    observed.failed(&call);
+    apply(&mut state, set(None)).unwrap();
+    assert_eq!(
+        settle(&mut state, &mut observed, &[]),
+        ["11: create 1 on shard 0"]
+    );
+}
+
+#[test]
 fn shards_are_told_of_a_horizon_with_the_branches_below_it() {
     let (mut state, mut observed) = (active(), Observed::default());
     for (name, timeline, lsn) in [("a", 2, 1200), ("b", 3, 1300), ("c", 4, 1900)] {
@@ -464,11 +483,11 @@ fn a_branch_is_detached_when_every_shard_has_said_so_and_each_says_it_once() {
     // The one that is down is waited for; the other one is not asked again.
     assert_eq!(settle(&mut state, &mut observed, &[12]), [on(0)]);
     assert_eq!(texts(&state, &observed), [on(1)]);
-    // A restart of the other one does not undo what is durable there.
+    // A confirmation holds for one generation.
     apply(&mut state, register(11, NodeRole::Pageserver, 2)).unwrap();
     assert_eq!(
         settle(&mut state, &mut observed, &[12]),
-        ["11: attach 0/2@2 [1, 2, 3]"]
+        ["11: attach 0/2@2 [1, 2, 3]", &on(0)]
     );
     assert_eq!(
         settle(&mut state, &mut observed, &[]),

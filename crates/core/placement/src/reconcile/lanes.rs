@@ -24,6 +24,10 @@ enum Lane {
 /// The node that a step is for, none for the log, and its lane there.
 fn lane(intent: &Intent) -> (Option<NodeId>, Lane) {
     let call = match intent {
+        // If the node could leave and rejoin meanwhile, this would record a timeline that it no longer has.
+        Intent::Propose(Command::CreatedOnSafekeeper { timeline, node, .. }) => {
+            return (Some(*node), Lane::Safekeeper(*timeline));
+        }
         Intent::Propose(command) => return (None, Lane::Proposal(command.clone())),
         Intent::Call(call) => call,
     };
@@ -83,6 +87,17 @@ mod tests {
                 timeline: TimelineId([timeline; 16]),
             },
         })
+    }
+
+    #[test]
+    fn a_safekeeper_does_not_leave_while_its_creation_is_being_recorded() {
+        let mut lanes = Lanes::default();
+        assert!(lanes.take(&Intent::Propose(Command::CreatedOnSafekeeper {
+            tenant: TenantId([1; 16]),
+            timeline: TimelineId([7; 16]),
+            node: NodeId(1)
+        })));
+        assert!(!lanes.take(&delete(1, 7)));
     }
 
     #[test]

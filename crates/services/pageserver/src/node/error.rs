@@ -46,7 +46,8 @@ pub enum NodeError {
     /// Stored layers need a parent that the controllers do not name.
     #[error(
         "cannot open timeline {timeline}: its stored data depends on timeline {parent}, but the controllers record \
-         it as detached; check whether object storage was rolled back to before the detach"
+         it as detached; during a split, abort the split and repeat it, and otherwise \
+         check whether object storage was rolled back to before the detach"
     )]
     StillHangs {
         /// Timeline.

@@ -253,3 +253,16 @@ fn no_generation_of_a_shard_that_was_deleted_is_used_again() {
         "{shards:?}"
     );
 }
+
+#[test]
+fn the_shards_of_a_repeated_split_are_detached_again() {
+    let (mut state, mut observed) = with_family();
+    apply(&mut state, detach("dev")).unwrap();
+    for _ in 0..2 {
+        apply(&mut state, split(&[12; 4])).unwrap();
+        let done = settle(&mut state, &mut observed, &[11]);
+        assert!(done.contains(&"12: detach 2 on shard 2".to_owned()), "{done:?}");
+        apply(&mut state, Command::AbortSplit { tenant: tenant_id(1) }).unwrap();
+        settle(&mut state, &mut observed, &[11]);
+    }
+}
