@@ -265,6 +265,8 @@ fn check_literals(rig: &Rig, gateway: &Running) {
             r"set app.path = 'a\b'",
             "set standard_conforming_strings = off",
         ),
+        ("s", "select '01/13/2020'::date", "set datestyle = dmy"),
+        ("", "select '01/13/2020'::date", "set datestyle = dmy"),
         ("", "select $$Now$$::timestamp", "select"),
     ] {
         raw.prepare(name, statement);
