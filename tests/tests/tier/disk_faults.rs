@@ -105,12 +105,14 @@ fn full_disks_are_waited_for_and_nothing_is_lost() {
         tier.disk(name).fill();
     }
     // Without a quorum no more WAL comes, and what comes may fit into what the third has allocated.
-    let full = || names[1..].iter().find(|name| is_full(name).is_some());
     let mut session = compute.connection();
     let switching = std::thread::spawn(move || session.batch_execute(&[SWITCH; 3].join(";")));
-    wait_until("the quorum's disks to be full", || full().is_some());
-    let full = full().expect("a full disk");
-    let why = is_full(full).expect("a reason");
+    let mut full = None;
+    wait_until("the quorum's disks to be full", || {
+        full = names[1..].iter().find_map(|name| Some((name, is_full(name)?)));
+        full.is_some()
+    });
+    let (full, why) = full.expect("a full disk");
     assert!(why.contains("the disk is full"), "{why}");
     let (code, text) = tier.health(full);
     assert!(code == 503 && text.contains("the disk is full"), "{code} {text}");

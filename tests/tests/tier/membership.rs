@@ -287,8 +287,8 @@ fn a_safekeeper_joins_where_wal_was_removed_and_all_three_are_exchanged() {
     });
     let compute = tier.compute("main", "first");
     prepare(&compute);
-    let truncated = |tier: &Tier| {
-        let status = tier.status("safekeeper-1");
+    let truncated = |name: &String| {
+        let status = tier.status(name);
         let timeline = &status["timelines"][0];
         timeline["truncate_lsn"] != timeline["start_lsn"]
     };
@@ -299,7 +299,7 @@ fn a_safekeeper_joins_where_wal_was_removed_and_all_three_are_exchanged() {
             "checkpoint",
             "select pg_switch_wal()",
         ]);
-        truncated(&tier)
+        tier.names("safekeeper").iter().all(truncated)
     });
     let load = Load::start(&compute);
     for number in 4..=6 {
