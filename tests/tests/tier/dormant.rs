@@ -193,6 +193,8 @@ fn new_wal_wakes_a_branch_whatever_happened_to_its_safekeepers() {
     for name in tier.names("safekeeper") {
         wait_dormant(&tier, 2);
         tier.pause_role(&name);
+        // Background WAL may have opened a feed from it just before it froze.
+        wait_dormant(&tier, 2);
         let errors = metric(&tier, "pageserver", "pageserver_feed_errors_total");
         write(&tier, &compute);
         let tried = metric(&tier, "pageserver", "pageserver_feed_errors_total") - errors;

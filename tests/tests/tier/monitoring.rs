@@ -296,10 +296,10 @@ fn prometheus_discovers_a_tier_with_tls_and_every_dashboard_query_has_data() {
         });
     }));
     assert!(waited.is_ok(), "no data for {empty:#?}");
-    assert_eq!(
-        prometheus.labels("lakebed_tenant_branches == 1", "tenant"),
-        "acme"
-    );
+    // A scrape that exceeds its second makes the series stale until the next one.
+    wait_until("the tenant's branch count", || {
+        prometheus.labels("lakebed_tenant_branches == 1", "tenant") == "acme"
+    });
     assert_eq!(
         prometheus.labels(
             "{__name__=~'(controller|safekeeper|pageserver|blobstore)_.*'}",

@@ -12,7 +12,7 @@ use lakebed_wal::page::WalFormat;
 use lakebed_wal::stream::WalDecoder;
 use tokio::io::AsyncWriteExt;
 
-use super::client::soon;
+use super::client::{self, soon, until};
 
 /// WAL from where a branch starts.
 pub struct Wal {
@@ -80,6 +80,13 @@ impl Wal {
         term: u64,
         commit: Lsn,
     ) {
+        // A branch is active once a quorum has it, which need not include this safekeeper.
+        until("the safekeeper to have the timeline", || async {
+            let name = branch.timeline.clone().unwrap();
+            let mut node = client::safekeeper(tier, safekeeper).await;
+            node.get_timeline_status(name).await.ok()
+        })
+        .await;
         let takes_over = term > 1;
         let address = tier.address(&format!("s{safekeeper}"));
         let connected = soon("a proposer's stream", stream::connect(&address)).await;

@@ -216,6 +216,8 @@ fn a_reset_returns_to_the_startup_settings() {
             let after = direct.query(observe);
             after != before && pooled.query(observe) == after
         });
+        // The postmaster accepts a connection only after it has signalled every backend.
+        cluster.sql(DIRECT, "select 1");
         pooled.query("discard all");
         for [direct, pooled] in &mut clients {
             assert_eq!(pooled.query(observe), direct.query(observe), "{name}");
