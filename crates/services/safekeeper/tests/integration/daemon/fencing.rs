@@ -23,6 +23,7 @@ async fn a_newer_proposer_fences_the_older_one() {
         .await;
     assert_eq!((fenced.fenced, fenced.commit), (Some(Term(2)), first));
     new.commit(second).await;
+    nodes.flushed(1, second).await;
     let mut stream = Stream::greeted(&nodes, 1, &[1, 2, 3]).await;
     let late = append(1, second, sample().bytes(second, sample().at_percent(3)), first);
     assert_eq!(stream.refused(late).await, (RefusalKind::Term, 2));

@@ -58,6 +58,7 @@ async fn one_full_disk_is_not_noticed_and_takes_wal_again_when_there_is_room() {
     let (some, end) = (sample().at_percent(5), sample().end());
     let driver = Driver::start(&nodes.addresses, 3, 0);
     driver.commit(some).await;
+    nodes.flushed(1, some).await;
     disks[0].fill();
     driver.commit(end).await;
     eventually("the full disk to be told of", async || is_full(&nodes, 1).await).await;
@@ -82,6 +83,7 @@ async fn with_all_disks_full_commits_wait_and_go_on_and_nothing_is_lost() {
     let (some, end) = (sample().at_percent(5), sample().end());
     let driver = Driver::start(&nodes.addresses, 3, 0);
     driver.commit(some).await;
+    nodes.flushed(2, some).await;
     for disk in &disks {
         disk.fill();
     }

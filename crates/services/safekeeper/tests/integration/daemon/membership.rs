@@ -78,7 +78,10 @@ async fn one_who_joins_begins_where_others_have_removed_wal_and_then_counts() {
         sample().at_percent(40),
         sample().at_percent(60),
     );
-    Driver::start(&nodes.addresses, 3, 0).commit(middle).await;
+    let driver = Driver::start(&nodes.addresses, 3, 0);
+    driver.commit(middle).await;
+    nodes.flushed(1, middle).await;
+    drop(driver);
     let joint = members(2, &[1, 2, 3], &[1, 3, 4]);
     let create = v1::CreateSafekeeperTimelineRequest {
         membership: Some(quorum::membership_to_wire(&joint)),
