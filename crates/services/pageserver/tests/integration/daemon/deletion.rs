@@ -177,6 +177,8 @@ async fn a_deleted_branch_does_not_come_back_with_an_old_list() {
     }]);
     let deleted = family.node.delete_timeline(key(), Generation(1), CHILD).await;
     deleted.unwrap();
+    // Its compaction would write manifests at the same generation as the next node.
+    family.node.stop().await;
     let directory = family.home.path().join("2");
     let again = node(&directory, &family.store);
     std::fs::write(directory.join("attachments.json"), list.unwrap()).unwrap();
