@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use lakebed_pgtest::{Cluster, program, run, wait_until};
+use lakebed_pgtest::{Cluster, is_full_run, program, run, wait_until};
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{connect, convert, v1};
 use lakebed_s3test::{CREDENTIALS, Fault, FaultyProxy, MemoryS3, S3Server};
@@ -41,8 +41,8 @@ fn segment_key(directory: &str, number: u64) -> String {
     format!("{directory}/{}", object.name())
 }
 
-fn fill(server: &MemoryS3, directory: &str) {
-    let mut archive = (0..ARCHIVED)
+fn fill(server: &MemoryS3, directory: &str, segments: u64) {
+    let mut archive = (0..segments)
         .map(|number| (segment_key(directory, number), Vec::new()))
         .collect();
     server.bucket().objects.append(&mut archive);
@@ -104,7 +104,7 @@ fn upload_removal_reads_and_idle_expiry_do_not_list_a_large_archive() {
     configure(&mut tier, "pageserver-1", "flush_bytes", 256 << 10);
     let branch = Pages::of(&tier, "main");
     let directory = directory(branch.tenant(), branch.timeline());
-    fill(&server, &directory);
+    fill(&server, &directory, ARCHIVED);
     proxy.set(|_| Fault::Slow(LATENCY));
     configure(&mut tier, SAFEKEEPER, "local_segments", 1);
     // The number of listings so far, none of which may need a second page.
@@ -175,11 +175,12 @@ fn upload_removal_reads_and_idle_expiry_do_not_list_a_large_archive() {
 fn scrub_finds_a_gap_in_a_large_archive() {
     let server = MemoryS3::start();
     let directory = format!("tenants/{0}/wal/{0}", "1".repeat(32));
-    fill(&server, &directory);
+    let segments = if is_full_run() { ARCHIVED } else { ARCHIVED / 10 };
+    fill(&server, &directory, segments);
     server
         .bucket()
         .objects
-        .remove(&segment_key(&directory, ARCHIVED - 2));
+        .remove(&segment_key(&directory, segments - 2));
     let proxy = FaultyProxy::start(&server.address);
     proxy.set(|seen| {
         if seen.number % 50 == 49 {
@@ -195,7 +196,7 @@ fn scrub_finds_a_gap_in_a_large_archive() {
     let output = scrub.output().unwrap();
     let report: Value = serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&output.stderr)));
-    assert_eq!(report["wal_objects"], ARCHIVED - 1);
+    assert_eq!(report["wal_objects"], segments - 1);
     // The placeholder objects are empty, so each is also reported as corrupt.
     let findings = report["findings"].as_array().unwrap();
     assert_eq!(
@@ -208,7 +209,8 @@ fn scrub_finds_a_gap_in_a_large_archive() {
             .iter()
             .filter(|(_, fault)| *fault != Fault::Unavailable)
             .count(),
-        2 * 300
+        // Two listings, and the search for recoveries.
+        2 * segments as usize / 1000 + 3
     );
 }
 

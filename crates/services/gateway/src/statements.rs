@@ -35,21 +35,25 @@ impl Statements {
         let named = described.meanings().to_vec();
         if !named.is_empty() {
             let rehearsed = relay.run(wire, Script::rehearse(state)).await?;
-            if has_invalid_literal(&rehearsed) || named
-                .iter()
-                .zip(rehearsed.meanings())
-                .any(|(own, copy)| !own.has_literals_of(copy))
+            if has_invalid_literal(&rehearsed)
+                || named
+                    .iter()
+                    .zip(rehearsed.meanings())
+                    .any(|(own, copy)| !own.has_literals_of(copy))
             {
                 return Ok(Err(Obstacle::Literal));
             }
         }
         let unnamed = match relay.tracker.unnamed_statement().map(Script::rehearse_unnamed) {
             None => None,
-            Some(script) => { let rehearsed = relay.run(wire, script).await?; match rehearsed.meanings() {
-                [_] if has_invalid_literal(&rehearsed) => return Ok(Err(Obstacle::Literal)),
-                [own, copy] if !own.has_literals_of(copy) => return Ok(Err(Obstacle::Literal)),
-                meanings => meanings.first().copied(),
-            }}
+            Some(script) => {
+                let rehearsed = relay.run(wire, script).await?;
+                match rehearsed.meanings() {
+                    [_] if has_invalid_literal(&rehearsed) => return Ok(Err(Obstacle::Literal)),
+                    [own, copy] if !own.has_literals_of(copy) => return Ok(Err(Obstacle::Literal)),
+                    meanings => meanings.first().copied(),
+                }
+            }
         };
         Ok(Ok(Statements { named, unnamed }))
     }
@@ -95,7 +99,9 @@ impl Statements {
 
 /// Whether it failed with a data exception, as a date does that was prepared under another `DateStyle`.
 fn has_invalid_literal(rehearsed: &Script) -> bool {
-    rehearsed.error().is_some_and(|error| error.code.starts_with("22"))
+    rehearsed
+        .error()
+        .is_some_and(|error| error.code.starts_with("22"))
 }
 
 async fn require(relay: &mut Relay, wire: &mut BackendWire, script: Script) -> io::Result<Script> {

@@ -29,10 +29,10 @@ pub(crate) async fn look(
         let checked = match deep {
             true => read(store, keyring, &object, &listed).await,
             false => match footer(store, keyring, &object, &listed).await {
-                // It may have been encrypted since the listing, which changes its size.
+                // It may have been encrypted since the listing, which changes its size. One without a footer was never valid.
                 Err(
                     Failed::Damaged(_) | Failed::Crypto(CryptoError::Authentication | CryptoError::Truncated),
-                ) => read(store, keyring, &object, &listed).await,
+                ) if listed.bytes >= FOOTER_BYTES as u64 => read(store, keyring, &object, &listed).await,
                 checked => checked,
             },
         };
