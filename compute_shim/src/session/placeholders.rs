@@ -8,7 +8,7 @@
 
 use core::ffi::CStr;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use super::server::{self, Setting};
 
@@ -61,16 +61,33 @@ pub(super) fn report() {
     }
 }
 
-/// Makes exactly the names of `list` exist.
+/// The names that exist at the first claim. The postmaster keeps those that a reload has removed, so every session has them.
+fn inherited() -> &'static [u8] {
+    static INHERITED: OnceLock<Vec<u8>> = OnceLock::new();
+    if let Some(list) = INHERITED.get() {
+        return list;
+    }
+    let visible = server::settings().iter().filter(|setting| is_visible(setting));
+    INHERITED.get_or_init(|| {
+        visible
+            .flat_map(|setting| encode(setting.name()).chain([b',']))
+            .collect()
+    })
+}
+
+/// Makes exactly the names of `list` and the inherited ones exist.
 pub(super) fn adopt(list: &[u8]) {
+    let inherited = inherited();
     if *known() == list {
         return;
     }
     // If an error interrupts this, no claim may match.
     *known() = vec![b','];
     server::rename_placeholders(|setting| {
-        let is_foreign =
-            is_visible(setting) && !setting.is_set_by_session() && !contains(list, setting.name());
+        let is_foreign = is_visible(setting)
+            && !setting.is_set_by_session()
+            && !contains(list, setting.name())
+            && !contains(inherited, setting.name());
         position(setting.name(), b'.')
             .filter(|_| is_foreign)
             .map(|dot| (dot, b' '))

@@ -162,13 +162,13 @@ fn checksums_hold(tier: &Tier, compute: &Compute) {
 }
 
 #[test]
-#[ignore = "needs Postgres 16: run ./test --full"]
+#[ignore = "a further version: run ./test --full"]
 fn postgres_16() {
     serves(&Installation::need(16, 14), None, &[]);
 }
 
 #[test]
-#[ignore = "needs Postgres 17: run ./test --full"]
+#[ignore = "a further version: run ./test --full"]
 fn postgres_17() {
     serves(
         &Installation::need(17, 11),

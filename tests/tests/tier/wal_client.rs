@@ -241,13 +241,13 @@ fn a_running_server_of_15_is_protected() {
 }
 
 #[test]
-#[ignore = "needs Postgres 16: run ./test --full"]
+#[ignore = "a further version: run ./test --full"]
 fn a_running_server_of_16_is_protected() {
     protects(&Installation::need(16, 0), false);
 }
 
 #[test]
-#[ignore = "needs Postgres 17: run ./test --full"]
+#[ignore = "a further version: run ./test --full"]
 fn a_running_server_of_17_is_protected() {
     protects(&Installation::need(17, 0), false);
 }

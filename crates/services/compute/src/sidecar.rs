@@ -353,6 +353,7 @@ async fn boot(
     thread.spawn(body).context("starting a thread")?;
     let origin = cron_jobs::Origin {
         timeline: branch.timeline,
+        name: isolation::short_name(&branch).to_owned(),
         branched,
         is_new: won.start == branch.start,
     };

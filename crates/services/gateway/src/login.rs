@@ -549,7 +549,7 @@ impl Login<'_> {
                 Admission::Direct(wire, key) => {
                     self.account.pooler = false;
                     return Ok(Backend {
-                        wire,
+                        wire: *wire,
                         member,
                         key,
                         defaults,
@@ -588,7 +588,7 @@ impl Login<'_> {
         frontend::query(&mut wire.output, Defaults::QUERY);
         self.until_ready(link, &mut wire, &mut note).await?;
         if defaults.has_login_trigger() {
-            return Ok(Admission::Direct(wire, key));
+            return Ok(Admission::Direct(Box::new(wire), key));
         }
         frontend::terminate(&mut wire.output);
         // The backend counts towards connection limits until it has exited.
@@ -627,7 +627,7 @@ impl Login<'_> {
 enum Admission {
     Pooled(Defaults),
     /// The session keeps the backend in which its login trigger ran.
-    Direct(BackendWire, Option<CancelKey>),
+    Direct(Box<BackendWire>, Option<CancelKey>),
 }
 
 /// An authentication message of the backend.

@@ -300,4 +300,10 @@ fn cron_jobs_run_on_their_own_branch_after_a_restart_or_move() {
     cluster.sql("acme-dev", "update cron.job set active = true");
     cluster.run(&["endpoint", "restart", "acme-dev"]);
     assert!(is_active("acme-dev"));
+
+    // After a restore, the address that a job of the previous state names may be the restored branch's.
+    let lsn = cluster.sql("acme-main", "select pg_current_wal_flush_lsn()");
+    cluster.run(&["restore", "acme/main", "--at", &lsn, "--keep-as=old"]);
+    cluster.run(&["branch", "activate", "acme/old"]);
+    assert!(!is_active("acme-old"));
 }

@@ -223,6 +223,22 @@ fn a_reset_returns_to_the_startup_settings() {
             assert_eq!(pooled.query(observe), direct.query(observe), "{name}");
         }
     }
+
+    // Every session keeps the name of a custom setting that a reload has removed.
+    let read = "select quote_nullable(current_setting('app.gone', true))";
+    for (change, expected) in [("set app.gone = 1", "'1'"), ("reset app.gone", "''")] {
+        for sql in [
+            "set app.gone = 0",
+            &format!("alter system {change}"),
+            "select pg_reload_conf()",
+        ] {
+            clients[0][0].query(sql);
+        }
+        wait_until("the reload", || cluster.sql(DIRECT, read) == expected);
+    }
+    for _ in 0..3 {
+        assert_eq!(cluster.sql(POOLED, read), "''");
+    }
 }
 
 #[test]

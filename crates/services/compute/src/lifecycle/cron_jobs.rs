@@ -5,7 +5,7 @@
 //! `cron.use_background_workers` would ignore the addresses, but cannot run jobs that control transactions.
 //!
 //! Any other host may be the parent, under an alias or behind a gateway. Such jobs are therefore deactivated when the
-//! scheduler first runs on a new timeline.
+//! scheduler first runs on a new timeline, or under a new name: a restore gives the old name and address to another timeline.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -20,7 +20,7 @@ use crate::data_dir::Owner;
 use crate::postgres::Postgres;
 use crate::settings::Settings;
 
-/// A database's setting with the timeline on which the scheduler last ran, or `inherited` if it has yet to run on a branch.
+/// A database's setting with the timeline and branch name under which the scheduler last ran, or `inherited` if it has yet to run on a branch.
 const MARK: &str = "lakebed.cron_timeline";
 /// In the compute's directory: the IDs of the jobs for other hosts, and whether each is active.
 const REPORT: &str = "cron-jobs";
@@ -30,6 +30,7 @@ const MAX_NAMED: u64 = 50;
 /// Where a compute's jobs come from.
 pub(crate) struct Origin {
     pub timeline: TimelineId,
+    pub name: String,
     /// The timeline was created from another.
     pub branched: bool,
     /// It has no WAL of its own, so every job is inherited.
@@ -57,9 +58,11 @@ pub(crate) async fn readdress(
     let report = config.dir.join(REPORT);
     let Origin {
         timeline,
+        name,
         branched,
         is_new,
     } = origin;
+    let own = escape_literal(&format!("{timeline}/{name}"));
     let path = escape_literal(&report.to_string_lossy());
     let remote = "nodename !~ '^/' and nodename not in ('localhost', '127.0.0.1', '::1')";
     // Without a mark, the jobs may have run on this branch under an earlier release, and an upgrade must not stop them.
@@ -74,17 +77,16 @@ pub(crate) async fn readdress(
            execute format('alter database %I set {MARK} = inherited', home); \
            return; \
          end if; \
-         if mark is distinct from '{timeline}' then \
-           execute format('alter database %I set {MARK} = %L', home, '{timeline}'); \
+         if mark is distinct from {own} then \
+           execute format('alter database %I set {MARK} = %L', home, {own}); \
          end if; \
          if exists (select from pg_extension where extname = 'pg_cron') then \
            update cron.job set nodename = {sockets} where nodename ~ '^(/|$)' and nodename <> {sockets}; \
            update cron.job set nodeport = {port} \
            where nodeport <> {port} and nodename in ('localhost', '127.0.0.1', '::1', {host}, {sockets}); \
-           if {branched} then \
-             update cron.job set active = false where active and {remote} and coalesce(mark <> '{timeline}', {is_new}); \
-             copy (select jobid, active from cron.job where {remote} order by 1 limit {MAX_NAMED}) to {path}; \
-           end if; \
+           update cron.job set active = false where active and {remote} and coalesce(mark <> {own}, {branched} and {is_new}); \
+           copy (select jobid, active from cron.job where {remote} and ({branched} or not active) \
+             order by 1 limit {MAX_NAMED}) to {path}; \
          end if; end"
     );
     let statement = format!("do {}", escape_literal(&block));
@@ -129,8 +131,8 @@ fn take_report(path: &Path) -> std::io::Result<Option<String>> {
     let jobs: Vec<String> = report.lines().filter_map(describe).collect();
     Ok((!jobs.is_empty()).then(|| {
         format!(
-            "these pg_cron jobs name a host that may be this branch's parent: {}; such jobs are deactivated on a new \
-             branch, so check `nodename` and `nodeport` in cron.job, then set `active`",
+            "these pg_cron jobs name a host that may be this branch's successor or parent: {}; such jobs are deactivated on a new \
+             or renamed branch, so check `nodename` and `nodeport` in cron.job, then set `active`",
             jobs.join(", ")
         )
     }))
