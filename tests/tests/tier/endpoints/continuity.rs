@@ -301,6 +301,9 @@ fn cron_jobs_run_on_their_own_branch_after_a_restart_or_move() {
     cluster.run(&["endpoint", "restart", "acme-dev"]);
     assert!(is_active("acme-dev"));
 
+    // This start puts back the mark that was removed above.
+    cluster.run(&["endpoint", "restart", "acme-main"]);
+    assert!(is_active("acme-main"));
     // After a restore, the address that a job of the previous state names may be the restored branch's.
     let lsn = cluster.sql("acme-main", "select pg_current_wal_flush_lsn()");
     cluster.run(&["restore", "acme/main", "--at", &lsn, "--keep-as=old"]);
