@@ -36,6 +36,10 @@ pub fn check(state: &State) -> Checked {
         distinct(named.map(|tenant| &tenant.name)),
         "tenant names are unique",
     )?;
+    require(
+        distinct(state.endpoints().map(|found| found.name)),
+        "endpoint names are unique",
+    )?;
     for tenant in state.tenants.values() {
         check_shards(state, tenant)?;
         let exists = |id| tenant.timelines.contains_key(id);

@@ -1,4 +1,4 @@
-//! Which nodes are alive, judged from their heartbeats. Times are measured from any fixed instant.
+//! Which processes are alive, judged from their heartbeats. Times are measured from any fixed instant.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -87,19 +87,22 @@ struct Record {
     outages: VecDeque<Duration>,
 }
 
-/// The heartbeats that one leader has received.
+/// The heartbeats of safekeepers and pageservers.
+pub type Liveness = Table<NodeId>;
+
+/// The heartbeats that one leader has received from the processes of one role.
 #[derive(Clone, Debug)]
-pub struct Liveness {
+pub struct Table<K> {
     timeouts: Timeouts,
     /// Silence before this does not count: the leader was not listening.
     listening_since: Duration,
-    nodes: BTreeMap<NodeId, Record>,
+    nodes: BTreeMap<K, Record>,
 }
 
-impl Liveness {
+impl<K: Ord + Clone> Table<K> {
     /// Starts to listen.
-    pub fn new(timeouts: Timeouts, now: Duration) -> Liveness {
-        Liveness {
+    pub fn new(timeouts: Timeouts, now: Duration) -> Self {
+        Table {
             timeouts,
             listening_since: now,
             nodes: BTreeMap::new(),
@@ -121,8 +124,8 @@ impl Liveness {
     }
 
     /// Records a heartbeat.
-    pub fn heard(&mut self, node: NodeId, heartbeat: Heartbeat, now: Duration) {
-        let was_down = self.nodes.contains_key(&node) && self.condition(node, now).is_down();
+    pub fn heard(&mut self, node: K, heartbeat: Heartbeat, now: Duration) {
+        let was_down = self.nodes.contains_key(&node) && self.condition(node.clone(), now).is_down();
         let record = self.nodes.entry(node).or_insert_with(|| Record {
             last: now,
             heartbeat,
@@ -141,7 +144,7 @@ impl Liveness {
     }
 
     /// How long a node has been silent.
-    pub fn silence(&self, node: NodeId, now: Duration) -> Duration {
+    pub fn silence(&self, node: K, now: Duration) -> Duration {
         now.saturating_sub(
             self.nodes
                 .get(&node)
@@ -150,7 +153,7 @@ impl Liveness {
     }
 
     /// The condition of a node.
-    pub fn condition(&self, node: NodeId, now: Duration) -> Condition {
+    pub fn condition(&self, node: K, now: Duration) -> Condition {
         let (record, silence) = (self.nodes.get(&node), self.silence(node, now));
         let down = record.map_or(self.timeouts.down, |record| record.timeout(&self.timeouts));
         if silence >= down {
@@ -172,6 +175,18 @@ impl Liveness {
         }
     }
 
+    /// Forgets a process.
+    pub fn forget(&mut self, node: &K) {
+        self.nodes.remove(node);
+    }
+
+    /// Whether running processes may have yet to send their first heartbeat.
+    pub fn is_new(&self, now: Duration) -> bool {
+        now.saturating_sub(self.listening_since) < self.timeouts.down / 2
+    }
+}
+
+impl Liveness {
     /// The conditions of these nodes.
     pub fn conditions(&self, nodes: impl Iterator<Item = NodeId>, now: Duration) -> Conditions {
         Conditions(nodes.map(|node| (node, self.condition(node, now))).collect())

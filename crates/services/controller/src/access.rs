@@ -196,7 +196,7 @@ impl Controller {
             Subject::Cluster | Subject::Visible => None,
             Subject::Shared(tenant) | Subject::Timeline(tenant, _) => Some(*tenant),
             Subject::Named(tenant, _) => self.raft.state().find_tenant(tenant).map(|(id, _)| id),
-            Subject::Endpoint(name) => self.raft.state().find_endpoint(name).map(|found| found.tenant.0),
+            Subject::Endpoint(name) => Some(self.find_endpoint(&self.raft.state(), name).ok()?.tenant.0),
             Subject::Job(name) => self.raft.state().find_job(name).map(|(_, job)| job.tenant),
         }
     }

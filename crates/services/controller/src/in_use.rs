@@ -31,6 +31,11 @@ impl Members {
         }
     }
 
+    pub fn find(state: &State, tenant: TenantId, id: TimelineId) -> Option<Members> {
+        let timeline = state.tenants.get(&tenant)?.timelines.get(&id)?;
+        Some(Members::of(state, tenant, (id, timeline)))
+    }
+
     /// Whether a quorum has a proposer, as soon as a quorum agrees. None if none does.
     pub async fn have_writer(&self, nodes: &Nodes) -> Option<bool> {
         let ask = |(node, address): &(NodeId, String)| {

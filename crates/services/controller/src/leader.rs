@@ -8,7 +8,7 @@ pub(crate) mod backup;
 pub(crate) mod endpoints;
 mod history;
 pub(crate) mod keys;
-pub(crate) mod lake;
+mod lake;
 pub(crate) mod maintenance;
 mod members;
 mod repair;
@@ -18,6 +18,7 @@ mod set_aside;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lakebed_controller_core::standing::Standing;
 use lakebed_placement::{Change, Command, Conditions, Observed, Outcome};
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -28,21 +29,8 @@ use crate::server::{Controller, PROPOSE_TIMEOUT};
 use crate::service::Service;
 use crate::{lock, random, reconciler, wire};
 
-/// How often the nodes' conditions are judged.
+/// How often the core is asked what the passage of time requires.
 const TICK: Duration = Duration::from_millis(250);
-
-/// What a member may do.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// It does not lead.
-    Follower,
-    /// It leads, and has yet to check its state.
-    Checking,
-    /// It leads, but its state is empty or outdated although the cluster has data.
-    NeedsRecovery(String),
-    /// It manages the cluster, in this epoch of recovery.
-    Active(u64),
-}
 
 /// Runs until the controller stops.
 pub(crate) async fn run(controller: Arc<Controller>) {
@@ -58,11 +46,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
         let Some(Ok(term)) = ending.run_until_cancelled(elected).await else {
             return;
         };
-        controller.heartbeats.reset();
-        *lock(&controller.roster) = Default::default();
-        controller.writers.reset();
-        controller.endpoints.reset();
-        controller.lake.reset();
+        controller.replace_core();
         controller.standing.send_replace(Standing::Checking);
         controller.metrics.in_charge.set(1);
         checks.spawn(backup::run(controller.clone()));
@@ -75,7 +59,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
         controller.standing.send_replace(Standing::Follower);
         checks.shutdown().await;
         stop(&controller, &mut work).await;
-        controller.heartbeats.reset();
+        controller.replace_core();
         controller.backup.send_replace(backup::BackupStatus::default());
         controller.conditions.send_replace(Conditions::default());
         controller.metrics.rest();
@@ -101,7 +85,7 @@ async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
             tokio::time::sleep(TICK).await;
             continue;
         }
-        let conditions = controller.heartbeats.conditions(&controller.raft.state());
+        let conditions = controller.conditions(&controller.raft.state());
         publish(controller, conditions);
         let standing = controller.judge();
         let wanted = match standing {
@@ -117,6 +101,7 @@ async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
                 work.spawn(repair::run(controller.clone()));
                 work.spawn(residents::run(controller.clone()));
                 work.spawn(maintenance::run(controller.clone()));
+                work.spawn(endpoints::index(controller.clone()));
                 work.spawn(endpoints::run(controller.clone()));
                 work.spawn(Service::resume_handovers(controller.clone()));
                 work.spawn(lake::run(controller.clone()));
@@ -177,19 +162,10 @@ impl Controller {
     /// The standing of a leader, by what it knows now.
     pub(crate) fn judge(&self) -> Standing {
         let backup = self.backup.borrow().clone();
-        match backup.objection.or_else(|| self.heartbeats.objection()) {
-            Some(objection) => Standing::NeedsRecovery(format!(
-                "{objection}. It changes nothing until you run `lakebed recover --from {}` with this controller's --connect; add --dry-run to see what that restores",
-                backup.store.map_or_else(
-                    || "STORE".to_owned(),
-                    |store| format!("'{}'", store.replace('\'', r"'\''"))
-                )
-            )),
-            None if backup.checked => {
-                Standing::Active(self.raft.state().version().map_or(0, |version| version.epoch))
-            }
-            None => Standing::Checking,
-        }
+        self.decide(|core, state| {
+            let objection = backup.objection.or_else(|| core.nodes.objection());
+            Standing::of(state, objection, backup.store.as_deref(), backup.checked)
+        })
     }
 
     fn publish_standing(&self, standing: Standing) {
@@ -208,10 +184,8 @@ impl Controller {
 
     /// Raises the state to the newest format once every node runs this release.
     pub(crate) async fn finish_upgrade(&self) -> Result<(), Status> {
-        let is_due = {
-            let state = self.raft.state();
-            state.cluster.is_none() && self.heartbeats.not_upgraded(&state).is_empty()
-        };
+        let is_due =
+            self.decide(|core, state| state.cluster.is_none() && core.nodes.not_upgraded(state).is_empty());
         if is_due { self.initialize().await } else { Ok(()) }
     }
 

@@ -11,10 +11,9 @@
 //!   group.
 //! * `service`: the gRPC service; `wire`: its messages from and to domain values. [`http`] is a client of it.
 //! * `access`: who may make a call; [`oidc`]: tokens of an identity provider; `audit`: the record of calls.
-//! * `leader`: the background work of the member that leads. `heartbeats` and `writers` are what it knows of nodes and computes,
-//!   and `workers` of lake workers.
+//! * `leader`: the background work of the member that leads. [`lakebed_controller_core`] makes its decisions.
 //! * `reconciler`: calls on nodes until they are what the state says. `nodes`: connections.
-//! * [`monitoring`]: the cluster's metrics and scrape targets. `roster`: the last vitals of each process.
+//! * [`monitoring`]: the cluster's metrics and scrape targets.
 //! * `branch_point`: which LSN a new branch starts from. `in_use`: whether a compute is connected.
 //!
 //! [`registration`], [`bootstrap`] and [`rfc3339`] are re-exported from the crates that clients use.
@@ -29,8 +28,6 @@ mod branch_point;
 pub mod config;
 mod forward;
 mod handover;
-mod heartbeats;
-mod hosts;
 pub mod http;
 mod in_use;
 mod inheritance;
@@ -44,12 +41,9 @@ pub mod oidc;
 mod peers;
 pub mod raft_node;
 mod reconciler;
-mod roster;
 pub mod server;
 mod service;
 mod wire;
-mod workers;
-mod writers;
 
 pub use config::{ControllerConfig, Identity};
 use lakebed_control_client::random;

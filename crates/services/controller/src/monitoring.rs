@@ -10,10 +10,12 @@ use lakebed_admin::ApiError;
 use lakebed_admin::error::ErrorCode;
 use lakebed_admin::metrics::{OTHER_TENANTS, Samples, largest_tenants};
 use lakebed_control_client::controller::Client;
+use lakebed_controller_core::progress::progress;
 use lakebed_lake_spec::{Spec, State as JobState, SyncMode};
 use lakebed_proto::v1;
 use serde_json::{Value, json};
 
+use crate::raft_node::unix_micros;
 use crate::server::Controller;
 use crate::service::Service;
 
@@ -47,7 +49,7 @@ pub fn sample(controller: &Arc<Controller>, samples: &mut Samples) {
     }
     let state = controller.raft.state();
     sample_lake(controller, &state, samples);
-    let conditions = controller.heartbeats.conditions(&state);
+    let conditions = controller.conditions(&state);
     let tenants = || {
         state
             .tenants
@@ -83,12 +85,12 @@ pub fn sample(controller: &Arc<Controller>, samples: &mut Samples) {
 }
 
 fn sample_lake(controller: &Controller, state: &lakebed_placement::State, samples: &mut Samples) {
-    let workers = controller.lake.list_workers(state);
+    let workers = controller.core().workers.list(state);
     let alive = workers.iter().filter(|worker| worker.alive).count();
     samples.add("lakebed_lake_workers", &[], alive as f64);
     let mut without_worker = 0_u32;
     for (name, job) in state.jobs() {
-        let progress = controller.lake.progress(state, job);
+        let progress = progress(&controller.core().workers, state, job, unix_micros());
         without_worker += u32::from(progress.lacks_worker);
         let (status, tenant) = (progress.status, crate::wire::lake::branch_of(state, job).0);
         // Prometheus has a label `job` of its own.

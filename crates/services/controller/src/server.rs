@@ -5,13 +5,15 @@
 //! pages) opens, registers, and serves.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use lakebed_admin::Health;
+use lakebed_controller_core::Leader;
+use lakebed_controller_core::standing::Standing;
 use lakebed_keys::Providers;
-use lakebed_placement::{Change, Conditions, Observed, Outcome, State};
+use lakebed_placement::{Change, Condition, Conditions, Observed, Outcome, State};
 use lakebed_proto::v1::controller_server::ControllerServer;
 use lakebed_proto::v1::raft_server::RaftServer;
 use lakebed_transport::Security;
@@ -27,21 +29,17 @@ use tonic::service::Routes;
 
 use crate::audit::Refusals;
 use crate::config::{ControllerConfig, Identity};
-use crate::heartbeats::Heartbeats;
 use crate::leader::backup::BackupStatus;
 use crate::leader::endpoints::Endpoints;
 use crate::leader::keys::Keys;
-use crate::leader::lake::Lake;
-use crate::leader::{self, Standing};
+use crate::leader::maintenance::Claims;
 use crate::metrics::Metrics;
 use crate::nodes::Nodes;
 use crate::peers::{self, Peers, RaftService};
 use crate::raft_node::{RaftConfig, RaftNode, RaftStatus};
 use crate::reconciler::Waiting;
-use crate::roster::Roster;
 use crate::service::Service;
-use crate::writers::Writers;
-use crate::{access, join, lock, random, wire};
+use crate::{access, join, leader, lock, random, wire};
 
 /// The largest request: every message of the schema is small.
 pub(crate) const MAX_REQUEST_BYTES: usize = 1 << 20;
@@ -77,13 +75,13 @@ pub struct Controller {
     pub(crate) observed: watch::Sender<Observed>,
     /// What the reconciler could not do yet, and why.
     pub(crate) waiting: Mutex<Waiting>,
-    pub(crate) heartbeats: Heartbeats,
-    pub(crate) roster: Mutex<Roster>,
-    /// Follows `heartbeats` for the background work.
+    /// When `core` was created.
+    elected: Mutex<Instant>,
+    core: Mutex<Leader>,
+    /// Follows `core` for the background work.
     pub(crate) conditions: watch::Sender<Conditions>,
-    pub(crate) writers: Writers,
+    pub(crate) maintenance: Claims,
     pub(crate) endpoints: Endpoints,
-    pub(crate) lake: Lake,
     pub(crate) keys: Keys,
     pub(crate) providers: Providers,
     pub(crate) backup: watch::Sender<BackupStatus>,
@@ -131,9 +129,9 @@ impl Controller {
         let raft = RaftNode::start(raft, outgoing)
             .with_context(|| format!("opening the controller in {}", config.data_dir.display()))?;
         Ok(Arc::new(Controller {
-            heartbeats: Heartbeats::new(config.timeouts()),
-            endpoints: Endpoints::new(config.timeouts().down),
-            lake: Lake::new(config.timeouts().down),
+            elected: Mutex::new(Instant::now()),
+            core: Mutex::new(Leader::new(config.timeouts())),
+            endpoints: Endpoints::default(),
             config,
             raft,
             nodes: Nodes::default(),
@@ -143,9 +141,8 @@ impl Controller {
             standing: watch::Sender::new(Standing::Follower),
             observed: watch::Sender::default(),
             waiting: Mutex::default(),
-            roster: Mutex::default(),
             conditions: watch::Sender::default(),
-            writers: Writers::default(),
+            maintenance: Claims::default(),
             keys: Keys::default(),
             providers: Providers::from_environment(),
             backup: watch::Sender::default(),
@@ -276,9 +273,36 @@ impl Controller {
         &self.config
     }
 
+    /// What this member has learned as the leader. No other lock may be taken while this one is held.
+    pub(crate) fn core(&self) -> MutexGuard<'_, Leader> {
+        let mut core = lock(&self.core);
+        core.advance(lock(&self.elected).elapsed());
+        core
+    }
+
+    /// Runs the core on the applied state, which must be locked first.
+    pub(crate) fn decide<T>(&self, decide: impl FnOnce(&mut Leader, &State) -> T) -> T {
+        let state = self.raft.state();
+        decide(&mut self.core(), &state)
+    }
+
+    /// Starts a new core, when this member starts or stops leading.
+    pub(crate) fn replace_core(&self) {
+        let mut core = lock(&self.core);
+        (*core, *lock(&self.elected)) = (Leader::new(self.config.timeouts()), Instant::now());
+    }
+
+    pub(crate) fn condition(&self, node: NodeId) -> Condition {
+        self.core().nodes.condition(node)
+    }
+
+    pub(crate) fn conditions(&self, state: &State) -> Conditions {
+        self.core().nodes.conditions(state)
+    }
+
     /// Whether a node sends heartbeats to this controller.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
-        self.heartbeats.condition(node).is_up()
+        self.condition(node).is_up()
     }
 
     pub(crate) fn waiting(&self) -> Vec<String> {

@@ -8,7 +8,7 @@ use anyhow::Context;
 use lakebed_blobstore::{BlobError, BlobStore, file_address};
 use lakebed_control_client::backups;
 use lakebed_control_client::recoveries::{ControlListing, Incumbent};
-use lakebed_placement::recovery::aftermath;
+use lakebed_controller_core::standing::{SUPERSEDED, foreign_backup, newer_backup};
 use lakebed_placement::{Change, State, StateVersion, TimelineState};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,7 +23,6 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(2);
 /// How often the nodes' reports are searched for a store.
 const LOOK: Duration = Duration::from_secs(1);
-const SUPERSEDED: &str = "a recovery has superseded this controller's state; if other controllers now manage the cluster, stop this one";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BackupStatus {
@@ -51,7 +50,7 @@ impl Controller {
         self.config
             .store
             .clone()
-            .or_else(|| self.heartbeats.store(&self.raft.state()))
+            .or_else(|| self.decide(|core, state| core.nodes.store(state)))
     }
 
     /// Waits until the present state is backed up, unless there is no working store or that takes too long.
@@ -177,7 +176,7 @@ async fn attempt_backup(
         let objection = synchronize(controller, opened).await?;
         if objection.is_none() && Instant::now() >= *next_pulse {
             let version = controller.raft.state().version().cloned();
-            if let Some(version) = version.filter(|_| controller.heartbeats.objection().is_none()) {
+            if let Some(version) = version.filter(|_| controller.core().nodes.objection().is_none()) {
                 backups::pulse(&opened.store, &version.cluster).await?;
             }
             *next_pulse = Instant::now() + backups::PULSE;
@@ -241,13 +240,8 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
     };
     let is_own = |version: &&StateVersion| own.as_ref().is_some_and(|own| own.cluster == version.cluster);
     for newest in backups::newest(&versions) {
-        if let Some(own) = own.as_ref().filter(|own| newest.is_after(own)) {
-            if newest.epoch > own.epoch {
-                return Ok(Some(SUPERSEDED.to_owned()));
-            }
-            return Ok(Some(format!(
-                "this controller has {own} of the cluster's state, but the object store has {newest}"
-            )));
+        if let Some(objection) = own.as_ref().and_then(|own| newer_backup(own, newest)) {
+            return Ok(Some(objection));
         }
         if recorded.is_none() && !is_own(&newest) {
             // A backup that cannot be read may well be this cluster's.
@@ -256,13 +250,13 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
                 Err(error) if error.is::<BlobError>() => return Err(error),
                 other => other.ok(),
             };
-            if let Some(objection) = objection(&controller.raft.state(), other.as_ref()) {
+            if let Some(objection) = foreign_backup(&controller.raft.state(), other.as_ref()) {
                 return Ok(Some(objection.to_owned()));
             }
         }
     }
     // A controller that the nodes have shown to be outdated is waiting for that very recovery.
-    let is_current = controller.heartbeats.objection().is_none();
+    let is_current = controller.core().nodes.objection().is_none();
     if let Some(own) = own.as_ref().filter(|_| is_current)
         && !incumbent.prevails(store, &listing, own).await?
     {
@@ -335,21 +329,4 @@ fn has_deletions(state: &State) -> bool {
         let mut timelines = tenant.timelines.values();
         !tenant.former.is_empty() || timelines.any(|timeline| timeline.state == TimelineState::Deleting)
     })
-}
-
-/// Whether a backup under another cluster ID describes the data that this controller would manage. Clusters with different
-/// tenants may share a store.
-fn objection(own: &State, other: Option<&State>) -> Option<&'static str> {
-    let has_data = |other: &State| !other.tenants.is_empty() || aftermath::left_out(other).next().is_some();
-    if own.tenants.is_empty() && other.is_none_or(has_data) {
-        return Some("this controller knows no tenants, but the object store holds a cluster");
-    }
-    let shares_tenant = other.is_some_and(|other| {
-        own.tenants
-            .keys()
-            .any(|tenant| other.tenants.contains_key(tenant))
-    });
-    shares_tenant.then_some(
-        "the object store has a later state of this controller's tenants, so its directory is an old copy",
-    )
 }

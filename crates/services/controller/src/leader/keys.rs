@@ -105,7 +105,7 @@ async fn distribute(controller: &Controller) {
             let state = controller.raft.state();
             for (id, tenant, key) in encrypted(&state).filter(|(.., key)| key.stored_version > 0) {
                 for node in tenant.holders() {
-                    let is_down = controller.heartbeats.condition(node).is_down();
+                    let is_down = controller.condition(node).is_down();
                     if let Some(address) = state.address(node).filter(|_| !is_down) {
                         let records = requests.entry((node, address.to_owned())).or_default();
                         records.push(KeyRecord::of(id, key));
@@ -283,7 +283,7 @@ impl Controller {
         };
         let lacks_it = |node: &NodeId| {
             state.address(*node).is_some()
-                && !self.heartbeats.condition(*node).is_down()
+                && !self.condition(*node).is_down()
                 && !reports.get(node).is_some_and(has_it)
         };
         let node = tenant.holders().into_iter().find(lacks_it)?;

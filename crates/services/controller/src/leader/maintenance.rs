@@ -1,21 +1,26 @@
 //! Acts as the proposer of a branch without a compute: to complete a change of its safekeepers, or to establish its last
 //! commits after its compute has crashed.
+//!
+//! That would fence a compute that has yet to connect to the safekeepers. So it starts only on a timeline that has been quiet, and
+//! stops before a compute's request is answered.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use lakebed_control_client::Named;
+use lakebed_controller_core::writers::QUIET;
 use lakebed_placement::{State, Timeline, TimelineState};
 use lakebed_proposer::caretaker::Caretaker;
 use lakebed_types::{TenantId, TimelineId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::in_use::Members;
+use crate::lock;
 use crate::server::Controller;
-use crate::writers::QUIET;
 
 /// Proposers at a time. Each has a thread.
 const MAX_RUNNING: usize = 16;
@@ -26,6 +31,25 @@ const TURN: Duration = Duration::from_secs(600);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 type Name = (TenantId, TimelineId);
+
+/// The timelines under maintenance. Cancelling a token ends it.
+#[derive(Default)]
+pub(crate) struct Claims(Mutex<BTreeMap<TimelineId, CancellationToken>>);
+
+/// Notes a compute's request, and stops the maintenance of its timeline.
+pub(crate) fn yield_to_compute(controller: &Controller, timeline: TimelineId) {
+    controller.core().writers.saw(timeline);
+    if let Some(claim) = lock(&controller.maintenance.0).remove(&timeline) {
+        claim.cancel();
+    }
+}
+
+fn claim(controller: &Controller, timeline: TimelineId) -> Option<CancellationToken> {
+    let mut claims = lock(&controller.maintenance.0);
+    claims.retain(|_, claim| !claim.is_cancelled());
+    let is_free = controller.core().writers.is_quiet(timeline) && !claims.contains_key(&timeline);
+    is_free.then(|| claims.entry(timeline).or_default().clone())
+}
 
 fn find(state: &State, (tenant, timeline): Name) -> Option<&Timeline> {
     state
@@ -50,16 +74,13 @@ pub(super) async fn run(controller: Arc<Controller>) {
             });
             let changing =
                 all.filter(|(_, found)| found.state == TimelineState::Active && found.is_changing());
-            let is_there = |node| !controller.heartbeats.condition(node).is_down();
+            let is_there = |node| !controller.condition(node).is_down();
             changing
                 .map(|(name, found)| (name, found.safekeepers.is_quorum(is_there)))
                 .collect()
         };
         for &(name, has_quorum) in &changing {
-            let has_compute = controller
-                .writers
-                .last_seen(name.1)
-                .is_some_and(|seen| seen.elapsed() < QUIET);
+            let has_compute = controller.core().writers.was_seen(name.1, QUIET);
             if has_quorum && !has_compute && running.len() < MAX_RUNNING && running.insert(name) {
                 let controller = controller.clone();
                 tasks.spawn(async move {
@@ -129,7 +150,7 @@ async fn as_proposer<F: Future<Output = ()>>(
     ensure_unused().await?;
     let deadline = Instant::now() + 2 * QUIET;
     let claim = loop {
-        match controller.writers.claim(name.1) {
+        match claim(controller, name.1) {
             Some(claim) => break claim,
             None if Instant::now() < deadline => sleep(LOOK).await,
             None => anyhow::bail!("a compute is starting"),

@@ -1,15 +1,15 @@
 //! Tells each pageserver its secondaries, and has it release the shards that have moved away.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use lakebed_placement::recovery::site_of;
-use lakebed_placement::{NodeRole, Observed, State};
+use lakebed_controller_core::residents::{Assignment, Verdict, assignments, verdict};
+use lakebed_placement::plan::PlacedShard;
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{convert, v1};
-use lakebed_types::{Generation, NodeId, ShardIdentity, TenantId};
+use lakebed_types::{Generation, NodeId};
 use tonic::Code;
 
 use crate::nodes::NodeError;
@@ -19,17 +19,6 @@ const PAUSE: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Pageservers that are called at a time.
 const AT_A_TIME: usize = 16;
-
-type Shards = BTreeSet<(TenantId, ShardIdentity)>;
-
-/// What a pageserver is to hold.
-#[derive(Clone, Default, PartialEq, Eq)]
-struct Assignment {
-    address: String,
-    incarnation: u64,
-    owned: Shards,
-    secondaries: Shards,
-}
 
 pub(super) async fn run(controller: Arc<Controller>) {
     let (mut applied, mut conditions) = (controller.raft.status(), controller.conditions.subscribe());
@@ -76,41 +65,6 @@ pub(super) async fn run(controller: Arc<Controller>) {
     }
 }
 
-fn assignments(state: &State) -> BTreeMap<NodeId, Assignment> {
-    let pageservers = state
-        .nodes
-        .iter()
-        .filter(|(_, node)| node.role == NodeRole::Pageserver && !node.address.is_empty());
-    let mut all: BTreeMap<_, _> = pageservers
-        .map(|(id, node)| {
-            (
-                *id,
-                Assignment {
-                    address: node.address.clone(),
-                    incarnation: node.incarnation,
-                    ..Assignment::default()
-                },
-            )
-        })
-        .collect();
-    for (&id, tenant) in &state.tenants {
-        for (shard, placed) in tenant.all_shards() {
-            if let Some(assignment) = all.get_mut(&placed.node) {
-                assignment.owned.insert((id, shard));
-            }
-        }
-        for (shard, _) in tenant.shards_in_force() {
-            if let Some(assignment) = tenant
-                .secondary(shard.index())
-                .and_then(|node| all.get_mut(&node))
-            {
-                assignment.secondaries.insert((id, shard));
-            }
-        }
-    }
-    all
-}
-
 /// Returns false if a shard must stay until its new owner has attached it.
 async fn settle(
     controller: &Controller,
@@ -142,21 +96,22 @@ async fn settle(
         let Ok(shard) = convert::shard(held.shard.as_ref()) else {
             continue;
         };
-        if is_of_later_site(&controller.raft.state(), shard.0, Generation(held.generation)) {
-            continue;
-        }
+        let placed = PlacedShard {
+            shard: shard.1,
+            generation: Generation(held.generation),
+        };
         let verdict = verdict(
             &controller.raft.state(),
             &controller.observed.borrow(),
             node,
-            shard,
+            shard.0,
+            placed,
         );
         match verdict {
             Verdict::Wait => is_complete = false,
-            Verdict::Owned => {}
             // Only a node that was absent can have missed a deletion.
             Verdict::Unknown if !was_absent => {}
-            Verdict::Moved | Verdict::Unknown => {
+            Verdict::Release | Verdict::Unknown => {
                 let request = v1::ReleaseShardRequest {
                     shard: held.shard,
                     generation: held.generation,
@@ -168,43 +123,8 @@ async fn settle(
                     .await?;
                 tracing::info!(tenant = %shard.0, shard = %shard.1, %node, "released a shard from its former pageserver");
             }
+            _ => {}
         }
     }
     Ok(is_complete)
-}
-
-/// Whether a recovery has issued this generation, while this leader was frozen.
-fn is_of_later_site(state: &State, tenant: TenantId, held: Generation) -> bool {
-    let known = state
-        .tenants
-        .get(&tenant)
-        .and_then(|tenant| tenant.shards.first());
-    known.is_some_and(|known| site_of(held) > site_of(known.generation))
-}
-
-enum Verdict {
-    Owned,
-    Wait,
-    Moved,
-    Unknown,
-}
-
-fn verdict(
-    state: &State,
-    observed: &Observed,
-    node: NodeId,
-    (id, shard): (TenantId, ShardIdentity),
-) -> Verdict {
-    let Some(tenant) = state.tenants.get(&id) else {
-        return Verdict::Unknown;
-    };
-    match tenant.all_shards().find(|(known, _)| *known == shard) {
-        Some((_, placed)) if placed.node == node => Verdict::Owned,
-        Some((_, placed))
-            if tenant.shard_count() == Some(shard.count()) && !observed.is_attached(id, shard, &placed) =>
-        {
-            Verdict::Wait
-        }
-        _ => Verdict::Moved,
-    }
 }

@@ -28,17 +28,13 @@ pub(super) async fn wait(controller: &Controller, tenant: TenantId, only: Option
             .into_iter()
             .flat_map(|found| &found.timelines);
         let is_written = |id: TimelineId| {
-            only.is_none_or(|only| only == id)
-                && controller
-                    .writers
-                    .last_seen(id)
-                    .is_some_and(|seen| seen.elapsed() < RECENTLY)
+            only.is_none_or(|only| only == id) && controller.core().writers.was_seen(id, RECENTLY)
         };
         let uploads = |node: &_| {
             controller
-                .heartbeats
-                .last(*node)
-                .1
+                .core()
+                .nodes
+                .report(*node)
                 .is_some_and(|report| !report.store.is_empty())
         };
         let written = timelines

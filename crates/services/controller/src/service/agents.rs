@@ -1,23 +1,18 @@
 //! What agents and gateways ask of the controllers.
 
-use std::collections::BTreeSet;
-
 use lakebed_control_client::endpoint::BRANCH_NOT_READY;
-use lakebed_placement::endpoint::{EndpointChange, Mode};
-use lakebed_placement::{Name, TimelineState};
+use lakebed_controller_core::endpoints::{self, Claim};
+use lakebed_controller_core::roster;
+use lakebed_placement::Name;
+use lakebed_placement::endpoint::EndpointChange;
 use lakebed_proto::v1;
 use tonic::Status;
 
 use super::Service;
-use super::endpoints::handover;
-use crate::handover::Handover;
 use crate::in_use::Members;
+use crate::leader::maintenance::yield_to_compute;
 use crate::raft_node::unix_micros;
-use crate::wire::{self, endpoints};
-use crate::{lock, roster};
-
-/// For this long after a takeover, a start fences any other writer of the branch.
-const FENCE_MICROS: i64 = 60_000_000;
+use crate::wire;
 
 impl Service {
     pub(super) async fn register_agent(
@@ -32,49 +27,25 @@ impl Service {
         if info.max_computes == 0 {
             return Err(Status::invalid_argument("max_computes must be at least 1"));
         }
-        let reported: BTreeSet<String> = request
-            .endpoints
-            .iter()
-            .map(|report| report.name.clone())
-            .collect();
-        // An answer from a deposed leader would stop computes.
-        let own = self.look(|state| {
-            let own = state.endpoints().take_while(|_| !reported.is_empty());
-            let own = own.filter(|found| {
-                found.endpoint.agent.as_ref() == Some(&name) && reported.contains(found.name.as_str())
-            });
-            Ok(own
-                .map(|found| self.0.endpoints.describe(found))
-                .collect::<Vec<_>>())
-        });
-        let (own, stopping) = (own.await?, request.stopping);
-        request
-            .endpoints
-            .retain(|report| own.iter().any(|info| info.name == report.name));
-        {
-            let (mut hosts, now) = self.0.endpoints.hosts();
-            if hosts.address(&name).is_none() && !stopping {
+        let stopping = request.stopping;
+        let response = self.look(|state| {
+            let mut core = self.0.core();
+            if core.agents.address(&name).is_none() && !stopping {
                 tracing::info!(agent = %name, address = info.address, "agent registered");
             }
-            // Before the heartbeat, which makes orphans of them if the agent is stopping.
-            own.iter().for_each(|info| hosts.settle(&info.name));
-            hosts.heard(&name, request, now)?;
+            let orders = endpoints::heartbeat(&mut core, state, &name, request)?;
+            core.roster.record(roster::name("agent", &name), vitals, received);
+            drop(core);
+            Ok(v1::RegisterAgentResponse {
+                endpoints: orders.keep.iter().map(|found| self.0.describe(*found)).collect(),
+                start: orders.start,
+                cluster: state.version().map(|own| own.cluster.clone()).unwrap_or_default(),
+            })
+        });
+        match response.await? {
+            _ if stopping => self.agent_stopped(name).await,
+            response => Ok(response),
         }
-        lock(&self.0.roster).record(roster::name("agent", &name), vitals, received);
-        if stopping {
-            return self.agent_stopped(name).await;
-        }
-        Ok(v1::RegisterAgentResponse {
-            endpoints: own,
-            start: self.0.endpoints.due(&name),
-            cluster: self
-                .0
-                .raft
-                .state()
-                .version()
-                .map(|version| version.cluster.clone())
-                .unwrap_or_default(),
-        })
     }
 
     async fn agent_stopped(&self, agent: Name) -> Result<v1::RegisterAgentResponse, Status> {
@@ -95,45 +66,23 @@ impl Service {
             self.assign_to(&request.name, &agent).await?;
         }
         let found = self.look(|state| {
-            let found = endpoints::find(state, &request.name)?;
-            if found.endpoint.agent.as_ref() != Some(&agent) {
-                return Err(Status::failed_precondition(format!(
-                    "endpoint {} is not assigned to agent {agent}",
-                    found.name
-                )));
-            }
-            if found.timeline.1.state != TimelineState::Active
-                || self.0.endpoints.is_held(found.timeline.0)
-                || handover::blocks_start(found)
-            {
+            let found = self.0.find_endpoint(state, &request.name)?;
+            let is_held = self.0.endpoints.is_held(found.timeline.0);
+            let claim = endpoints::claim(&mut self.0.core().agents, found, &agent, is_held, unix_micros())?;
+            if claim == Claim::NotReady {
                 return Err(Status::unavailable(format!(
                     "the branch of endpoint {} {BRANCH_NOT_READY}",
                     found.name
                 )));
             }
-            if Handover::is_unreadable(&found.endpoint.options(), found.timeline.0) {
-                return Err(Status::data_loss(format!(
-                    "cannot read the record of an unfinished reset or restore of endpoint {}: upgrade the \
-                     controllers, or reset or restore the branch and set its passwords again",
-                    found.name
-                )));
-            }
-            let fences = found
-                .endpoint
-                .taken_over_unix_micros
-                .is_some_and(|at| unix_micros() - at < FENCE_MICROS);
-            let must_be_unused = found.endpoint.mode == Mode::Primary && !fences && !request.running;
+            let must_be_unused = claim == Claim::IfUnused && !request.running;
             let members = must_be_unused.then(|| Members::of(state, found.tenant.0, found.timeline));
-            let (mut hosts, now) = self.0.endpoints.hosts();
-            hosts.expect(&agent, &request.name, now);
-            drop(hosts);
-            Ok((self.0.endpoints.describe(found), found.timeline.0, members))
+            Ok((self.0.describe(found), found.timeline.0, members))
         });
         let (info, timeline, members) = found.await?;
-        self.0.endpoints.settle(&request.name);
         let Some(members) = members else { return Ok(info) };
         // Ends the leader's own maintenance, whose proposer would look like a compute.
-        self.0.writers.saw(timeline);
+        yield_to_compute(&self.0, timeline);
         match members.have_writer(&self.0.nodes).await {
             Some(false) => Ok(info),
             Some(true) => Err(Status::aborted(format!(
@@ -149,7 +98,7 @@ impl Service {
 
     /// For gateways, which do not reach the endpoints of a masked copy.
     pub(super) async fn resolve_endpoint(&self, name: &str) -> Result<v1::EndpointInfo, Status> {
-        let private = self.look(|state| Ok(endpoints::find(state, name)?.endpoint.lake_job));
+        let private = self.look(|state| Ok(self.0.find_endpoint(state, name)?.endpoint.lake_job));
         if private.await?.is_some() {
             return Err(Status::not_found(format!(
                 "endpoint '{name}' belongs to a masked copy that is not complete; see `lakebed lake list`"
@@ -160,7 +109,7 @@ impl Service {
 
     async fn assign_to(&self, name: &str, agent: &Name) -> Result<(), Status> {
         let change = self.look(|state| {
-            let found = endpoints::find(state, name)?;
+            let found = self.0.find_endpoint(state, name)?;
             Ok(
                 (found.endpoint.agent.as_ref() != Some(agent)).then(|| EndpointChange::Assign {
                     name: found.name.clone(),
@@ -188,12 +137,13 @@ impl Service {
         wire::zone(&info.zone)?;
         let (vitals, received) = (info.vitals.take(), unix_micros());
         self.0.active().await?;
-        lock(&self.0.roster).record(roster::name("gateway", &info.address), vitals, received);
-        let (mut hosts, now) = self.0.endpoints.hosts();
-        let id = hosts.heard_gateway(info, now)?;
+        let mut core = self.0.core();
+        core.roster
+            .record(roster::name("gateway", &info.address), vitals, received);
+        let id = core.gateways.heartbeat(info)?;
         Ok(v1::RegisterGatewayResponse {
             id,
-            gateways: hosts.gateways(),
+            gateways: core.gateways.list().cloned().collect(),
         })
     }
 }

@@ -12,6 +12,7 @@ use super::Service;
 use super::tenants::random_id;
 use crate::branch_point::{self, At, BranchPoint, BranchPointError};
 use crate::leader::maintenance::recover_commits;
+use crate::leader::maintenance::yield_to_compute;
 use crate::raft_node::unix_micros;
 use crate::wire;
 
@@ -165,7 +166,7 @@ impl Service {
             let tenant = wire::tenant(state, &request.tenant)?;
             let branch = wire::branch(tenant.1, &name)?;
             if !request.read_only {
-                self.0.writers.saw(branch.0);
+                yield_to_compute(&self.0, branch.0);
             }
             Ok(wire::branch_info(state, tenant, branch))
         })

@@ -41,7 +41,7 @@ impl Service {
         holders: BTreeSet<NodeId>,
     ) -> Result<WrappedTenantKey, Status> {
         let old = self
-            .look(|state| Ok(self.0.heartbeats.not_upgraded(state)))
+            .look(|state| Ok(self.0.core().nodes.not_upgraded(state)))
             .await?;
         if let Some(node) = old.first() {
             return Err(Status::failed_precondition(format!(

@@ -103,7 +103,7 @@ impl Service {
                 .endpoints()
                 .find(|found| found.endpoint.id == id && found.tenant.0 == tenant);
             let found = found.ok_or_else(|| Status::not_found("the endpoint was deleted meanwhile"))?;
-            Ok(self.0.endpoints.describe(found))
+            Ok(self.0.describe(found))
         });
         let created = created.await?;
         tracing::info!(endpoint = created.name, %tenant, %branch, "endpoint created");
@@ -146,7 +146,7 @@ impl Service {
     }
 
     async fn endpoint_info(&self, name: &str) -> Result<v1::EndpointInfo, Status> {
-        self.look(|state| Ok(self.0.endpoints.describe(endpoints::find(state, name)?)))
+        self.look(|state| Ok(self.0.describe(self.0.find_endpoint(state, name)?)))
             .await
     }
 
@@ -188,7 +188,7 @@ impl Service {
             let items = selected.map(|found| (found.name.to_string(), found)).collect();
             let (endpoints, next_page_token) =
                 lists::page(items, request.page_size, &request.page_token, |found| {
-                    self.0.endpoints.describe(found)
+                    self.0.describe(found)
                 });
             Ok(v1::ListEndpointsResponse {
                 endpoints,
@@ -199,8 +199,8 @@ impl Service {
     }
 
     fn is_suspended(&self, found: &Located<'_>) -> bool {
-        let (hosts, now) = self.0.endpoints.hosts();
-        let status = hosts.status(found.endpoint.agent.as_ref(), found.name.as_str(), now);
+        let agent = found.endpoint.agent.as_ref();
+        let status = self.0.core().agents.status(agent, found.name.as_str());
         status.state() == EndpointState::Suspended
     }
 
@@ -209,7 +209,7 @@ impl Service {
         request: v1::UpdateEndpointRequest,
     ) -> Result<v1::EndpointInfo, Status> {
         let found = self.look(|state| {
-            let found = endpoints::find(state, &request.name)?;
+            let found = self.0.find_endpoint(state, &request.name)?;
             Ok((found.name.clone(), found.tenant.0, found.endpoint.options()))
         });
         let (name, tenant, before) = found.await?;
@@ -249,7 +249,7 @@ impl Service {
                 && timeline.is_none_or(|id| id == found.timeline.0)
                 && found.endpoint.agent.is_some()
         });
-        own.map(|found| self.0.endpoints.describe(found)).collect()
+        own.map(|found| self.0.describe(found)).collect()
     }
 
     /// Stops deleted endpoints, so that a namesake's clients cannot reach them. An agent that misses this acts on its next
@@ -305,7 +305,7 @@ impl Service {
                 .filter(|found| (found.tenant.0, found.timeline.0) == (tenant, timeline));
             let moving = own.filter(|found| !matches!(found.endpoint.mode, Mode::Fixed(_)));
             Ok(moving
-                .map(|found| (found.endpoint.mode, self.0.endpoints.describe(found)))
+                .map(|found| (found.endpoint.mode, self.0.describe(found)))
                 .collect::<Vec<_>>())
         });
         // The primary first: if it cannot be stopped, the replicas are left alone.

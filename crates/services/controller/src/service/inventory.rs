@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_admin::vitals;
+use lakebed_controller_core::roster;
+use lakebed_controller_core::standing::Standing;
 use lakebed_placement::State;
 use lakebed_proto::v1::{self, EndpointState, Liveness};
 use lakebed_types::NodeId;
 
 use super::Service;
-use crate::leader::Standing;
 use crate::raft_node::unix_micros;
-use crate::{lock, roster};
 
 const MAX_GROUPS: usize = 10_000;
 
@@ -31,7 +31,7 @@ impl Service {
             if let Ok(info) = self.0.probe(&member.address).await
                 && info.node_id == member.node_id
             {
-                lock(&self.0.roster).record(
+                self.0.core().roster.record(
                     roster::name("controller", info.node_id),
                     info.vitals,
                     unix_micros(),
@@ -53,15 +53,15 @@ impl Service {
         }
         let mut processes = processes(status);
         let state = controller.raft.state();
-        let (hosts, now) = controller.endpoints.hosts();
+        let core = controller.core();
         let mut computes: BTreeMap<String, Vec<v1::RunningCompute>> = BTreeMap::new();
         for found in state.endpoints() {
             let Some(agent) = &found.endpoint.agent else {
                 continue;
             };
-            let running = hosts.status(Some(agent), found.name.as_str(), now);
+            let running = core.agents.status(Some(agent), found.name.as_str());
             if running.state() == EndpointState::Running {
-                let branch = found.tenant.1.name_of(found.timeline.0);
+                let branch = core.index.branch(found);
                 computes
                     .entry(roster::name("agent", agent))
                     .or_default()
@@ -73,23 +73,20 @@ impl Service {
                     });
             }
         }
-        let complete = !hosts.is_new(now) && processes.iter().all(|process| process.up.is_some());
-        drop(hosts);
+        let complete = !core.agents.is_new() && processes.iter().all(|process| process.up.is_some());
+        drop(core);
         let mut safekeeper_groups = groups(&state);
         drop(state);
         let omitted_groups = safekeeper_groups.len().saturating_sub(MAX_GROUPS) as u64;
         safekeeper_groups.truncate(MAX_GROUPS);
-        let mut known = lock(&controller.roster);
-        known.record(
-            roster::name("controller", status.node_id),
-            vitals::current(),
-            unix_micros(),
-        );
+        let (own, mut core) = (vitals::current(), controller.core());
+        core.roster
+            .record(roster::name("controller", status.node_id), own, unix_micros());
         for process in &mut processes {
-            known.complete(process);
+            core.roster.complete(process);
             process.computes = computes.remove(&process.name).unwrap_or_default();
         }
-        drop(known);
+        drop(core);
         let backup = controller.backup.borrow().clone();
         Some(v1::Inventory {
             processes,

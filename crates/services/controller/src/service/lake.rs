@@ -2,6 +2,7 @@
 
 use lakebed_auth::{Principal, Target};
 use lakebed_control_client::controller::Client;
+use lakebed_controller_core::progress::progress;
 use lakebed_lake_spec::{Spec, State as JobState};
 use lakebed_page_client::configuration::Stored;
 use lakebed_placement::lake::{CopyState, Job, LakeChange, MaskKey};
@@ -14,6 +15,7 @@ use tonic::Status;
 use super::tenants::random_id;
 use super::{Service, lists};
 use crate::audit::Entry;
+use crate::raft_node::unix_micros;
 use crate::wire::{self, lake};
 
 /// The action under which the audit log records the use of a policy.
@@ -31,7 +33,7 @@ enum Detail {
 
 impl Service {
     fn describe_job(&self, state: &State, (name, job): (&Name, &Job), detail: Detail) -> v1::LakeJobInfo {
-        let mut progress = self.0.lake.progress(state, job);
+        let mut progress = progress(&self.0.core().workers, state, job, unix_micros());
         let table_count = match &job.spec {
             Spec::Export(export) => export.tables.len(),
             Spec::Sync(_) => 1,
@@ -46,9 +48,7 @@ impl Service {
             (Spec::Copy(_), _) => None,
             _ => state.job_endpoint(job),
         };
-        let endpoint = endpoint
-            .map(|found| self.0.endpoints.describe(found))
-            .unwrap_or_default();
+        let endpoint = endpoint.map(|found| self.0.describe(found)).unwrap_or_default();
         let (tenant_name, branch) = lake::branch_of(state, job);
         v1::LakeJobInfo {
             name: name.to_string(),
@@ -139,12 +139,11 @@ impl Service {
         if set_wal_level && let Ok(endpoint) = self.get_endpoint(&job.endpoint).await {
             job.endpoint_state = endpoint.status.map_or(0, |status| status.state);
         }
-        let (workers, now) = self.0.lake.workers();
         let details = format!("id={} {details}", job.id);
         let response = v1::CreateLakeJobResponse {
             job: Some(job),
             set_wal_level,
-            no_worker: !workers.any_alive(now),
+            no_worker: !self.0.core().workers.any_alive(),
         };
         Ok((response, details))
     }
@@ -232,7 +231,7 @@ impl Service {
     /// What `lakebed doctor` reports about jobs.
     pub(super) fn job_problems(&self, state: &State) -> Vec<v1::Problem> {
         let problem = |(name, job): (&Name, &Job)| {
-            let progress = self.0.lake.progress(state, job);
+            let progress = progress(&self.0.core().workers, state, job, unix_micros());
             // A paused job is no problem, whatever the reason.
             let error = progress
                 .status

@@ -57,8 +57,8 @@ impl Service {
     pub(super) fn tenant_info(&self, state: &State, id: TenantId, tenant: &Tenant) -> v1::TenantInfo {
         let (mut info, observed) = (wire::tenant_info(state, id, tenant), self.0.observed.borrow());
         for (location, (shard, placed)) in info.shards.iter_mut().zip(tenant.shards_in_force()) {
-            location.attached = observed.is_attached(id, shard, &placed)
-                && !self.0.heartbeats.condition(placed.node).is_down();
+            location.attached =
+                observed.is_attached(id, shard, &placed) && !self.0.condition(placed.node).is_down();
         }
         drop(observed);
         info.encryption = self.0.encryption_info(state, id, tenant);

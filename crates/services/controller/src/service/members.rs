@@ -5,6 +5,7 @@ use std::time::Duration;
 use lakebed_blobstore::BlobStore;
 use lakebed_control_client::controller::{Client, version_from_wire};
 use lakebed_control_client::{backups, recoveries};
+use lakebed_controller_core::standing::Standing;
 use lakebed_placement::{Change, Member, Rejection, State};
 use lakebed_proto::v1;
 use lakebed_storage_format::recovery::Scope;
@@ -12,7 +13,6 @@ use lakebed_types::Epoch;
 use tonic::Status;
 
 use super::Service;
-use crate::leader::Standing;
 use crate::raft_node::MemberChange;
 use crate::server::PROPOSE_TIMEOUT;
 use crate::wire;
@@ -200,7 +200,7 @@ impl Service {
             .await
             .map_err(wire::not_proposed)?;
         tracing::info!(cluster = version.cluster, %version, "the controllers' state was recovered from object storage");
-        controller.heartbeats.clear_objections();
+        controller.core().nodes.clear_objections();
         controller.check_store_again();
         let mut standing = controller.standing.subscribe();
         let active = standing.wait_for(|standing| *standing == Standing::Active(version.epoch));

@@ -1,20 +1,21 @@
 //! Heartbeats, and what operators do to safekeepers and pageservers.
 
 use lakebed_blobstore::address::is_same_store;
-use lakebed_control_client::controller::version_to_wire;
+use lakebed_control_client::controller::{version_from_wire, version_to_wire};
+use lakebed_controller_core::nodes::protocol_in_use;
+use lakebed_controller_core::roster;
+use lakebed_controller_core::standing::Standing;
 use lakebed_placement::repair::rebalance_preview;
-use lakebed_placement::{Change, Command, Evacuation, Node, NodeRole, Rejection};
+use lakebed_placement::{Change, Command, Evacuation, NodeRole, Rejection};
 use lakebed_proto::v1;
-use lakebed_transport::version::{EPOCH_PROTOCOL, OLDEST_PROTOCOL, PROTOCOL, negotiate};
+use lakebed_transport::version::{OLDEST_PROTOCOL, PROTOCOL, negotiate};
 use lakebed_types::NodeId;
 use tonic::Status;
 
 use super::Service;
 use super::inventory::role_name;
-use crate::heartbeats::{self, MAX_NODES};
-use crate::leader::Standing;
 use crate::raft_node::unix_micros;
-use crate::{lock, roster, wire};
+use crate::wire;
 
 /// The longest store address or problem in a heartbeat.
 const MAX_TEXT_BYTES: usize = 2048;
@@ -27,7 +28,7 @@ impl Service {
         if report.node_id == 0 {
             return Err(Status::invalid_argument("node_id is 0"));
         }
-        let (node, incarnation) = (NodeId(report.node_id), report.incarnation);
+        let node = NodeId(report.node_id);
         let (vitals, received) = (report.vitals.take(), unix_micros());
         let (role, address, zone) = (
             wire::role(report.role)?,
@@ -50,40 +51,6 @@ impl Service {
         }
         let controller = &self.0;
         controller.checked_standing().await?;
-        if report.protocol < EPOCH_PROTOCOL
-            && heartbeats::protocol_in_use(&controller.raft.state()) >= EPOCH_PROTOCOL
-        {
-            return Err(Status::failed_precondition(
-                "a recovery has moved this cluster's objects to where that release does not look; upgrade the node",
-            ));
-        }
-        // Not a refusal: it is admitted once the other process has fallen silent.
-        if let Some(rival) = controller.heartbeats.rival(&report) {
-            return Err(Status::unavailable(format!(
-                "the pageserver at {rival} also has node_id {node}; give each node its own"
-            )));
-        }
-        let (objection, is_known, is_impostor, is_first) = {
-            let state = controller.raft.state();
-            let known = state.nodes.get(&node);
-            let is_same = |known: &Node| {
-                (known.role, &known.address, known.incarnation) == (role, &address, incarnation)
-            };
-            let is_other = |known: &Node| {
-                known.lost
-                    || known.role != role
-                    || role == NodeRole::Safekeeper && known.incarnation != incarnation
-            };
-            (
-                heartbeats::objection(&state, &report),
-                known.is_some_and(is_same) && !state.shares_address(node),
-                known.is_some_and(is_other),
-                state
-                    .cluster
-                    .as_ref()
-                    .is_none_or(|cluster| cluster.store.is_none()),
-            )
-        };
         let store = controller.backup.borrow().store.clone();
         if let Some(store) =
             store.filter(|store| !report.store.is_empty() && !is_same_store(store, &report.store))
@@ -93,16 +60,24 @@ impl Service {
                 report.store
             );
         }
-        // A node that is about to be refused must not keep the real one alive.
-        let is_counted = !is_impostor || objection.is_some() || controller.needs_recovery().is_some();
-        if is_counted && !controller.heartbeats.record(&report, objection) {
-            return Err(Status::resource_exhausted(format!(
-                "a cluster has at most {MAX_NODES} nodes"
-            )));
-        }
-        if !is_impostor {
-            lock(&controller.roster).record(roster::name(role_name(report.role()), node), vitals, received);
-        }
+        let (seen, name) = (
+            report.seen.as_ref().map(version_from_wire),
+            roster::name(role_name(report.role()), node),
+        );
+        let needs_recovery = controller.needs_recovery().is_some();
+        let (registration, is_first) = controller.decide(|core, state| {
+            let admission = core
+                .nodes
+                .heartbeat(state, report, seen.as_ref(), needs_recovery)?;
+            if !admission.is_impostor {
+                core.roster.record(name, vitals, received);
+            }
+            let is_first = state
+                .cluster
+                .as_ref()
+                .is_none_or(|cluster| cluster.store.is_none());
+            Ok::<_, Status>((admission.registration, is_first))
+        })?;
         if is_first {
             controller.store_checked().await;
         }
@@ -110,14 +85,8 @@ impl Service {
         if let Standing::NeedsRecovery(reason) = controller.judge() {
             return Err(Status::unavailable(reason));
         }
-        if !is_known {
-            self.propose(Command::RegisterNode {
-                node,
-                role,
-                address: address.clone(),
-                incarnation,
-            })
-            .await?;
+        if let Some(registration) = registration {
+            self.propose(registration).await?;
             tracing::info!(%node, ?role, address, "node registered");
             controller
                 .audit_own(
@@ -137,7 +106,7 @@ impl Service {
         }
         let state = controller.raft.state();
         Ok(v1::RegisterNodeResponse {
-            protocol: heartbeats::protocol_in_use(&state),
+            protocol: protocol_in_use(&state),
             state: state.version().map(version_to_wire),
         })
     }
@@ -165,8 +134,8 @@ impl Service {
     fn check_silent(&self, node: NodeId) -> Result<(), Status> {
         // Another node may have taken over its address.
         let has_address = self.0.raft.state().address(node).is_some();
-        let was_heard = self.0.heartbeats.last(node).1.is_some();
-        match has_address && was_heard && !self.0.heartbeats.condition(node).is_down() {
+        let was_heard = self.0.core().nodes.report(node).is_some();
+        match has_address && was_heard && !self.0.condition(node).is_down() {
             true => Err(Status::failed_precondition(format!(
                 "node {node} sent a heartbeat recently, so it is not lost: leave out --lost, or stop it and try again once `lakebed status` shows it as down"
             ))),
@@ -227,7 +196,7 @@ impl Service {
         request: v1::RebalanceRequest,
     ) -> Result<v1::RebalanceResponse, Status> {
         let moves = self.look(|state| {
-            let planned = rebalance_preview(state, &self.0.heartbeats.conditions(state)).into_iter();
+            let planned = rebalance_preview(state, &self.0.conditions(state)).into_iter();
             let moves = planned.map(|planned| v1::PlannedMove {
                 tenant: state
                     .tenants

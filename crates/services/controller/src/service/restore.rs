@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use lakebed_controller_core::handover::Handover;
+use lakebed_controller_core::writers::QUIET;
 use lakebed_placement::{Change, Command, Name, Rejection, RequestTag, TimelineState};
 use lakebed_proto::v1;
 use lakebed_proto::v1::restore_branch_request::At as WireAt;
@@ -16,12 +18,11 @@ use super::branches::request_tag;
 use super::endpoints::handover::{is_transient, passwords_lost};
 use super::tenants::random_id;
 use crate::branch_point::At;
-use crate::handover::Handover;
 use crate::in_use::Members;
 use crate::inheritance::{self, options_of, primary_of};
 use crate::leader::endpoints::Hold;
+use crate::leader::maintenance::yield_to_compute;
 use crate::raft_node::unix_micros;
-use crate::writers::QUIET;
 use crate::{notices, rfc3339, wire};
 
 const DISCONNECT_TIME: Duration = Duration::from_millis(500);
@@ -75,12 +76,7 @@ impl Service {
         let safekeepers = self.branch_safekeepers(id, point.parent).await?;
         let timeline = TimelineId(random_id()?);
         let _attended = self.0.endpoints.attend(timeline);
-        let handover = Handover {
-            previous: of,
-            settings_from: Some(timeline),
-            passwords: true,
-            discard: false,
-        };
+        let handover = Handover::new(of, timeline, false);
         let command = Command::RestoreBranch {
             tenant: id,
             name: name.clone(),
@@ -158,12 +154,7 @@ impl Service {
         let safekeepers = self.branch_safekeepers(id, point.parent).await?;
         let timeline = TimelineId(random_id()?);
         let _attended = self.0.endpoints.attend(timeline);
-        let handover = Handover {
-            previous: of,
-            settings_from: Some(source),
-            passwords: true,
-            discard: kept.is_none(),
-        };
+        let handover = Handover::new(of, source, kept.is_none());
         let restore = Box::new(Command::RestoreBranch {
             tenant: id,
             name: name.clone(),
@@ -276,25 +267,14 @@ impl Service {
         (tenant, name): (TenantId, &Name),
         timeline: TimelineId,
     ) -> Result<(), Status> {
-        let members = self.look(|state| {
-            let found = state
-                .tenants
-                .get(&tenant)
-                .and_then(|tenant| tenant.timelines.get(&timeline));
-            let found = found.ok_or_else(|| wire::rejected(&Rejection::NoTimeline(timeline)))?;
-            Ok(Members::of(state, tenant, (timeline, found)))
-        });
-        let members = members.await?;
+        let members = self
+            .look(|state| Ok(Members::find(state, tenant, timeline)))
+            .await?;
+        let members = members.ok_or_else(|| wire::rejected(&Rejection::NoTimeline(timeline)))?;
         let mut used = members.have_proposer(&self.0.nodes).await;
         // It may be the leader's own maintenance proposer, which takes a moment to disconnect.
-        if used == Ok(true)
-            && self
-                .0
-                .writers
-                .last_seen(timeline)
-                .is_none_or(|seen| seen.elapsed() >= QUIET)
-        {
-            self.0.writers.saw(timeline);
+        if used == Ok(true) && !self.0.core().writers.was_seen(timeline, QUIET) {
+            yield_to_compute(&self.0, timeline);
             tokio::time::sleep(DISCONNECT_TIME).await;
             used = members.have_proposer(&self.0.nodes).await;
         }

@@ -31,7 +31,7 @@ impl Service {
             Status::invalid_argument(format!("{} shards: a tenant has 1 to 128", request.shards))
         })?;
         let chosen = self.look(|state| {
-            choose::live_shards(state, &self.0.heartbeats.conditions(state), wanted, Some(tenant))
+            choose::live_shards(state, &self.0.conditions(state), wanted, Some(tenant))
                 .map_err(wire::cannot_place)
         });
         let shards = chosen.await?;
@@ -55,9 +55,8 @@ impl Service {
         let shard =
             shard.map_err(|_| Status::invalid_argument(format!("there is no shard {}", request.shard)))?;
         let to = NodeId(request.node_id);
-        if let (Condition::Impaired, Some(report)) =
-            (self.0.heartbeats.condition(to), self.0.heartbeats.last(to).1)
-        {
+        let report = self.0.core().nodes.report(to).cloned();
+        if let (Condition::Impaired, Some(report)) = (self.0.condition(to), report) {
             return Err(Status::failed_precondition(format!(
                 "pageserver {to} cannot take a shard: {}",
                 report.problem

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use lakebed_auth::Principal;
 use lakebed_control_client::controller::version_to_wire;
+use lakebed_controller_core::nodes::protocol_in_use;
+use lakebed_controller_core::standing::Standing;
 use lakebed_placement::recovery::aftermath;
 use lakebed_placement::repair::is_suspended;
 use lakebed_placement::{Condition, Conditions, Evacuation, Node, NodeRole, State, TimelineState};
@@ -12,7 +14,6 @@ use lakebed_proto::v1;
 use lakebed_types::NodeId;
 
 use super::Service;
-use crate::leader::Standing;
 use crate::{lock, wire};
 
 const MAX_PROBLEMS: usize = 100;
@@ -126,12 +127,12 @@ impl Service {
         status.state = state.version().map(version_to_wire);
         status.store = backup.store.clone().unwrap_or_default();
         status.stored_revision = backup.stored.map_or(0, |stored| stored.revision);
-        status.protocol = crate::heartbeats::protocol_in_use(&state);
+        status.protocol = protocol_in_use(&state);
         status.waiting_for.extend(after_recovery(&state));
         status.rebalancing = state.cluster.as_ref().is_some_and(|cluster| cluster.rebalancing);
         let is_incomplete = state.tenants.is_empty() || aftermath::left_out(&state).next().is_some();
         if is_incomplete || matches!(standing, Standing::NeedsRecovery(_)) {
-            status.waiting_nodes = controller.heartbeats.running();
+            status.waiting_nodes = controller.core().nodes.running();
         }
         let (mut problems, stray) = (Vec::new(), controller.peers.stray());
         match standing {
@@ -155,19 +156,19 @@ impl Service {
                 problems.push(problem(&reason, ""));
                 status.needs_recovery = reason;
             }
-            Standing::Checking => {}
             Standing::Active(_) => {
-                let (hosts, now) = controller.endpoints.hosts();
-                (status.agents, status.gateways) = (hosts.agents(now), hosts.gateways());
-                if hosts.lost_gateways(now) {
+                let core = controller.core();
+                (status.agents, status.gateways) =
+                    (core.agents.list(), core.gateways.list().cloned().collect());
+                if core.gateways.are_lost() {
                     problems.push(problem(
                         "no gateway is running, so applications cannot connect to endpoints",
                         "start one; if that is intended, this is forgotten after an hour",
                     ));
                 }
                 problems.extend(
-                    hosts
-                        .failed(now)
+                    core.agents
+                        .failed()
                         .take(MAX_FAILED_ENDPOINTS)
                         .map(|(name, reason)| {
                             problem(
@@ -176,8 +177,8 @@ impl Service {
                             )
                         }),
                 );
-                drop(hosts);
-                status.lake_workers = controller.lake.list_workers(&state);
+                drop(core);
+                status.lake_workers = controller.core().workers.list(&state);
                 status.lake_jobs = state.jobs().count() as u32;
                 status.lake_problems = self.job_problems(&state);
                 problems.extend(status.lake_workers.iter().filter(|worker| !worker.alive).map(|worker| {
@@ -217,6 +218,7 @@ impl Service {
                 problems.extend(controller.key_problems(&state));
                 problems.extend(controller.credential_problems.list());
             }
+            _ => {}
         }
         problems.truncate(MAX_PROBLEMS);
         status.problems = problems;
@@ -244,7 +246,7 @@ impl Service {
     }
 
     pub(super) fn nodes(&self, state: &State) -> Vec<v1::RegisteredNode> {
-        let (heartbeats, loads) = (&self.0.heartbeats, state.loads());
+        let loads = state.loads();
         let leads = *self.0.standing.borrow() != Standing::Follower;
         let mut leftovers: BTreeMap<NodeId, u64> = BTreeMap::new();
         for timeline in state
@@ -260,15 +262,15 @@ impl Service {
             // A node that is up deletes them in a moment.
             for node in unneeded
                 .into_iter()
-                .filter(|node| !heartbeats.condition(*node).is_up())
+                .filter(|node| !self.0.condition(*node).is_up())
             {
                 *leftovers.entry(node).or_default() += 1;
             }
         }
         let describe = |(id, node): (&NodeId, &Node)| {
-            let (silence, report) = heartbeats.last(*id);
-            let report = report.unwrap_or_default();
-            let liveness = match heartbeats.condition(*id) {
+            let nodes = &self.0.core().nodes;
+            let (silence, report) = (nodes.silence(*id), nodes.report(*id).cloned().unwrap_or_default());
+            let liveness = match nodes.condition(*id) {
                 condition if leads && condition.is_up() => v1::Liveness::Up,
                 condition if leads && condition.is_down() => v1::Liveness::Down,
                 _ => v1::Liveness::Unspecified,
@@ -291,8 +293,8 @@ impl Service {
     }
 
     fn cluster_problems(&self, state: &State, nodes: &[v1::RegisteredNode]) -> Vec<v1::Problem> {
-        let (conditions, mut problems) = (self.0.heartbeats.conditions(state), Vec::new());
-        let old = self.0.heartbeats.not_upgraded(state);
+        let (conditions, mut problems) = (self.0.conditions(state), Vec::new());
+        let old = self.0.core().nodes.not_upgraded(state);
         if state.cluster.is_none() {
             let ids: Vec<String> = old.iter().map(NodeId::to_string).collect();
             let what = format!(
@@ -339,7 +341,7 @@ impl Service {
         if node.lost && load == 0 {
             return None;
         }
-        if let Some(address) = self.0.heartbeats.duplicate(id) {
+        if let Some(address) = self.0.core().nodes.duplicate(id) {
             return Some(problem(
                 format!("a second pageserver, at {address}, has node_id {id} and is not admitted"),
                 "give it its own node_id",

@@ -55,7 +55,7 @@ impl Service {
             if state.find_tenant(name.as_str()).is_some() {
                 return Ok(None);
             }
-            let conditions = self.0.heartbeats.conditions(state);
+            let conditions = self.0.conditions(state);
             let shards = choose::live_shards(state, &conditions, count, None).map_err(wire::cannot_place)?;
             let safekeepers =
                 choose::live_safekeepers(state, &conditions, safekeepers).map_err(wire::cannot_place)?;

@@ -15,7 +15,7 @@ use lakebed_transport::Security;
 use tonic::Status;
 
 use super::Service;
-use crate::wire::{self, endpoints};
+use crate::wire;
 use crate::{access, random};
 
 const DAY: u64 = 86_400;
@@ -195,7 +195,11 @@ impl Service {
     ) -> Result<v1::ComputeToken, Status> {
         check_authenticated(caller)?;
         let grants = self
-            .look(|state| endpoints::find(state, endpoint).map(|found| vec![compute_grant(found)]))
+            .look(|state| {
+                self.0
+                    .find_endpoint(state, endpoint)
+                    .map(|found| vec![compute_grant(found)])
+            })
             .await?;
         let signer = self.signer(None).await?;
         let claims = Claims {

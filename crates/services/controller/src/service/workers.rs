@@ -1,5 +1,6 @@
 //! What lake workers ask of the controllers: their jobs, the way to a compute, and the steps of a masked copy.
 
+use lakebed_controller_core::{progress, roster};
 use lakebed_lake_spec::{Spec, Status as JobStatus};
 use lakebed_placement::endpoint::Options;
 use lakebed_placement::lake::{COPY_BRANCH, Claim, CopyState, CopyStep, Job, LakeChange, LakeRejection};
@@ -15,9 +16,8 @@ use super::lake::USE_POLICY;
 use crate::audit::Entry;
 use crate::branch_point::At;
 use crate::raft_node::unix_micros;
+use crate::random;
 use crate::wire::{self, endpoints, lake};
-use crate::workers::Report;
-use crate::{lock, random, roster};
 
 const MAX_VERSION_BYTES: usize = 100;
 /// The error of a failed copy as JSON. It must fit in a command.
@@ -66,38 +66,26 @@ impl Service {
         }
         // An answer from a deposed leader would stop jobs.
         let changes = self.look(|state| {
-            let (mut workers, now) = self.0.lake.workers();
-            if !workers.is_alive(&name, now) && !request.stopping {
+            let workers = &mut self.0.core().workers;
+            if !workers.is_alive(&name) && !request.stopping {
                 tracing::info!(worker = %name, "lake worker registered");
             }
-            workers.heard(&name, &request, now)?;
+            workers.heartbeat(&name, &request)?;
             let mut changes = Vec::new();
             for (claim, status, removed) in reports {
                 let own = state.claimed_job(claim).ok();
                 let Some((_, job)) = own.filter(|(_, job)| job.worker.as_ref() == Some(&name)) else {
                     continue;
                 };
-                let served = status
-                    .as_ref()
-                    .map_or(0, |status| status.refreshed.min(job.refreshes));
-                if removed && job.deleting {
-                    changes.push(LakeChange::Removed(claim));
-                } else if served > job.refreshed {
-                    changes.push(LakeChange::Refreshed(claim, served));
-                }
-                if let Some(status) = status {
-                    let report = Report {
-                        generation: claim.generation,
-                        at: now,
-                        status: status.bounded(),
-                    };
-                    workers.reports.insert(claim.job, report);
-                }
+                changes.extend(workers.report(job, status, removed));
             }
             Ok(changes)
         });
         let changes = changes.await?;
-        lock(&self.0.roster).record(roster::name("lake", &name), vitals, received);
+        self.0
+            .core()
+            .roster
+            .record(roster::name("lake", &name), vitals, received);
         for change in changes {
             match self.propose(change).await {
                 // The claim has just become outdated.
@@ -135,12 +123,8 @@ impl Service {
             refreshed: job.refreshed,
             deleting: job.deleting,
             mask_key: key.map(|key| key.0.to_vec()).unwrap_or_default().into(),
-            endpoint: state
-                .job_endpoint(job)
-                .map(|found| self.0.endpoints.describe(found)),
-            target: state
-                .copy_endpoint(job)
-                .map(|found| self.0.endpoints.describe(found)),
+            endpoint: state.job_endpoint(job).map(|found| self.0.describe(found)),
+            target: state.copy_endpoint(job).map(|found| self.0.describe(found)),
         }
     }
 
@@ -210,7 +194,7 @@ impl Service {
         self.look(|state| {
             let (_, job) = claimed(state, claim)?;
             let summary = match job.copy {
-                CopyState::Running(Some(_)) => self.0.lake.summary(job),
+                CopyState::Running(Some(_)) => progress::summary(&self.0.core().workers, job),
                 // The step is repeated or out of order.
                 _ => Some(Vec::new()),
             };

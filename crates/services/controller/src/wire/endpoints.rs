@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use lakebed_pgconf::{canonical, managed};
 use lakebed_placement::endpoint::{EndpointName, IdlePolicy, InvalidEndpointName, Located, Mode, Options};
-use lakebed_placement::{Rejection, State};
 use lakebed_proto::{convert, v1};
 use tonic::Status;
 
@@ -19,15 +18,6 @@ const MIN_MEMORY_BYTES: u64 = 64 << 20;
 pub fn name(text: &str) -> Result<EndpointName, Status> {
     text.parse()
         .map_err(|error: InvalidEndpointName| Status::invalid_argument(error.to_string()))
-}
-
-/// The endpoint that a request names.
-pub fn find<'a>(state: &'a State, text: &str) -> Result<Located<'a>, Status> {
-    // No endpoint has an invalid name, and gateways pass on what clients type.
-    let name = name(text).map_err(|status| Status::not_found(status.message()))?;
-    state
-        .find_endpoint(text)
-        .ok_or_else(|| super::rejected(&Rejection::NoEndpoint(name)))
 }
 
 /// What the state says of an endpoint.

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use lakebed_controller_core::handover::{Handover, awaited_settings};
 use lakebed_placement::Change;
-use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
+use lakebed_placement::endpoint::{EndpointChange, Mode};
 use lakebed_proto::v1;
 use lakebed_proto::v1::endpoint_passwords_client::EndpointPasswordsClient;
 use lakebed_types::{TenantId, TimelineId};
 use tonic::{Code, Response, Status};
 
-use crate::handover::Handover;
 use crate::inheritance::{self, primary_of};
 use crate::raft_node::unix_micros;
 use crate::server::Controller;
@@ -188,10 +188,7 @@ impl Service {
     pub(in crate::service) async fn settle_settings(&self, endpoint: &str) -> Result<(), Status> {
         let due = self
             .0
-            .raft
-            .state()
-            .find_endpoint(endpoint)
-            .and_then(awaited_settings);
+            .decide(|core, state| awaited_settings(core.index.find(state, endpoint).ok()?));
         match due {
             Some((tenant, timeline)) => self.hand_over_settings(tenant, timeline).await,
             None => Ok(()),
@@ -210,7 +207,7 @@ impl Service {
         // A timeline that a wal-client created gets none by default.
         if primary_of(&self.0.raft.state(), tenant, previous).is_none() {
             let options = self.look(|state| {
-                let moved = wire::endpoints::find(state, &name)?;
+                let moved = self.0.find_endpoint(state, &name)?;
                 Ok(inheritance::behaviour(
                     moved.timeline.1.inherited_options(),
                     moved.endpoint.options(),
@@ -344,20 +341,4 @@ impl Service {
         }
         (timeline, status.message().to_owned())
     }
-}
-
-/// The new timeline of a handover that has yet to change this endpoint's settings.
-fn awaited_settings(found: Located<'_>) -> Option<(TenantId, TimelineId)> {
-    found.tenant.1.timelines.iter().find_map(|(id, timeline)| {
-        let pending = Handover::of((*id, timeline))?;
-        (pending.settings_from.is_some() && [*id, pending.previous].contains(&found.timeline.0))
-            .then_some((found.tenant.0, *id))
-    })
-}
-
-/// Whether a handover keeps the endpoint from starting. A primary's agent carries passwords over by itself.
-pub(in crate::service) fn blocks_start(found: Located<'_>) -> bool {
-    awaited_settings(found).is_some()
-        || found.endpoint.mode != Mode::Primary
-            && Handover::of(found.timeline).is_some_and(|pending| pending.passwords)
 }

@@ -1,34 +1,27 @@
-//! What the leader knows of lake workers from their heartbeats, and which of them should run each job. It is kept in memory
-//! and starts empty with each leader.
-//!
-//! Times are arguments, measured from any fixed instant.
+//! The lake workers, their reports, and which of them should run each job.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lakebed_lake_spec::Status as JobStatus;
-use lakebed_placement::Name;
-use lakebed_placement::lake::Claim;
+use lakebed_placement::lake::{Claim, Job, LakeChange};
+use lakebed_placement::liveness::{Heartbeat, Timeouts};
+use lakebed_placement::{Name, State};
 use lakebed_proto::v1;
 use tonic::Status;
 
-use crate::hosts::Presence;
+use crate::peers::{MEMORY, Peers};
 
 const MAX_WORKERS: usize = 1000;
 /// A moved job starts again, so a short silence is not worth it.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// A dead worker is forgotten after this long.
-const MEMORY: Duration = Duration::from_secs(3600);
-/// A gap between two ticks that means this process was stalled.
-const STALL: Duration = Duration::from_secs(1);
 /// How many earlier processes of a worker are recognised.
 const MAX_REPLACED: usize = 8;
 
-struct Worker {
+pub(crate) struct Worker {
     info: v1::LakeWorkerInfo,
     process: u64,
     replaced: Vec<u64>,
-    last: Duration,
     has_stopped: bool,
 }
 
@@ -39,52 +32,35 @@ pub(crate) struct Report {
     pub status: JobStatus,
 }
 
-pub(crate) struct Workers {
-    timeout: Duration,
-    listening_since: Duration,
-    last_tick: Duration,
-    workers: BTreeMap<Name, Worker>,
+/// The workers by name.
+pub struct Workers {
+    pub(crate) peers: Peers<Name, Worker>,
     /// By job ID.
-    pub reports: BTreeMap<u64, Report>,
+    pub(crate) reports: BTreeMap<u64, Report>,
+}
+
+fn runnable(state: &State) -> impl Iterator<Item = &Job> {
+    let jobs = state.jobs().map(|(_, job)| job);
+    jobs.filter(|job| state.halt(job).is_none())
 }
 
 impl Workers {
-    pub fn new(node_timeout: Duration, now: Duration) -> Workers {
+    pub(crate) fn new(mut timeouts: Timeouts) -> Workers {
+        timeouts.down = timeouts.down.max(MIN_TIMEOUT);
         Workers {
-            timeout: node_timeout.max(MIN_TIMEOUT),
-            listening_since: now,
-            last_tick: now,
-            workers: BTreeMap::new(),
+            peers: Peers::new(timeouts),
             reports: BTreeMap::new(),
         }
     }
 
-    /// To be called several times a second, and before any judgement. Silence during the leader's own stall does not count.
-    pub fn tick(&mut self, now: Duration) {
-        if now.saturating_sub(std::mem::replace(&mut self.last_tick, now)) > STALL {
-            self.listening_since = now;
-        }
-        self.workers
-            .retain(|_, worker| now.saturating_sub(worker.last) < MEMORY);
-    }
-
     /// Records a heartbeat. A new process takes its name over at once, and the one that it replaced is refused.
-    pub fn heard(
-        &mut self,
-        name: &Name,
-        request: &v1::RegisterLakeWorkerRequest,
-        now: Duration,
-    ) -> Result<(), Status> {
+    pub fn heartbeat(&mut self, name: &Name, request: &v1::RegisterLakeWorkerRequest) -> Result<(), Status> {
+        self.peers.check_room(name, MAX_WORKERS, "lake workers")?;
         let mut replaced = Vec::new();
-        match self.workers.get(name) {
-            None if self.workers.len() >= MAX_WORKERS => {
-                return Err(Status::resource_exhausted(format!(
-                    "a cluster has at most {MAX_WORKERS} lake workers"
-                )));
-            }
+        match self.peers.get(name) {
             None => {}
             Some(known) if known.process == request.process => replaced.clone_from(&known.replaced),
-            Some(known) if known.replaced.contains(&request.process) && self.is_alive(name, now) => {
+            Some(known) if known.replaced.contains(&request.process) && self.is_alive(name) => {
                 return Err(Status::already_exists(format!(
                     "another lake worker named {name} has started; give each worker its own `name`"
                 )));
@@ -98,50 +74,70 @@ impl Workers {
             info: request.worker.clone().unwrap_or_default(),
             process: request.process,
             replaced,
-            last: now,
             has_stopped: request.stopping,
         };
-        self.workers.insert(name.clone(), worker);
+        self.peers.record(name.clone(), worker, Heartbeat::default());
         Ok(())
     }
 
-    pub fn presence(&self, name: &Name, now: Duration) -> Presence {
-        let worker = self.workers.get(name);
-        let since = worker.map_or(self.listening_since, |worker| {
-            worker.last.max(self.listening_since)
-        });
-        match worker {
-            _ if now.saturating_sub(since) > self.timeout => Presence::Dead,
-            Some(worker) if worker.has_stopped => Presence::Dead,
-            Some(_) => Presence::Alive,
-            None => Presence::Unknown,
+    /// Takes a report from the worker that has the job, and returns the change that follows from it.
+    pub fn report(&mut self, job: &Job, status: Option<JobStatus>, removed: bool) -> Option<LakeChange> {
+        let served = status
+            .as_ref()
+            .map_or(0, |status| status.refreshed.min(job.refreshes));
+        if let Some(status) = status {
+            let report = Report {
+                generation: job.generation,
+                at: self.peers.now(),
+                status: status.bounded(),
+            };
+            self.reports.insert(job.id, report);
+        }
+        match removed && job.deleting {
+            true => Some(LakeChange::Removed(job.claim())),
+            false => (served > job.refreshed).then(|| LakeChange::Refreshed(job.claim(), served)),
         }
     }
 
-    pub fn is_alive(&self, name: &Name, now: Duration) -> bool {
-        self.presence(name, now) == Presence::Alive
+    /// Whether a worker has neither stopped nor timed out.
+    pub fn is_alive(&self, name: &Name) -> bool {
+        self.peers.alive(name).is_some_and(|worker| !worker.has_stopped)
     }
 
-    pub fn any_alive(&self, now: Duration) -> bool {
-        self.workers.keys().any(|name| self.is_alive(name, now))
+    /// Whether any worker is alive.
+    pub fn any_alive(&self) -> bool {
+        self.peers.iter().any(|(name, _)| self.is_alive(name))
     }
 
-    /// All but those that have stopped in order. `assigned` has the worker of each job that is to run.
-    pub fn list(&self, assigned: &[&Name], now: Duration) -> Vec<v1::LakeWorkerInfo> {
+    /// All but those that have stopped cleanly.
+    pub fn list(&self, state: &State) -> Vec<v1::LakeWorkerInfo> {
+        let assigned: Vec<&Name> = runnable(state).filter_map(|job| job.worker.as_ref()).collect();
         let describe = |(name, worker): (&Name, &Worker)| v1::LakeWorkerInfo {
-            alive: self.is_alive(name, now),
+            alive: self.is_alive(name),
             jobs: assigned.iter().filter(|other| **other == name).count() as u32,
             ..worker.info.clone()
         };
-        let listed = self.workers.iter().filter(|(_, worker)| !worker.has_stopped);
+        let listed = self.peers.iter().filter(|(_, worker)| !worker.has_stopped);
         listed.map(describe).collect()
+    }
+
+    /// Forgets what has expired, and returns the assignments to propose.
+    pub fn plan(&mut self, state: &State) -> Vec<(Claim, Option<Name>)> {
+        let ids: BTreeSet<u64> = state.jobs().map(|(_, job)| job.id).collect();
+        self.reports.retain(|id, _| ids.contains(id));
+        self.peers.forget_silent(MEMORY);
+        self.moves(
+            runnable(state)
+                .map(|job| (job.claim(), job.worker.as_ref()))
+                .collect(),
+        )
     }
 
     /// The moves that give each of `jobs` to a live worker with room, oldest job first. A job stays with a silent worker
     /// while no other can take it, since that one may only be cut off from the controllers.
-    pub fn plan(&self, mut jobs: Vec<(Claim, Option<&Name>)>, now: Duration) -> Vec<(Claim, Option<Name>)> {
+    fn moves(&self, mut jobs: Vec<(Claim, Option<&Name>)>) -> Vec<(Claim, Option<Name>)> {
         jobs.sort();
-        let alive = self.workers.iter().filter(|(name, _)| self.is_alive(name, now));
+        let alive = self.peers.iter().filter(|(name, _)| self.is_alive(name));
         let mut loads: BTreeMap<&Name, (u32, &Worker)> =
             alive.map(|(name, worker)| (name, (0, worker))).collect();
         let mut homeless = Vec::new();
@@ -149,14 +145,14 @@ impl Workers {
             match owner.and_then(|name| loads.get_mut(name)) {
                 Some((load, worker)) if *load < worker.info.max_jobs => *load += 1,
                 Some(_) => homeless.push((claim, true)),
-                None if owner.is_some_and(|name| self.presence(name, now) == Presence::Unknown) => {}
+                None if owner.is_some_and(|name| self.peers.is_awaited(name)) => {}
                 None => homeless.push((claim, false)),
             }
         }
         let mut moves = Vec::new();
         for (claim, is_surplus) in homeless {
-            let usable = loads.iter_mut().filter(|(_, (load, worker))| {
-                *load < worker.info.max_jobs && now.saturating_sub(worker.last) < self.timeout / 2
+            let usable = loads.iter_mut().filter(|(name, (load, worker))| {
+                *load < worker.info.max_jobs && self.peers.condition(name).is_up()
             });
             let share =
                 |load: u32, worker: &Worker| u64::from(load) * 1_000_000 / u64::from(worker.info.max_jobs);
@@ -176,6 +172,7 @@ impl Workers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peers::testing::*;
 
     fn beat(workers: &mut Workers, name: &str, process: u64, second: u64) -> Result<(), Status> {
         let request = v1::RegisterLakeWorkerRequest {
@@ -186,16 +183,18 @@ mod tests {
             process,
             ..Default::default()
         };
-        workers.heard(&name.parse().unwrap(), &request, Duration::from_secs(second))
+        wait(&mut workers.peers, second);
+        workers.heartbeat(&name.parse().unwrap(), &request)
     }
 
     /// `owners` has a letter for each job, `-` for none. So has the result, with `.` for a job that stays.
-    fn plan(workers: &Workers, owners: &str, second: u64) -> String {
+    fn plan(workers: &mut Workers, owners: &str, second: u64) -> String {
+        wait(&mut workers.peers, second);
         let names: Vec<Option<Name>> = owners.chars().map(|name| name.to_string().parse().ok()).collect();
         let claims = (0..).map(|job| Claim { job, generation: 0 });
         let jobs = claims.zip(names.iter().map(Option::as_ref)).collect();
         let mut result = vec![".".to_owned(); names.len()];
-        for (claim, worker) in workers.plan(jobs, Duration::from_secs(second)) {
+        for (claim, worker) in workers.moves(jobs) {
             result[claim.job as usize] = worker.map_or("-".to_owned(), String::from);
         }
         result.concat()
@@ -203,24 +202,25 @@ mod tests {
 
     #[test]
     fn jobs_go_to_the_least_loaded_live_worker() {
-        let mut workers = Workers::new(Duration::ZERO, Duration::ZERO);
+        let mut workers = Workers::new(TIMEOUTS);
         beat(&mut workers, "a", 1, 1).unwrap();
-        assert_eq!(plan(&workers, "-x", 1), "a.", "a new leader waits for x");
-        assert_eq!(plan(&workers, "aaa-", 1), "..-.");
+        assert_eq!(plan(&mut workers, "-x", 1), "a.", "a new leader waits for x");
+        assert_eq!(plan(&mut workers, "aaa-", 1), "..-.");
         beat(&mut workers, "b", 2, 1).unwrap();
-        assert_eq!(plan(&workers, "a----", 1), ".bab.");
+        assert_eq!(plan(&mut workers, "a----", 1), ".bab.");
         beat(&mut workers, "b", 2, 7).unwrap();
-        assert_eq!(plan(&workers, "axa", 7), "bb.");
-        assert_eq!(plan(&workers, "ab-", 20), "...");
+        assert_eq!(plan(&mut workers, "axa", 7), "bb.");
+        assert_eq!(plan(&mut workers, "ab-", 20), "...");
         // The leader itself was stalled.
-        workers.tick(Duration::from_secs(20));
-        beat(&mut workers, "b", 2, 20).unwrap();
-        assert_eq!(plan(&workers, "a", 20), ".");
+        beat(&mut workers, "a", 1, 20).unwrap();
+        workers.peers.advance(Duration::from_secs(40));
+        beat(&mut workers, "b", 2, 40).unwrap();
+        assert_eq!(plan(&mut workers, "a", 40), ".");
     }
 
     #[test]
     fn of_two_processes_with_one_name_the_newer_stays() {
-        let mut workers = Workers::new(Duration::ZERO, Duration::ZERO);
+        let mut workers = Workers::new(TIMEOUTS);
         let accepted = [(1, 0), (2, 1), (1, 1), (2, 2), (1, 3), (1, 9)]
             .map(|(process, second)| beat(&mut workers, "a", process, second).is_ok());
         assert_eq!(accepted, [true, true, false, true, false, true]);

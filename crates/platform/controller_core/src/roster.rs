@@ -1,51 +1,57 @@
-//! The last vitals of each process, as the leader received them. They are kept in memory and start empty with each leader.
+//! The last vitals of each process, as the leader received them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lakebed_proto::v1;
 use prost::Message;
 
+use crate::peers::MEMORY;
+
 /// Safekeepers and pageservers, agents and gateways at their limits.
 const MAX_PROCESSES: usize = 25_000;
 const MAX_VITALS_BYTES: usize = 32 << 10;
-/// When the roster is full, processes that were silent for this long make room.
-const MEMORY: Duration = Duration::from_secs(3600);
 /// How many readings of a clock are kept.
 const READINGS: usize = 3;
 
 /// How a process is named in metrics and in `lakebed doctor`.
-pub(crate) fn name(role: &str, id: impl Display) -> String {
+pub fn name(role: &str, id: impl Display) -> String {
     format!("{role}-{id}")
 }
 
 struct Entry {
-    heard: Instant,
+    heard: Duration,
     vitals: v1::Vitals,
     offsets: VecDeque<i64>,
 }
 
+/// The vitals by [`name`].
 #[derive(Default)]
-pub(crate) struct Roster(BTreeMap<String, Entry>);
+pub struct Roster {
+    pub(crate) now: Duration,
+    entries: BTreeMap<String, Entry>,
+}
 
 impl Roster {
     /// Records a report that arrived at `unix_micros`. A process without usable vitals is shown as not reporting any.
     pub fn record(&mut self, name: String, vitals: Option<v1::Vitals>, unix_micros: i64) {
-        let before = self.0.remove(&name);
-        if self.0.len() >= MAX_PROCESSES {
-            self.0.retain(|_, entry| entry.heard.elapsed() < MEMORY);
+        let before = self.entries.remove(&name);
+        if self.entries.len() >= MAX_PROCESSES {
+            self.entries
+                .retain(|_, entry| self.now.saturating_sub(entry.heard) < MEMORY);
         }
-        let fits =
-            |vitals: &v1::Vitals| vitals.encoded_len() <= MAX_VITALS_BYTES && self.0.len() < MAX_PROCESSES;
+        let fits = |vitals: &v1::Vitals| {
+            vitals.encoded_len() <= MAX_VITALS_BYTES && self.entries.len() < MAX_PROCESSES
+        };
         let Some(vitals) = vitals.filter(fits) else { return };
         let mut offsets = before.map(|entry| entry.offsets).unwrap_or_default();
         offsets.push_front(vitals.clock_unix_micros.saturating_sub(unix_micros));
         offsets.truncate(READINGS);
-        self.0.insert(
+        self.entries.insert(
             name,
             Entry {
-                heard: Instant::now(),
+                heard: self.now,
                 vitals,
                 offsets,
             },
@@ -54,7 +60,7 @@ impl Roster {
 
     /// Adds what is known about a process.
     pub fn complete(&self, process: &mut v1::ProcessInfo) {
-        let Some(entry) = self.0.get(&process.name) else {
+        let Some(entry) = self.entries.get(&process.name) else {
             return;
         };
         // Transit only makes a clock look slow, so the largest reading is the best.
@@ -64,7 +70,7 @@ impl Roster {
             age_ms: entry
                 .vitals
                 .age_ms
-                .saturating_add(entry.heard.elapsed().as_millis() as u64),
+                .saturating_add(self.now.saturating_sub(entry.heard).as_millis() as u64),
             ..entry.vitals.clone()
         });
     }

@@ -1,0 +1,293 @@
+//! The agents, the computes that each runs, and those that it should start.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use lakebed_placement::Name;
+use lakebed_placement::liveness::{Heartbeat, Timeouts};
+use lakebed_proto::v1::{self, EndpointState};
+use tonic::Status;
+
+use crate::peers::{MEMORY, Peers};
+
+const MAX_AGENTS: usize = 10_000;
+/// A claim counts as a running compute until a heartbeat must have reported it.
+const CLAIM_TIME: Duration = Duration::from_secs(3);
+/// How long an endpoint whose agent was lost waits to be started elsewhere. After that, a connection starts it.
+const RESTART_TIME: Duration = Duration::from_secs(300);
+
+pub(crate) struct Agent {
+    info: v1::AgentInfo,
+    process: u64,
+    /// By endpoint; suspended ones are absent.
+    reports: BTreeMap<String, v1::EndpointStatus>,
+    /// The endpoints whose computes run or are about to.
+    active: BTreeSet<String>,
+    claims: BTreeMap<String, Duration>,
+}
+
+impl Agent {
+    fn has_room(&self) -> bool {
+        self.active.len() < self.info.max_computes as usize
+    }
+}
+
+/// The agents by name.
+pub struct Agents {
+    pub(crate) peers: Peers<Name, Agent>,
+    /// Endpoints that were running when their agent was lost, and since when.
+    orphans: BTreeMap<String, Duration>,
+    /// What each agent is told to start.
+    pub(crate) due: BTreeMap<Name, Vec<String>>,
+}
+
+impl Agents {
+    pub(crate) fn new(timeouts: Timeouts) -> Agents {
+        Agents {
+            peers: Peers::new(timeouts),
+            orphans: BTreeMap::new(),
+            due: BTreeMap::new(),
+        }
+    }
+
+    /// Forgets what has expired, and returns the endpoints that have lost their agent while they ran.
+    pub(crate) fn orphans(&mut self) -> BTreeSet<String> {
+        let names = self.peers.iter().map(|(name, _)| name);
+        let dead: Vec<Name> = names
+            .filter(|name| self.peers.alive(name).is_none())
+            .cloned()
+            .collect();
+        dead.iter().for_each(|name| self.orphan_all(name));
+        self.peers.forget_silent(MEMORY);
+        self.orphans
+            .retain(|_, since| self.peers.now() - *since < RESTART_TIME);
+        self.orphans.keys().cloned().collect()
+    }
+
+    fn orphan_all(&mut self, name: &Name) {
+        let now = self.peers.now();
+        if let Some(agent) = self.peers.get_mut(name) {
+            self.orphans
+                .extend(agent.active.iter().map(|name| (name.clone(), now)));
+            (agent.reports, agent.active, agent.claims) = Default::default();
+        }
+    }
+
+    /// Records a heartbeat that reports only the agent's own endpoints.
+    pub(crate) fn record(&mut self, name: &Name, request: v1::RegisterAgentRequest) -> Result<(), Status> {
+        self.peers.check_room(name, MAX_AGENTS, "agents")?;
+        let (info, mut claims) = (request.agent.unwrap_or_default(), BTreeMap::new());
+        match self.peers.get(name) {
+            Some(known) if known.process == request.process => claims.clone_from(&known.claims),
+            Some(known) if known.info.address != info.address && self.peers.condition(name).is_up() => {
+                return Err(Status::already_exists(format!(
+                    "an agent named {name} is already running at {}; give each agent its own `name`",
+                    known.info.address
+                )));
+            }
+            _ => self.orphan_all(name),
+        }
+        claims.retain(|_, at| self.peers.now() - *at < CLAIM_TIME);
+        let mut agent = Agent {
+            info,
+            process: request.process,
+            reports: BTreeMap::new(),
+            active: claims.keys().cloned().collect(),
+            claims,
+        };
+        for v1::EndpointReport { name, status } in request.endpoints {
+            let status = status.unwrap_or_default();
+            self.orphans.remove(&name);
+            match status.state() {
+                EndpointState::Failed => agent.active.remove(&name),
+                _ => agent.active.insert(name.clone()),
+            };
+            agent.reports.insert(name, status);
+        }
+        self.peers.record(name.clone(), agent, Heartbeat::default());
+        if request.stopping {
+            self.orphan_all(name);
+            self.peers.remove(name);
+        }
+        Ok(())
+    }
+
+    /// Counts an endpoint as running on an agent that is about to start it.
+    pub(crate) fn expect(&mut self, agent: &Name, endpoint: &str) {
+        let now = self.peers.now();
+        if let Some(agent) = self.peers.get_mut(agent) {
+            agent.claims.insert(endpoint.to_owned(), now);
+            agent.active.insert(endpoint.to_owned());
+        }
+    }
+
+    /// An agent is starting the endpoint, which thus needs no restart.
+    pub(crate) fn claimed(&mut self, agent: &Name, endpoint: &str) {
+        self.expect(agent, endpoint);
+        self.orphans.remove(endpoint);
+        if let Some(due) = self.due.get_mut(agent) {
+            due.retain(|name| name != endpoint);
+        }
+    }
+
+    /// Whether agents may exist that this leader has yet to hear from.
+    pub fn is_new(&self) -> bool {
+        self.peers.is_new()
+    }
+
+    /// The address of an agent that is alive.
+    pub fn address(&self, agent: &Name) -> Option<&str> {
+        Some(&self.peers.alive(agent)?.info.address)
+    }
+
+    /// False only if the agent is known not to run the endpoint.
+    pub(crate) fn may_run(&self, agent: &Name, endpoint: &str) -> bool {
+        self.orphans.contains_key(endpoint)
+            || self
+                .peers
+                .get(agent)
+                .is_none_or(|agent| agent.active.contains(endpoint))
+    }
+
+    /// Whether an agent is alive, and runs the endpoint or has room for it.
+    pub(crate) fn can_serve(&self, agent: &Name, endpoint: &str) -> bool {
+        self.peers
+            .alive(agent)
+            .is_some_and(|known| known.has_room() || self.may_run(agent, endpoint))
+    }
+
+    /// The least loaded agent with room, if possible none of `siblings` and outside their zones.
+    pub(crate) fn choose(&self, siblings: &[&Name]) -> Option<Name> {
+        let zones: Vec<&String> = siblings
+            .iter()
+            .filter_map(|name| Some(&self.peers.get(name)?.info.zone))
+            .collect();
+        let usable = self.peers.up().filter(|(_, agent)| agent.has_room());
+        let best = usable.min_by_key(|(name, agent)| {
+            let load = agent.active.len() * 1_000_000 / agent.info.max_computes as usize;
+            (siblings.contains(name), zones.contains(&&agent.info.zone), load)
+        });
+        best.map(|(name, _)| name.clone())
+    }
+
+    /// An endpoint's status as of its agent's last heartbeat.
+    pub fn status(&self, agent: Option<&Name>, endpoint: &str) -> v1::EndpointStatus {
+        let suspended = v1::EndpointStatus {
+            state: EndpointState::Suspended.into(),
+            ..Default::default()
+        };
+        let Some(name) = agent else { return suspended };
+        match self.peers.alive(name) {
+            Some(agent) => agent.reports.get(endpoint).cloned().unwrap_or(suspended),
+            None if !self.may_run(name, endpoint) => suspended,
+            None => v1::EndpointStatus {
+                message: format!("agent {name} does not respond"),
+                ..Default::default()
+            },
+        }
+    }
+
+    /// All agents, including those that died within the last hour.
+    pub fn list(&self) -> Vec<v1::AgentInfo> {
+        let is_running = |status: &&v1::EndpointStatus| status.state() == EndpointState::Running;
+        let describe = |(name, agent): (&Name, &Agent)| v1::AgentInfo {
+            alive: self.peers.alive(name).is_some(),
+            running: agent.reports.values().filter(is_running).count() as u32,
+            ..agent.info.clone()
+        };
+        self.peers.iter().map(describe).collect()
+    }
+
+    /// The endpoints that live agents report as failed, with the reasons.
+    pub fn failed(&self) -> impl Iterator<Item = (&String, &String)> {
+        let alive = self.peers.iter().filter_map(|(name, _)| self.peers.alive(name));
+        alive
+            .flat_map(|agent| &agent.reports)
+            .filter(|(_, status)| status.state() == EndpointState::Failed)
+            .map(|(name, status)| (name, &status.message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peers::testing::*;
+
+    fn name(text: &str) -> Name {
+        text.parse().unwrap()
+    }
+
+    fn beat(agents: &mut Agents, agent: &str, process: u64, endpoints: &[&str]) -> Result<(), Status> {
+        let report = |name: &&str| {
+            let state = if *name == "failed" {
+                EndpointState::Failed
+            } else {
+                EndpointState::Running
+            };
+            v1::EndpointReport {
+                name: (*name).to_owned(),
+                status: Some(v1::EndpointStatus {
+                    state: state.into(),
+                    ..Default::default()
+                }),
+            }
+        };
+        let request = v1::RegisterAgentRequest {
+            agent: Some(v1::AgentInfo {
+                address: format!("{agent}:{process}"),
+                max_computes: 2,
+                ..Default::default()
+            }),
+            process,
+            endpoints: endpoints.iter().map(report).collect(),
+            ..Default::default()
+        };
+        agents.record(&name(agent), request)
+    }
+
+    #[test]
+    fn only_what_ran_on_a_silent_agent_is_restarted_and_fenced() {
+        let mut agents = Agents::new(TIMEOUTS);
+        assert!(agents.peers.is_awaited(&name("a")));
+        beat(&mut agents, "a", 1, &["main", "failed"]).unwrap();
+        assert!(agents.failed().map(|(name, _)| name).eq(["failed"]));
+        agents.expect(&name("a"), "waking");
+        wait(&mut agents.peers, 4);
+        assert!(agents.orphans().is_empty());
+        wait(&mut agents.peers, 5);
+        assert!(agents.orphans().iter().eq(["main", "waking"]));
+        assert_eq!(agents.address(&name("a")), None);
+        assert!(agents.may_run(&name("a"), "main") && !agents.may_run(&name("a"), "idle"));
+        assert!(agents.may_run(&name("never-heard"), "idle"));
+        assert_eq!(agents.choose(&[]), None);
+    }
+
+    #[test]
+    fn a_stalled_leader_loses_no_agent() {
+        let mut agents = Agents::new(TIMEOUTS);
+        beat(&mut agents, "a", 1, &["main"]).unwrap();
+        agents.peers.advance(Duration::from_secs(60));
+        assert!(agents.orphans().is_empty());
+        assert_eq!(agents.address(&name("a")), Some("a:1"));
+    }
+
+    #[test]
+    fn a_name_belongs_to_one_process_at_a_time() {
+        let mut agents = Agents::new(TIMEOUTS);
+        beat(&mut agents, "a", 1, &["main"]).unwrap();
+        assert!(beat(&mut agents, "a", 2, &[]).is_err());
+        wait(&mut agents.peers, 3);
+        beat(&mut agents, "a", 2, &[]).unwrap();
+        assert!(agents.orphans().iter().eq(["main"]));
+    }
+
+    #[test]
+    fn computes_go_to_the_emptiest_agent_away_from_their_siblings() {
+        let mut agents = Agents::new(TIMEOUTS);
+        for (agent, running) in [("a", &["1", "2"][..]), ("b", &["3"]), ("c", &[])] {
+            beat(&mut agents, agent, 1, running).unwrap();
+        }
+        assert_eq!(agents.choose(&[]), Some(name("c")));
+        assert_eq!(agents.choose(&[&name("c")]), Some(name("b")));
+    }
+}

@@ -1,0 +1,71 @@
+//! Which branches have expired, and which deletions have reached the end of their grace period.
+
+use lakebed_placement::{Change, Command, State, Tenant, TenantState, Timeline, TimelineState};
+use lakebed_types::{TenantId, TimelineId};
+
+/// A deletion that is due by the leader's clock. That of the tenant's shard 0 must agree.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Due {
+    /// The tenant.
+    pub tenant: TenantId,
+    /// None for the whole tenant.
+    pub timeline: Option<TimelineId>,
+    /// When it became due.
+    pub unix_micros: i64,
+    /// A purge, or the expiry of a branch, which must also be unused.
+    pub command: Command,
+}
+
+/// The deletions that are due, and the time of the first one, whether it is due or not.
+pub fn due(state: &State, now_unix_micros: i64) -> (Vec<Due>, Option<i64>) {
+    let (mut due, mut first) = (Vec::new(), None);
+    for (&tenant, found) in state
+        .tenants
+        .iter()
+        .filter(|(_, found)| found.state == TenantState::Active)
+    {
+        let timelines = found.timelines.iter();
+        let branches = timelines.filter_map(|(id, timeline)| Some((Some(*id), deadline(found, timeline)?)));
+        for (timeline, unix_micros) in branches.chain(found.purge_unix_micros.map(|at| (None, at))) {
+            first = Some(unix_micros.min(first.unwrap_or(i64::MAX)));
+            if unix_micros > now_unix_micros {
+                continue;
+            }
+            let expired = timeline.filter(|id| found.timelines[id].deleted.is_none());
+            // Children are purged first: theirs may be the longer grace period.
+            let blocks = |(_, child): (_, &Timeline)| {
+                child.state != TimelineState::Deleting && (expired.is_none() || child.deleted.is_none())
+            };
+            if timeline.is_some_and(|id| found.children(id).any(blocks)) {
+                continue;
+            }
+            let command = match expired {
+                Some(timeline) => Command::ExpireBranch { tenant, timeline },
+                None => Change::Purge {
+                    tenant,
+                    timeline,
+                    purge_unix_micros: unix_micros,
+                }
+                .into(),
+            };
+            due.push(Due {
+                tenant,
+                timeline,
+                unix_micros,
+                command,
+            });
+        }
+    }
+    (due, first)
+}
+
+fn deadline(tenant: &Tenant, timeline: &Timeline) -> Option<i64> {
+    let may_expire = tenant.branches.len() > 1 && tenant.purge_unix_micros.is_none() && !timeline.protected;
+    match (timeline.state, &timeline.deleted) {
+        (TimelineState::Deleting, _) => None,
+        (_, Some(deleted)) => Some(deleted.purge_unix_micros),
+        (TimelineState::Active, None) if may_expire => timeline.expires_unix_micros,
+        _ => None,
+    }
+}

@@ -1,0 +1,101 @@
+//! When the retention horizon of each timeline is recomputed.
+//!
+//! An idle timeline costs nothing: once its horizon has reached its last commit, it is not checked until a compute starts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use lakebed_placement::{Retention, State, TenantState, TimelineState};
+use lakebed_types::{TenantId, TimelineId};
+
+use crate::writers::Writers;
+
+/// Time for the last WAL of a compute to be ingested.
+const INGEST_TIME: Duration = Duration::from_secs(60);
+/// A horizon follows its window in so many steps: each is an entry in the log.
+const STEPS: u64 = 128;
+const SHORTEST_STEP: Duration = Duration::from_secs(1);
+const LONGEST_STEP: Duration = Duration::from_secs(3600);
+/// Of a window in bytes alone.
+const STEP_BY_BYTES: Duration = Duration::from_secs(60);
+
+/// How often a horizon is looked at.
+fn step(retention: &Retention) -> Duration {
+    let by_time = retention
+        .seconds
+        .map(|seconds| Duration::from_secs(seconds / STEPS));
+    let by_bytes = retention.bytes.map(|_| STEP_BY_BYTES);
+    let step = by_time.into_iter().chain(by_bytes).min().unwrap_or(LONGEST_STEP);
+    step.clamp(SHORTEST_STEP, LONGEST_STEP)
+}
+
+struct Check {
+    at: Duration,
+    /// The horizon had reached the last commit.
+    at_end: bool,
+}
+
+/// The last check of each horizon.
+#[derive(Default)]
+pub struct Horizons(BTreeMap<TimelineId, Check>);
+
+impl Horizons {
+    /// The timelines to check now, and how soon more are due. What is deleted keeps all its history.
+    pub fn due(&mut self, state: &State, writers: &mut Writers) -> (Vec<(TenantId, TimelineId)>, Duration) {
+        let tenants = state.tenants.values();
+        let all: BTreeSet<&TimelineId> = tenants.flat_map(|tenant| tenant.timelines.keys()).collect();
+        writers.retain(|timeline| all.contains(timeline));
+        self.0.retain(|timeline, _| all.contains(timeline));
+        let (mut due, mut next, now) = (Vec::new(), LONGEST_STEP, writers.now);
+        for (&id, tenant) in &state.tenants {
+            if tenant.purge_unix_micros.is_some()
+                || tenant.state != TenantState::Active
+                || tenant.retention.keeps_all()
+            {
+                continue;
+            }
+            let step = step(&tenant.retention);
+            for (&timeline, found) in &tenant.timelines {
+                let last = self.0.get(&timeline);
+                let age = last.map_or(step, |last| now.saturating_sub(last.at));
+                let is_idle =
+                    last.is_some_and(|last| last.at_end) && !writers.was_seen(timeline, age + INGEST_TIME);
+                if found.state != TimelineState::Active || found.deleted.is_some() || is_idle {
+                    continue;
+                }
+                next = next.min(if age < step { step - age } else { step });
+                if age >= step {
+                    self.0.insert(
+                        timeline,
+                        Check {
+                            at: now,
+                            at_end: false,
+                        },
+                    );
+                    due.push((id, timeline));
+                }
+            }
+        }
+        (due, next)
+    }
+
+    /// Notes that a horizon has reached the last commit.
+    pub fn reached_end(&mut self, timeline: TimelineId) {
+        self.0.entry(timeline).and_modify(|check| check.at_end = true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_horizon_follows_its_window_in_steps() {
+        let of = |seconds, bytes| step(&Retention { seconds, bytes }).as_secs();
+        assert_eq!(of(Some(3), None), 1);
+        assert_eq!(of(Some(86_400), None), 675);
+        assert_eq!(of(Some(u64::MAX), None), 3600);
+        assert_eq!(of(Some(86_400), Some(1)), 60);
+        assert_eq!(of(None, Some(1)), 60);
+    }
+}

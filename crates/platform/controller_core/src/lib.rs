@@ -1,0 +1,70 @@
+//! The decisions of the leading controller, as functions of the replicated state, heartbeats and time.
+//!
+//! [`lakebed_placement`] has that state and the planners that need nothing else. This crate adds what a leader learns during its
+//! term. It uses the messages of the gRPC schema as data, but has no I/O, clock or randomness: the controller service and the
+//! simulation supply those.
+#![forbid(unsafe_code)]
+
+pub mod agents;
+pub mod endpoints;
+pub mod expiry;
+pub mod gateways;
+pub mod handover;
+pub mod horizons;
+pub mod index;
+pub mod nodes;
+mod peers;
+pub mod progress;
+pub mod residents;
+pub mod roster;
+pub mod standing;
+pub mod workers;
+pub mod writers;
+
+use std::time::Duration;
+
+use lakebed_placement::liveness::Timeouts;
+
+/// What one leader knows beyond the replicated state. Each election starts a new one.
+#[non_exhaustive]
+pub struct Leader {
+    /// Safekeepers and pageservers.
+    pub nodes: nodes::Nodes,
+    /// Agents and their computes.
+    pub agents: agents::Agents,
+    /// Gateways.
+    pub gateways: gateways::Gateways,
+    /// Lake workers and their jobs.
+    pub workers: workers::Workers,
+    /// The vitals of all processes.
+    pub roster: roster::Roster,
+    /// The timelines that computes use.
+    pub writers: writers::Writers,
+    /// Endpoints by name.
+    pub index: index::Index,
+}
+
+impl Leader {
+    /// Starts to listen, at time zero.
+    pub fn new(timeouts: Timeouts) -> Leader {
+        Leader {
+            nodes: nodes::Nodes::new(timeouts),
+            agents: agents::Agents::new(timeouts),
+            gateways: gateways::Gateways::new(timeouts),
+            workers: workers::Workers::new(timeouts),
+            roster: Default::default(),
+            writers: Default::default(),
+            index: Default::default(),
+        }
+    }
+
+    /// Sets the time since the election. Call it before each use, and several times a second: a longer gap is taken for a stall
+    /// of the leader, which is not held against its peers.
+    pub fn advance(&mut self, now: Duration) {
+        self.nodes.peers.advance(now);
+        self.agents.peers.advance(now);
+        self.gateways.peers.advance(now);
+        self.workers.peers.advance(now);
+        (self.roster.now, self.writers.now) = (now, now);
+    }
+}

@@ -1,0 +1,89 @@
+//! Which shards each pageserver should hold, and which it should release.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use lakebed_placement::plan::PlacedShard;
+use lakebed_placement::recovery::site_of;
+use lakebed_placement::{NodeRole, Observed, State};
+use lakebed_types::{NodeId, ShardIdentity, TenantId};
+
+/// What a pageserver is to hold.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Assignment {
+    /// Its address.
+    pub address: String,
+    /// Its incarnation.
+    pub incarnation: u64,
+    owned: BTreeSet<(TenantId, ShardIdentity)>,
+    /// The shards whose layers it caches.
+    pub secondaries: BTreeSet<(TenantId, ShardIdentity)>,
+}
+
+/// The assignment of each pageserver.
+pub fn assignments(state: &State) -> BTreeMap<NodeId, Assignment> {
+    let pageservers = state
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.role == NodeRole::Pageserver && !node.address.is_empty());
+    let mut all: BTreeMap<_, _> = pageservers
+        .map(|(id, node)| {
+            (
+                *id,
+                Assignment {
+                    address: node.address.clone(),
+                    incarnation: node.incarnation,
+                    ..Assignment::default()
+                },
+            )
+        })
+        .collect();
+    for (&id, tenant) in &state.tenants {
+        for (shard, placed) in tenant.all_shards() {
+            if let Some(assignment) = all.get_mut(&placed.node) {
+                assignment.owned.insert((id, shard));
+            }
+        }
+        for (shard, _) in tenant.shards_in_force() {
+            if let Some(assignment) = tenant
+                .secondary(shard.index())
+                .and_then(|node| all.get_mut(&node))
+            {
+                assignment.secondaries.insert((id, shard));
+            }
+        }
+    }
+    all
+}
+
+/// What becomes of a shard that a pageserver has listed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Verdict {
+    /// It stays.
+    Keep,
+    /// It stays until its new owner has attached it.
+    Wait,
+    /// It is released.
+    Release,
+    /// Its tenant is unknown.
+    Unknown,
+}
+
+/// Judges a shard that `node` holds.
+pub fn verdict(state: &State, observed: &Observed, node: NodeId, id: TenantId, held: PlacedShard) -> Verdict {
+    let Some(tenant) = state.tenants.get(&id) else {
+        return Verdict::Unknown;
+    };
+    // A recovery may have issued the generation while this leader was frozen.
+    let is_of_later_site = tenant
+        .shards
+        .first()
+        .is_some_and(|known| site_of(held.generation) > site_of(known.generation));
+    let is_in_force = tenant.shard_count() == Some(held.shard.count());
+    match tenant.all_shards().find(|(shard, _)| *shard == held.shard) {
+        _ if is_of_later_site => Verdict::Keep,
+        Some((_, owner)) if owner.node == node => Verdict::Keep,
+        Some((shard, owner)) if is_in_force && !observed.is_attached(id, shard, &owner) => Verdict::Wait,
+        _ => Verdict::Release,
+    }
+}
