@@ -227,12 +227,63 @@ fn place(
     Ok(())
 }
 
+/// Finds a timeline's current safekeepers. The backup may have missed any number of changes, but a quorum of each membership knows
+/// the next one.
+#[derive(Debug)]
+pub struct MembershipSearch {
+    newest: SafekeeperSet,
+    candidates: BTreeSet<NodeId>,
+    asked: BTreeSet<NodeId>,
+    answered: BTreeSet<NodeId>,
+}
+
+impl MembershipSearch {
+    /// Starts from the backup.
+    pub fn new(known: &Timeline) -> MembershipSearch {
+        MembershipSearch {
+            newest: known.safekeepers.clone(),
+            candidates: known.keepers(),
+            asked: BTreeSet::new(),
+            answered: BTreeSet::new(),
+        }
+    }
+
+    /// The safekeepers to ask next.
+    pub fn next_round(&mut self) -> Option<BTreeSet<NodeId>> {
+        let round = &self.candidates - &self.asked;
+        self.asked.extend(&round);
+        (!round.is_empty()).then_some(round)
+    }
+
+    /// Takes an answer, which has no membership if the node lacks the timeline.
+    pub fn answer(&mut self, node: NodeId, membership: Option<SafekeeperSet>) {
+        self.answered.insert(node);
+        if let Some(newer) = membership.filter(|found| found.generation > self.newest.generation) {
+            self.candidates.extend(newer.members());
+            self.newest = newer;
+        }
+    }
+
+    /// The current membership.
+    ///
+    /// # Errors
+    /// The members that did not answer, if the others are no quorum.
+    pub fn finish(self) -> Result<SafekeeperSet, BTreeSet<NodeId>> {
+        match self.newest.is_quorum(|node| self.answered.contains(&node)) {
+            true => Ok(self.newest),
+            false => Err(&self.newest.members() - &self.answered),
+        }
+    }
+}
+
 /// Takes over a membership that the safekeepers have and the backup missed.
 pub fn adopt_membership(timeline: &mut Timeline, found: SafekeeperSet) {
     if found.generation > timeline.safekeepers.generation {
         let before = &timeline.keepers() | &timeline.leaving;
         timeline.leaving = &before - &found.members();
-        timeline.created_on.extend(found.members());
+        timeline
+            .created_on
+            .extend(&found.members() - &timeline.safekeepers.members());
         (timeline.safekeepers, timeline.joining) = (found, None);
     }
 }

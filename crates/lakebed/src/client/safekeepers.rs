@@ -377,7 +377,7 @@ fn unfinished(info: &v1::SafekeepersInfo) -> String {
         .map(number)
         .collect();
     format!(
-        "generation {generation} is active; waiting for former members {} to delete their WAL",
+        "generation {generation} is active; waiting for former members {} to delete their WAL, which follows the controllers' next backup",
         numbers(&leaving)
     )
 }

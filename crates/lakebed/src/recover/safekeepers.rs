@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
+use lakebed_placement::recovery::MembershipSearch;
 use lakebed_placement::{SafekeeperSet, State, TimelineState};
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{connect, convert, v1};
@@ -31,49 +32,67 @@ pub struct Held {
     pub commit: Lsn,
     /// Earlier WAL is only in the archive.
     pub local_start: Lsn,
-    pub membership: Option<SafekeeperSet>,
+    pub membership: SafekeeperSet,
 }
 
 /// What a safekeeper has of a timeline; none if it has nothing or does not answer.
-pub async fn timeline_status(
-    address: &str,
-    (tenant, timeline): Name,
-) -> Option<v1::SafekeeperTimelineStatus> {
-    let ask = async {
+pub async fn timeline_status(address: &str, name: Name) -> Option<v1::SafekeeperTimelineStatus> {
+    ask(address, name).await?
+}
+
+/// None if the safekeeper does not say whether it has the timeline.
+async fn ask(address: &str, (tenant, timeline): Name) -> Option<Option<v1::SafekeeperTimelineStatus>> {
+    let call = async {
         let mut client = SafekeeperClient::new(connect(address).await.ok()?);
-        client
+        match client
             .get_timeline_status(convert::timeline_ref(tenant, timeline))
             .await
-            .ok()
+        {
+            Ok(status) => Some(Some(status.into_inner())),
+            Err(status) => (status.code() == tonic::Code::NotFound).then_some(None),
+        }
     };
-    Some(tokio::time::timeout(TIMEOUT, ask).await.ok()??.into_inner())
+    tokio::time::timeout(TIMEOUT, call).await.ok()?
+}
+
+fn membership_of(status: &v1::SafekeeperTimelineStatus) -> Option<SafekeeperSet> {
+    let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
+    status.membership.as_ref().map(|members| SafekeeperSet {
+        generation: Generation(members.generation),
+        current: nodes(&members.current),
+        next: (!members.next.is_empty()).then(|| nodes(&members.next)),
+    })
 }
 
 /// Asks a timeline's safekeepers, which must have all that object storage had `stored` before this call.
 pub async fn held(state: &State, name: Name, stored: Lsn) -> anyhow::Result<Held> {
     let known = &state.tenants[&name.0].timelines[&name.1];
-    let ask = async |node| Some((node, timeline_status(state.address(node)?, name).await?));
-    let answers = futures::future::join_all(known.keepers().into_iter().map(ask)).await;
-    let answers: BTreeMap<NodeId, _> = answers.into_iter().flatten().collect();
+    let (mut search, mut answers) = (MembershipSearch::new(known), BTreeMap::new());
+    while let Some(round) = search.next_round() {
+        let ask = async |node| Some((node, ask(state.address(node)?, name).await?));
+        let round = futures::future::join_all(round.into_iter().map(ask)).await;
+        for (node, status) in round.into_iter().flatten() {
+            search.answer(node, status.as_ref().and_then(membership_of));
+            answers.extend(status.map(|status| (node, status)));
+        }
+    }
     ensure!(
         !answers.is_empty() || known.state == TimelineState::Creating,
         Untrusted::Silent
     );
-    let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-    let memberships = answers.values().filter_map(|status| status.membership.as_ref());
-    let membership = memberships
-        .max_by_key(|members| members.generation)
-        .map(|members| SafekeeperSet {
-            generation: Generation(members.generation),
-            current: nodes(&members.current),
-            next: (!members.next.is_empty()).then(|| nodes(&members.next)),
-        });
+    let membership = search.finish().map_err(|silent| {
+        let ids: Vec<String> = silent.iter().map(NodeId::to_string).collect();
+        anyhow!(
+            "too few of its safekeepers answered to tell which are its members; start {}",
+            ids.join(", ")
+        )
+    })?;
     // A timeline that is not loaded, as for lack of its key, reports no end.
     let loaded = || answers.iter().filter(|(_, status)| status.flush_lsn > 0);
     let ends = loaded()
         .map(|(node, status)| (*node, Lsn(status.flush_lsn)))
         .collect();
-    check_ends(membership.as_ref().unwrap_or(&known.safekeepers), &ends, stored)?;
+    check_ends(&membership, &ends, stored)?;
     Ok(Held {
         commit: answers
             .values()

@@ -139,7 +139,7 @@ impl Survey<'_> {
         // After the listings, since computes may be running.
         let stored = shards.iter().map(ShardObjects::reach).fold(wal.reach, Lsn::max);
         let held = safekeepers::held(self.adapted, name, stored).await?;
-        (plan.report.last_lsn, plan.membership) = (Some(held.commit), held.membership);
+        (plan.report.last_lsn, plan.membership) = (Some(held.commit), Some(held.membership));
         match current_manifests(known, shards, &wal, held.local_start) {
             Ok(manifests) => plan.manifests = manifests,
             Err(error) if self.moves(id) => return Err(error),

@@ -27,7 +27,11 @@ pub fn due(state: &State, now_unix_micros: i64) -> (Vec<Due>, Option<i64>) {
     {
         let timelines = found.timelines.iter();
         let branches = timelines.filter_map(|(id, timeline)| Some((Some(*id), deadline(found, timeline)?)));
-        for (timeline, unix_micros) in branches.chain(found.purge_unix_micros.map(|at| (None, at))) {
+        // A protection that raced with the deletion prevails.
+        let whole = found
+            .purge_unix_micros
+            .filter(|_| !found.protected && found.timelines.values().all(|timeline| !timeline.protected));
+        for (timeline, unix_micros) in branches.chain(whole.map(|at| (None, at))) {
             first = Some(unix_micros.min(first.unwrap_or(i64::MAX)));
             if unix_micros > now_unix_micros {
                 continue;

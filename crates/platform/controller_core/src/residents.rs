@@ -69,7 +69,7 @@ pub enum Verdict {
     Unknown,
 }
 
-/// Judges a shard that `node` holds.
+/// Judges a shard that `node` holds. The leader must have confirmed, after the listing, that `state` is current.
 pub fn verdict(state: &State, observed: &Observed, node: NodeId, id: TenantId, held: PlacedShard) -> Verdict {
     let Some(tenant) = state.tenants.get(&id) else {
         return Verdict::Unknown;

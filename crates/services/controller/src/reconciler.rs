@@ -245,10 +245,7 @@ async fn take_step(controller: &Controller, step: &Step) -> Result<(), CallError
         Intent::Propose(command) => Some(command.clone()),
         Intent::Call(call) => {
             // A recovery from an older backup would look for what this deletes.
-            if matches!(call.action, Action::LeaveSafekeeper { .. }) {
-                // It deletes no object, and a recovery takes the members from the safekeepers.
-                controller.backed_up().await;
-            } else if call.action.is_destructive() && !controller.is_irrevocable().await {
+            if call.action.is_destructive() && !controller.is_irrevocable().await {
                 return Err(CallError::NotBackedUp);
             }
             keys::precede(controller, call).await?;

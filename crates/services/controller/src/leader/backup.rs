@@ -323,10 +323,12 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
     Ok(None)
 }
 
-/// Whether nodes have yet to delete objects.
+/// Whether nodes have yet to delete data.
 fn has_deletions(state: &State) -> bool {
     state.tenants.values().any(|tenant| {
         let mut timelines = tenant.timelines.values();
-        !tenant.former.is_empty() || timelines.any(|timeline| timeline.state == TimelineState::Deleting)
+        !tenant.former.is_empty()
+            || timelines
+                .any(|timeline| timeline.state == TimelineState::Deleting || !timeline.leaving.is_empty())
     })
 }

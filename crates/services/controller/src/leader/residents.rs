@@ -91,6 +91,10 @@ async fn settle(
                 .await
         })
         .await?;
+    // A later leader may have attached what was listed.
+    if controller.read_barrier().await.is_err() {
+        return Ok(false);
+    }
     let mut is_complete = true;
     for held in listed.shards {
         let Ok(shard) = convert::shard(held.shard.as_ref()) else {
