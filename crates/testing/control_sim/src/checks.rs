@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lakebed_placement::plan::{Action, TimelineSpec};
+use lakebed_controller_core::standing::Standing;
+use lakebed_placement::plan::{Action, PlacedShard, TimelineSpec};
 use lakebed_placement::{Call, Intent, Observed, State, TimelineState, plan};
-use lakebed_types::NodeId;
+use lakebed_types::{NodeId, TenantId};
 
 use crate::nodes::Nodes;
 use crate::proposers::Commits;
@@ -49,8 +50,32 @@ pub fn safety(state: &State, nodes: &Nodes, commits: &Commits) -> Result<(), Str
     Ok(())
 }
 
+/// A leader manages the cluster exactly if its state is current.
+pub fn standing(standing: &Standing, is_outdated: bool) -> Result<(), String> {
+    match (standing, is_outdated) {
+        (Standing::Active(_), true) => Err("an outdated leader manages the cluster".to_owned()),
+        (Standing::NeedsRecovery(reason), false) => Err(format!("a needless recovery: {reason}")),
+        _ => Ok(()),
+    }
+}
+
+/// Only a former owner releases a shard.
+pub fn release(state: &State, node: NodeId, tenant: TenantId, held: PlacedShard) -> Result<(), String> {
+    let mut shards = state
+        .tenants
+        .get(&tenant)
+        .into_iter()
+        .flat_map(|found| found.all_shards());
+    match shards
+        .any(|(shard, owner)| (shard, owner.node, owner.generation) == (held.shard, node, held.generation))
+    {
+        true => Err(format!("pageserver {node} releases its own {held:?}")),
+        false => Ok(()),
+    }
+}
+
 /// Once nothing is planned: the nodes hold exactly what the state says.
-pub fn settled(state: &State, nodes: &Nodes) -> Result<(), String> {
+pub fn settled(state: &State, nodes: &Nodes, has_leftovers: bool) -> Result<(), String> {
     let timelines = || {
         state
             .tenants
@@ -68,7 +93,11 @@ pub fn settled(state: &State, nodes: &Nodes) -> Result<(), String> {
             .filter(|(_, found)| found.keepers().contains(node))
             .map(|(id, _)| id)
             .collect();
-        if !safekeeper.0.keys().eq(expected) {
+        let held = safekeeper
+            .0
+            .keys()
+            .filter(|id| !has_leftovers || expected.contains(id));
+        if !held.eq(expected.iter().copied()) {
             return Err(format!(
                 "safekeeper {node} does not hold what it should: {safekeeper:?}"
             ));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use lakebed_placement::endpoint::{EndpointChange, Mode, Options};
 use lakebed_placement::{
     Change, ClusterIdentity, Command, Evacuation, Horizon, Name, Retention, Tenant, TenantState,
 };
@@ -28,7 +29,8 @@ pub struct Clients {
 
 impl Clients {
     pub fn new(mut random: StdRng) -> Clients {
-        let all: [Area; 5] = [
+        let all: [Area; 6] = [
+            Clients::endpoints,
             Clients::branch,
             Clients::deletion,
             Clients::shards,
@@ -82,6 +84,39 @@ impl Clients {
             .collect()
     }
 
+    fn later(&mut self, now: i64) -> i64 {
+        now + self.random.random_range(0..100_000_000)
+    }
+
+    fn endpoints(&mut self, tenant: TenantId, found: &Tenant, _: i64) -> Option<Command> {
+        let (&timeline, chosen) = found.timelines.iter().choose(&mut self.random)?;
+        let options = Options {
+            idle_timeout_ms: self.random.random_range(0..2),
+            ..Options::default()
+        };
+        let change = match (
+            self.random.random_range(0..4),
+            chosen.endpoints.clone().into_iter().choose(&mut self.random),
+        ) {
+            (0, Some((name, _))) => EndpointChange::Delete { name },
+            (1 | 2, Some((name, endpoint))) => EndpointChange::Configure {
+                name,
+                before: Box::new(endpoint.options()),
+                options: Box::new(options),
+            },
+            // Few names, so that they are reused.
+            _ => EndpointChange::Create {
+                tenant,
+                timeline,
+                name: ["x", "y", "z"].choose(&mut self.random)?.parse().ok(),
+                id: self.random.random(),
+                mode: *[Mode::Primary, Mode::Replica].choose(&mut self.random)?,
+                options,
+            },
+        };
+        Some(change.into())
+    }
+
     fn tenant(&mut self) -> Command {
         let (id, name) = self.fresh();
         Command::CreateTenant {
@@ -132,18 +167,17 @@ impl Clients {
                 lsn,
                 last_record,
                 safekeepers,
-                expires_unix_micros: Some(now),
+                expires_unix_micros: Some(self.later(now)),
             },
         })
     }
 
     fn deletion(&mut self, tenant: TenantId, found: &Tenant, now: i64) -> Option<Command> {
         let (&timeline, chosen) = found.timelines.iter().choose(&mut self.random)?;
-        let change = match self.random.random_range(0..12) {
-            0 => return Some(Command::ExpireBranch { tenant, timeline }),
+        let change = match self.random.random_range(1..12) {
             1 => Change::SoftDeleteTenant {
                 tenant,
-                purge_unix_micros: now,
+                purge_unix_micros: self.later(now),
             },
             2 => Change::UndeleteTenant {
                 tenant,
@@ -162,7 +196,7 @@ impl Clients {
             5..8 => Change::SoftDeleteBranch {
                 tenant,
                 timeline,
-                purge_unix_micros: now,
+                purge_unix_micros: self.later(now),
             },
             8..10 => Change::UndeleteBranch {
                 tenant,

@@ -1,10 +1,12 @@
-//! A seeded simulation of the controllers' management of safekeepers and pageservers.
+//! A seeded simulation of the control plane.
 //!
-//! The state machine, planners, scheduler, liveness table and fences are the real ones. Nodes, object storage, proposers and the
-//! Raft log are models. Clients change the cluster while calls are lost or delayed, nodes restart, links fail in either direction,
-//! and leaders freeze and are replaced. Safety is checked after every event, and the cluster must settle once the faults end.
+//! The state machine, the planners, the leader's core and the fences are the real ones. Nodes, agents, object storage, proposers and
+//! the Raft log are models. Clients change the cluster while calls are lost, repeated or delayed, processes restart, links fail in
+//! either direction, leaders freeze and are replaced, and the log is lost. Safety is checked after every event, and the cluster must
+//! settle once the faults end.
 #![forbid(unsafe_code)]
 
+mod agents;
 mod checks;
 mod clients;
 mod leader;
@@ -13,7 +15,9 @@ mod network;
 mod nodes;
 mod pageserver;
 mod proposers;
+mod recovery;
 mod safekeeper;
+pub mod scale;
 mod world;
 
 /// A rule that is left out, to show that the simulation notices.
@@ -34,6 +38,18 @@ pub enum Mutant {
     ProgressIsCompletion,
     /// A membership is reported as settled without its quorums.
     SettlesWithoutQuorum,
+    /// A controller has a shard released without confirming that it leads.
+    UnconfirmedRelease,
+    /// A deposed leader answers agents.
+    DeposedLeaderAnswers,
+    /// An endpoint starts although its branch has a writer.
+    StartIgnoresWriter,
+    /// Data is deleted before the backup records that.
+    DeletesBeforeBackup,
+    /// A leader ignores the nodes that have seen a newer state.
+    IgnoresObjections,
+    /// A recovery takes the safekeepers of a timeline from the backup.
+    RecoveryTrustsBackup,
 }
 
 /// Runs one seed, and returns the kinds of commands and calls that took effect, in order.
@@ -65,7 +81,8 @@ mod tests {
         }
         assert!(failures.is_empty(), "{}", failures.join("\n"));
         let expected = "SplitFinished AbortSplit ShardDropped BranchDetached RestoreBranch ResetBranch UndeleteBranch \
-                        TimelineDeleted TenantDeleted LeftSafekeeper JoinTimedOut ReplaceSafekeeper MoveShards";
+                        TimelineDeleted TenantDeleted LeftSafekeeper JoinTimedOut ReplaceSafekeeper MoveShards \
+                        ExpireBranch Purge Recover Release Endpoint(Assign Endpoint(Unassign Compute";
         for kind in expected.split(' ') {
             assert!(end < first + 60 || seen.contains(kind), "no {kind} in {seen:?}");
         }
@@ -88,6 +105,12 @@ mod tests {
             (MoveKeepsGeneration, "higher generation"),
             (ProgressIsCompletion, "unreadable"),
             (SettlesWithoutQuorum, "commit"),
+            (UnconfirmedRelease, "releases"),
+            (DeposedLeaderAnswers, "its own compute"),
+            (StartIgnoresWriter, "by hand"),
+            (DeletesBeforeBackup, "unreadable"),
+            (IgnoresObjections, "outdated"),
+            (RecoveryTrustsBackup, "commit"),
         ] {
             let is_caught =
                 |seed: &u64| run(*seed, Some(mutant), false).is_err_and(|violation| violation.contains(rule));

@@ -1,15 +1,31 @@
 //! The Raft group as one state, which only the current leader can change, and the record of a run.
 
-use std::fmt::Debug;
+use std::fmt::{self, Debug, Write};
 use std::time::Duration;
 
 use lakebed_placement::{Command, Outcome, Stamped, State, invariants};
 
 use crate::Mutant;
 
+/// Stops the formatting at the first space.
+struct FirstWord(String);
+
+impl Write for FirstWord {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        if text.contains(' ') {
+            return Err(fmt::Error);
+        }
+        self.0.write_str(text)
+    }
+}
+
 #[derive(Default)]
 pub struct Log {
     pub state: State,
+    /// The newest state in object storage.
+    pub backup: State,
+    /// The last state of a log that was lost, until the recovery.
+    pub lost: Option<State>,
     /// Virtual time.
     pub now: Duration,
     pub mutant: Option<Mutant>,
@@ -22,14 +38,19 @@ impl Log {
         self.now.as_micros() as i64
     }
 
+    /// The state that the nodes must fit.
+    pub fn truth(&self) -> &State {
+        self.lost.as_ref().unwrap_or(&self.state)
+    }
+
     /// Records an event under the name of its variant.
     pub fn record(&mut self, event: &dyn Debug, detail: &dyn Debug) {
-        let mut text = format!("{event:?}");
         if self.trace {
-            println!("{:?} {detail:?} {text}", self.now);
+            println!("{:?} {detail:?} {event:?}", self.now);
         }
-        text.truncate(text.find(' ').unwrap_or(text.len()));
-        self.events.push(text);
+        let mut name = FirstWord(String::new());
+        let _ = write!(name, "{event:?}");
+        self.events.push(name.0);
     }
 
     /// Applies a command and checks its effect. Returns false if it was rejected.
@@ -44,6 +65,9 @@ impl Log {
         };
         let outcome = self.state.apply(&stamped);
         if outcome != Ok(Outcome::Applied) {
+            if self.trace {
+                println!("{:?} {outcome:?} {:?}", self.now, stamped.command);
+            }
             // A repeated drop still reserves its generation.
             let may_change = matches!(stamped.command, Command::ShardDropped { .. }) && outcome.is_ok();
             return match may_change || before == self.state {
@@ -62,8 +86,12 @@ impl Log {
             Command::Change(change) => self.record(change, &"log"),
             command => self.record(command, &"log"),
         }
-        let checked = invariants::check(&self.state).and(invariants::check_transition(&before, &self.state));
-        checked
+        let transition = match self.lost {
+            Some(_) => Ok(()),
+            None => invariants::check_transition(&before, &self.state),
+        };
+        invariants::check(&self.state)
+            .and(transition)
             .map(|()| true)
             .map_err(|rule| format!("{rule}, but not after {stamped:?}"))
     }

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lakebed_placement::plan::PlacedShard;
 use lakebed_placement::{Call, Command};
-use lakebed_types::NodeId;
 use lakebed_types::fence::FencingToken;
+use lakebed_types::{NodeId, TenantId};
 use rand::Rng;
 use rand::rngs::StdRng;
 
+use crate::agents::{Exchange, Process};
 use crate::nodes::Answer;
 
 /// A leader's term, and the number of one of its steps.
@@ -23,12 +25,18 @@ pub enum Message {
     Proposal(StepId, Command),
     /// A command of a client, a proposer or a repair, decided on an earlier state.
     Request(Command),
+    Agent(Process, Exchange),
+    /// A pageserver's shards, for the leader of a term.
+    Listing(u64, NodeId, Vec<(TenantId, PlacedShard)>),
+    Release(NodeId, TenantId, PlacedShard),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Link {
     To(NodeId),
     From(NodeId),
+    /// Between the controllers and object storage.
+    Store,
 }
 
 pub struct Network {
@@ -79,6 +87,17 @@ impl Network {
             let delay = Duration::from_millis(self.random.random_range(0..60_000));
             self.schedule(message, now + delay);
         }
+    }
+
+    /// How often a request is sent: clients may ask a second controller.
+    pub fn copies(&mut self) -> u32 {
+        1 + u32::from(self.random.random_bool(self.trouble))
+    }
+
+    /// Commands end with the controllers that were to append them.
+    pub fn drop_requests(&mut self) {
+        self.queue
+            .retain(|_, message| !matches!(message, Message::Request(_)));
     }
 
     pub fn receive(&mut self, now: Duration) -> Option<Message> {

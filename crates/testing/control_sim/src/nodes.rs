@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use lakebed_placement::{Call, Command, NodeRole};
+use lakebed_placement::{Call, Command, Node, NodeRole, StateVersion};
+use lakebed_proto::v1;
 use lakebed_types::fence::{Fence, FencingToken};
 use lakebed_types::{NodeId, TimelineId};
 
@@ -31,27 +32,80 @@ pub struct Nodes {
     pub safekeepers: BTreeMap<NodeId, Safekeeper>,
     pub pageservers: BTreeMap<NodeId, Pageserver>,
     pub store: Store,
+    /// The newest state of which each has heard.
+    pub seen: BTreeMap<NodeId, StateVersion>,
+    incarnations: BTreeMap<NodeId, u64>,
     fences: BTreeMap<NodeId, Fence>,
     starts: u64,
 }
 
 impl Nodes {
-    /// Starts or restarts a node, and returns its registration.
-    pub fn start(&mut self, node: NodeId) -> Command {
+    /// Starts or restarts a node.
+    pub fn start(&mut self, node: NodeId) {
         self.starts += 1;
         self.fences.insert(node, Fence::new(self.starts));
-        let (role, incarnation) = if SAFEKEEPERS.contains(&node) {
+        if SAFEKEEPERS.contains(&node) {
             self.safekeepers.entry(node).or_default();
-            (NodeRole::Safekeeper, 1)
         } else {
             self.pageservers.entry(node).or_default().restart();
-            (NodeRole::Pageserver, self.starts)
-        };
+            self.incarnations.insert(node, self.starts);
+        }
+    }
+
+    pub fn describe(&self, node: NodeId) -> Node {
+        Node {
+            role: if SAFEKEEPERS.contains(&node) {
+                NodeRole::Safekeeper
+            } else {
+                NodeRole::Pageserver
+            },
+            address: node.to_string(),
+            incarnation: self.incarnations.get(&node).copied().unwrap_or(1),
+            draining: false,
+            lost: false,
+            zone: String::new(),
+            evacuation: None,
+        }
+    }
+
+    pub fn registration(&self, node: NodeId) -> Command {
+        let Node {
+            role,
+            address,
+            incarnation,
+            ..
+        } = self.describe(node);
         Command::RegisterNode {
             node,
             role,
-            address: node.to_string(),
+            address,
             incarnation,
+        }
+    }
+
+    pub fn heartbeat(&self, node: NodeId) -> v1::RegisterNodeRequest {
+        let Node {
+            address, incarnation, ..
+        } = self.describe(node);
+        let (role, timelines) = match self.safekeepers.get(&node) {
+            Some(safekeeper) => (v1::NodeRole::Safekeeper, safekeeper.0.len()),
+            None => (
+                v1::NodeRole::Pageserver,
+                self.pageservers[&node]
+                    .0
+                    .values()
+                    .map(|shard| shard.running.len())
+                    .sum(),
+            ),
+        };
+        v1::RegisterNodeRequest {
+            node_id: node.0,
+            role: role.into(),
+            address,
+            incarnation,
+            timelines: timelines as _,
+            protocol: u32::MAX,
+            ..Default::default()
         }
     }
 

@@ -82,6 +82,19 @@ impl Pageserver {
         self.0.values_mut().for_each(|shard| shard.is_filled = false);
     }
 
+    pub fn list(&self) -> Vec<(TenantId, PlacedShard)> {
+        let held = self.0.iter().filter(|(_, held)| !held.is_dropped);
+        held.map(|(&(tenant, shard), &Shard { generation, .. })| (tenant, PlacedShard { shard, generation }))
+            .collect()
+    }
+
+    pub fn release(&mut self, tenant: TenantId, placed: &PlacedShard) {
+        if let Some(held) = self.owned(tenant, placed) {
+            held.running.clear();
+            held.is_dropped = true;
+        }
+    }
+
     fn claim(&mut self, tenant: TenantId, placed: &PlacedShard) -> Option<&mut Shard> {
         let shard = self.0.entry((tenant, placed.shard)).or_default();
         if shard.generation < placed.generation {

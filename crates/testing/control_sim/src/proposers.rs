@@ -15,7 +15,7 @@ pub type Commits = BTreeMap<TimelineId, u64>;
 
 /// Commits once on each timeline that has a quorum, and reports the progress of membership changes.
 pub fn commit(commits: &mut Commits, log: &Log, nodes: &mut Nodes, network: &mut Network) {
-    for (&tenant, found) in &log.state.tenants {
+    for (&tenant, found) in &log.truth().tenants {
         for (&timeline, found) in found
             .timelines
             .iter()
@@ -24,7 +24,11 @@ pub fn commit(commits: &mut Commits, log: &Log, nodes: &mut Nodes, network: &mut
             let generation = found.safekeepers.generation;
             let mut reached: BTreeSet<NodeId> = found.keepers();
             reached.retain(|node| {
-                network.is_up(Link::To(*node), log.now) && nodes.safekeepers[node].0.contains_key(&timeline)
+                network.is_up(Link::To(*node), log.now)
+                    && nodes.safekeepers[node]
+                        .0
+                        .get(&timeline)
+                        .is_some_and(|replica| replica.members.generation <= generation)
             });
             if found.safekeepers.is_quorum(|node| reached.contains(&node)) {
                 let count = commits.entry(timeline).or_default();
@@ -35,7 +39,10 @@ pub fn commit(commits: &mut Commits, log: &Log, nodes: &mut Nodes, network: &mut
                     .filter(|(node, _)| reached.contains(node))
                 {
                     let replica = safekeeper.0.get_mut(&timeline).expect("a replica");
-                    (replica.generation, replica.commits) = (generation, *count);
+                    if replica.members.generation < generation {
+                        replica.members = found.safekeepers.clone();
+                    }
+                    replica.commits = *count;
                 }
             } else if log.mutant != Some(Mutant::SettlesWithoutQuorum) {
                 continue;

@@ -1,15 +1,16 @@
-//! A safekeeper's timelines, each reduced to its membership generation and its number of commits.
+//! A safekeeper's timelines, each reduced to its membership and its number of commits.
 
 use std::collections::BTreeMap;
 
+use lakebed_placement::SafekeeperSet;
 use lakebed_placement::plan::Action;
-use lakebed_types::{Generation, TimelineId};
+use lakebed_types::TimelineId;
 
 use crate::nodes::Answer;
 
 #[derive(Debug)]
 pub struct Replica {
-    pub generation: Generation,
+    pub members: SafekeeperSet,
     pub commits: u64,
 }
 
@@ -26,13 +27,12 @@ impl Safekeeper {
                 learner,
                 ..
             } => {
-                let generation = safekeepers.generation;
                 let replica = self.0.entry(*timeline).or_insert(Replica {
-                    generation,
+                    members: safekeepers.clone(),
                     commits: 0,
                 });
-                if !learner {
-                    replica.generation = replica.generation.max(generation);
+                if !learner && replica.members.generation < safekeepers.generation {
+                    replica.members = safekeepers.clone();
                 }
             }
             Action::TellSafekeeper {
@@ -41,8 +41,8 @@ impl Safekeeper {
             } => {
                 let replica = self.0.get_mut(timeline);
                 replica
-                    .filter(|replica| replica.generation <= safekeepers.generation)?
-                    .generation = safekeepers.generation;
+                    .filter(|replica| replica.members.generation <= safekeepers.generation)?
+                    .members = safekeepers.clone();
             }
             Action::LeaveSafekeeper { timeline } | Action::DeleteOnSafekeeper { timeline } => {
                 self.0.remove(timeline);

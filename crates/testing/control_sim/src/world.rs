@@ -3,18 +3,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lakebed_placement::{Command, plan};
+use lakebed_controller_core::standing::Standing;
+use lakebed_placement::{Command, State, plan};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
+use crate::agents::{AGENTS, Agents};
 use crate::clients::Clients;
 use crate::leader::Leader;
 use crate::log::Log;
 use crate::network::{Link, Message, Network};
 use crate::nodes::{self, Nodes};
 use crate::proposers::{self, Commits};
-use crate::{Mutant, checks};
+use crate::{Mutant, checks, recovery};
 
 const TICKS_PER_SECOND: u32 = 4;
 const FAULT_SECONDS: u32 = 120;
@@ -27,10 +29,19 @@ pub struct World {
     log: Log,
     network: Network,
     nodes: Nodes,
+    agents: Agents,
+    /// A copy of the controllers' directories.
+    snapshot: State,
+    /// A recovery has lost changes, so nodes may keep what the state does not know.
+    has_leftovers: bool,
     clients: Clients,
     commits: Commits,
     /// By term. The last one leads.
     leaders: BTreeMap<u64, Leader>,
+}
+
+fn current(leaders: &mut BTreeMap<u64, Leader>) -> &mut Leader {
+    leaders.values_mut().next_back().expect("a leader")
 }
 
 impl World {
@@ -45,6 +56,9 @@ impl World {
             network: Network::new(StdRng::from_rng(&mut random), random.random_range(0.0..0.2)),
             nodes: Nodes::default(),
             clients: Clients::new(StdRng::from_rng(&mut random)),
+            agents: Agents::new(),
+            snapshot: State::default(),
+            has_leftovers: false,
             commits: Commits::new(),
             leaders: [(1, Leader::new(1, Duration::ZERO))].into(),
             random,
@@ -56,38 +70,49 @@ impl World {
             cluster: "simulated".to_owned(),
         })?;
         for node in nodes::all() {
-            self.log.apply(self.nodes.start(node))?;
+            self.nodes.start(node);
+            self.log.apply(self.nodes.registration(node))?;
         }
+        self.log.backup = self.log.state.clone();
         let fault_rate = self.random.random_range(0.0..0.3);
         for _ in 0..FAULT_SECONDS {
             if self.random.random_bool(fault_rate) {
-                self.inject_fault();
+                self.inject_fault()?;
             }
-            if let Some(command) = self.clients.request(&self.log, &mut self.nodes.store) {
+            self.agents.use_endpoint(&self.log.state, &mut self.random);
+            if self.log.lost.is_none()
+                && let Some(command) = self.clients.request(&self.log, &mut self.nodes.store)
+            {
                 self.network.deliver(Message::Request(command), self.log.now);
             }
             self.second()?;
         }
         self.network.trouble = 0.0;
         self.network.down.clear();
+        self.agents.by_hand = None;
         let mut planned = Vec::new();
         for second in 0..SETTLE_SECONDS {
             if second == SETTLE_SECONDS / 2 {
                 self.abort_splits_with_stale_copies()?;
+                if self.has_leftovers {
+                    recovery::remove_omitted(&self.log.state, &mut self.nodes);
+                }
             }
             self.second()?;
-            planned = plan(
-                &self.log.state,
-                &self.leaders.values().next_back().expect("a leader").observed,
-            );
-            if planned.is_empty() && self.network.is_idle() && self.leaders.len() == 1 {
-                return checks::settled(&self.log.state, &self.nodes).map(|()| self.log.events);
+            planned = plan(&self.log.state, &current(&mut self.leaders).observed);
+            let is_calm = self.network.is_idle()
+                && self.leaders.len() == 1
+                && self.log.lost.is_none()
+                && self.leaders.values().all(|leader| leader.is_active(&self.log));
+            if planned.is_empty() && is_calm && self.agents.have_settled(&self.log.state) {
+                return checks::settled(&self.log.state, &self.nodes, self.has_leftovers)
+                    .map(|()| self.log.events);
             }
         }
         Err(format!("the cluster does not settle: {planned:?}"))
     }
 
-    /// The one case that needs an operator: an owner in an aborted split stored its copy late, and a later split has adopted it.
+    /// A case that needs an operator: an owner in an aborted split stored its copy late, and a later split has adopted it.
     fn abort_splits_with_stale_copies(&mut self) -> Result<(), String> {
         for (tenant, found) in self.log.state.tenants.clone() {
             let copies = found
@@ -109,63 +134,175 @@ impl World {
         Ok(())
     }
 
-    fn inject_fault(&mut self) {
-        let (now, node) = (
-            self.log.now,
-            nodes::all().choose(&mut self.random).expect("a node"),
-        );
-        let until = now + Duration::from_secs(self.random.random_range(0..30));
-        match self.random.random_range(0..6) {
-            0 => self.network.down.extend([(Link::To(node), until)]),
-            1 => self.network.down.extend([(Link::From(node), until)]),
-            2 => self
-                .network
-                .down
-                .extend([(Link::To(node), until), (Link::From(node), until)]),
-            3 => {
+    fn inject_fault(&mut self) -> Result<(), String> {
+        let node = nodes::all()
+            .chain(AGENTS)
+            .choose(&mut self.random)
+            .expect("a node");
+        let until = self.log.now + Duration::from_secs(self.random.random_range(0..30));
+        let down = &mut self.network.down;
+        match self.random.random_range(0..10) {
+            0 => down.extend([(Link::To(node), until)]),
+            // Outdated controllers that hear from neither the store nor a node cannot know what they are.
+            1 | 2 if self.log.lost.is_some() => {}
+            1 => down.extend([(Link::From(node), until)]),
+            // Like a frozen process: most of its messages arrive later.
+            2 => down.extend([(Link::To(node), until), (Link::From(node), until)]),
+            3 => down.extend([(Link::Store, until)]),
+            4 | 5 if AGENTS.contains(&node) => {
+                self.agents
+                    .restart(node, &mut self.random, &self.log, &mut self.network)
+            }
+            4 => {
                 self.log.record(&"restart", &node);
-                self.network
-                    .deliver(Message::Request(self.nodes.start(node)), now);
+                self.nodes.start(node);
             }
-            _ => {
-                let (&term, leader) = self.leaders.iter_mut().next_back().expect("a leader");
-                (leader.deposed, leader.frozen_until) = (Some(self.log.state.clone()), until);
-                self.leaders.insert(term + 1, Leader::new(term + 1, now));
-                self.log.record(&"election", &(term + 1));
-            }
+            5..8 => self.elect(until),
+            _ if self.log.lost.is_some() => {}
+            8 if self.random.random() => current(&mut self.leaders).frozen_until = until,
+            8 => self.snapshot = self.log.state.clone(),
+            _ => self.lose_log(until)?,
         }
+        Ok(())
+    }
+
+    /// Replaces the leader, which thaws at `until`.
+    fn elect(&mut self, until: Duration) {
+        let (&term, leader) = self.leaders.iter_mut().next_back().expect("a leader");
+        (leader.deposed, leader.frozen_until) = (Some(self.log.state.clone()), until);
+        self.leaders.insert(term + 1, Leader::new(term + 1, self.log.now));
+        self.log.record(&"election", &(term + 1));
+    }
+
+    /// New controllers start from an old copy or from nothing, provided that both the store and a node can tell them so.
+    fn lose_log(&mut self, until: Duration) -> Result<(), String> {
+        let (copy, backup) = (self.snapshot.version(), &self.log.backup);
+        let is_witness = |node: &_| {
+            let knows_better = match copy {
+                Some(_) => copy < self.nodes.seen.get(node),
+                None => self.nodes.heartbeat(*node).timelines > 0,
+            };
+            knows_better && self.network.is_up(Link::From(*node), self.log.now)
+        };
+        if copy >= backup.version()
+            || backup.tenants.is_empty()
+            || !nodes::all().any(|node| is_witness(&node))
+        {
+            return Ok(());
+        }
+        self.has_leftovers |= backup.version() != self.log.state.version();
+        self.elect(until);
+        self.network.drop_requests();
+        self.log.record(
+            &"loss",
+            &(
+                self.log.backup.version().cloned(),
+                self.log.state.version().cloned(),
+            ),
+        );
+        self.log.lost = Some(std::mem::replace(
+            &mut self.log.state,
+            std::mem::take(&mut self.snapshot),
+        ));
+        self.log
+            .apply(Command::Initialize {
+                cluster: "new".to_owned(),
+            })
+            .map(drop)
     }
 
     fn second(&mut self) -> Result<(), String> {
+        self.agents
+            .second(current(&mut self.leaders), &self.log, &mut self.network)?;
+        for leader in self.leaders.values().filter(|leader| leader.is_active(&self.log)) {
+            leader.list_shards(&self.log, &self.nodes, &mut self.network);
+        }
         for _ in 0..TICKS_PER_SECOND {
-            self.log.now += Duration::from_secs(1) / TICKS_PER_SECOND;
-            let now = self.log.now;
-            while let Some(message) = self.network.receive(now) {
-                let events = self.log.events.len();
-                self.deliver(message)?;
-                if self.log.events.len() > events {
-                    checks::safety(&self.log.state, &self.nodes, &self.commits)?;
-                }
-            }
-            self.leaders
-                .retain(|_, leader| leader.deposed.is_none() || now < leader.frozen_until + UNAWARE);
-            for leader in self
-                .leaders
-                .values_mut()
-                .filter(|leader| leader.frozen_until <= now)
-            {
-                leader.start_steps(&self.log, &mut self.network);
+            self.tick()?;
+        }
+        let leader = current(&mut self.leaders);
+        if leader.frozen_until <= self.log.now {
+            leader.second(&self.log, &mut self.nodes, &mut self.network);
+        }
+        if matches!(leader.standing, Standing::NeedsRecovery(_))
+            && self.network.is_up(Link::Store, self.log.now)
+            && let Some(command) = recovery::attempt(leader, &self.log, &self.nodes, &self.network)
+        {
+            self.network.drop_requests();
+            self.log.apply(command)?;
+            (self.log.lost, self.log.backup) = (None, self.log.state.clone());
+            leader.recovered();
+            checks::safety(&self.log.state, &self.nodes, &self.commits)?;
+        }
+        proposers::commit(&mut self.commits, &self.log, &mut self.nodes, &mut self.network);
+        Ok(())
+    }
+
+    fn tick(&mut self) -> Result<(), String> {
+        self.log.now += Duration::from_secs(1) / TICKS_PER_SECOND;
+        let (now, leader) = (self.log.now, current(&mut self.leaders));
+        if leader.frozen_until <= now {
+            leader.judge(&self.log, &self.network);
+        }
+        checks::standing(&leader.standing, self.log.lost.is_some())?;
+        let can_back_up = leader.is_active(&self.log) && self.network.is_up(Link::Store, now);
+        while let Some(message) = self.network.receive(now) {
+            let events = self.log.events.len();
+            self.deliver(message)?;
+            if self.log.events.len() > events {
+                checks::safety(self.log.truth(), &self.nodes, &self.commits)?;
             }
         }
-        let leader = self.leaders.values_mut().next_back().expect("a leader");
-        leader.watch_nodes(&self.log, &mut self.network);
-        proposers::commit(&mut self.commits, &self.log, &mut self.nodes, &mut self.network);
+        if can_back_up
+            && self.log.backup.version() != self.log.state.version()
+            && self.random.random_ratio(3, 4)
+        {
+            self.log.backup = self.log.state.clone();
+        }
+        self.leaders
+            .retain(|_, leader| leader.deposed.is_none() || now < leader.frozen_until + UNAWARE);
+        for leader in self
+            .leaders
+            .values_mut()
+            .filter(|leader| leader.is_active(&self.log))
+        {
+            leader.start_steps(&self.log, &mut self.network);
+        }
         Ok(())
     }
 
     fn deliver(&mut self, message: Message) -> Result<(), String> {
         let ((term, number), answer) = match message {
+            Message::Request(_) if self.log.lost.is_some() => return Ok(()),
             Message::Request(command) => return self.log.apply(command).map(drop),
+            Message::Agent(process, exchange) => {
+                let leader = match self.log.mutant {
+                    Some(Mutant::DeposedLeaderAnswers) => self
+                        .leaders
+                        .values_mut()
+                        .choose(&mut self.random)
+                        .expect("a leader"),
+                    _ => current(&mut self.leaders),
+                };
+                return self
+                    .agents
+                    .deliver(process, exchange, leader, &mut self.log, &mut self.network);
+            }
+            Message::Listing(term, node, shards) => {
+                if let Some(leader) = self.leaders.get(&term) {
+                    leader.listed(node, shards, &self.log, &mut self.network);
+                }
+                return Ok(());
+            }
+            Message::Release(node, tenant, held) => {
+                self.log.record(&format_args!("Release"), &(node, held));
+                self.nodes
+                    .pageservers
+                    .get_mut(&node)
+                    .expect("a node")
+                    .release(tenant, &held);
+                return checks::release(self.log.truth(), node, tenant, held);
+            }
             Message::Call(id, call, token) => {
                 let answer = self
                     .nodes
