@@ -131,10 +131,10 @@ fn safekeepers_on_old_snapshots_are_not_taken_for_intact() {
 fn a_recovery_from_a_copy_neither_contacts_nor_changes_the_original() {
     let mut production = Deployment::start(small(), &["s1", "p101", "p102"]);
     production.create_tenant("acme", 2);
-    let listeners = ["c1", "s1", "p101", "p102"].map(|name| {
-        production.take(name).kill();
-        std::net::TcpListener::bind(production.address(name)).unwrap()
-    });
+    let names = ["c1", "s1", "p101", "p102"];
+    // All first, since they contact each other.
+    names.iter().for_each(|name| production.take(name).kill());
+    let listeners = names.map(|name| std::net::TcpListener::bind(production.address(name)).unwrap());
     let before = super::files(&production.path("objects"));
 
     let mut other = Deployment::new(small());
