@@ -106,6 +106,25 @@ impl Planner<'_> {
         if any && there {
             self.take_over();
         }
+        self.drop_former();
+    }
+
+    fn drop_former(&mut self) {
+        // A late drop would delete the shard of a repeated split that had the same generation, so that is reserved first. For a
+        // shard in force, this command does nothing else.
+        let former = self.tenant.former.iter();
+        let aborted = former.filter(|former| Some(former.shard.count()) > self.tenant.shard_count());
+        if let Some(generation) = aborted.map(|former| former.placement.generation).max()
+            && generation > self.tenant.split_generation
+            && let Some((shard, _)) = self.tenant.shards_in_force().next()
+        {
+            let tenant = self.id;
+            return self.intents.push(Intent::Propose(Command::ShardDropped {
+                tenant,
+                shard,
+                generation,
+            }));
+        }
         for former in &self.tenant.former {
             let shard = placed(former.shard, &former.placement);
             self.call(former.placement.node, Action::DropShard { shard });

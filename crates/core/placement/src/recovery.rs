@@ -399,6 +399,33 @@ mod tests {
     }
 
     #[test]
+    fn memberships_are_followed_until_a_quorum_confirms_one() {
+        let set = |generation, nodes: [u64; 3]| SafekeeperSet {
+            generation: Generation(generation),
+            current: nodes.map(NodeId).into(),
+            next: None,
+        };
+        let search = |running: u64| {
+            let mut search = MembershipSearch::new(main(&active()));
+            while let Some(round) = search.next_round() {
+                for node in round.into_iter().filter(|node| node.0 <= running) {
+                    search.answer(
+                        node,
+                        Some(if node.0 <= 3 {
+                            set(3, [3, 4, 5])
+                        } else {
+                            set(5, [5, 6, 7])
+                        }),
+                    );
+                }
+            }
+            search.finish()
+        };
+        assert_eq!(search(6), Ok(set(5, [5, 6, 7])));
+        assert_eq!(search(5), Err([6, 7].map(NodeId).into()));
+    }
+
+    #[test]
     fn nothing_is_restored_over_wal_that_may_still_exist() {
         let obstacle = |nodes: &[(u64, u64)], lost: &[u64]| recover(nodes, lost).unwrap_err();
         assert_eq!(

@@ -5,13 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use lakebed_controller_core::standing::Standing;
 use lakebed_placement::plan::{Action, PlacedShard, TimelineSpec};
 use lakebed_placement::{Call, Intent, Observed, State, TimelineState, plan};
-use lakebed_types::{NodeId, TenantId};
+use lakebed_types::{NodeId, ShardIdentity, TenantId, TimelineId};
 
 use crate::nodes::Nodes;
 use crate::proposers::Commits;
 
+/// The timelines that shards in force have had.
+pub type Stored = BTreeSet<(TimelineId, ShardIdentity)>;
+
 /// At all times: nothing in use is lost.
-pub fn safety(state: &State, nodes: &Nodes, commits: &Commits) -> Result<(), String> {
+pub fn safety(state: &State, nodes: &Nodes, commits: &Commits, stored: &mut Stored) -> Result<(), String> {
     for (&tenant, found) in &state.tenants {
         for (id, timeline) in found
             .timelines
@@ -37,6 +40,15 @@ pub fn safety(state: &State, nodes: &Nodes, commits: &Commits) -> Result<(), Str
                     .store
                     .get(&(tenant, shard))
                     .and_then(|stored| stored.get(id));
+                // A branch that became ready just before the end of a split has yet to be created on the new shards.
+                if manifest.is_none()
+                    && timeline.parent.is_some()
+                    && shard.count().get() > 1
+                    && !stored.contains(&(*id, shard))
+                {
+                    continue;
+                }
+                stored.insert((*id, shard));
                 if manifest
                     .is_none_or(|manifest| manifest.parent.is_some() && manifest.parent != timeline.parent)
                 {

@@ -51,7 +51,7 @@ pub fn attempt(leader: &Leader, log: &Log, nodes: &Nodes, network: &Network) -> 
     Some(Change::Recover { state }.into())
 }
 
-/// Removes the timelines that the backup did not know. A recovery reports them, and their parents cannot be purged before this.
+/// Removes the timelines that a backup missed or a former owner stored late. Their parents cannot be purged before this.
 pub fn remove_omitted(state: &State, nodes: &mut Nodes) {
     let is_known = |id: &_| {
         state

@@ -36,6 +36,7 @@ pub struct World {
     has_leftovers: bool,
     clients: Clients,
     commits: Commits,
+    stored: checks::Stored,
     /// By term. The last one leads.
     leaders: BTreeMap<u64, Leader>,
 }
@@ -60,6 +61,7 @@ impl World {
             snapshot: State::default(),
             has_leftovers: false,
             commits: Commits::new(),
+            stored: checks::Stored::new(),
             leaders: [(1, Leader::new(1, Duration::ZERO))].into(),
             random,
         }
@@ -94,9 +96,7 @@ impl World {
         for second in 0..SETTLE_SECONDS {
             if second == SETTLE_SECONDS / 2 {
                 self.abort_splits_with_stale_copies()?;
-                if self.has_leftovers {
-                    recovery::remove_omitted(&self.log.state, &mut self.nodes);
-                }
+                recovery::remove_omitted(&self.log.state, &mut self.nodes);
             }
             self.second()?;
             planned = plan(&self.log.state, &current(&mut self.leaders).observed);
@@ -230,9 +230,20 @@ impl World {
         {
             self.network.drop_requests();
             self.log.apply(command)?;
+            // The client of an import has gone, whether it had finished or not.
+            for (tenant, _) in self
+                .log
+                .state
+                .tenants
+                .clone()
+                .into_iter()
+                .filter(|(_, found)| found.cluster.is_none())
+            {
+                self.log.apply(Command::DeleteTenant { tenant })?;
+            }
             (self.log.lost, self.log.backup) = (None, self.log.state.clone());
             leader.recovered();
-            checks::safety(&self.log.state, &self.nodes, &self.commits)?;
+            checks::safety(&self.log.state, &self.nodes, &self.commits, &mut self.stored)?;
         }
         proposers::commit(&mut self.commits, &self.log, &mut self.nodes, &mut self.network);
         Ok(())
@@ -250,7 +261,7 @@ impl World {
             let events = self.log.events.len();
             self.deliver(message)?;
             if self.log.events.len() > events {
-                checks::safety(self.log.truth(), &self.nodes, &self.commits)?;
+                checks::safety(self.log.truth(), &self.nodes, &self.commits, &mut self.stored)?;
             }
         }
         if can_back_up

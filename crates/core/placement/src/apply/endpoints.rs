@@ -204,7 +204,7 @@ impl State {
                 false => drop(others.insert(found.name.clone())),
             }
         }
-        for (timeline, name) in own.into_iter().filter(|(_, name)| others.contains(name)) {
+        for (timeline, name) in own.into_iter().filter(|(_, name)| !others.insert(name.clone())) {
             let Ok(found) = self.timeline_mut(tenant, timeline) else {
                 continue;
             };
@@ -443,6 +443,46 @@ mod tests {
         assert_eq!(
             listed(&state),
             named(&[("acme-dev", 3), ("acme-dev-02020202", 2), ("acme-main", 1)])
+        );
+    }
+
+    #[test]
+    fn names_stay_unique_if_a_branch_is_undeleted_within_a_deleted_tenant() {
+        let (mut state, tenant, timeline, purge_unix_micros) = (with_dev(), tenant_id(1), timeline_id(2), 50);
+        for command in [
+            Change::SoftDeleteBranch {
+                tenant,
+                timeline,
+                purge_unix_micros,
+            }
+            .into(),
+            branch("dev", 3, 1, 1500),
+            Change::SoftDeleteTenant {
+                tenant,
+                purge_unix_micros,
+            }
+            .into(),
+            Change::UndeleteBranch {
+                tenant,
+                timeline,
+                name: "old".parse().unwrap(),
+            }
+            .into(),
+            Change::UndeleteTenant {
+                tenant,
+                name: "acme".parse().unwrap(),
+            }
+            .into(),
+        ] {
+            apply(&mut state, command).unwrap();
+        }
+        assert_eq!(
+            state
+                .endpoints()
+                .map(|found| found.name)
+                .collect::<BTreeSet<_>>()
+                .len(),
+            3
         );
     }
 

@@ -266,3 +266,22 @@ fn the_shards_of_a_repeated_split_are_detached_again() {
         settle(&mut state, &mut observed, &[11]);
     }
 }
+
+#[test]
+fn a_drop_that_is_still_in_flight_cannot_hit_a_repeated_split() {
+    let (mut state, mut observed) = (active(), Observed::default());
+    apply(&mut state, register(13, NodeRole::Pageserver, 1)).unwrap();
+    apply(&mut state, split(&[11, 12, 11, 13])).unwrap();
+    apply(&mut state, Command::AbortSplit { tenant: tenant_id(1) }).unwrap();
+    settle(&mut state, &mut observed, &[13]);
+    let [Intent::Call(first)] = &plan(&state, &observed)[..] else {
+        panic!("one drop remains")
+    };
+    // The drop is sent again at the next generation, and then the first one is confirmed.
+    apply(&mut state, register(13, NodeRole::Pageserver, 2)).unwrap();
+    settle(&mut state, &mut observed, &[13]);
+    let in_flight = state.tenants[&tenant_id(1)].former[0].placement.generation;
+    apply(&mut state, observed.done(first).unwrap()).unwrap();
+    apply(&mut state, split(&[11, 12, 11, 13])).unwrap();
+    assert!(state.tenants[&tenant_id(1)].split[3].generation > in_flight);
+}
