@@ -9,6 +9,7 @@
 //! its history alone that it applied the last term's, and a repeated one changes nothing.
 //! After a failed write or fsync the acceptor stops: what the disk holds is then unknown.
 
+mod invariants;
 pub mod mend;
 mod recover;
 mod rules;
@@ -20,6 +21,7 @@ use crate::membership::Membership;
 use crate::message::{Body, Refusal, Request, Response};
 use crate::mutation::{Broken, Mutation};
 use bytes::Bytes;
+use invariants::Positions;
 pub use recover::{Lack, Offer};
 
 /// Commit is made durable when it has moved this part of a segment, or with the next control write for another
@@ -209,7 +211,7 @@ impl Acceptor {
             broken: Broken::default(),
             state,
         };
-        acceptor.in_order().then_some(acceptor)
+        Positions::of(&acceptor).in_order().then_some(acceptor)
     }
 
     /// Takes one rule away; see [`Mutation`].
@@ -284,16 +286,14 @@ impl Acceptor {
         Some(other.entries().get(1).map_or(certain, |next| certain.min(next.1)))
     }
 
-    fn in_order(&self) -> bool {
-        let s = &self.state;
-        s.truncate <= s.backup && s.backup <= s.commit && s.commit <= self.flush && self.flush <= self.write
-    }
-
     /// Takes one input. A stopped acceptor answers nothing.
+    ///
+    /// A step that violates an invariant stops the timeline, and panics in a debug build. No input causes that.
     pub fn handle(&mut self, input: Input) -> Vec<Command> {
         if self.stopped {
             return Vec::new();
         }
+        let old = Positions::of(self);
         let commands = match input {
             Input::IoFailed if self.broken.is(Mutation::RetryFailedFsync) => vec![Command::FlushWal],
             Input::IoFailed => return self.stop("a write or fsync failed"),
@@ -328,11 +328,10 @@ impl Acceptor {
                 vec![self.reply(from, Body::Refused(refusal), when)]
             }),
         };
-        if self.in_order() {
-            commands
-        } else {
-            self.stop("positions out of order")
-        }
+        let new = Positions::of(self);
+        let violation = new.violation(old).filter(|_| self.broken.is_none());
+        debug_assert_eq!(violation, None, "from {old:?} to {new:?}");
+        violation.map_or(commands, |reason| self.stop(reason))
     }
 
     fn control_persisted(&mut self, seq: u64) {

@@ -7,7 +7,7 @@
 //! * [`proposer`]: the compute side: election, catch-up, commit, fencing and lease.
 //!
 //! An input goes in, a list of commands comes out; a driver executes them. The crate `sim` proves the two together.
-//! Positions: `truncate <= backup <= commit <= flush <= write`, checked after every input.
+//! Both check the order of their LSNs and terms after every input; `docs/architecture/safekeeper.md` defines it.
 //!
 //! # What a driver owes
 //!
@@ -59,6 +59,8 @@ pub mod acceptor;
 #[cfg(test)]
 mod acceptor_tests;
 pub mod history;
+#[cfg(test)]
+mod invariant_tests;
 pub mod membership;
 pub mod message;
 #[doc(hidden)]

@@ -125,6 +125,11 @@ impl Mutation {
 pub(crate) struct Broken(#[cfg(feature = "mutants")] pub(crate) Option<Mutation>);
 
 impl Broken {
+    /// Whether every rule holds. A mutant skips the core's assertions, so that the simulator's own checks must catch it.
+    pub(crate) fn is_none(self) -> bool {
+        self == Broken::default()
+    }
+
     /// Whether `rule` does not hold.
     pub(crate) fn is(self, rule: Mutation) -> bool {
         #[cfg(feature = "mutants")]

@@ -16,6 +16,7 @@
 //! Deliberately absent: a retry of a lost election, because the pause before it must be random.
 
 mod election;
+mod invariants;
 mod peer;
 mod replication;
 
@@ -26,6 +27,7 @@ use crate::membership::Membership;
 use crate::message::{Body, Refusal, Request, Response};
 use crate::mutation::{Broken, Mutation};
 use bytes::Bytes;
+use invariants::Positions;
 pub use peer::Phase;
 use peer::{Link, Peer};
 use std::collections::{BTreeMap, BTreeSet};
@@ -354,11 +356,23 @@ impl Proposer {
         self.now_ms = self.now_ms.max(now_ms);
     }
 
-    /// Takes one input. A proposer that is over says nothing.
+    /// Takes one input. A proposer that is over says nothing. Panics if the step violates an invariant; no input causes that.
     pub fn handle(&mut self, input: Input) -> Vec<Command> {
         if self.stopped {
             return Vec::new();
         }
+        let old = Positions::of(self);
+        let commands = self.step(input);
+        let new = Positions::of(self);
+        if let Some(violation) = new.violation(old).filter(|_| self.broken.is_none()) {
+            // A driver that survives the panic must not get another commit.
+            self.stopped = true;
+            panic!("{violation}: from {old:?} to {new:?}");
+        }
+        commands
+    }
+
+    fn step(&mut self, input: Input) -> Vec<Command> {
         match input {
             Input::Connected(id) => self.connected(id),
             Input::Disconnected(id) => {
