@@ -16,8 +16,8 @@ use lakebed_crypto::Keyring;
 use lakebed_types::{Lsn, ShardIdentity};
 use tokio::sync::Notify;
 
-use crate::data_dir::Name;
-use crate::timeline_keys::TimelineKeys;
+use crate::storage::data_dir::Name;
+use crate::storage::timeline_keys::TimelineKeys;
 use crate::view::{Shards, shard_key};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

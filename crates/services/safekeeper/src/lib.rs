@@ -45,9 +45,7 @@ mod write;
 pub use config::SafekeeperConfig;
 pub use read::{boundary, checked_wal, decoded, feed, read_wal, selection};
 pub use server::{Safekeeper, run};
-use storage::encrypted_segment;
 pub use storage::{
     control_file, data_dir, disk, durable_file, flush_mark, recovery, timeline_keys, wal_files, wal_store,
 };
 pub use write::{intake, propose};
-use write::{pack, seat, unpack};

@@ -6,7 +6,7 @@
 //!    └───────── waiting replies ◄───────┘  └──── completions ◄────┘
 //! ```
 //!
-//! While a proposer is connected all of this is on one thread ([`crate::seat`]): what has arrived is taken, written and
+//! While a proposer is connected all of this is on one thread ([`crate::write::seat`]): what has arrived is taken, written and
 //! flushed once, and answered. Without one the owner is a task among others, and leaves the disk to a thread that may
 //! block. Either way one flush serves all appends that came meanwhile. A reply is sent when what it says is on disk. Mailbox, batch and
 //! bytes in flight are bounded; a proposer that sends faster waits.
@@ -36,15 +36,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::activity::Activity;
-use crate::boundary;
-use crate::control_file::MAX_HISTORY_ENTRIES;
-use crate::disk::{Batch, Disk};
-use crate::intake::Intake;
 use crate::metrics::Metrics;
-use crate::propose::{self, Newcomer};
-use crate::seat;
+use crate::read::boundary;
+use crate::storage::control_file::MAX_HISTORY_ENTRIES;
+use crate::storage::disk::{Batch, Disk};
+use crate::storage::wal_files::WalFiles;
 use crate::view::View;
-use crate::wal_files::WalFiles;
+use crate::write::intake::Intake;
+use crate::write::propose::{self, Newcomer};
+use crate::write::seat;
 use disk_jobs::{Job, finished};
 pub use mail::{
     Answer, MAILBOX_MESSAGES, MAX_NEWCOMERS, MAX_NOTES, MAX_ORDERS, MAX_QUESTIONS, MAX_REPAIRS, Mail, Note,

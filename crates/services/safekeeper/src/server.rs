@@ -41,14 +41,14 @@ use crate::backup::objects;
 use crate::backup::peers::Peers;
 use crate::backup::uploader::{self, Backup};
 use crate::config::SafekeeperConfig;
-use crate::data_dir::{DataDir, Name};
 use crate::metrics::Metrics;
 use crate::owner::Order;
-use crate::propose;
 use crate::scrub;
 use crate::service::Service;
+use crate::storage::data_dir::{DataDir, Name};
 use crate::timeline::{self, LoadError, Loaded, Timeline};
 use crate::wire;
+use crate::write::propose;
 
 /// Timelines that are read from disk at the same time at the start: each waits for some fsyncs, which a file system serves
 /// together, and needs a few MiB meanwhile.

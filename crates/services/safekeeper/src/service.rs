@@ -10,10 +10,11 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::data_dir::Name;
+use crate::read::{feed, read_wal};
 use crate::read::{follow_wal, watch};
 use crate::server::Safekeeper;
-use crate::{feed, read_wal, wire};
+use crate::storage::data_dir::Name;
+use crate::wire;
 
 /// The service of one safekeeper.
 pub(crate) struct Service(Arc<Safekeeper>, SharedFence);

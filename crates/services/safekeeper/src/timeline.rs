@@ -24,26 +24,26 @@ use tracing::Instrument;
 
 use crate::activity::{Activities, Activity};
 use crate::backup::uploader::BackupStatus;
-use crate::control_file::{self, ControlFile, ControlFileError};
-use crate::data_dir::{DataDirError, Name};
-use crate::decoded::DecodedWal;
-use crate::disk::Disk;
-use crate::durable_file::DurableFileError;
-use crate::encrypted_segment::{self, Entries};
-use crate::intake::{Intake, IntakeError};
 use crate::metrics::Metrics;
 use crate::owner::{
     Inboxes, MAILBOX_MESSAGES, MAX_NEWCOMERS, MAX_NOTES, MAX_ORDERS, MAX_QUESTIONS, MAX_REPAIRS, Mail, Note,
     Order, Owner, Question, Repair,
 };
-use crate::propose::Newcomer;
-use crate::recovery::{self, Boundary, Damage};
+use crate::read::decoded::DecodedWal;
 use crate::scrub::ScrubStatus;
-use crate::timeline_keys::TimelineKeys;
+use crate::storage::control_file::{self, ControlFile, ControlFileError};
+use crate::storage::data_dir::{DataDirError, Name};
+use crate::storage::disk::Disk;
+use crate::storage::durable_file::DurableFileError;
+use crate::storage::encrypted_segment::{self, Entries};
+use crate::storage::recovery::{self, Boundary, Damage};
+use crate::storage::timeline_keys::TimelineKeys;
+use crate::storage::wal_files::WalFiles;
+use crate::storage::wal_store::WalStoreError;
 use crate::view::{Shards, View};
-use crate::wal_files::WalFiles;
-use crate::wal_store::WalStoreError;
 use crate::wire;
+use crate::write::intake::{Intake, IntakeError};
+use crate::write::propose::Newcomer;
 
 /// Bytes of WAL that proposers of one timeline may have in flight.
 pub const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use lakebed_quorum::acceptor::Durable;
 use lakebed_types::{Generation, Lsn, ShardIdentity, Term};
 
-use crate::recovery::Damage;
+use crate::storage::recovery::Damage;
 
 /// One moment of a timeline.
 #[derive(Clone, Debug, Default)]

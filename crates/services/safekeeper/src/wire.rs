@@ -12,9 +12,9 @@ use lakebed_wal::page::{WAL_PAGE_BYTES, header_bytes};
 use tonic::Status;
 
 use crate::activity::Activity;
-use crate::control_file::{MAX_HISTORY_ENTRIES, MAX_MEMBERS};
-use crate::data_dir::Name;
 use crate::owner::Answer;
+use crate::storage::control_file::{MAX_HISTORY_ENTRIES, MAX_MEMBERS};
+use crate::storage::data_dir::Name;
 use crate::view::{Progress, View};
 
 /// Largest piece of WAL in one append.

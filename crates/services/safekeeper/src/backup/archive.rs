@@ -14,8 +14,8 @@ use lakebed_walframe::Object;
 
 use super::BackupError;
 use super::objects::{WalObject, chain, directory};
-use crate::control_file::{self, ControlFileError};
-use crate::timeline_keys::TimelineKeys;
+use crate::storage::control_file::{self, ControlFileError};
+use crate::storage::timeline_keys::TimelineKeys;
 
 /// How far before an LSN to search for the start of the object that holds it. The first step suffices for 16 MiB segments; the
 /// last exceeds the largest object, a 1 GiB segment plus a 1 GiB record.

@@ -10,8 +10,8 @@ use super::BackupError;
 use super::archive::Archive;
 use super::objects::WalObject;
 use super::pack::read_records;
-use crate::boundary;
-use crate::wal_files::WalFiles;
+use crate::read::boundary;
+use crate::storage::wal_files::WalFiles;
 
 /// Whether `object` has the same bytes as `files` in the part of the committed `range` that it covers.
 pub(super) async fn agrees(

@@ -35,10 +35,10 @@ pub use lakebed_storage_format::wal_objects as objects;
 use lakebed_walframe::FrameError;
 use serde::{Deserialize, Serialize};
 
-use crate::control_file::ControlFileError;
-use crate::intake::IntakeError;
+use crate::storage::control_file::ControlFileError;
+use crate::storage::wal_store::WalStoreError;
 use crate::timeline::LoadError;
-use crate::wal_store::WalStoreError;
+use crate::write::intake::IntakeError;
 
 /// Where WAL goes, and for how long.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,10 +10,10 @@ use lakebed_walframe::build::{Cut, cuts};
 use lakebed_walframe::{Header, ObjectBuilder, TARGET_FRAME_BYTES};
 
 use super::BackupError;
-use crate::control_file;
-use crate::intake::BLOCK_BYTES;
+use crate::storage::control_file;
+use crate::storage::wal_files::WalFiles;
 use crate::timeline::wal_format;
-use crate::wal_files::WalFiles;
+use crate::write::intake::BLOCK_BYTES;
 
 const READ_BYTES: u64 = 1 << 20;
 

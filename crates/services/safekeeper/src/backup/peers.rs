@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use super::plan::{Report, ShardReport};
-use crate::data_dir::Name;
+use crate::storage::data_dir::Name;
 
 /// How long a member may take to report.
 const PATIENCE: Duration = Duration::from_secs(2);

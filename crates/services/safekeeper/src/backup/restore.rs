@@ -16,13 +16,13 @@ use lakebed_types::Lsn;
 use super::BackupError;
 use super::archive::{Archive, reach};
 use super::objects::{WalObject, chain, last_run_start};
-use crate::control_file::{self, ControlFile};
-use crate::durable_file::DurableFileError;
-use crate::intake::Intake;
-use crate::recovery::{self, Boundary};
+use crate::storage::control_file::{self, ControlFile};
+use crate::storage::durable_file::DurableFileError;
+use crate::storage::recovery::{self, Boundary};
+use crate::storage::timeline_keys::TimelineKeys;
+use crate::storage::wal_store::{WalStore, WalStoreError};
 use crate::timeline::wal_format;
-use crate::timeline_keys::TimelineKeys;
-use crate::wal_store::{WalStore, WalStoreError};
+use crate::write::intake::Intake;
 
 /// What was restored.
 #[derive(Clone, Debug)]

@@ -13,8 +13,8 @@ use super::objects::WalObject;
 use super::plan::Report;
 use super::turns::Turns;
 use super::uploader::Backup;
-use crate::data_dir::Name;
 use crate::server::Safekeeper;
+use crate::storage::data_dir::Name;
 use crate::view::View;
 
 /// When nothing has come to object storage for so many upload intervals, though there is something, another member uploads.

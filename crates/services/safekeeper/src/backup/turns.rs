@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::data_dir::Name;
+use crate::storage::data_dir::Name;
 
 /// Timelines that wait for a look, and those that have one.
 #[derive(Debug, Default)]

@@ -30,13 +30,13 @@ use super::plan::{self, Report, Segment, ShardReport, Stretch};
 use super::schedule::{Expiry, Known, Schedule, Tail, is_new};
 use super::turns::Turns;
 use super::{BackupConfig, BackupError, compare};
-use crate::boundary;
-use crate::data_dir::Name;
 use crate::owner::Note;
+use crate::read::boundary;
 use crate::server::Safekeeper;
+use crate::storage::data_dir::Name;
+use crate::storage::wal_files::WalFiles;
 use crate::timeline::{Timeline, Working};
 use crate::view::View;
-use crate::wal_files::WalFiles;
 
 /// Timelines that are looked at at the same time; each may have a segment in memory.
 const LOOKS_AT_A_TIME: usize = 3;

@@ -10,10 +10,10 @@ use tokio::task::JoinHandle;
 use tonic::Status;
 
 use super::{Outgoing, Owner, Repair};
-use crate::disk::{Batch, Completion, Disk, DiskError};
 use crate::scrub::heal::{self, Missing};
+use crate::storage::disk::{Batch, Completion, Disk, DiskError};
+use crate::storage::wal_store::WalStoreError;
 use crate::timeline::{self, Loaded};
-use crate::wal_store::WalStoreError;
 
 /// How long a full disk is left alone before it is looked at again.
 const FULL_PAUSE: Duration = Duration::from_millis(500);

@@ -9,7 +9,7 @@ use lakebed_types::{Lsn, Term};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tonic::Status;
 
-use crate::recovery::Boundary;
+use crate::storage::recovery::Boundary;
 use crate::view::Progress;
 
 /// Requests that wait for their owner.

@@ -8,9 +8,9 @@ use lakebed_types::Lsn;
 use lakebed_wal::page::{FLAG_CONTINUATION, WAL_PAGE_BYTES, header_bytes};
 use lakebed_wal::stream::WalDecoder;
 
-use crate::recovery::Boundary;
-use crate::wal_files::WalFiles;
-use crate::wal_store::WalStoreError;
+use crate::storage::recovery::Boundary;
+use crate::storage::wal_files::WalFiles;
+use crate::storage::wal_store::WalStoreError;
 
 const SCAN_BYTES: u64 = 256 << 10;
 

@@ -6,9 +6,9 @@
 use lakebed_types::Lsn;
 use lakebed_wal::stream::WalDecoder;
 
-use crate::boundary;
-use crate::wal_files::WalFiles;
-use crate::wal_store::WalStoreError;
+use crate::read::boundary;
+use crate::storage::wal_files::WalFiles;
+use crate::storage::wal_store::WalStoreError;
 
 /// Bytes that are read at a time beyond those asked for, to complete a record.
 const AHEAD_BYTES: u64 = 64 << 10;

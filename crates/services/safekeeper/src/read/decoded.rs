@@ -16,11 +16,11 @@ use tokio::sync::Mutex;
 
 use crate::backup::BackupError;
 use crate::backup::archive::{Archive, Reader};
-use crate::intake::BLOCK_BYTES;
 use crate::metrics::Metrics;
-use crate::recovery::Boundary;
-use crate::wal_files::WalFiles;
-use crate::wal_store::WalStoreError;
+use crate::storage::recovery::Boundary;
+use crate::storage::wal_files::WalFiles;
+use crate::storage::wal_store::WalStoreError;
+use crate::write::intake::BLOCK_BYTES;
 
 /// Bytes of records in one batch; a longer record is a batch of its own.
 pub const BATCH_BYTES: usize = 1 << 20;

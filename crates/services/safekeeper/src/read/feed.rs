@@ -20,16 +20,16 @@ use tracing::field::Empty;
 
 use crate::backup::BackupError;
 use crate::backup::archive::{Archive, Reader};
-use crate::boundary;
-use crate::decoded::from_archive;
 use crate::metrics::Live;
-use crate::propose::stopped_status;
-use crate::read_wal::{decode_archived, local_status, timeline_start};
-use crate::recovery::Boundary;
-use crate::selection::Selection;
+use crate::read::boundary;
+use crate::read::decoded::from_archive;
+use crate::read::read_wal::{decode_archived, local_status, timeline_start};
+use crate::read::selection::Selection;
 use crate::server::Safekeeper;
+use crate::storage::recovery::Boundary;
 use crate::timeline::{Timeline, Working};
 use crate::wire::{self, FeedStart};
+use crate::write::propose::stopped_status;
 
 /// Batches that wait for a shard to take them.
 pub const BATCHES_AHEAD: usize = 2;

@@ -9,10 +9,10 @@ use lakebed_types::Lsn;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::propose::stopped_status;
-use crate::read_wal::{self, Cursor};
+use crate::read::read_wal::{self, Cursor};
 use crate::server::Safekeeper;
 use crate::timeline::Timeline;
+use crate::write::propose::stopped_status;
 
 type Out = mpsc::Sender<Result<v1::FollowedWal, Status>>;
 

@@ -22,14 +22,14 @@ use tonic::Status;
 
 use crate::backup::BackupError;
 use crate::backup::archive::{Archive, Reader};
-use crate::boundary;
-use crate::checked_wal::CheckedWal;
 use crate::owner::Question;
-use crate::propose::stopped_status;
-use crate::recovery::Boundary;
+use crate::read::boundary;
+use crate::read::checked_wal::CheckedWal;
 use crate::server::Safekeeper;
+use crate::storage::recovery::Boundary;
+use crate::storage::wal_store::WalStoreError;
 use crate::timeline::{Timeline, Working};
-use crate::wal_store::WalStoreError;
+use crate::write::propose::stopped_status;
 
 /// Chunks that wait for the reader to take them.
 pub const CHUNKS_AHEAD: usize = 2;

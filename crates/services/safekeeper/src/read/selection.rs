@@ -9,7 +9,7 @@ use bytes::Bytes;
 use lakebed_proto::fed::{ENTRY_BYTES, Entry, Told};
 use lakebed_types::{RelTag, ShardIdentity};
 
-use crate::decoded::RoutedRecord;
+use crate::read::decoded::RoutedRecord;
 
 /// Relation forks whose told size is remembered; when there are more, hints repeat themselves.
 const MAX_SIZES_TOLD: usize = 1 << 16;

@@ -4,10 +4,10 @@ use lakebed_types::Lsn;
 use lakebed_wal::page::{WAL_PAGE_BYTES, header_bytes};
 use lakebed_wal::stream::WalDecoder;
 
-use crate::boundary;
-use crate::recovery::Boundary;
-use crate::wal_files::WalFiles;
-use crate::wal_store::WalStoreError;
+use crate::read::boundary;
+use crate::storage::recovery::Boundary;
+use crate::storage::wal_files::WalFiles;
+use crate::storage::wal_store::WalStoreError;
 
 /// WAL that is looked at in one go, in bytes; a longer record is looked at as a whole.
 pub const STRETCH_BYTES: u64 = 1 << 20;

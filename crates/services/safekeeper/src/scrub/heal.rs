@@ -11,10 +11,10 @@ use lakebed_types::Lsn;
 use lakebed_wal::stream::WalDecoder;
 
 use super::check::whole;
-use crate::durable_file::sync_directory;
-use crate::encrypted_segment::write::Replacement;
-use crate::recovery::Boundary;
-use crate::wal_files::WalFiles;
+use crate::storage::durable_file::sync_directory;
+use crate::storage::encrypted_segment::write::Replacement;
+use crate::storage::recovery::Boundary;
+use crate::storage::wal_files::WalFiles;
 
 /// What to do about a segment file that is not there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,11 +12,11 @@ use lakebed_types::Lsn;
 
 use super::heal::{self, Missing};
 use super::sources::{self, Remedy};
-use crate::control_file;
-use crate::recovery::{self, Damage};
 use crate::server::Safekeeper;
+use crate::storage::control_file;
+use crate::storage::recovery::{self, Damage};
+use crate::storage::wal_files::WalFiles;
 use crate::timeline::{self, LoadError, Loaded, Timeline, wal_format};
-use crate::wal_files::WalFiles;
 
 /// The pause between two tries.
 const PAUSE: Duration = Duration::from_secs(1);

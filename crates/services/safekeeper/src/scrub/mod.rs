@@ -28,10 +28,10 @@ use lakebed_types::Lsn;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 
-use crate::control_file;
 use crate::owner::{Patch, Repair};
-use crate::recovery::Boundary;
 use crate::server::Safekeeper;
+use crate::storage::control_file;
+use crate::storage::recovery::Boundary;
 use crate::timeline::{Timeline, Working};
 use check::{Finding, STRETCH_BYTES};
 use heal::Missing;

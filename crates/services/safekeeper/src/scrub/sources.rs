@@ -11,8 +11,8 @@ use lakebed_quorum::history::TermHistory;
 use lakebed_types::{Lsn, NodeId, Term};
 
 use crate::backup::archive::{Archive, Reader};
-use crate::data_dir::Name;
 use crate::server::Safekeeper;
+use crate::storage::data_dir::Name;
 use crate::timeline::Timeline;
 
 /// WAL that is fetched to heal one place, at most. A record that is longer is not healed.

@@ -1,6 +1,6 @@
 //! The control file: the acceptor's durable state on disk.
 //!
-//! It is there twice ([`ControlFile`]). The payload of the checked envelope of [`durable_file`](crate::durable_file),
+//! It is there twice ([`ControlFile`]). The payload of the checked envelope of [`durable_file`](crate::storage::durable_file),
 //! format version 2, little-endian, is the number of the write (8 bytes; the higher one is the newer) and the state, which
 //! was the whole payload of version 1:
 //!
@@ -22,7 +22,7 @@ use lakebed_quorum::history::TermHistory;
 use lakebed_quorum::membership::Membership;
 use lakebed_types::{Generation, Lsn, NodeId, PgVersion, Term};
 
-use crate::durable_file::{DurableFileError, MAX_PAYLOAD_BYTES};
+use crate::storage::durable_file::{DurableFileError, MAX_PAYLOAD_BYTES};
 
 pub use copies::{ControlFile, damage};
 

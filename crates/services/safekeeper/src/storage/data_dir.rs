@@ -16,7 +16,7 @@ use std::time::Instant;
 
 use lakebed_types::{TenantId, TimelineId};
 
-use crate::durable_file::{self, DurableFileError, sync_directory};
+use crate::storage::durable_file::{self, DurableFileError, sync_directory};
 
 /// Version of the layout in the module header.
 pub const FORMAT_VERSION: u32 = 1;

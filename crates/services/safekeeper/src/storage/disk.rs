@@ -12,8 +12,8 @@ use bytes::Bytes;
 use lakebed_quorum::acceptor::Durable;
 use lakebed_types::Lsn;
 
-use crate::control_file::{ControlFile, ControlFileError};
-use crate::wal_store::{WalStore, WalStoreError};
+use crate::storage::control_file::{ControlFile, ControlFileError};
+use crate::storage::wal_store::{WalStore, WalStoreError};
 
 /// Why the disk failed. The timeline is opened again from disk: by itself when there was [no room](DiskError::is_full),
 /// else by a restart of the process.
@@ -35,7 +35,7 @@ impl DiskError {
 
     /// Whether there was no room, and nothing worse.
     pub fn is_full(&self) -> bool {
-        use crate::durable_file::DurableFileError;
+        use crate::storage::durable_file::DurableFileError;
         matches!(
             self,
             DiskError::Wal(WalStoreError::Full { .. })

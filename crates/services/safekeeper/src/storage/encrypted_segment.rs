@@ -39,8 +39,8 @@ use std::path::{Path, PathBuf};
 use lakebed_crypto::{Access, DataKey, NONCE_BYTES, TAG_BYTES, TenantKey, WRAPPED_KEY_BYTES, WrappedKey};
 use lakebed_types::Lsn;
 
-use crate::timeline_keys::TimelineKeys;
-use crate::wal_store::{WalStoreError, segment_path};
+use crate::storage::timeline_keys::TimelineKeys;
+use crate::storage::wal_store::{WalStoreError, segment_path};
 
 pub(crate) const EXTENSION: &str = "enc";
 const MAGIC: &[u8; 8] = b"LKBDWENC";

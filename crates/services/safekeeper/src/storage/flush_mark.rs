@@ -26,7 +26,7 @@ use std::path::Path;
 
 use lakebed_types::Lsn;
 
-use crate::wal_store::{WalStoreError, segment_path};
+use crate::storage::wal_store::{WalStoreError, segment_path};
 
 const MAGIC: &[u8; 8] = b"LKBDMARK";
 const VERSION: u32 = 1;

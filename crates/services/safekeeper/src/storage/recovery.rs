@@ -3,9 +3,9 @@
 //! The control file tells a record boundary up to which the WAL was durable at some time. Behind it lie records that
 //! were flushed later, and behind those perhaps a torn tail: pieces of appends that no fsync covered. The end is
 //! found as Postgres finds it: records are decoded until one is missing or fails its CRC or its link to the one
-//! before. What lies behind is discarded when [`WalStore::open`](crate::wal_store::WalStore::open) is given that end.
+//! before. What lies behind is discarded when [`WalStore::open`](crate::storage::wal_store::WalStore::open) is given that end.
 //!
-//! An end below what was durable is none. The control file's commit position and the [mark](crate::flush_mark) behind the
+//! An end below what was durable is none. The control file's commit position and the [mark](crate::storage::flush_mark) behind the
 //! last flush tell that, and so does a process that reads its own timeline again. [`end`] then reports [`Damage`].
 //!
 //! A record that is whole but was never flushed may be kept: nobody was told that it is durable, nor that it is not.
@@ -17,12 +17,12 @@ use lakebed_wal::boot::preamble;
 use lakebed_wal::page::WalFormat;
 use lakebed_wal::stream::WalDecoder;
 
-use crate::boundary;
-use crate::flush_mark;
+use crate::read::boundary;
 use crate::scrub::check::{self, Finding};
+use crate::storage::flush_mark;
+use crate::storage::wal_files::WalFiles;
+use crate::storage::wal_store::{WalStore, WalStoreError};
 use crate::timeline::LoadError;
-use crate::wal_files::WalFiles;
-use crate::wal_store::{WalStore, WalStoreError};
 
 /// Bytes that are read and decoded at a time.
 const SCAN_BYTES: usize = 256 << 10;

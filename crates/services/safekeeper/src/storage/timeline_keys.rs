@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use lakebed_crypto::{Access, KeyError, Keyring};
 use lakebed_types::{TenantId, TimelineId};
 
-use crate::data_dir::Name;
+use crate::storage::data_dir::Name;
 
 /// How the WAL of one timeline is encrypted. By default it is not.
 ///

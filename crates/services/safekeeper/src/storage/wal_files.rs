@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lakebed_types::Lsn;
 use lakebed_wal::page::WalFormat;
 
-use crate::encrypted_segment::{self, Entries, Place, Stored, read_up_to};
-use crate::timeline_keys::TimelineKeys;
-use crate::wal_store::WalStoreError;
+use crate::storage::encrypted_segment::{self, Entries, Place, Stored, read_up_to};
+use crate::storage::timeline_keys::TimelineKeys;
+use crate::storage::wal_store::WalStoreError;
 
 /// The segment files of one timeline.
 #[derive(Clone, Debug)]

@@ -7,7 +7,7 @@
 //! are small, zeros are written a little ahead, because a file system keeps blocks that were never written apart, and a flush
 //! that comes to one has to make that durable too: of 2.8 kB it takes a quarter less time on ext4 where zeros were. Behind the
 //! end of the WAL come zeros, by which a reader of the files (`pg_waldump`, recovery after a crash) tells the end, and
-//! among them a [mark](crate::flush_mark) that says how far the WAL was durable.
+//! among them a [mark](crate::storage::flush_mark) that says how far the WAL was durable.
 //!
 //! A full disk is told apart from a failed one ([`WalStoreError::Full`]): what was flushed is whole and stays so. The
 //! store is opened again from disk all the same, as after a crash, and takes appends when there is
@@ -27,11 +27,11 @@ use std::path::{Path, PathBuf};
 use lakebed_types::Lsn;
 use lakebed_wal::segment::file_name;
 
-use crate::durable_file::{self, sync_directory};
-use crate::encrypted_segment::write::Appender;
-use crate::encrypted_segment::{EXTENSION, Stored};
-use crate::flush_mark;
-use crate::timeline_keys::TimelineKeys;
+use crate::storage::durable_file::{self, sync_directory};
+use crate::storage::encrypted_segment::write::Appender;
+use crate::storage::encrypted_segment::{EXTENSION, Stored};
+use crate::storage::flush_mark;
+use crate::storage::timeline_keys::TimelineKeys;
 pub use error::WalStoreError;
 
 /// Blocks are allocated in steps of this many bytes.

@@ -10,7 +10,7 @@ use lakebed_types::Lsn;
 use lakebed_wal::page::{WAL_PAGE_BYTES, WalFormat, header_bytes};
 use lakebed_wal::stream::{StreamError, WalDecoder};
 
-use crate::recovery::Boundary;
+use crate::storage::recovery::Boundary;
 
 /// Record ends that are remembered to round a commit position down.
 const MAX_ENDS: usize = 1 << 16;

@@ -15,7 +15,7 @@ use crate::wire;
 pub(crate) struct Pack {
     node_id: u64,
     may_fold: bool,
-    /// Set by [`crate::unpack::Unpack`] before the first answer leaves.
+    /// Set by [`crate::write::unpack::Unpack`] before the first answer leaves.
     shorten: Arc<AtomicBool>,
     answers: Answers,
 }

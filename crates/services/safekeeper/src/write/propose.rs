@@ -22,13 +22,13 @@ use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::data_dir::Name;
 use crate::metrics::Live;
 use crate::owner::{Mail, Outgoing};
-use crate::pack::Pack;
 use crate::server::Safekeeper;
+use crate::storage::data_dir::Name;
 use crate::timeline::{Timeline, Working};
-use crate::unpack::Unpack;
+use crate::write::pack::Pack;
+use crate::write::unpack::Unpack;
 
 /// Answers of one stream that may be due at a time.
 pub const MAX_ANSWERS_DUE: usize = 1024;

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::owner::{Leave, Owner};
-use crate::propose::Newcomer;
+use crate::write::propose::Newcomer;
 
 /// Lets an owner work on a thread of its own until the last stream has ended. `None` when it has ended there.
 pub(crate) async fn take(owner: Owner, newcomer: Newcomer, end: CancellationToken) -> Option<Owner> {

@@ -16,7 +16,7 @@ use lakebed_walcodec::stream::{Decoder, MAX_BATCH_BYTES};
 use tonic::Status;
 use v1::proposer_message::Message;
 
-use crate::data_dir::Name;
+use crate::storage::data_dir::Name;
 use crate::wire::{self, MAX_APPEND_BYTES};
 
 const _: () = assert!(MAX_BATCH_BYTES <= MAX_APPEND_BYTES);
@@ -24,7 +24,7 @@ const _: () = assert!(MAX_BATCH_BYTES <= MAX_APPEND_BYTES);
 /// The receiving half of a stream.
 #[derive(Debug)]
 pub(crate) struct Unpack {
-    /// Told to [`crate::pack::Pack`].
+    /// Told to [`crate::write::pack::Pack`].
     shorten: Arc<AtomicBool>,
     format: Option<WalFormat>,
     appends: Appends,

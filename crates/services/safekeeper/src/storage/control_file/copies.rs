@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use lakebed_quorum::acceptor::Durable;
 
 use super::{ControlFileError, FILE_NAMES, FORMAT_VERSION, decode, encode};
-use crate::durable_file::{self, DurableFileError, sync_directory};
+use crate::storage::durable_file::{self, DurableFileError, sync_directory};
 
 /// Number of the write that makes a timeline.
 const FIRST_WRITE: u64 = 1;

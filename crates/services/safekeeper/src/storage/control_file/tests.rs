@@ -1,5 +1,5 @@
 use super::*;
-use crate::durable_file;
+use crate::storage::durable_file;
 use std::fs;
 
 fn state() -> Durable {

@@ -14,12 +14,12 @@ use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 
 use super::*;
-use crate::data_dir::Name;
-use crate::recovery::{Boundary, Damage};
 use crate::scrub::heal::{self, Missing};
+use crate::storage::data_dir::Name;
+use crate::storage::recovery::{Boundary, Damage};
+use crate::storage::wal_files::WalFiles;
+use crate::storage::wal_store::WalStore;
 use crate::timeline::{self, LoadError, Loaded};
-use crate::wal_files::WalFiles;
-use crate::wal_store::WalStore;
 
 const SEGMENT: u64 = 1 << 17;
 const START: Lsn = Lsn(3 * SEGMENT + 20_000);

@@ -16,8 +16,8 @@ use super::{
     ALIGNMENT, BLOCK_BYTES, ENTRY_HEADER_BYTES, Entries, Entry, FILE_HEADER_OFFSETS, FIRST_ENTRY, MAGIC,
     Place, Segment, Stored, VERSION,
 };
-use crate::durable_file::{is_full, sync_directory};
-use crate::wal_store::{ALLOCATION_BYTES, WRITTEN_AT_ONCE, WalStoreError, ZEROS, ZEROS_AHEAD};
+use crate::storage::durable_file::{is_full, sync_directory};
+use crate::storage::wal_store::{ALLOCATION_BYTES, WRITTEN_AT_ONCE, WalStoreError, ZEROS, ZEROS_AHEAD};
 
 /// The copy that is being written. A timeline has one at a time.
 const COPY_NAME: &str = "segment.new";
@@ -118,7 +118,7 @@ impl Appender {
         written.map_err(|error| self.not_written(error))
     }
 
-    /// Writes zeros ahead of the entries, for the reason given in [`crate::wal_store`].
+    /// Writes zeros ahead of the entries, for the reason given in [`crate::storage::wal_store`].
     pub(crate) fn zero_ahead(&mut self) -> Result<(), WalStoreError> {
         let from = self.zeroed.max(self.end.next_multiple_of(WRITTEN_AT_ONCE));
         let to = self.allocated.min(from + ZEROS.len() as u64);

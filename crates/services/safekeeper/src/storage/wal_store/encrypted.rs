@@ -1,4 +1,4 @@
-//! What the WAL store does with [encrypted segments](crate::encrypted_segment).
+//! What the WAL store does with [encrypted segments](crate::storage::encrypted_segment).
 //!
 //! A timeline may have both kinds of files while it is being encrypted. An append first encrypts the segment that it
 //! continues, so no WAL is appended in plaintext once the tenant has a key.
@@ -9,10 +9,10 @@ use lakebed_crypto::{KeyError, TenantKey};
 use lakebed_types::Lsn;
 
 use super::{SMALL_FLUSH, WalStore, WalStoreError};
-use crate::durable_file::sync_directory;
-use crate::encrypted_segment::write::{self, Appender, Replacement};
-use crate::encrypted_segment::{self, Place};
-use crate::timeline_keys::TimelineKeys;
+use crate::storage::durable_file::sync_directory;
+use crate::storage::encrypted_segment::write::{self, Appender, Replacement};
+use crate::storage::encrypted_segment::{self, Place};
+use crate::storage::timeline_keys::TimelineKeys;
 
 impl WalStore {
     /// Encrypts WAL as `keys` says. Call it before [`WalStore::open`].

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use lakebed_crypto::KeyError;
 use lakebed_types::Lsn;
 
-use crate::durable_file::{self, DurableFileError};
+use crate::storage::durable_file::{self, DurableFileError};
 
 /// Why the WAL store did not do what it was told.
 #[derive(Debug, thiserror::Error)]

@@ -4,7 +4,7 @@ use lakebed_types::PgVersion;
 use lakebed_wal::page::WalFormat;
 
 use super::*;
-use crate::wal_files::WalFiles;
+use crate::storage::wal_files::WalFiles;
 
 const SEGMENT: u64 = 1 << 16;
 
