@@ -42,7 +42,7 @@ use crate::backup::peers::Peers;
 use crate::backup::uploader::{self, Backup};
 use crate::config::SafekeeperConfig;
 use crate::metrics::Metrics;
-use crate::owner::Order;
+use crate::owner::MembershipChange;
 use crate::scrub;
 use crate::service::Service;
 use crate::storage::data_dir::{DataDir, Name};
@@ -467,8 +467,8 @@ impl Safekeeper {
         let stopped = || propose::stopped_status(timeline);
         let working = timeline.working.as_ref().ok_or_else(stopped)?;
         let (answer, said) = oneshot::channel();
-        let order = Order { membership, answer };
-        working.orders.send(order).await.map_err(|_| stopped())?;
+        let change = MembershipChange { membership, answer };
+        working.orders.send(change).await.map_err(|_| stopped())?;
         let said = said.await.map_err(|_| stopped())?;
         said.map_err(|here| {
             Status::failed_precondition(format!(

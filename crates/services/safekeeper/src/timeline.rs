@@ -26,8 +26,8 @@ use crate::activity::{Activities, Activity};
 use crate::backup::uploader::BackupStatus;
 use crate::metrics::Metrics;
 use crate::owner::{
-    Inboxes, MAILBOX_MESSAGES, MAX_NEWCOMERS, MAX_NOTES, MAX_ORDERS, MAX_QUESTIONS, MAX_REPAIRS, Mail, Note,
-    Order, Owner, Question, Repair,
+    self, DonorCheck, Inbox, Maintenance, MembershipChange, Owner, ProposerRequest, Publisher,
+    RetentionUpdate,
 };
 use crate::read::decoded::DecodedWal;
 use crate::scrub::ScrubStatus;
@@ -43,7 +43,7 @@ use crate::storage::wal_store::WalStoreError;
 use crate::view::{Shards, View};
 use crate::wire;
 use crate::write::intake::{Intake, IntakeError};
-use crate::write::propose::Newcomer;
+use crate::write::propose::ProposerStream;
 
 /// Bytes of WAL that proposers of one timeline may have in flight.
 pub const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
@@ -180,7 +180,7 @@ pub fn load_with(directory: &Path, keys: &TimelineKeys, at_least: Lsn) -> Result
     let end = end.lsn;
     // What is known to have been durable is left alone: some file systems need room to write it again, and a disk may
     // be full.
-    make_durable(&files, (commit.max(at_least), end))?;
+    make_durable(&files, commit.max(at_least)..end)?;
     let store = match recovery::store(directory, format, start)
         .with_keys(keys.clone())
         .open(end)
@@ -210,7 +210,7 @@ pub fn load_with(directory: &Path, keys: &TimelineKeys, at_least: Lsn) -> Result
 /// Cuts what lies behind `end` off, durably: the disk does not return it, and nobody needs it. Blocks.
 pub(crate) fn cut(files: &WalFiles, end: Lsn) -> Result<(), LoadError> {
     let state = control_file::load(files.directory())?;
-    make_durable(files, (state.commit, end))?;
+    make_durable(files, state.commit..end)?;
     let store = recovery::store(files.directory(), files.format(), state.truncate);
     store.with_keys(files.keys().clone()).open(end)?;
     Ok(())
@@ -219,7 +219,8 @@ pub(crate) fn cut(files: &WalFiles, end: Lsn) -> Result<(), LoadError> {
 /// Makes WAL of this range durable that the files return: writes it again, then flushes it. A flush alone proves
 /// nothing. What an fsync failed to write, in a process before this one, can still be read from the kernel's memory,
 /// where it counts as written: no later fsync writes it.
-fn make_durable(files: &WalFiles, (from, to): (Lsn, Lsn)) -> Result<(), LoadError> {
+fn make_durable(files: &WalFiles, range: Range<Lsn>) -> Result<(), LoadError> {
+    let (from, to) = (range.start, range.end);
     let segment_bytes = u64::from(files.format().segment_bytes);
     for number in from.segment_number(segment_bytes)..=to.segment_number(segment_bytes) {
         let place = files.place(Lsn(number * segment_bytes));
@@ -257,17 +258,17 @@ fn write_again(file: &File, part: Range<u64>) -> io::Result<()> {
 #[derive(Debug)]
 pub struct Working {
     /// To its owner.
-    pub mail: mpsc::Sender<Mail>,
+    pub mail: mpsc::Sender<ProposerRequest>,
     /// To its owner, from readers of WAL that is not committed yet.
-    pub questions: mpsc::Sender<Question>,
+    pub questions: mpsc::Sender<DonorCheck>,
     /// To its owner, about WAL elsewhere.
-    pub notes: mpsc::Sender<Note>,
+    pub notes: mpsc::Sender<RetentionUpdate>,
     /// To its owner, from the controller.
-    pub orders: mpsc::Sender<Order>,
+    pub orders: mpsc::Sender<MembershipChange>,
     /// To its owner, from the scrubber.
-    pub repairs: mpsc::Sender<Repair>,
+    pub repairs: mpsc::Sender<Maintenance>,
     /// To its owner, streams of proposers that have greeted.
-    pub(crate) streams: mpsc::Sender<Box<Newcomer>>,
+    pub(crate) streams: mpsc::Sender<Box<ProposerStream>>,
     /// Room for WAL in flight, in bytes.
     pub room: Arc<Semaphore>,
     /// Its WAL on disk.
@@ -332,14 +333,22 @@ impl Timeline {
             locked,
             ..View::default()
         };
-        let generation = view.state.as_ref().map(|state| state.membership.generation);
-        Arc::new(Timeline {
-            name,
-            epoch: Epoch::of(generation.unwrap_or_default()),
+        Arc::new(Timeline::without_owner(
+            activity,
+            Arc::new(watch::Sender::new(view)),
+            metrics,
+        ))
+    }
+
+    fn without_owner(activity: Arc<Activity>, view: Arc<watch::Sender<View>>, metrics: &Metrics) -> Timeline {
+        let state = view.borrow().state.clone();
+        Timeline {
+            name: activity.name,
+            epoch: Epoch::of(state.map(|state| state.membership.generation).unwrap_or_default()),
             shards: activity.shards.clone(),
             activity,
             working: None,
-            view: Arc::new(watch::Sender::new(view)),
+            view,
             end: CancellationToken::new(),
             owner: Mutex::default(),
             backup: std::sync::Mutex::default(),
@@ -348,45 +357,36 @@ impl Timeline {
             metrics: metrics.clone(),
             counted: AtomicBool::new(true),
             plaintext: AtomicU64::new(1),
-        })
+        }
     }
 
     /// Starts the owner of a timeline that was read.
     pub(crate) fn start(activity: Arc<Activity>, loaded: Loaded, metrics: &Metrics) -> Arc<Timeline> {
         let name = activity.name;
         let span = tracing::info_span!("timeline", tenant = %name.0, timeline = %name.1);
-        let Loaded {
-            acceptor,
-            intake,
-            files,
-            disk,
-        } = loaded;
+        let (acceptor, files) = (&loaded.acceptor, loaded.files.clone());
         let (flush, _) = acceptor.ends();
         let epoch = Epoch::of(acceptor.state().membership.generation);
         tracing::info!(parent: &span, term = %acceptor.state().term, %flush, "timeline started");
-        let (mail, mailbox) = mpsc::channel(MAILBOX_MESSAGES);
-        let (questions, asked) = mpsc::channel(MAX_QUESTIONS);
-        let (notes, noted) = mpsc::channel(MAX_NOTES);
-        let (orders, ordered) = mpsc::channel(MAX_ORDERS);
-        let (repairs, repaired) = mpsc::channel(MAX_REPAIRS);
-        let (streams, newcomers) = mpsc::channel(MAX_NEWCOMERS);
+        let (mail, requests) = mpsc::channel(owner::MAX_REQUESTS);
+        let (questions, donor_checks) = mpsc::channel(owner::MAX_DONOR_CHECKS);
+        let (notes, retention) = mpsc::channel(owner::MAX_RETENTION_UPDATES);
+        let (orders, membership) = mpsc::channel(owner::MAX_MEMBERSHIP_CHANGES);
+        let (repairs, maintenance) = mpsc::channel(owner::MAX_MAINTENANCE);
+        let (streams, new_streams) = mpsc::channel(owner::MAX_NEW_STREAMS);
         let view = Arc::new(watch::Sender::new(View::default()));
         let end = CancellationToken::new();
         metrics.timelines_running.inc();
-        let owner = Owner::new(
-            (acceptor, intake),
-            (files.clone(), disk),
-            Inboxes {
-                mailbox,
-                questions: asked,
-                notes: noted,
-                orders: ordered,
-                repairs: repaired,
-                newcomers,
-            },
-            (view.clone(), activity.clone()),
-            metrics.clone(),
-        );
+        let inbox = Inbox {
+            requests,
+            donor_checks,
+            retention,
+            membership,
+            maintenance,
+            streams: new_streams,
+        };
+        let publisher = Publisher::new(view.clone(), activity.clone());
+        let owner = Owner::new(loaded, inbox, publisher, metrics.clone());
         let owner = tokio::spawn(owner.run(end.clone()).instrument(span));
         let working = Working {
             mail,
@@ -400,20 +400,11 @@ impl Timeline {
             files,
         };
         Arc::new(Timeline {
-            name,
             epoch,
-            shards: activity.shards.clone(),
-            activity,
             working: Some(working),
-            view,
             end,
             owner: Mutex::new(Some(owner)),
-            backup: std::sync::Mutex::default(),
-            scrub: std::sync::Mutex::default(),
-            proposers: Gauge::default(),
-            metrics: metrics.clone(),
-            counted: AtomicBool::new(true),
-            plaintext: AtomicU64::new(1),
+            ..Timeline::without_owner(activity, view, metrics)
         })
     }
 

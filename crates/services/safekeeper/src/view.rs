@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use lakebed_quorum::acceptor::Durable;
+use lakebed_quorum::acceptor::{Acceptor, Durable};
 use lakebed_types::{Generation, Lsn, ShardIdentity, Term};
 
 use crate::storage::recovery::Damage;
@@ -41,7 +41,8 @@ impl View {
     }
 
     /// Takes over the acceptor's state; true when anything changed.
-    pub(crate) fn update(&mut self, state: &Durable, (flush, write): (Lsn, Lsn), truncations: u64) -> bool {
+    pub(crate) fn update(&mut self, acceptor: &Acceptor, truncations: u64) -> bool {
+        let (state, (flush, write)) = (acceptor.state(), acceptor.ends());
         let moved = (self.commit, self.flush, self.write, self.truncations)
             != (state.commit, flush, write, truncations);
         (self.commit, self.flush, self.write, self.truncations) = (state.commit, flush, write, truncations);

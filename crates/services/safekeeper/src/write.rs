@@ -3,5 +3,4 @@
 pub mod intake;
 pub(crate) mod pack;
 pub mod propose;
-pub(crate) mod seat;
 pub(crate) mod unpack;

@@ -30,7 +30,7 @@ use super::plan::{self, Report, Segment, ShardReport, Stretch};
 use super::schedule::{Expiry, Known, Schedule, Tail, is_new};
 use super::turns::Turns;
 use super::{BackupConfig, BackupError, compare};
-use crate::owner::Note;
+use crate::owner::RetentionUpdate;
 use crate::read::boundary;
 use crate::server::Safekeeper;
 use crate::storage::data_dir::Name;
@@ -278,13 +278,14 @@ impl Look<'_> {
         } else {
             known.tail = None;
             let told = candidates.iter().map(|report| report.backup).max();
-            self.tell(Note::BackedUp(told.unwrap_or(Lsn::INVALID))).await;
+            self.notify(RetentionUpdate::BackedUp(told.unwrap_or(Lsn::INVALID)))
+                .await;
         }
         known.founded |= elected.is_some();
         if let Some(consumed) = consumed {
             // What the proposer allowed is forgotten at a restart, and misses a member that caught up after it left.
             let flushed = plan::flushed_by_all(&members, &reports);
-            self.tell(Note::FlushedByAll(flushed)).await;
+            self.notify(RetentionUpdate::FlushedByAll(flushed)).await;
             known.removal_done = self.allow_removal(known, consumed).await? && flushed >= known.allowed.1;
         }
         if known.expiry_is_due(self.backup)
@@ -336,9 +337,9 @@ impl Look<'_> {
             .collect()
     }
 
-    async fn tell(&self, note: Note) {
-        // Its owner ended: then nothing is to be told.
-        let _ = self.working.notes.send(note).await;
+    async fn notify(&self, update: RetentionUpdate) {
+        // A stopped timeline needs no updates.
+        let _ = self.working.notes.send(update).await;
     }
 
     /// Uploads everything that was committed at the start of this look, and deletes the parts that this supersedes.
@@ -465,7 +466,7 @@ impl Look<'_> {
         if let Some(backup) = backup {
             let reached = covered(backup.max(tail.from), tail.objects.iter()).min(commit);
             if reached > backup {
-                self.tell(Note::BackedUp(reached)).await;
+                self.notify(RetentionUpdate::BackedUp(reached)).await;
             }
         }
     }
@@ -551,7 +552,7 @@ impl Look<'_> {
         let (allowed, target) = known.allowed;
         if at <= allowed {
             // Again: an acceptor forgets it when its disk is full.
-            self.tell(Note::Consumed(target)).await;
+            self.notify(RetentionUpdate::Consumed(target)).await;
             return Ok(is_all);
         }
         let files = self.working.files.clone();
@@ -570,7 +571,7 @@ impl Look<'_> {
             objects.extend(self.archive.oldest().await?.into_iter().map(|(object, _)| object));
         }
         if plan::archived(state.truncate, &objects) >= target {
-            self.tell(Note::Consumed(target)).await;
+            self.notify(RetentionUpdate::Consumed(target)).await;
             known.allowed = (at, target);
             Ok(is_all)
         } else {

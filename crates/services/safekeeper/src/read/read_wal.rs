@@ -22,7 +22,7 @@ use tonic::Status;
 
 use crate::backup::BackupError;
 use crate::backup::archive::{Archive, Reader};
-use crate::owner::Question;
+use crate::owner::DonorCheck;
 use crate::read::boundary;
 use crate::read::checked_wal::CheckedWal;
 use crate::server::Safekeeper;
@@ -227,7 +227,7 @@ async fn chunk(
 
 async fn may_serve(timeline: &Timeline, working: &Working, term: Term, end: Lsn) -> Result<(), Status> {
     let (answer, said) = oneshot::channel();
-    let asked = working.questions.send(Question { term, end, answer }).await;
+    let asked = working.questions.send(DonorCheck { term, end, answer }).await;
     let said = match asked {
         Ok(()) => said.await.ok(),
         Err(_) => None,

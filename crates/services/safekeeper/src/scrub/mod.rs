@@ -28,7 +28,7 @@ use lakebed_types::Lsn;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 
-use crate::owner::{Patch, Repair};
+use crate::owner::{Maintenance, Patch};
 use crate::server::Safekeeper;
 use crate::storage::control_file;
 use crate::storage::recovery::Boundary;
@@ -305,7 +305,7 @@ async fn patch(working: &Working, after: Boundary, wal: Vec<u8>, truncations: u6
         answer,
     };
     let ending = "the timeline is ending";
-    let sent = working.repairs.send(Repair::Wal(patch)).await;
+    let sent = working.repairs.send(Maintenance::Wal(patch)).await;
     sent.map_err(|_| ending)?;
     said.await.map_err(|_| ending)?
 }
@@ -318,7 +318,7 @@ async fn control(safekeeper: &Safekeeper, timeline: &Timeline, working: &Working
     }
     tracing::error!(timeline = %timeline.name.1, ?damage, "the control file is corrupt");
     let (answer, said) = oneshot::channel();
-    let asked = working.repairs.send(Repair::Control(answer)).await;
+    let asked = working.repairs.send(Maintenance::Control(answer)).await;
     let written = match (asked, said.await) {
         (Ok(()), Ok(Ok(()))) => copies(working).await,
         (Ok(()), Ok(Err(why))) => vec![why],

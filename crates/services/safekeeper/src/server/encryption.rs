@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::{LOADS_AT_A_TIME, Safekeeper};
 use crate::backup::uploader::Backup;
-use crate::owner::Repair;
+use crate::owner::Maintenance;
 use crate::timeline::{self, LoadError, Loaded, Timeline};
 
 /// The pause before an owner whose queue was full is asked again to check its key.
@@ -64,7 +64,7 @@ async fn lock_and_unlock(safekeeper: &Arc<Safekeeper>) {
             if locked && has_key {
                 unlockable.push(timeline);
             } else if let Some(working) = timeline.working.as_ref().filter(|_| running && !has_key) {
-                busy |= working.repairs.try_send(Repair::CheckKey).is_err();
+                busy |= working.repairs.try_send(Maintenance::CheckKey).is_err();
             }
         }
         for some in unlockable.chunks(LOADS_AT_A_TIME) {
@@ -165,7 +165,7 @@ async fn encrypt(safekeeper: &Safekeeper, timeline: &Arc<Timeline>, required: bo
     let working = timeline.working.as_ref().context(STOPPED)?;
     loop {
         let (answer, left) = oneshot::channel();
-        let sent = working.repairs.send(Repair::Encrypt(answer)).await;
+        let sent = working.repairs.send(Maintenance::Encrypt(answer)).await;
         sent.ok().context(STOPPED)?;
         match left.await.context(STOPPED)?.map_err(|reason| anyhow!(reason))? {
             0 => break,

@@ -1,4 +1,4 @@
-//! A proposer's stream: its messages go to the owner of the timeline, the answers come back when they are true.
+//! A proposer's stream: queues its requests for the timeline's owner, and sends the replies.
 //!
 //! The first message is a greeting, which names the timeline. Then the stream moves to the thread of that timeline
 //! ([`crate::owner`]), so that a message goes from the socket to the disk and its answer back without another thread.
@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use crate::metrics::Live;
-use crate::owner::{Mail, Outgoing};
+use crate::owner::{Outgoing, ProposerRequest};
 use crate::server::Safekeeper;
 use crate::storage::data_dir::Name;
 use crate::timeline::{Timeline, Working};
@@ -35,10 +35,10 @@ pub const MAX_ANSWERS_DUE: usize = 1024;
 /// Answers that go out in one write.
 const ANSWERS_AT_ONCE: usize = 128;
 /// How long a proposer may take to read why its stream ends.
-const END_PATIENCE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A stream whose proposer has greeted, on its way to the thread of the timeline.
-pub(crate) struct Newcomer {
+pub(crate) struct ProposerStream {
     safekeeper: Arc<Safekeeper>,
     timeline: Arc<Timeline>,
     socket: Detached,
@@ -77,7 +77,7 @@ pub(crate) async fn greet(safekeeper: Arc<Safekeeper>, mut socket: Socket) {
         Ok(socket) => socket,
         Err(error) => return tracing::warn!(%error, "a proposer's connection is lost"),
     };
-    let newcomer = Newcomer {
+    let stream = ProposerStream {
         safekeeper: safekeeper.clone(),
         timeline: timeline.clone(),
         socket,
@@ -88,9 +88,9 @@ pub(crate) async fn greet(safekeeper: Arc<Safekeeper>, mut socket: Socket) {
         live,
     };
     tokio::select! {
-        sent = working.streams.send(Box::new(newcomer)) => {
-            if let Err(mpsc::error::SendError(newcomer)) = sent
-                && let Ok(mut socket) = newcomer.socket.attach()
+        sent = working.streams.send(Box::new(stream)) => {
+            if let Err(mpsc::error::SendError(stream)) = sent
+                && let Ok(mut socket) = stream.socket.attach()
             {
                 refuse(&mut socket, &stopped_status(&timeline)).await;
             }
@@ -136,8 +136,8 @@ async fn refuse(socket: &mut Socket, status: &Status) {
 }
 
 /// Serves a stream until it ends; the reason goes out last. Runs on the thread of the timeline.
-pub(crate) async fn serve(newcomer: Newcomer) {
-    let Newcomer {
+pub(crate) async fn serve(stream: ProposerStream) {
+    let ProposerStream {
         safekeeper,
         timeline,
         socket,
@@ -146,7 +146,7 @@ pub(crate) async fn serve(newcomer: Newcomer) {
         pack,
         greeting,
         live: _live,
-    } = newcomer;
+    } = stream;
     let Some(working) = &timeline.working else { return };
     let here = Live::new(&timeline.proposers);
     let (read, write) = match socket.attach() {
@@ -154,7 +154,7 @@ pub(crate) async fn serve(newcomer: Newcomer) {
         Err(error) => return tracing::warn!(%error, "a proposer's connection is lost"),
     };
     let (out, answers) = mpsc::channel(MAX_ANSWERS_DUE);
-    let mut reading = Reading {
+    let mut reader = RequestReader {
         safekeeper: &safekeeper,
         timeline: &timeline,
         working,
@@ -165,25 +165,25 @@ pub(crate) async fn serve(newcomer: Newcomer) {
     let writing = write_answers(write, answers, pack, here);
     tokio::pin!(writing);
     let write = tokio::select! {
-        taken = reading.take_all(greeting, &out) => {
+        taken = reader.read_requests(greeting, &out) => {
             if let Err(status) = taken {
                 tracing::info!(%status, "proposer stream closed");
                 // A proposer that does not read its answers does not read this one either.
                 let _ = out.try_send(Outgoing::End(status));
             }
             drop(out);
-            tokio::time::timeout(END_PATIENCE, writing).await.ok().flatten()
+            tokio::time::timeout(CLOSE_TIMEOUT, writing).await.ok().flatten()
         }
         // The owner has said why it ends, or the proposer takes no answers any more.
         write = &mut writing => write,
     };
     if let Some(write) = write {
-        part(&mut reading.read.unsplit(write), &[]).await;
+        part(&mut reader.read.unsplit(write), &[]).await;
     }
 }
 
 /// The receiving half of a stream.
-struct Reading<'a> {
+struct RequestReader<'a> {
     safekeeper: &'a Safekeeper,
     timeline: &'a Timeline,
     working: &'a Working,
@@ -192,14 +192,14 @@ struct Reading<'a> {
     unpack: Unpack,
 }
 
-impl Reading<'_> {
-    async fn take_all(&mut self, greeting: Request, out: &mpsc::Sender<Outgoing>) -> Result<(), Status> {
+impl RequestReader<'_> {
+    async fn read_requests(&mut self, greeting: Request, out: &mpsc::Sender<Outgoing>) -> Result<(), Status> {
         let ending = self.safekeeper.ending();
         let mut request = greeting;
         loop {
             tokio::select! {
                 biased;
-                taken = self.hand_over(request, out) => taken?,
+                taken = self.enqueue(request, out) => taken?,
                 () = ending.cancelled() => return Err(Safekeeper::unavailable()),
                 status = self.stopped() => return Err(status),
             }
@@ -223,7 +223,7 @@ impl Reading<'_> {
         }
     }
 
-    async fn hand_over(&self, request: Request, out: &mpsc::Sender<Outgoing>) -> Result<(), Status> {
+    async fn enqueue(&self, request: Request, out: &mpsc::Sender<Outgoing>) -> Result<(), Status> {
         if let Request::Greeting { membership, .. } = &request {
             self.timeline
                 .check_epoch(lakebed_types::Epoch::of(membership.generation))?;
@@ -238,7 +238,11 @@ impl Reading<'_> {
             }
             _ => None,
         };
-        let sent = self.working.mail.send(Mail { request, reply, room }).await;
+        let sent = self
+            .working
+            .mail
+            .send(ProposerRequest { request, reply, room })
+            .await;
         sent.map_err(|_| stopped_status(self.timeline))
     }
 
