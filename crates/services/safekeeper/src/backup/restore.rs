@@ -5,10 +5,12 @@
 //! the result is a timeline that a safekeeper can go on with. Membership and terms are those of the time of the upload:
 //! a term that was won later wrote nothing that is left.
 
+use std::collections::VecDeque;
 use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
+use lakebed_blobstore::BlobError;
 use lakebed_quorum::acceptor::Durable;
 use lakebed_quorum::history::TermHistory;
 use lakebed_types::Lsn;
@@ -23,6 +25,9 @@ use crate::storage::timeline_keys::TimelineKeys;
 use crate::storage::wal_store::{WalStore, WalStoreError};
 use crate::timeline::wal_format;
 use crate::write::intake::Intake;
+
+/// How often a restore lists again because a running uploader has deleted a listed object.
+const MAX_RELISTS: usize = 8;
 
 /// What was restored.
 #[derive(Clone, Debug)]
@@ -45,7 +50,8 @@ pub async fn restore(
     directory: &Path,
     until: Option<Lsn>,
 ) -> Result<Restored, BackupError> {
-    restore_with(archive, directory, until, &TimelineKeys::default()).await
+    let listed = list(archive).await?;
+    restore_with(archive, &listed, directory, until, &TimelineKeys::default()).await
 }
 
 /// As [`restore`], but the segments of an encrypted tenant are encrypted, as a safekeeper keeps them.
@@ -57,46 +63,57 @@ pub async fn restore_for_safekeeper(
     directory: &Path,
     until: Option<Lsn>,
 ) -> Result<Restored, BackupError> {
-    restore_with(archive, directory, until, archive.keys()).await
+    let listed = list(archive).await?;
+    restore_with(archive, &listed, directory, until, archive.keys()).await
+}
+
+async fn list(archive: &Archive) -> Result<Vec<WalObject>, BackupError> {
+    let listed = archive.list().await?;
+    Ok(listed.into_iter().map(|(object, _)| object).collect())
 }
 
 async fn restore_with(
     archive: &Archive,
+    listed: &[WalObject],
     directory: &Path,
-    until: Option<Lsn>,
+    target: Option<Lsn>,
     keys: &TimelineKeys,
 ) -> Result<Restored, BackupError> {
-    let listed = archive.list().await?;
-    let objects: Vec<WalObject> = listed.into_iter().map(|(object, _)| object).collect();
-    let way = way(&objects).ok_or_else(|| BackupError::Gap {
-        at: until.unwrap_or(Lsn::INVALID),
-        why: format!("it has {}", reach(&objects)),
-    })?;
-    let start = way.first().map_or(Lsn::INVALID, |object| object.begin);
-    if let Some(until) = until
-        && until < start
-    {
-        return Err(BackupError::Gap {
-            at: until,
-            why: format!("what is left begins at {start}"),
-        });
-    }
-    let until = until.unwrap_or(Lsn::MAX);
+    let mut remaining = VecDeque::from(plan(listed, target)?);
+    let until = target.unwrap_or(Lsn::MAX);
+    let required = remaining.back().map_or(until, |last| last.end.min(until));
     fs::create_dir_all(directory)
         .map_err(DurableFileError::io(directory))
         .map_err(WalStoreError::from)?;
     let mut writing: Option<Writing> = None;
     let mut restored = None;
-    let (mut read, mut stored_bytes) = (0, 0);
-    for object in way {
-        let opened = archive.fetch(&object).await?;
+    let (mut read, mut stored_bytes, mut relists) = (0, 0, 0);
+    while let Some(object) = remaining.pop_front() {
+        let opened = match archive.fetch(&object).await {
+            Err(BackupError::Blob(BlobError::NotFound(_))) if relists < MAX_RELISTS => {
+                relists += 1;
+                let listed = list(archive).await?;
+                let rest = match &writing {
+                    Some(writing) => chain(writing.store.write_lsn(), listed.iter()),
+                    None => plan(&listed, target)?,
+                };
+                // A listing may miss both a part and its replacement. That must not shorten the restore.
+                if rest.last().is_some_and(|last| last.end >= required) {
+                    remaining = rest.into();
+                } else {
+                    remaining.push_front(object);
+                }
+                continue;
+            }
+            fetched => fetched?,
+        };
         let path = archive.path(&object);
         let state = control_file::decode(&opened.index.state).ok_or(
             control_file::ControlFileError::Damaged("the state that came with an object"),
         )?;
         let mut at = match writing {
             Some(writing) => writing,
-            None => Writing::create(directory, keys, &state, start),
+            None => Writing::create(directory, keys, &state, object.begin),
         };
         (read, stored_bytes) = (read + 1, stored_bytes + opened.bytes());
         for frame in opened.frames() {
@@ -118,7 +135,7 @@ async fn restore_with(
     let (Some(writing), Some(state)) = (writing, restored) else {
         return Err(BackupError::NotWal("no object".to_owned()));
     };
-    let state = at_end(state, start, writing.store.write_lsn())?;
+    let state = at_end(state, writing.start, writing.store.write_lsn())?;
     ControlFile::create(directory, &state)?;
     Ok(Restored {
         state,
@@ -128,17 +145,21 @@ async fn restore_with(
 }
 
 /// The objects that reach furthest, without a gap, from as far back as possible.
-fn way(objects: &[WalObject]) -> Option<Vec<WalObject>> {
-    let best = last_run_start(objects)?;
-    let way = chain(best, objects.iter());
-    if way.is_empty() {
-        // A timeline without a record of its own yet.
-        return objects
-            .iter()
-            .find(|object| object.begin == best)
-            .map(|object| vec![*object]);
+fn plan(objects: &[WalObject], until: Option<Lsn>) -> Result<Vec<WalObject>, BackupError> {
+    let start = last_run_start(objects).ok_or_else(|| BackupError::Gap {
+        at: until.unwrap_or(Lsn::INVALID),
+        why: format!("it has {}", reach(objects)),
+    })?;
+    if let Some(at) = until.filter(|until| *until < start) {
+        let why = format!("what is left begins at {start}");
+        return Err(BackupError::Gap { at, why });
     }
-    Some(way)
+    let mut planned = chain(start, objects.iter());
+    if planned.is_empty() {
+        // A timeline without a record of its own yet.
+        planned.extend(objects.iter().find(|object| object.begin == start));
+    }
+    Ok(planned)
 }
 
 /// The control state of WAL that starts and ends here.
@@ -157,6 +178,7 @@ fn at_end(state: Durable, start: Lsn, end: Lsn) -> Result<Durable, BackupError> 
 
 /// WAL on its way into segment files.
 struct Writing {
+    start: Lsn,
     store: WalStore,
     intake: Intake,
 }
@@ -169,6 +191,7 @@ impl Writing {
             record_start: Lsn::INVALID,
         };
         Writing {
+            start,
             store: recovery::store(directory, format, start).with_keys(keys.clone()),
             intake: Intake::new(format, begin),
         }
@@ -205,3 +228,6 @@ impl Writing {
         self.intake.boundary().lsn > self.store.write_lsn() || self.intake.boundary().lsn >= until
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -173,13 +173,13 @@ fn decoder(format: WalFormat, at: Boundary) -> WalDecoder {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use lakebed_types::PgVersion;
     use lakebed_wal::boot::shutdown_checkpoint;
     use lakebed_wal::control::Checkpoint;
 
-    const FORMAT: WalFormat = WalFormat {
+    pub(crate) const FORMAT: WalFormat = WalFormat {
         version: PgVersion::V15,
         timeline: 1,
         system_identifier: 5,
@@ -207,7 +207,7 @@ mod tests {
     };
 
     /// A chain of records from `start` on: their bytes and ends.
-    fn chain(start: Lsn, count: usize) -> (Vec<u8>, Vec<Lsn>) {
+    pub(crate) fn chain(start: Lsn, count: usize) -> (Vec<u8>, Vec<Lsn>) {
         let (mut wal, mut ends, mut previous) = (Vec::new(), vec![start], Lsn::INVALID);
         for _ in 0..count {
             let at = ends[ends.len() - 1];
