@@ -13,14 +13,13 @@ pub(crate) mod reporter;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
+use lakebed_control_client::branch::{Branch, ShardAddress};
+use lakebed_page_client::pages::Placement;
 use lakebed_proto::v1::standby_feedback_client::StandbyFeedbackClient;
 use lakebed_proto::{connect_lazy, convert, v1};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
-
-use crate::branch::{Branch, ShardAddress};
-use crate::pages::Placement;
 
 /// Interval between a compute's requests to the relay.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -33,6 +33,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use lakebed_page_client::history_lease::HistoryLease;
 use lakebed_shim_abi::region::Region;
 use lakebed_types::Lsn;
 use tokio::sync::watch;
@@ -40,11 +41,10 @@ use tokio::task::spawn_blocking;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::commit::pace::Pace;
 use crate::config::ComputeConfig;
 use crate::files::evict::{Hand, LocalBytes};
 use crate::files::{FileCounters, Files};
-use crate::history_lease::HistoryLease;
-use crate::pace::Pace;
 use crate::replica::progress::Progress;
 
 /// The longest and shortest time between two measurements of the files.
@@ -183,7 +183,7 @@ struct Safe {
 }
 
 impl Safe {
-    /// Nothing is read at its position any more; what still is gets refused, and is [asked again](crate::pages).
+    /// Nothing is read at its position any more; what still is gets refused, and is [asked again](lakebed_page_client::pages).
     async fn release(self) {
         if let Some((lease, renewals)) = self.lease {
             drop(renewals);

@@ -4,6 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use lakebed_proposer::local_wal::LocalWal;
+use lakebed_proposer::quorum::Standing;
+use lakebed_proposer::spans::Spans;
 use lakebed_shim_abi::region::Region;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -12,13 +15,10 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 
-use crate::acks::Acks;
+use crate::commit::acks::Acks;
+use crate::commit::pace::Pace;
 use crate::files::Files;
 use crate::local_cache::LocalCache;
-use crate::local_wal::LocalWal;
-use crate::pace::Pace;
-use crate::quorum::Standing;
-use crate::spans::Spans;
 
 /// Where the numbers are.
 #[derive(Clone, Debug)]

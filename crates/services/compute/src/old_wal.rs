@@ -14,6 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use lakebed_control_client::branch::Branch;
+use lakebed_proposer::quorum::read_wal::read_range;
+use lakebed_proposer::quorum::{Safekeepers, Standing, Won};
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{connect, convert, v1};
 use lakebed_shim_abi::path::WalSegment;
@@ -23,10 +26,7 @@ use lakebed_wal::page::WAL_PAGE_BYTES;
 use tokio::sync::{Mutex, OnceCell, watch};
 use tokio::task::JoinSet;
 
-use crate::branch::Branch;
-use crate::data_dir::{Owner, give};
-use crate::quorum::read_wal::read_range;
-use crate::quorum::{Safekeepers, Standing, Won};
+use crate::lifecycle::data_dir::{Owner, give};
 
 /// How long one safekeeper may take for a segment.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -21,14 +21,14 @@ mod source;
 mod status;
 mod walsender;
 
+use lakebed_page_client::key_watch::KeyWatch;
 use lakebed_shim_abi::region::Life;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::directory::Directory;
-use crate::key_watch::KeyWatch;
-use crate::postgres::Postgres;
+use crate::lifecycle::directory::Directory;
+use crate::lifecycle::postgres::Postgres;
 use crate::shared_memory::SharedMemory;
 use crate::sidecar::{Ended, FENCED_PATIENCE, STOP_PATIENCE};
 pub use position::{Position, Target};

@@ -5,7 +5,18 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
+use lakebed_control_client::branch::Branch;
 use lakebed_control_client::endpoint::FORCE_ISOLATION;
+use lakebed_fs::log_files;
+use lakebed_page_client::catalogue::CatalogueClient;
+use lakebed_page_client::history_lease::HistoryLease;
+use lakebed_page_client::key_watch::{KeyRevoked, KeyWatch};
+use lakebed_page_client::pages::{PageClient, Placement};
+use lakebed_proposer::election::{PROPOSER_STOPPED, lost};
+pub use lakebed_proposer::election::{last_record_start, start_driver, win};
+use lakebed_proposer::local_wal::LocalWal;
+use lakebed_proposer::quorum::{Driver, Lost, Members, Standing, written};
+use lakebed_proposer::spans::Spans;
 use lakebed_proto::stream::first::go_first;
 use lakebed_shim_abi::region::Life;
 use prometheus_client::registry::Registry;
@@ -13,43 +24,32 @@ use serde_json::json;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::acks::Acks;
-use crate::branch::Branch;
-use crate::catalogue::CatalogueClient;
-use crate::clean_stop::{self, StartKind};
+use crate::commit::acks::Acks;
+use crate::commit::group_commit::GroupCommit;
+use crate::commit::pace::Pace;
+use crate::commit::wal_source::{SourceError, WalSource};
 use crate::config::ComputeConfig;
-use crate::config_files::ConfigFiles;
-use crate::data_dir;
-use crate::directory::Directory;
-use crate::election::{PROPOSER_STOPPED, lost};
-pub use crate::election::{last_record_start, start_driver, win};
-use crate::failed_start::FailedStart;
+use crate::configuration::config_files::ConfigFiles;
+use crate::configuration::full_page_writes::Switch;
+use crate::configuration::isolation::{self, Isolation};
+use crate::configuration::own_config::OwnConfig;
+use crate::configuration::settings::Settings;
 use crate::feedback::collector::Collector;
 use crate::feedback::hold::Login;
 use crate::feedback::{Problem, Relay};
 use crate::files::{Files, server};
-use crate::full_page_writes::Switch;
-use crate::group_commit::GroupCommit;
-use crate::history_lease::HistoryLease;
-use crate::isolation::{self, Isolation};
-use crate::key_watch::{KeyRevoked, KeyWatch};
+use crate::lifecycle::clean_stop::{self, StartKind};
 use crate::lifecycle::cron_jobs;
+use crate::lifecycle::data_dir;
+use crate::lifecycle::directory::Directory;
+use crate::lifecycle::failed_start::FailedStart;
+use crate::lifecycle::postgres::Postgres;
+use crate::lifecycle::unused;
 use crate::local_cache::{Evictor, LocalCache, PageWriter};
-use crate::local_wal::LocalWal;
-use crate::log_files;
 use crate::metrics::Metrics;
 use crate::old_wal::OldWal;
-use crate::own_config::OwnConfig;
-use crate::pace::Pace;
-use crate::pages::{PageClient, Placement};
-use crate::postgres::Postgres;
 use crate::prewarm::Prewarm;
-use crate::quorum::{Driver, Lost, Members, Standing, written};
-use crate::settings::Settings;
 use crate::shared_memory::SharedMemory;
-use crate::spans::Spans;
-use crate::unused;
-use crate::wal_source::{SourceError, WalSource};
 
 /// How long after the start of Postgres its shim may take to connect.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,7 +131,7 @@ pub struct Sidecar {
 
 impl Sidecar {
     /// Boots a compute on a branch. Once the term is won, and before Postgres starts, `still_named` tells whether the
-    /// branch is still the one that is meant: see [`Named::still_is`](crate::control_plane::Named::still_is).
+    /// branch is still the one that is meant: see [`Named::still_is`](lakebed_control_client::Named::still_is).
     ///
     /// # Errors
     /// The directory is in use, the quorum does not answer, the branch is another one, shard 0 cannot serve, Postgres
@@ -155,7 +155,7 @@ impl Sidecar {
     }
 
     /// Serves until something ends it, and returns when Postgres is gone. `renamed` returns when the branch's name is another
-    /// timeline's: see [`Follower::run`](crate::control_plane::Follower::run).
+    /// timeline's: see [`Follower::run`](lakebed_proposer::follower::Follower::run).
     pub async fn run(self, shutdown: CancellationToken, renamed: impl Future<Output = ()>) -> Ended {
         let mut standing = self.standing.clone();
         let mut source = self.source;

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use lakebed_proposer::quorum::Committed;
 use lakebed_shim_abi::region::Region;
 use lakebed_types::{Lsn, NodeId};
 
-use crate::pace::Pace;
-use crate::quorum::Committed;
+use crate::commit::pace::Pace;
 use crate::shared_memory::wake;
 
 /// WAL writes in order, with the end of the last record that is complete in them.

@@ -18,10 +18,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use lakebed_proposer::spans::Spans;
 use tokio_util::sync::CancellationToken;
 
-use crate::own_config::OwnConfig;
-use crate::spans::Spans;
+use crate::configuration::own_config::OwnConfig;
 pub use lakebed_proposer::meter;
 
 /// How often it looks.

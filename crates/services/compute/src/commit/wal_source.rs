@@ -17,6 +17,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lakebed_proposer::local_wal::{Chunk, LocalWal};
+use lakebed_proposer::quorum::Written;
+use lakebed_proposer::spans::Spans;
 use lakebed_shim_abi::path::WalSegment;
 use lakebed_shim_abi::region::Region;
 use lakebed_types::Lsn;
@@ -26,13 +29,10 @@ use lakebed_wal::stream::{RawRecord, StreamError, WalDecoder};
 use lakebed_wal::{commit_time, full_page_writes};
 use tokio::sync::watch;
 
-use crate::acks::Acks;
-use crate::full_page_writes::Told;
-use crate::local_wal::{Chunk, LocalWal};
-use crate::pace::{PIECE_BYTES, Pace};
-use crate::quorum::Written;
+use crate::commit::acks::Acks;
+use crate::commit::pace::{PIECE_BYTES, Pace};
+use crate::configuration::full_page_writes::Told;
 use crate::shared_memory::{sleep, wake};
-use crate::spans::Spans;
 
 /// How often a wait looks whether it should end.
 const LOOK: Duration = Duration::from_millis(100);

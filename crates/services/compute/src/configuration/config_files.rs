@@ -12,14 +12,14 @@ use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Context, anyhow};
+use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_pgconf::includes::resolve;
 use lakebed_pgconf::{AUTO_FILE, Configuration, Files as _, MAIN_FILE};
 use lakebed_types::Term;
 use lakebed_types::data_directory::{FileKind, classify, is_inside};
 
-use crate::catalogue::CatalogueClient;
+use crate::configuration::settings::Settings;
 use crate::files::Files;
-use crate::settings::Settings;
 
 const POLL: Duration = Duration::from_secs(1);
 /// An editor may remove a file for a moment while it saves it.

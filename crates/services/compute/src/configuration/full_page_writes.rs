@@ -4,7 +4,7 @@
 //! Who reads this compute's WAL with other tools may need them for a while (`pg_basebackup` forces them by itself). The
 //! setting is in the file that the sidecar owns ([`OWN_CONFIG`]), so that nothing but a reload is needed, and it lasts
 //! until the compute ends. Whether it holds is told by Postgres alone, in its WAL ([`lakebed_wal::full_page_writes`]).
-//! Some extensions need them: once Postgres has loaded one, they stay on (`crate::libraries`).
+//! Some extensions need them: once Postgres has loaded one, they stay on (`crate::configuration::libraries`).
 
 use std::io;
 use std::path::PathBuf;
@@ -15,9 +15,9 @@ use lakebed_types::Lsn;
 use serde_json::json;
 use tokio::sync::{Mutex, watch};
 
-use crate::data_dir::OWN_CONFIG;
-use crate::libraries::Libraries;
-use crate::own_config::OwnConfig;
+use crate::configuration::libraries::Libraries;
+use crate::configuration::own_config::OwnConfig;
+use crate::lifecycle::data_dir::OWN_CONFIG;
 
 /// How long a change may take to be seen in WAL. An idle server leaves the record in its buffer until its background
 /// writer logs running transactions, every 15 seconds (`LOG_SNAPSHOT_INTERVAL_MS` of `postmaster/bgwriter.c`).

@@ -5,11 +5,10 @@
 
 use std::path::Path;
 
+use lakebed_control_client::branch::Branch;
 use lakebed_page_client::configuration::is_active;
 use lakebed_proto::v1;
 use serde::Serialize;
-
-use crate::branch::Branch;
 
 /// See the module header.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

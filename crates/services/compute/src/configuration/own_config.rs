@@ -1,7 +1,7 @@
 //! The configuration file that the sidecar owns ([`OWN_CONFIG`]): its defaults, then an include of `postgresql.conf`.
 //!
 //! Postgres gets it as `config_file`. It is outside the data directory, so a base backup never contains its settings.
-//! It holds those that may change while Postgres runs; the others are on the command line (`crate::settings`).
+//! It holds those that may change while Postgres runs; the others are on the command line (`crate::configuration::settings`).
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -9,8 +9,8 @@ use std::{fmt, io};
 
 use lakebed_pgconf::syntax::assignment;
 
-use crate::data_dir::{OWN_CONFIG, Owner, write_file};
-use crate::postgres::Postgres;
+use crate::lifecycle::data_dir::{OWN_CONFIG, Owner, write_file};
+use crate::lifecycle::postgres::Postgres;
 
 /// Pages that a bitmap scan, `ANALYZE` or `VACUUM` requests ahead.
 const IO_CONCURRENCY: u32 = 128;
@@ -18,9 +18,9 @@ const IO_CONCURRENCY: u32 = 128;
 /// What it says.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OwnSettings {
-    /// `full_page_writes`; see [`crate::full_page_writes`].
+    /// `full_page_writes`; see [`crate::configuration::full_page_writes`].
     pub full_page_writes: bool,
-    /// `commit_delay`, in microseconds; see [`crate::group_commit`].
+    /// `commit_delay`, in microseconds; see [`crate::commit::group_commit`].
     pub commit_delay_us: u32,
 }
 

@@ -15,9 +15,9 @@ use lakebed_types::PgVersion;
 use serde_json::json;
 
 use crate::config::ComputeConfig;
-use crate::config_files::{LocalFiles, unstored};
-use crate::data_dir::OWN_CONFIG;
-use crate::isolation::{self, Isolation};
+use crate::configuration::config_files::{LocalFiles, unstored};
+use crate::configuration::isolation::{self, Isolation};
+use crate::lifecycle::data_dir::OWN_CONFIG;
 
 const ISOLATED: &str = "the branch is isolated";
 const OPTION: &str = "the compute was started with this setting";

@@ -9,7 +9,7 @@ use lakebed_types::Lsn;
 
 use super::hold::{Hold, Login};
 use super::{INTERVAL, Problem, Relay};
-use crate::settings::Settings;
+use crate::configuration::settings::Settings;
 
 /// Limits on the time for which a silent replica holds back vacuum.
 const MIN_TIMEOUT: Duration = Duration::from_secs(3);

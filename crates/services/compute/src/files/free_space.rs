@@ -6,6 +6,7 @@
 //! rebuilt from all of them if it is wrong. As on a promoted standby, the next `VACUUM` updates the upper levels.
 
 use bytes::Bytes;
+use lakebed_page_client::pages::PageError;
 use lakebed_redo::fsm::{self, FreeSpace};
 use lakebed_redo::{PageBytes, checksum, page};
 use lakebed_types::{ForkNumber, PAGE_SIZE, PageKey, RelTag};
@@ -13,7 +14,6 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::{FileError, Files, WHOLE_BATCH};
-use crate::pages::PageError;
 
 /// Heap pages read to check a leaf: 1 MiB of the 32 that it describes.
 const SAMPLE_PAGES: usize = 128;

@@ -29,6 +29,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
+use lakebed_page_client::catalogue::{CatalogueClient, Relation};
+use lakebed_page_client::pages::{PageClient, PageError};
 use lakebed_shim_abi::message::Outcome;
 use lakebed_shim_abi::path::{self as shim_path, PathKind, WalSegment};
 use lakebed_shim_abi::region::{Region, SlotRef};
@@ -36,12 +38,10 @@ use lakebed_types::data_directory::{FileKind, RELATION_SEGMENT_BLOCKS, SLRU_SEGM
 use lakebed_types::{ForkNumber, PAGE_SIZE, PageKey, RelTag, Term};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
-use crate::catalogue::{CatalogueClient, Relation};
-use crate::clean_stop::StartKind;
-use crate::data_dir::{Owner, give, make_directories};
-use crate::libraries::Libraries;
+use crate::configuration::libraries::Libraries;
+use crate::lifecycle::clean_stop::StartKind;
+use crate::lifecycle::data_dir::{Owner, give, make_directories};
 use crate::old_wal::OldWal;
-use crate::pages::{PageClient, PageError};
 use carried::Carried;
 use slots::{Pages, SlotFile, Slots};
 

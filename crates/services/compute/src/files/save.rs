@@ -1,4 +1,4 @@
-//! Finds what a stopped Postgres left in local files and not in WAL: see [`crate::clean_stop`].
+//! Finds what a stopped Postgres left in local files and not in WAL: see [`crate::lifecycle::clean_stop`].
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -15,7 +15,7 @@ use lakebed_types::{ForkNumber, Lsn, PAGE_SIZE, RelTag};
 use lakebed_wal::clean_stop::{CleanStop, StopRecord};
 
 use super::{Files, init_fork};
-use crate::clean_stop::{STALL_TIMEOUT, WalTail};
+use crate::lifecycle::clean_stop::{STALL_TIMEOUT, WalTail};
 
 /// What is saved of a fork, in the order of saving: the small things first, should the stop be cut short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use lakebed_page_client::pages::PageError;
 use lakebed_shim_abi::frame::{HEADER_BYTES, Header};
 use lakebed_shim_abi::message::{Answer, Outcome, Question};
 use lakebed_shim_abi::{MAGIC, VERSION};
@@ -18,8 +19,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::{FileError, Files};
-use crate::data_dir::{Owner, give};
-use crate::pages::PageError;
+use crate::lifecycle::data_dir::{Owner, give};
 
 /// How long a process may take to say who it is.
 const HELLO: Duration = Duration::from_secs(10);

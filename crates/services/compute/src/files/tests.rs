@@ -1,12 +1,12 @@
+use lakebed_control_client::branch::{Branch, ShardAddress};
+use lakebed_page_client::pages::Placement;
+use lakebed_proposer::quorum::Members;
 use lakebed_quorum::membership::Membership;
 use lakebed_types::{Generation, Lsn, PgVersion, ShardCount, ShardIdentity, TenantId, TimelineId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::branch::{Branch, ShardAddress};
-use crate::pages::Placement;
-use crate::quorum::Members;
 use crate::shared_memory::SharedMemory;
 
 #[test]

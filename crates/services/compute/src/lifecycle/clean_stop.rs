@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use lakebed_proposer::quorum::Standing;
 use lakebed_shim_abi::path::WalSegment;
 use lakebed_shim_abi::region::Region;
 use lakebed_shim_abi::ring::WalWrite;
@@ -25,7 +26,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::files::Files;
-use crate::quorum::Standing;
 use crate::shared_memory::wake;
 
 /// How long saving may go without progress.

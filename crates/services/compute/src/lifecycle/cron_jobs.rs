@@ -16,9 +16,9 @@ use lakebed_types::TimelineId;
 use postgres_protocol::escape::escape_literal;
 
 use crate::config::ComputeConfig;
-use crate::data_dir::Owner;
-use crate::postgres::Postgres;
-use crate::settings::Settings;
+use crate::configuration::settings::Settings;
+use crate::lifecycle::data_dir::Owner;
+use crate::lifecycle::postgres::Postgres;
 
 /// A database's setting with the timeline and branch name under which the scheduler last ran, or `inherited` if it has yet to run on a branch.
 const MARK: &str = "lakebed.cron_timeline";

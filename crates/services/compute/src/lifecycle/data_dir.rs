@@ -16,9 +16,9 @@ use lakebed_types::PgVersion;
 use lakebed_types::data_directory::{COMPUTE_MARKER, is_inside};
 use tonic::Streaming;
 
-use crate::config_files::LocalFiles;
+use crate::configuration::config_files::LocalFiles;
 
-/// The sidecar's configuration file, next to the data directory; see [`crate::own_config`].
+/// The sidecar's configuration file, next to the data directory; see [`crate::configuration::own_config`].
 pub const OWN_CONFIG: &str = "lakebed.conf";
 /// Earlier versions kept that file in the data directory, and appended this line to `postgresql.conf`.
 const FORMER_INCLUDE: &[u8] = b"include_if_exists = 'lakebed.conf'";

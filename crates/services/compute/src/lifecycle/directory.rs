@@ -5,15 +5,16 @@ use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use anyhow::Context;
+use lakebed_control_client::branch::Branch;
 use lakebed_proto::v1;
 use lakebed_scratch::Scratch;
 use tonic::Streaming;
 
-use crate::branch::Branch;
 use crate::config::ComputeConfig;
-use crate::data_dir::{self, Owner};
+use crate::configuration::settings;
+use crate::lifecycle::data_dir::{self, Owner};
+use crate::lifecycle::{postgres, programs};
 use crate::shared_memory::SharedMemory;
-use crate::{postgres, programs, settings};
 
 /// Keeps other computes out. Dropping it deletes this compute's scratch files, which blocks.
 #[derive(Debug)]
@@ -79,7 +80,7 @@ impl Directory {
         data_dir::receive(chunks, &data, &tablespaces, self.owner).await
     }
 
-    /// Leaves the files for the operator to repair a [failed start](crate::failed_start).
+    /// Leaves the files for the operator to repair a [failed start](crate::lifecycle::failed_start).
     pub(crate) fn keep(mut self) {
         self.deletes = false;
     }

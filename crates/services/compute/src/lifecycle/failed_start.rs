@@ -16,9 +16,9 @@ use lakebed_types::data_directory::is_inside;
 use serde::{Deserialize, Serialize};
 
 use crate::config::ComputeConfig;
-use crate::config_files::{self, ConfigFiles, Snapshot};
-use crate::data_dir::{Owner, configure, write_file};
-use crate::settings;
+use crate::configuration::config_files::{self, ConfigFiles, Snapshot};
+use crate::configuration::settings;
+use crate::lifecycle::data_dir::{Owner, configure, write_file};
 
 const MAX_LOG_BYTES: u64 = 64 << 10;
 const MAX_LOG_LINES: usize = 12;

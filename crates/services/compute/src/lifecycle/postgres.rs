@@ -18,10 +18,10 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use crate::config::ComputeConfig;
-use crate::data_dir::Owner;
-use crate::isolation::Isolation;
-use crate::own_config::{self, OwnSettings};
-use crate::settings::Settings;
+use crate::configuration::isolation::Isolation;
+use crate::configuration::own_config::{self, OwnSettings};
+use crate::configuration::settings::Settings;
+use crate::lifecycle::data_dir::Owner;
 
 /// How long Postgres may take until it accepts connections.
 const START: Duration = Duration::from_secs(60);
@@ -88,7 +88,7 @@ pub(crate) fn install_shim(config: &ComputeConfig, owner: Owner) -> anyhow::Resu
     let copy = config.shim_copy();
     let _ = fs::remove_file(&copy);
     fs::copy(&config.shim, &copy).with_context(|| format!("copying {}", config.shim.display()))?;
-    crate::data_dir::give(&copy, owner)?;
+    crate::lifecycle::data_dir::give(&copy, owner)?;
     // With this environment a loaded shim ends the process before `main`.
     let probe = preloading(config, owner)
         .arg("--version")
@@ -291,7 +291,7 @@ impl Postgres {
                 bail!(
                     "Postgres exited during startup ({status}). From {}:\n{}",
                     log.display(),
-                    crate::failed_start::explain(config, self.log_start)
+                    crate::lifecycle::failed_start::explain(config, self.log_start)
                 );
             }
             if Instant::now() > deadline {

@@ -10,14 +10,13 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use futures::future::join_all;
+use lakebed_control_client::branch::Branch;
+use lakebed_control_client::unanswered::Unanswered;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{connect, convert};
 use lakebed_quorum::membership::Membership;
 use lakebed_types::NodeId;
 use tokio::time::Instant;
-
-use crate::branch::Branch;
-use crate::unanswered::Unanswered;
 
 /// Safekeepers take so long, and some more, to notice that a machine is gone on which a compute ran.
 const STILL_USED: Duration = Duration::from_secs(30);

@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_types::PgVersion;
 use lakebed_types::data_directory::is_inside;
 use lakebed_wal::control::STANDBY_LIMITS;
 
-use crate::catalogue::CatalogueClient;
 use crate::config::ComputeConfig;
-use crate::data_dir::{self, Owner};
-use crate::postgres::Postgres;
-use crate::settings::Settings;
+use crate::configuration::settings::Settings;
+use crate::lifecycle::data_dir::{self, Owner};
+use crate::lifecycle::postgres::Postgres;
 
 /// Interval between two polls of the branch's configuration files.
 const POLL: Duration = Duration::from_secs(2);

@@ -4,8 +4,10 @@
 use std::path::Path;
 
 use anyhow::{Context, anyhow, ensure};
+use lakebed_control_client::unanswered::Unanswered;
 use lakebed_ingest::rmgr;
 use lakebed_ingest::standby::{RecentWal, StandbyRecord, XactPage, prepared_transaction};
+use lakebed_page_client::pages::PageClient;
 use lakebed_proto::v1;
 use lakebed_types::{Lsn, PgVersion};
 use lakebed_wal::prologue::InProgress;
@@ -13,8 +15,6 @@ use lakebed_wal::stream::WalDecoder;
 
 use super::filter::{DECODER_BLOCK_BYTES, resource_manager};
 use super::members::{Client, Commits, Members};
-use crate::pages::PageClient;
-use crate::unanswered::Unanswered;
 
 /// WAL that is read first. Each further read doubles what has been read, up to [`MAX_READ_BYTES`] at a time.
 const FIRST_READ_BYTES: u64 = 128 << 10;

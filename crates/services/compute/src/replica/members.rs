@@ -7,15 +7,14 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use lakebed_control_client::branch::Branch;
+use lakebed_control_client::unanswered::Unanswered;
+use lakebed_proposer::quorum::Safekeepers;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{connect_lazy, convert, v1};
 use lakebed_types::Lsn;
 use tokio::sync::watch;
 use tonic::transport::Channel;
-
-use crate::branch::Branch;
-use crate::quorum::Safekeepers;
-use crate::unanswered::Unanswered;
 
 /// Limit on one status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

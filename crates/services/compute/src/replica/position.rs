@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use lakebed_control_client::Named;
+use lakebed_control_client::branch::Branch;
+use lakebed_control_client::unanswered::Unanswered;
+use lakebed_page_client::catalogue::CatalogueClient;
+use lakebed_page_client::pages::Placement;
+use lakebed_proposer::quorum::Safekeepers;
 use lakebed_types::{Lsn, TimelineId};
 use lakebed_wal::page::boundary_before;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::members::{Commits, Members, RETRY};
-use crate::branch::Branch;
-use crate::catalogue::CatalogueClient;
-use crate::pages::Placement;
-use crate::quorum::Safekeepers;
-use crate::unanswered::Unanswered;
 
 /// Limit on finding the position.
 const TIMEOUT: Duration = Duration::from_secs(90);

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use lakebed_control_client::branch::Branch;
+use lakebed_page_client::history_lease::HistoryLease;
 use lakebed_shim_abi::region::Region;
 use lakebed_types::Lsn;
 use prometheus_client::collector::Collector;
@@ -14,15 +16,13 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use super::progress::Progress;
-use crate::branch::Branch;
 use crate::config::ComputeConfig;
+use crate::configuration::settings::Settings;
 use crate::feedback::Problem;
 use crate::files::Files;
-use crate::history_lease::HistoryLease;
 use crate::local_cache::LocalCache;
 use crate::metrics::encode_counters;
 use crate::prewarm::Prewarm;
-use crate::settings::Settings;
 
 /// What a running replica can be asked for. It is also the collector of its metrics.
 #[derive(Clone, Debug)]
