@@ -1,58 +1,48 @@
-//! Where this compute's WAL meets the core.
+//! The lock through which the WAL thread and the driver's task share the [`Executor`].
 //!
-//! Each flush of Postgres waits for the quorum, so that every wake-up on this way is paid by all who commit. Hence the
-//! thread that has new WAL does not wake the driver's task: it locks the core, and writes into the sockets itself. The
-//! task is woken only for what follows from it and is not WAL.
+//! Every commit would pay for a wake-up between the two. So the thread with new WAL locks the executor and writes to the
+//! sockets itself, and wakes the task only to set a timer or to end the term.
 
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
 
-use lakebed_quorum::proposer::Input;
 use lakebed_types::Lsn;
 use tokio::sync::Notify;
 
-use super::executor::{Core, Executor};
-
-/// An attempt at a term, or the term.
-#[derive(Debug)]
-pub(super) struct Running {
-    pub(super) executor: Executor,
-    pub(super) core: Core,
-}
+use super::executor::Executor;
 
 #[derive(Debug, Default)]
 struct State {
     end: Lsn,
     closed: bool,
-    running: Option<Running>,
+    /// `None` between elections.
+    executor: Option<Executor>,
 }
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// Held by who is next to have the state. Who has just had it and wants it again waits here for the other: a lock alone
-    /// would go to whoever runs, and that is the thread with the WAL as long as there is more of it.
+    /// Held while waiting for `state`, which makes that lock fair. Otherwise a busy WAL thread would starve the task.
     next: Mutex<()>,
     state: Mutex<State>,
-    /// The task has something to look after.
+    /// Wakes the driver's task.
     changed: Notify,
 }
 
-/// The end of whoever has the WAL. The driver ends with it.
+/// The WAL writer's handle. Dropping it stops the driver.
 #[derive(Debug)]
 pub struct Written(Arc<Shared>);
 
-/// The driver's end.
+/// The driver's handle.
 #[derive(Debug)]
 pub struct Taken(Arc<Shared>);
 
-/// Both ends.
+/// Creates the two handles.
 pub fn written() -> (Written, Taken) {
     let shared = Arc::new(Shared::default());
     (Written(shared.clone()), Taken(shared))
 }
 
 impl Shared {
-    /// None after a panic with the core locked: it may be in any state, and nothing is given to it any more.
+    /// `None` after a panic under the lock, which may have left the executor in any state.
     fn with<T>(&self, body: impl FnOnce(&mut State) -> T) -> Option<T> {
         let next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
         let state = self.state.lock();
@@ -62,27 +52,19 @@ impl Shared {
 }
 
 impl Written {
-    /// WAL up to here is in the [`LocalWal`](crate::local_wal::LocalWal). Sends it, as far as the quorum's state and
-    /// the sockets let it.
+    /// Sends the [`LocalWal`](crate::local_wal::LocalWal) up to `end` to the safekeepers, as far as flow control allows.
     pub fn advance(&self, end: Lsn) {
-        let look_after = self.0.with(|state| {
+        let must_wake = self.0.with(|state| {
             state.end = end;
-            state.running.as_mut().is_some_and(|Running { executor, core }| {
-                core.turn = Instant::now();
-                let due = core.notices_due;
-                let since = executor.spans.taken();
-                executor.input(core, Input::LocalWal { end });
-                let sent = executor.spans.sent_since(since, end);
-                let unwatched = core.spare.wrote(sent, end);
-                core.ended.is_some() || core.notices_due != due || unwatched || core.has_postponed()
-            })
+            let executor = state.executor.as_mut();
+            executor.is_some_and(|executor| executor.append(end))
         });
-        if look_after != Some(false) {
+        if must_wake != Some(false) {
             self.0.changed.notify_one();
         }
     }
 
-    /// What was told last.
+    /// The LSN of the last [`Written::advance`].
     pub fn end(&self) -> Lsn {
         let state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.end
@@ -97,36 +79,27 @@ impl Drop for Written {
 }
 
 impl Taken {
-    /// Begins an attempt, with the WAL that there is. False after a panic.
-    pub(super) fn run(&self, mut running: Running) -> bool {
-        let begun = self.0.with(|state| {
-            let Running { executor, core } = &mut running;
-            executor.input(core, Input::LocalWal { end: state.end });
-            state.running = Some(running);
-        });
-        begun.is_some()
+    /// Makes the executor available to the writer. A proposer ignores local WAL until it has won its term.
+    pub(super) fn install(&self, executor: Executor) {
+        self.0.with(|state| state.executor = Some(executor));
     }
 
-    /// Ends it. None if there is none, or after a panic.
-    pub(super) fn take_running(&self) -> Option<Running> {
-        self.0.with(|state| state.running.take()).flatten()
+    /// `None` if no executor is installed, or after a panic.
+    pub(super) fn remove(&self) -> Option<Executor> {
+        self.0.with(|state| state.executor.take())?
     }
 
-    /// Does something with the core. None as for [`Taken::take_running`].
-    pub(super) fn with<T>(&self, body: impl FnOnce(&mut Running) -> T) -> Option<T> {
-        let turn = |running: &mut Running| {
-            running.core.turn = Instant::now();
-            body(running)
-        };
-        self.0.with(|state| state.running.as_mut().map(turn)).flatten()
+    /// Locks the executor. `None` as for [`Taken::remove`].
+    pub(super) fn with<T>(&self, body: impl FnOnce(&mut Executor) -> T) -> Option<T> {
+        self.0.with(|state| state.executor.as_mut().map(body))?
     }
 
-    /// Nobody writes any more.
+    /// Whether the writer has dropped its handle.
     pub(super) fn is_closed(&self) -> bool {
         self.0.with(|state| state.closed).unwrap_or(true)
     }
 
-    /// There is something to look after.
+    /// Waits until the writer wakes the task.
     pub(super) async fn changed(&self) {
         self.0.changed.notified().await;
     }
@@ -135,7 +108,7 @@ impl Taken {
 #[cfg(test)]
 mod tests {
     use std::thread;
-    use std::time::Duration;
+    use std::time::{Duration, Instant};
 
     use super::*;
 

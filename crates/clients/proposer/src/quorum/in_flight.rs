@@ -5,6 +5,7 @@
 //! if WAL is unacknowledged that was sent long before the *previous* reply, and no recent transfer was fast.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use lakebed_types::Lsn;
@@ -45,14 +46,14 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
-    /// The WAL in `begin..end` was sent as `bytes` bytes.
-    pub(super) fn sent(&mut self, (begin, end): (Lsn, Lsn), bytes: usize, at: Instant) {
+    /// A range of WAL was sent as `bytes` bytes.
+    pub(super) fn sent(&mut self, wal: Range<Lsn>, bytes: usize, at: Instant) {
         // Postgres waits for a commit. Behind several appends, a small one is a piece of a bulk write.
-        let is_commit = end.0 - begin.0 < LARGE_BYTES as u64 && self.sent.len() <= 1;
+        let is_commit = wal.end.0 - wal.start.0 < LARGE_BYTES as u64 && self.sent.len() <= 1;
         if self.sent.len() < TRACKED {
             self.bytes += bytes;
             self.sent.push_back(Sent {
-                end,
+                end: wal.end,
                 bytes,
                 in_flight: self.bytes,
                 is_commit,
@@ -115,7 +116,7 @@ mod tests {
         let (mut flight, mut choice, start) = (InFlight::default(), Choice::default(), Instant::now());
         for ms in 1..=2000 {
             let now = start + Duration::from_millis(ms);
-            flight.sent((Lsn((ms - 1) * batch), Lsn(ms * batch)), batch as usize, now);
+            flight.sent(Lsn((ms - 1) * batch)..Lsn(ms * batch), batch as usize, now);
             if ms % flush_ms == 0 {
                 flight.acknowledged(Lsn(ms.saturating_sub(2) * batch.min(link)), now, &mut choice);
             }
@@ -128,13 +129,13 @@ mod tests {
         let (mut flight, mut choice, start) = (InFlight::default(), Choice::default(), Instant::now());
         choice.carried(1 << 20, 1 << 30);
         assert_ne!(choice.choose(1 << 20), Method::Plain);
-        flight.sent((Lsn(0), Lsn(1 << 20)), 1 << 20, start);
+        flight.sent(Lsn(0)..Lsn(1 << 20), 1 << 20, start);
         flight.acknowledged(Lsn(1 << 20), start + Duration::from_millis(10), &mut choice);
         assert_eq!(choice.choose(1 << 20), Method::Plain);
         // A minute of a saturated disk: each batch waits for four seconds.
         for second in 1..60 {
             let now = start + Duration::from_secs(second);
-            flight.sent((Lsn(second << 20), Lsn((second + 1) << 20)), 1 << 20, now);
+            flight.sent(Lsn(second << 20)..Lsn((second + 1) << 20), 1 << 20, now);
             flight.acknowledged(Lsn(second.saturating_sub(3) << 20), now, &mut choice);
         }
         assert_eq!(choice.choose(1 << 20), Method::Plain);

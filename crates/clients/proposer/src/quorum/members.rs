@@ -1,36 +1,29 @@
-//! Who the safekeepers are, and how that changes under a running proposer.
+//! The safekeepers' membership, and how it changes under a running proposer.
 //!
-//! The controller's decisions come by two ways. The controller is asked now and then, and at once when a safekeeper
-//! refuses this proposer because it has heard of a later generation. And a safekeeper that has heard tells it itself:
-//! then the change goes on although no controller answers, as far as the addresses of its members are known.
-//!
-//! What is in force goes the other way: [`Members::settled`] is reported to the controller, which decides the next step, and
-//! so is that those who are to join have caught up.
+//! The controller is polled periodically, and at once when a safekeeper rejects a request because it has a newer generation.
+//! The proposer also adopts a newer membership from a safekeeper, so a change continues without a controller if the
+//! members' addresses are known. It reports back when learners have caught up and when a generation is in effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
-
-use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
-use lakebed_proto::{convert, quorum};
-use lakebed_quorum::membership::Membership;
-use lakebed_types::{Generation, NodeId, Term};
-use tokio::sync::{Notify, watch};
-use tonic::transport::Channel;
+use std::time::{Duration, Instant};
 
 use lakebed_control_client::branch::{Branch, Joining};
+use lakebed_quorum::membership::Membership;
+use lakebed_types::{Generation, Lsn, NodeId};
+use tokio::sync::{Notify, watch};
 
-/// How long a safekeeper may take to tell how it is.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Interval between requests for a newer membership that is known to exist.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The safekeepers of a branch at some time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Safekeepers {
-    /// Who must agree.
+    /// The voting members.
     pub membership: Membership,
-    /// Who gets the WAL in order to join.
+    /// The learners, which receive WAL but do not vote.
     pub joining: Option<Joining>,
-    /// `host:port` of each, as far as known, of those who are to join as well.
+    /// `host:port` of each member and learner, where known.
     pub addresses: BTreeMap<NodeId, String>,
 }
 
@@ -45,17 +38,16 @@ impl From<&Branch> for Safekeepers {
 }
 
 impl Safekeepers {
-    /// Takes over what the controller says; true when the members are others. A controller may be behind the
-    /// safekeepers: where members are is worth knowing all the same.
-    fn told(&mut self, told: Safekeepers) -> bool {
-        self.addresses.extend(told.addresses);
-        if told.membership.generation >= self.membership.generation {
-            self.joining = told.joining;
+    /// Merges the controller's view, whose addresses are useful even if it lags. Returns whether the membership is new.
+    fn merge(&mut self, view: Safekeepers) -> bool {
+        self.addresses.extend(view.addresses);
+        if view.membership.generation >= self.membership.generation {
+            self.joining = view.joining;
         }
-        self.adopt(told.membership)
+        self.adopt(view.membership)
     }
 
-    /// Who gets WAL and does not count, with the number of the attempt.
+    /// The number of the attempt to join, and its learners.
     pub(super) fn learners(&self) -> (u64, BTreeSet<NodeId>) {
         let joining = self.joining.as_ref();
         joining.map_or_else(Default::default, |joining| {
@@ -63,7 +55,7 @@ impl Safekeepers {
         })
     }
 
-    /// Takes over a later generation; true when it is one.
+    /// Adopts a membership if it is newer, and returns whether it was.
     fn adopt(&mut self, membership: Membership) -> bool {
         let later = membership.generation > self.membership.generation;
         if later {
@@ -79,10 +71,10 @@ impl Safekeepers {
 /// A proposer's knowledge of its safekeepers, and its way to the control plane.
 #[derive(Debug)]
 pub struct Members {
-    now: Safekeepers,
-    /// What the controller said last.
+    current: Safekeepers,
+    /// The controller's latest view.
     told: watch::Receiver<Safekeepers>,
-    /// Wakes who asks the controller.
+    /// Wakes the task that polls the controller.
     stale: Arc<Notify>,
     /// The last generation that is in force, with all who joined in it caught up; 0 before the first.
     settled: watch::Sender<Generation>,
@@ -98,9 +90,9 @@ impl Members {
         settled: watch::Sender<Generation>,
         caught_up: watch::Sender<Option<u64>>,
     ) -> Members {
-        let now = told.borrow().clone();
+        let current = told.borrow().clone();
         Members {
-            now,
+            current,
             told,
             stale,
             settled,
@@ -120,23 +112,22 @@ impl Members {
         self.told.clone()
     }
 
-    pub(super) fn now(&self) -> &Safekeepers {
-        &self.now
+    pub(super) fn current(&self) -> &Safekeepers {
+        &self.current
     }
 
-    /// Takes over what the controller said last; true when the members are others.
-    pub(super) fn take_told(&mut self) -> bool {
+    /// Merges the controller's latest view. Returns whether the membership is new.
+    pub(super) fn refresh(&mut self) -> bool {
         let told = self.told.borrow_and_update().clone();
-        self.now.told(told)
+        self.current.merge(told)
     }
 
-    /// Takes over what a safekeeper said; true when the members are others.
+    /// Adopts a safekeeper's membership if it is newer, and returns whether it was.
     pub(super) fn adopt(&mut self, membership: Membership) -> bool {
-        self.now.adopt(membership)
+        self.current.adopt(membership)
     }
 
-    /// The controller is to be asked at once.
-    pub(super) fn ask(&self) {
+    pub(super) fn poll_controller(&self) {
         self.stale.notify_one();
     }
 
@@ -150,15 +141,7 @@ impl Members {
     }
 }
 
-/// Waits until the controller has told something.
-pub(super) async fn changed(told: &mut watch::Receiver<Safekeepers>) {
-    if told.changed().await.is_err() {
-        // Nobody asks it any more.
-        std::future::pending::<()>().await;
-    }
-}
-
-/// Says something else, if it is.
+/// Sets the value, and wakes watchers only if it changed.
 pub(crate) fn replace<T: PartialEq>(tell: &watch::Sender<T>, new: T) {
     tell.send_if_modified(|known| {
         let changed = *known != new;
@@ -167,25 +150,51 @@ pub(crate) fn replace<T: PartialEq>(tell: &watch::Sender<T>, new: T) {
     });
 }
 
-/// What a safekeeper says beside its stream. It does not wait for the safekeeper's disk.
-pub(super) struct Said {
-    pub(super) membership: Membership,
-    /// The highest term that it has promised.
-    pub(super) term: Term,
-    /// The timeline takes part there.
-    pub(super) works: bool,
+/// One proposer's progress through a membership change.
+#[derive(Debug, Default)]
+pub(super) struct Reconfiguration {
+    /// The highest generation with which a safekeeper has rejected a request.
+    observed: Generation,
+    polled_at: Option<Instant>,
+    /// A generation that a quorum has accepted, and the commit LSN at that time.
+    accepted: Option<(Generation, Lsn)>,
 }
 
-/// Asks a safekeeper how it is; `None` when it does not say.
-pub(super) async fn ask(mut client: SafekeeperClient<Channel>, branch: Branch) -> Option<Said> {
-    let request = convert::timeline_ref(branch.tenant, branch.timeline);
-    let said = tokio::time::timeout(PATIENCE, client.get_timeline_status(request)).await;
-    let status = said.ok()?.ok()?.into_inner();
-    Some(Said {
-        membership: quorum::membership(status.membership.as_ref()).ok()?,
-        term: Term(status.term),
-        works: status.stopped_reason.is_empty(),
-    })
+impl Reconfiguration {
+    pub(super) fn observed(&mut self, generation: Generation) {
+        self.observed = self.observed.max(generation);
+    }
+
+    /// Whether to request a newer membership now.
+    pub(super) fn should_poll(&mut self, current: &Safekeepers, now: Instant) -> bool {
+        let is_due = self.observed > current.membership.generation
+            && self.polled_at.is_none_or(|at| now - at >= POLL_INTERVAL);
+        if is_due {
+            self.polled_at = Some(now);
+        }
+        is_due
+    }
+
+    pub(super) fn accepted(&mut self, generation: Generation, commit: Lsn) {
+        self.accepted = Some((generation, commit));
+    }
+
+    pub(super) fn superseded(&mut self) {
+        self.accepted = None;
+    }
+
+    /// Returns the accepted generation, once, when its new members have flushed all WAL that was committed before it.
+    /// Only then is a departing safekeeper replaced.
+    pub(super) fn settle(
+        &mut self,
+        members: &Membership,
+        flush_lsn: impl Fn(NodeId) -> Option<Lsn>,
+    ) -> Option<Generation> {
+        let (generation, commit) = self.accepted?;
+        let caught_up = |node: &NodeId| members.old.contains(node) || flush_lsn(*node) >= Some(commit);
+        let is_settled = members.new.iter().flatten().all(caught_up);
+        self.accepted.take_if(|_| is_settled).map(|_| generation)
+    }
 }
 
 #[cfg(test)]
@@ -208,6 +217,19 @@ mod tests {
     }
 
     #[test]
+    fn a_generation_settles_once_when_its_new_members_reach_the_commit_lsn() {
+        let joint = Membership {
+            new: Some(safekeepers(2, &[2, 3, 4]).membership.old),
+            ..safekeepers(2, &[1, 2, 3]).membership
+        };
+        let mut change = Reconfiguration::default();
+        change.accepted(Generation(2), Lsn(100));
+        let settled = [None, Some(Lsn(99)), Some(Lsn(100)), Some(Lsn(101))]
+            .map(|flush| change.settle(&joint, |node| flush.filter(|_| node == NodeId(4))));
+        assert_eq!(settled, [None, None, Some(Generation(2)), None]);
+    }
+
+    #[test]
     fn the_latest_generation_counts_whoever_tells_it() {
         let mut now = safekeepers(1, &[1, 2, 3]);
         // From a safekeeper, which knows no addresses.
@@ -217,11 +239,11 @@ mod tests {
             [2, 3]
         );
         // From a controller that is behind, about a safekeeper that has moved.
-        assert!(!now.told(safekeepers(2, &[1, 2, 3, 4])));
+        assert!(!now.merge(safekeepers(2, &[1, 2, 3, 4])));
         assert_eq!(now.membership.generation, Generation(3));
         let addresses: Vec<_> = now.addresses.values().map(String::as_str).collect();
         assert_eq!(addresses, ["at2:2", "at2:3", "at2:4"]);
-        assert!(!now.told(safekeepers(3, &[2, 3, 4])));
+        assert!(!now.merge(safekeepers(3, &[2, 3, 4])));
         // Who is to join is reached, and is no member.
         let joins = |attempt| {
             Some(Joining {
@@ -235,13 +257,13 @@ mod tests {
             membership: safekeepers(generation, &[2, 3, 4]).membership,
             ..safekeepers(generation, &[2, 3, 4, 7])
         };
-        assert!(!now.told(with(3, 1)));
+        assert!(!now.merge(with(3, 1)));
         assert_eq!(now.addresses.len(), 4);
-        assert!(!now.told(with(2, 9)), "a controller that is behind");
+        assert!(!now.merge(with(2, 9)), "a controller that is behind");
         assert_eq!(now.learners(), (1, [NodeId(7)].into()));
-        assert!(!now.told(safekeepers(3, &[2, 3, 4])));
+        assert!(!now.merge(safekeepers(3, &[2, 3, 4])));
         assert_eq!((now.addresses.len(), now.learners()), (3, (0, [].into())));
-        assert!(now.told(safekeepers(4, &[4])));
+        assert!(now.merge(safekeepers(4, &[4])));
         assert_eq!(now, safekeepers(4, &[4]));
     }
 }

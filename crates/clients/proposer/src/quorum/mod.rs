@@ -1,12 +1,15 @@
-//! Drives the proposer core: streams to the safekeepers, a clock, and the WAL.
+//! Drives the state machine of [`lakebed_quorum::proposer`] with sockets, a clock and the local WAL. In Raft's terms, the
+//! proposer is the candidate and then the leader, and the safekeepers (acceptors) are its followers.
 //!
-//! The core is given what happens, one thing at a time, and what it says is done before the next ([`executor`]). Who has
-//! new WAL gives it to the core himself ([`Written`]), and is not back before it is in the sockets; everything else goes
-//! through one task. A lost election is tried again after a random pause, in a higher term, with new streams. Being fenced and
-//! losing the lease are final: they are told at once, and the owner of Postgres stops it.
+//! ```text
+//!  WAL thread:   Written::advance ─► Executor::append ─► Links::send ─► encoder ─► outbox ─► safekeepers
+//!  driver task:  Committed::committed ◄─ Executor::on_commit ◄─ Links::on_event ◄─ link ◄───────┘
+//! ```
 //!
-//! The safekeepers may change meanwhile ([`Members`]): streams to those who join are opened, and the core is told.
+//! A lost election is retried after a random delay, in a higher term and on new streams. Being fenced and losing the lease
+//! are final: [`Standing`] reports them at once, and the owner of Postgres stops it.
 
+mod encoder;
 mod executor;
 mod handover;
 mod in_flight;
@@ -14,16 +17,17 @@ mod link;
 mod links;
 mod members;
 mod outbox;
-mod pack;
 pub mod read_wal;
+mod rpcs;
 mod spare;
+mod timers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lakebed_control_client::branch::Branch;
-use lakebed_quorum::proposer::{Config, Input, Phase, Proposer};
+use lakebed_quorum::proposer::{Config, Phase, Proposer};
 use lakebed_types::{Generation, Lsn, NodeId, Term};
 use rand::{Rng, SeedableRng};
 use tokio::sync::{mpsc, watch};
@@ -32,12 +36,12 @@ use tokio_util::sync::CancellationToken;
 use crate::config::ProposerConfig;
 use crate::local_wal::LocalWal;
 use crate::spans::Spans;
-use executor::{Answer, Attempt, Core, Executor};
-use handover::Running;
+use executor::{Context, Executor, Outcome};
 pub use handover::{Taken, Written, written};
 use links::Links;
 pub(crate) use members::replace;
 pub use members::{Members, Safekeepers};
+use rpcs::{Reply, Rpcs};
 
 /// The core's clock.
 const TICK: Duration = Duration::from_millis(50);
@@ -45,55 +49,55 @@ const TICK: Duration = Duration::from_millis(50);
 const ELECTION: Duration = Duration::from_secs(5);
 /// Pause after a lost election, at least and at most.
 const ELECTION_PAUSE_MS: std::ops::Range<u64> = 50..400;
-/// WAL on its way to one safekeeper.
+/// Limit on unacknowledged WAL for one safekeeper.
 const IN_FLIGHT_BYTES: u64 = 16 << 20;
 /// Terms that remain after a fold. Twice as many still fit in one block of a control file.
 const KEPT_TERMS: usize = 64;
-/// Events that wait for the task.
+/// Capacity of the queue of link events.
 const EVENTS: usize = 1024;
-/// Answers to what was asked beside the streams that wait for it.
-const ANSWERS: usize = 16;
+/// Capacity of the queue of RPC replies.
+const REPLIES: usize = 16;
 
 /// A term that was won.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Won {
     /// The term.
     pub term: Term,
-    /// Its first position: the compute boots here.
+    /// Its first LSN: the compute boots here.
     pub start: Lsn,
 }
 
-/// Why the quorum is of no more use.
+/// Why the proposer stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lost {
     /// Another compute has this higher term.
     Fenced(Term),
     /// No quorum for the length of the lease.
     LeaseExpired,
-    /// It was told to stop.
+    /// A stop was requested.
     Stopped,
 }
 
 /// One safekeeper as the driver sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerView {
-    /// Where it is.
+    /// Its `host:port`.
     pub address: String,
-    /// It does not count: it is to join.
+    /// It receives WAL but does not vote.
     pub learner: bool,
-    /// Where it stands.
+    /// Its state in the protocol.
     pub phase: Option<Phase>,
-    /// End of its WAL that counts.
+    /// End of the WAL that it has acknowledged in this term.
     pub flush: Option<Lsn>,
-    /// What it knows to be committed, as it said last on the stream that is open.
+    /// The commit LSN that it last reported on the current stream.
     pub commit: Option<Lsn>,
     /// A quorum does without it for now, and it gets WAL some milliseconds later than the others.
     pub spare: bool,
-    /// What was wrong last; empty while it works.
+    /// The last error; empty while it works.
     pub trouble: String,
 }
 
-/// Where the quorum stands.
+/// The proposer's published state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
     /// The term, once won.
@@ -112,7 +116,7 @@ pub struct Standing {
     pub settled: Generation,
 }
 
-/// Who is told each commit position, at once and in order. It is called with the core locked and must not block.
+/// Receives each commit LSN, at once and in order. It is called with the executor locked and must not block.
 pub trait Committed: std::fmt::Debug + Send + Sync {
     /// A quorum has everything below `lsn`.
     fn committed(&self, lsn: Lsn);
@@ -131,15 +135,15 @@ pub struct Driver {
     pub config: ProposerConfig,
     /// This compute's WAL.
     pub local: Arc<LocalWal>,
-    /// Who waits for it to be committed.
+    /// Receives the commit LSN.
     pub acks: Arc<dyn Committed>,
     /// Where this compute's WAL comes from.
     pub written: Taken,
-    /// What a commit takes.
+    /// Timings of commits.
     pub spans: Arc<Spans>,
-    /// Where it tells.
+    /// Where it publishes its state.
     pub standing: watch::Sender<Standing>,
-    /// Who the safekeepers are.
+    /// The safekeepers' membership.
     pub members: Members,
     /// Ends it.
     pub stop: CancellationToken,
@@ -157,42 +161,32 @@ impl Standing {
 }
 
 impl Driver {
-    /// Works until stopped, fenced or without a quorum for too long.
+    /// Runs until stopped, fenced or without a quorum for the length of the lease.
     pub async fn run(self) {
-        let Driver {
-            branch,
-            config,
-            local,
-            acks,
-            written,
-            spans,
-            standing,
-            members,
-            stop,
-        } = self;
-        let began = Instant::now();
+        let (config, standing) = (self.config, self.standing);
         let mut floor = Term(0);
-        let mut executor = Some(Executor {
-            branch,
-            local: local.clone(),
-            acks,
-            spans,
+        let began = Instant::now();
+        let mut context = Some(Context {
+            local: self.local.clone(),
+            acks: self.acks,
+            spans: self.spans,
             standing: standing.clone(),
-            members,
+            members: self.members,
+            allows_spare: config.spare_safekeeper,
         });
         let lost = loop {
-            let Some(ready) = executor.take() else {
+            // A panic in the executor loses the context.
+            let Some(ready) = context.take() else {
                 break Lost::Stopped;
             };
-            let attempt = tokio::select! {
-                attempt = attempt(ready, config, &written, floor, began) => attempt,
-                () = stop.cancelled() => Attempt::Lost(Lost::Stopped),
+            let outcome = tokio::select! {
+                outcome = run_term(ready, &self.branch, config, &self.written, floor, began) => outcome,
+                () = self.stop.cancelled() => Outcome::Lost(Lost::Stopped),
             };
-            // None after a panic in it, which was told.
-            executor = written.take_running().map(|running| running.executor);
-            match attempt {
-                Attempt::Lost(lost) => break lost,
-                Attempt::Again(term) => {
+            context = self.written.remove().map(Executor::into_context);
+            match outcome {
+                Outcome::Lost(lost) => break lost,
+                Outcome::Retry(term) => {
                     tracing::info!(term = term.0, "election lost; trying again");
                     standing.send_modify(|standing| standing.elections_lost += 1);
                     floor = floor.max(term);
@@ -211,126 +205,104 @@ impl Driver {
             }
             Lost::Stopped => {}
         }
-        local.close();
-        if let Some(executor) = &executor {
-            executor.members.caught_up(None);
+        self.local.close();
+        if let Some(context) = &context {
+            context.members.caught_up(None);
         }
         standing.send_modify(|standing| standing.lost = Some(lost));
-        // Not before it is told why: who waits for commits would only see that nobody tells them any more.
-        drop(executor);
+        // Only after the reason is published, so that a waiter who sees `acks` close can read it.
+        drop(context);
     }
 }
 
-/// What the task is woken for.
-enum Event {
+/// Why the driver's task woke.
+enum Wake {
     Tick,
-    Members,
-    Link(link::LinkEvent),
-    Answer(Answer),
-    Written,
-    Due,
+    Controller,
+    Reply(Reply),
+    /// A link, a timer or the writer. Every wake-up serves these.
+    Other,
 }
 
-/// One attempt at a term, with `executor` in `written` as long as it lasts.
-async fn attempt(
-    executor: Executor,
+/// The event loop of one election above `floor`, and of the term that it wins. It leaves the executor in `shared`.
+async fn run_term(
+    context: Context,
+    branch: &Branch,
     config: ProposerConfig,
-    written: &Taken,
+    shared: &Taken,
     floor: Term,
     began: Instant,
-) -> Attempt {
-    let now = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+) -> Outcome {
+    let now_ms = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     let core_config = Config {
-        membership: executor.members.now().membership.clone(),
-        system_id: executor.branch.system_id,
-        pg_version: executor.branch.version,
-        segment_bytes: u64::from(executor.branch.segment_bytes),
+        membership: context.members.current().membership.clone(),
+        system_id: branch.system_id,
+        pg_version: branch.version,
+        segment_bytes: u64::from(branch.segment_bytes),
         lease_ms: config.lease_ms,
         heartbeat_ms: config.heartbeat_ms,
         election_ms: ELECTION.as_millis() as u64,
-        chunk_bytes: executor::CHUNK_BYTES,
+        chunk_bytes: links::CHUNK_BYTES,
         in_flight_bytes: IN_FLIGHT_BYTES,
         kept_terms: Some(KEPT_TERMS),
     };
-    let (sender, mut events) = mpsc::channel(EVENTS);
-    let (answer, mut answers) = mpsc::channel(ANSWERS);
-    let proposer = Proposer::new(core_config, floor, now());
-    // Its streams end with this attempt: a proposer never hears what was said to another.
-    let links = Links::new(config.wire_wal, sender);
-    let mut core = Core::new(proposer, links, answer, config.spare_safekeeper);
-    let mut told = executor.members.told();
-    core.kept.open(executor.members.now());
-    executor.tell_learners(&mut core);
+    let (event_sender, mut events) = mpsc::channel(EVENTS);
+    let (reply_sender, mut replies) = mpsc::channel(REPLIES);
+    let mut controller = context.members.told();
+    let proposer = Proposer::new(core_config, floor, now_ms());
+    let links = Links::new(branch.clone(), config.wire_wal, event_sender);
+    let rpcs = Rpcs::new(branch.clone(), reply_sender);
+    shared.install(Executor::start(context, proposer, links, rpcs));
     let mut clock = tokio::time::interval(TICK);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    if !written.run(Running { executor, core }) {
-        return Attempt::Lost(Lost::Stopped);
-    }
-    let mut next_due = None;
+    let mut deadline = None;
     loop {
-        // In no order: where turns are longer than ticks, a tick is always due.
-        let event = tokio::select! {
-            _ = clock.tick() => Event::Tick,
-            () = members::changed(&mut told) => Event::Members,
-            Some(answer) = answers.recv() => Event::Answer(answer),
-            Some(event) = events.recv() => Event::Link(event),
-            () = written.changed() => Event::Written,
-            () = due(next_due) => Event::Due,
+        // Not biased: if an iteration takes longer than a tick, a tick is always due.
+        let (wake, event) = tokio::select! {
+            _ = clock.tick() => (Wake::Tick, None),
+            Ok(()) = controller.changed() => (Wake::Controller, None),
+            Some(reply) = replies.recv() => (Wake::Reply(reply), None),
+            Some(event) = events.recv() => (Wake::Other, Some(event)),
+            () = shared.changed() => (Wake::Other, None),
+            () = sleep_until(deadline) => (Wake::Other, None),
         };
-        let next = written.with(|Running { executor, core }| {
-            executor.clock(core, now());
-            let (mut link, mut other) = (None, None);
-            match event {
-                Event::Link(event) => link = Some(event),
-                event => other = Some(event),
-            }
-            // All that safekeepers have said, at once, and before a tick judges by their silence: while much WAL is being sent, it
-            // can take longer than a tick until the core is free.
-            for _ in 0..EVENTS {
-                let Some(event) = link.take().or_else(|| events.try_recv().ok()) else {
-                    break;
-                };
-                executor.link_event(core, event);
-                if core.ended.is_some() {
-                    other = None;
+        let outcome = shared.with(|executor| {
+            executor.resume(now_ms());
+            // Responses first: after a long wait for the lock, a tick would take their senders to be silent.
+            let queued = std::iter::from_fn(|| events.try_recv().ok());
+            for event in event.into_iter().chain(queued).take(EVENTS) {
+                executor.on_link_event(event);
+                if executor.has_ended() {
                     break;
                 }
             }
-            match other {
-                Some(Event::Tick) => {
-                    while let Ok(answer) = answers.try_recv() {
-                        executor.answered(core, answer);
+            match wake {
+                _ if executor.has_ended() => {}
+                Wake::Tick => {
+                    while let Ok(reply) = replies.try_recv() {
+                        executor.on_reply(reply);
                     }
-                    executor.input(core, Input::Tick { now_ms: now() });
-                    executor.tick(core);
+                    executor.on_tick(now_ms());
                 }
-                Some(Event::Members) => {
-                    let changed = executor.members.take_told();
-                    executor.open_links(core, changed);
-                }
-                Some(Event::Answer(answer)) => executor.answered(core, answer),
-                Some(Event::Link(_) | Event::Written | Event::Due) | None => {}
+                Wake::Controller => executor.on_controller_update(),
+                Wake::Reply(reply) => executor.on_reply(reply),
+                Wake::Other => {}
             }
-            next_due = executor.look_after(core);
-            let ended = core.ended.take();
-            if ended.is_some() {
-                executor.publish(core);
-            }
-            ended
+            deadline = executor.run_timers();
+            executor.take_outcome()
         });
-        match next {
-            Some(None) if written.is_closed() => return Attempt::Lost(Lost::Stopped),
-            Some(None) => {}
-            Some(Some(ended)) => return ended,
-            // It panicked, which was told.
-            None => return Attempt::Lost(Lost::Stopped),
+        match outcome {
+            Some(Some(outcome)) => return outcome,
+            Some(None) if !shared.is_closed() => {}
+            // The writer is gone, or the executor panicked.
+            Some(None) | None => return Outcome::Lost(Lost::Stopped),
         }
     }
 }
 
-async fn due(at: Option<tokio::time::Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
         None => std::future::pending().await,
     }
 }

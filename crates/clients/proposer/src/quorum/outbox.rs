@@ -1,7 +1,5 @@
-//! What goes out on one stream: written at once, by whoever has it.
-//!
-//! The driver writes an append into the socket itself, as long as that takes it. What it does not take waits here, and
-//! the task of the stream sends it when there is room again.
+//! The send buffer of one stream. The executor writes to the socket directly; if that would block, the link's task
+//! drains the remainder.
 
 use std::future::poll_fn;
 use std::io;
@@ -15,43 +13,42 @@ use lakebed_transport::Socket;
 use tokio::io::{AsyncWrite, WriteHalf};
 use tokio::sync::Notify;
 
-/// Bytes that may wait when more is to be sent, more than the core lets be on the way. A safekeeper that is further
-/// behind gets a new stream, and then larger messages.
+/// Limit on buffered bytes, above the proposer's limit on WAL in flight. A safekeeper that lags further is reconnected.
 const MAX_BYTES: usize = 32 << 20;
-/// Room that is kept when nothing waits.
+/// Capacity that an empty buffer keeps.
 const KEPT_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 struct Shared {
-    waiting: Mutex<Waiting>,
-    /// Something waits that did not before, or it is over.
+    buffer: Mutex<Buffer>,
+    /// Signals that `blocked` or `closed` was set.
     changed: Notify,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct Buffer {
     socket: WriteHalf<Socket>,
     bytes: BytesMut,
     /// The task has something to send, here or inside TLS. Only it polls the socket then, since a poll replaces the waker.
     blocked: bool,
-    over: bool,
+    closed: bool,
 }
 
-/// The driver's end; the stream ends with it.
+/// The executor's handle. Dropping it closes the stream.
 #[derive(Debug)]
 pub(super) struct Outbox(Arc<Shared>);
 
-/// The end of the task of the stream.
+/// The handle of the link's task.
 #[derive(Debug)]
-pub(super) struct Rest(Arc<Shared>);
+pub(super) struct Drainer(Arc<Shared>);
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Buffer> {
+        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Waiting {
+impl Buffer {
     /// Writes as much as the socket takes.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.blocked = true;
@@ -71,42 +68,39 @@ impl Waiting {
 }
 
 impl Outbox {
-    /// For a new connection.
     pub(super) fn new(socket: WriteHalf<Socket>) -> Outbox {
-        let waiting = Waiting {
+        let buffer = Buffer {
             socket,
             blocked: false,
             bytes: BytesMut::from(stream::PROPOSE.bytes().as_slice()),
-            over: false,
+            closed: false,
         };
         Outbox(Arc::new(Shared {
-            waiting: Mutex::new(waiting),
+            buffer: Mutex::new(buffer),
             changed: Notify::new(),
         }))
     }
 
-    /// What the task of the stream needs.
-    pub(super) fn rest(&self) -> Rest {
-        Rest(self.0.clone())
+    pub(super) fn drainer(&self) -> Drainer {
+        Drainer(self.0.clone())
     }
 
-    /// Sends a request, which may be several messages; false when that cannot be done any more, or too much waits
-    /// from before. What the request itself brings does not count: a record that is longer than what may wait would
-    /// never arrive.
+    /// Sends the messages of one request. Returns false if the stream is broken or the buffer was already full. The
+    /// request itself does not count towards the limit, or a larger record could never be sent.
     pub(super) fn send(&self, request: impl IntoIterator<Item = v1::ProposerMessage>) -> bool {
         let has_room = self.0.lock().bytes.len() <= MAX_BYTES;
         has_room && request.into_iter().all(|message| self.put(&message))
     }
 
     fn put(&self, message: &v1::ProposerMessage) -> bool {
-        let mut waiting = self.0.lock();
-        if waiting.over || frame::put(message, &mut waiting.bytes).is_err() {
+        let mut buffer = self.0.lock();
+        if buffer.closed || frame::put(message, &mut buffer.bytes).is_err() {
             return false;
         }
-        if waiting.blocked {
+        if buffer.blocked {
             return true;
         }
-        match waiting.poll_send(&mut Context::from_waker(Waker::noop())) {
+        match buffer.poll_send(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(sent) => sent.is_ok(),
             Poll::Pending => {
                 self.0.changed.notify_one();
@@ -118,16 +112,16 @@ impl Outbox {
 
 impl Drop for Outbox {
     fn drop(&mut self) {
-        self.0.lock().over = true;
+        self.0.lock().closed = true;
         self.0.changed.notify_one();
     }
 }
 
-impl Rest {
-    /// Sends what waits whenever there is room, until the driver wants no more.
-    pub(super) async fn send(self) {
+impl Drainer {
+    /// Writes buffered bytes whenever the socket is writable, until the [`Outbox`] is dropped.
+    pub(super) async fn run(self) {
         loop {
-            if self.0.lock().over {
+            if self.0.lock().closed {
                 return;
             }
             tokio::select! {
@@ -137,7 +131,7 @@ impl Rest {
             }
             self.0.changed.notified().await;
         }
-        // Who reads learns why.
+        // The reading half reports the error.
         std::future::pending().await
     }
 }
@@ -178,7 +172,7 @@ mod tests {
             !outbox.send([piece(pieces)]),
             "the bound holds for what comes next"
         );
-        let sending = tokio::spawn(outbox.rest().send());
+        let sending = tokio::spawn(outbox.drainer().run());
         let mut preamble = vec![0; stream::PROPOSE.bytes().len()];
         safekeeper.read_exact(&mut preamble).await.unwrap();
         let mut inbound = Inbound::default();

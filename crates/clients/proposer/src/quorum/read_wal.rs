@@ -4,18 +4,40 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bytes::{Bytes, BytesMut};
+use lakebed_control_client::branch::Branch;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{convert, v1};
-use lakebed_types::{Lsn, Term};
+use lakebed_quorum::proposer::Input;
+use lakebed_types::{Lsn, NodeId, Term};
 use lakebed_wal::stream::WalDecoder;
 use tonic::transport::Channel;
 
-use lakebed_control_client::branch::Branch;
-
 /// How long one read may take.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest range asked for: the longest record.
 const MAX_RANGE_BYTES: u64 = 1 << 30;
+
+/// A range of WAL that the proposer needs in order to send it to `acceptor`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WalRead {
+    pub(super) acceptor: NodeId,
+    pub(super) begin: Lsn,
+    pub(super) end: Lsn,
+}
+
+impl WalRead {
+    pub(super) fn result(self, bytes: Option<Bytes>) -> Input {
+        let WalRead { acceptor, begin, .. } = self;
+        match bytes {
+            Some(bytes) => Input::WalRead {
+                acceptor,
+                begin,
+                bytes,
+            },
+            None => Input::WalReadFailed { acceptor, begin },
+        }
+    }
+}
 
 /// Bytes from `begin` to a record boundary at or below `end`, or one whole record.
 pub(super) async fn read(
@@ -28,7 +50,7 @@ pub(super) async fn read(
     let mut range = end.0.saturating_sub(begin.0);
     loop {
         let read = read_range(client.clone(), branch, term, begin, Lsn(begin.0 + range));
-        let bytes = tokio::time::timeout(PATIENCE, read)
+        let bytes = tokio::time::timeout(TIMEOUT, read)
             .await
             .context("the request timed out")??;
         let mut decoder = WalDecoder::new(branch.format(), begin, Lsn::INVALID);

@@ -1,45 +1,37 @@
-//! The member that a quorum does without, and that gets its WAL later.
+//! Chooses the spare safekeeper: a member outside the fastest majority, which receives WAL in batches.
 //!
-//! A commit waits for the first majority of the safekeepers. The others take each append and flush it all the same, only later,
-//! and where processors or disks are busy they are in the way of those that count. So under load the member that comes last
-//! anyway gets WAL every [`BEHIND`], for many commits at once. What is promised stays as it is: a commit is on a quorum.
-//! When one of the others is late, the spare member gets what there is after [`LATE`] and may take its place.
-//!
-//! Nothing of this is assumed. All are [watched](WATCHED) first, for who comes last and how long a commit takes; if commits
-//! take longer without the spare member it is none any more, and after a while all are watched again.
-//!
-//! Only decisions: who calls says what time it is.
+//! A commit waits for the fastest majority, but the other members' flushes compete with it for processors and disks. Under
+//! load, the slowest member therefore receives WAL only every [`BATCH_INTERVAL`], or when a commit has waited for [`LATE`]. A commit
+//! still needs a quorum. The choice is measured, and reverted if it makes commits slower. The caller supplies the time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use lakebed_types::{Lsn, NodeId};
 
-/// The spare member gets WAL this often.
-const BEHIND: Duration = Duration::from_millis(10);
-/// And as soon as some has not been committed for this long.
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const LATE: Duration = Duration::from_millis(2);
-/// So long all get WAL at once, and are compared; a spare member is judged after the same time.
-const WATCHED: Duration = Duration::from_millis(500);
-/// Commits in that time, those that share a flush being one. With fewer nobody is in the way of anybody.
+/// How long commits are measured before a spare is chosen, and before the choice is judged.
+const SAMPLE: Duration = Duration::from_millis(500);
+/// The fewest flushes in that time for which a spare is worthwhile.
 const BUSY: u32 = 100;
-/// Commits without the spare member may take so many hundredths of the time that they took with it.
+/// Limit on commit latency with a spare, relative to that without one.
 const SLOWER_PERCENT: u32 = 125;
-/// At most one in so many may be late.
+/// At most one commit in this many may be late.
 const ON_TIME: u32 = 20;
-/// After this all are watched again.
-const CHOSEN: Duration = Duration::from_secs(30);
-/// Nobody is spare for this long after that made commits slower.
-const REST: Duration = Duration::from_secs(60);
+/// How long a choice lasts.
+const TENURE: Duration = Duration::from_secs(30);
+/// How long there is no spare after one made commits slower.
+const COOLDOWN: Duration = Duration::from_secs(60);
 
-/// Commits since some moment.
+/// Statistics of the commits since `began`.
 #[derive(Debug)]
 struct Period {
     began: Instant,
     commits: u32,
     took: Duration,
-    /// Who did not have it yet, how often.
-    without: BTreeMap<NodeId, u32>,
+    /// How often each member was outside the quorum.
+    lagging: BTreeMap<NodeId, u32>,
     late: u32,
 }
 
@@ -49,7 +41,7 @@ impl Period {
             began,
             commits: 0,
             took: Duration::ZERO,
-            without: BTreeMap::new(),
+            lagging: BTreeMap::new(),
             late: 0,
         }
     }
@@ -60,7 +52,7 @@ impl Period {
 
     /// Whether there is as much to do as [`BUSY`] says, up to `now`.
     fn is_busy(&self, now: Instant) -> bool {
-        let due = (now - self.began).as_millis() * u128::from(BUSY) / WATCHED.as_millis();
+        let due = (now - self.began).as_millis() * u128::from(BUSY) / SAMPLE.as_millis();
         u128::from(self.commits) >= due
     }
 }
@@ -70,107 +62,105 @@ impl Period {
 pub(super) struct Spare {
     node: Option<NodeId>,
     period: Period,
-    /// Of a commit that all got at once.
-    usual: Duration,
-    rests_until: Instant,
+    /// Mean commit latency without a spare.
+    baseline: Duration,
+    cooldown_until: Instant,
     written: Lsn,
     /// The oldest WAL that is not committed: since when, and where it ends.
     uncommitted: Option<(Instant, Lsn)>,
     /// Since when WAL waits for the spare member.
-    waits: Option<Instant>,
-    /// When it was looked last whether it is time, if somebody will look again.
-    looked: Option<Instant>,
+    pending_since: Option<Instant>,
+    /// The last poll, while the timer is armed.
+    polled_at: Option<Instant>,
 }
 
 impl Spare {
-    /// Nobody yet.
     pub(super) fn new(now: Instant) -> Spare {
         Spare {
             node: None,
             period: Period::new(now),
-            usual: Duration::ZERO,
-            rests_until: now,
+            baseline: Duration::ZERO,
+            cooldown_until: now,
             written: Lsn::INVALID,
             uncommitted: None,
-            waits: None,
-            looked: None,
+            pending_since: None,
+            polled_at: None,
         }
     }
 
-    /// There is WAL up to `end`, and all but the spare member have it. True when somebody must begin to [`Spare::look`].
-    pub(super) fn wrote(&mut self, now: Instant, end: Lsn) -> bool {
+    /// WAL up to `end` was sent to all but the spare. Returns whether this armed the timer.
+    pub(super) fn on_append(&mut self, now: Instant, end: Lsn) -> bool {
         self.written = end;
         self.uncommitted.get_or_insert((now, end));
         if self.node.is_none() {
             return false;
         }
-        self.waits.get_or_insert(now);
-        let nobody_looks = self.looked.is_none();
-        self.looked.get_or_insert(now);
-        nobody_looks
+        self.pending_since.get_or_insert(now);
+        let was_idle = self.polled_at.is_none();
+        self.polled_at.get_or_insert(now);
+        was_idle
     }
 
-    /// A quorum has everything below `commit`, `without` these members.
-    pub(super) fn committed(&mut self, now: Instant, commit: Lsn, without: impl Iterator<Item = NodeId>) {
+    /// A quorum has everything below `commit`, and the `lagging` members do not.
+    pub(super) fn on_commit(&mut self, now: Instant, commit: Lsn, lagging: impl Iterator<Item = NodeId>) {
         let Some((since, _)) = self.uncommitted.filter(|(_, end)| *end <= commit) else {
             return;
         };
         self.period.commits += 1;
         self.period.took += now - since;
-        without.for_each(|node| *self.period.without.entry(node).or_default() += 1);
+        lagging.for_each(|node| *self.period.lagging.entry(node).or_default() += 1);
         self.uncommitted = (self.written > commit).then_some((now, self.written));
     }
 
-    /// When to look at the latest.
-    pub(super) fn due(&self) -> Option<Instant> {
-        let looked = self.looked?;
+    /// When to call [`Spare::poll`] at the latest.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let polled_at = self.polled_at?;
         let late = self.uncommitted.map(|(since, _)| since + LATE);
-        Some(match self.waits {
-            Some(since) => late.map_or(since + BEHIND, |late| late.min(since + BEHIND)),
-            None => looked + LATE,
+        Some(match self.pending_since {
+            Some(since) => late.map_or(since + BATCH_INTERVAL, |late| late.min(since + BATCH_INTERVAL)),
+            None => polled_at + LATE,
         })
     }
 
-    /// Whether the spare member gets now what there is.
-    pub(super) fn look(&mut self, now: Instant) -> bool {
-        if self.due().is_none_or(|due| now < due) {
-            self.looked = self.looked.map(|_| now);
+    /// Whether to send the spare its batch now.
+    pub(super) fn poll(&mut self, now: Instant) -> bool {
+        if self.deadline().is_none_or(|due| now < due) {
+            self.polled_at = self.polled_at.map(|_| now);
             return false;
         }
-        // With nothing to wait for it is told what was committed last, and nobody has to look any more.
-        self.looked = self.waits.take().map(|_| now);
+        // Without pending WAL, the spare only receives the commit LSN, and the timer stops.
+        self.polled_at = self.pending_since.take().map(|_| now);
         if self.uncommitted.is_some_and(|(since, _)| since + LATE <= now) {
             self.period.late += 1;
-            // Once is enough.
+            // Count a late commit once.
             self.uncommitted = self.uncommitted.map(|(_, end)| (now, end));
         }
         true
     }
 
-    /// Who is spare from now on, if that changes. Asked several times in the shortest of these times; `steady` says that there are
-    /// more members than a quorum needs, and that all of them work.
+    /// Returns the new choice if it changes. `steady` means that all members stream, and that a quorum needs fewer.
     pub(super) fn review(&mut self, now: Instant, steady: bool) -> Option<Option<NodeId>> {
         let (period, time) = (&self.period, now - self.period.began);
         if self.node.is_none() {
-            if steady && time < WATCHED {
+            if steady && time < SAMPLE {
                 return None;
             }
-            let last = period.without.iter().max_by_key(|(_, times)| **times);
-            let chosen = last.filter(|_| steady && period.is_busy(now) && now >= self.rests_until);
-            (self.node, self.usual) = (chosen.map(|(node, _)| *node), period.mean());
+            let last = period.lagging.iter().max_by_key(|(_, times)| **times);
+            let chosen = last.filter(|_| steady && period.is_busy(now) && now >= self.cooldown_until);
+            (self.node, self.baseline) = (chosen.map(|(node, _)| *node), period.mean());
             self.period = Period::new(now);
             return self.node.map(Some);
         }
-        let judged = time >= WATCHED;
+        let judged = time >= SAMPLE;
         let slower =
-            period.mean() * 100 > self.usual * SLOWER_PERCENT || period.late * ON_TIME > period.commits;
-        if steady && time < CHOSEN && !(judged && (slower || !period.is_busy(now))) {
+            period.mean() * 100 > self.baseline * SLOWER_PERCENT || period.late * ON_TIME > period.commits;
+        if steady && time < TENURE && !(judged && (slower || !period.is_busy(now))) {
             return None;
         }
         if steady && judged && period.is_busy(now) && slower {
-            self.rests_until = now + REST;
+            self.cooldown_until = now + COOLDOWN;
         }
-        (self.node, self.waits, self.looked) = (None, None, None);
+        (self.node, self.pending_since, self.polled_at) = (None, None, None);
         self.period = Period::new(now);
         Some(None)
     }
@@ -204,8 +194,8 @@ mod tests {
 
         fn pass(&mut self, time: Duration) {
             self.now += time;
-            while let Some(due) = self.spare.due().filter(|due| *due <= self.now) {
-                self.refills += u32::from(self.spare.look(due));
+            while let Some(due) = self.spare.deadline().filter(|due| *due <= self.now) {
+                self.refills += u32::from(self.spare.poll(due));
             }
         }
 
@@ -214,10 +204,10 @@ mod tests {
             let until = self.now + time;
             while self.now < until {
                 self.end = Lsn(self.end.0 + 100);
-                self.spare.wrote(self.now, self.end);
+                self.spare.on_append(self.now, self.end);
                 self.pass(takes);
-                self.spare.committed(self.now, self.end, [NodeId(3)].into_iter());
-                self.refills += u32::from(self.spare.look(self.now));
+                self.spare.on_commit(self.now, self.end, [NodeId(3)].into_iter());
+                self.refills += u32::from(self.spare.poll(self.now));
                 self.changes.extend(self.spare.review(self.now, true));
             }
         }
@@ -240,9 +230,9 @@ mod tests {
         let before = load.refills;
         load.pass(10_000 * MS);
         assert!((1..=2).contains(&(load.refills - before)));
-        assert_eq!(load.spare.due(), None);
+        assert_eq!(load.spare.deadline(), None);
         assert!(
-            load.spare.wrote(load.now, Lsn(load.end.0 + 1)),
+            load.spare.on_append(load.now, Lsn(load.end.0 + 1)),
             "until there is WAL again"
         );
         load.changes.extend(load.spare.review(load.now, true));
@@ -255,7 +245,7 @@ mod tests {
         load.runs(501 * MS, MS);
         load.runs(100 * MS, MS);
         let before = load.refills;
-        load.spare.wrote(load.now, Lsn(load.end.0 + 100));
+        load.spare.on_append(load.now, Lsn(load.end.0 + 100));
         load.pass(LATE - MS / 2);
         assert_eq!(load.refills, before);
         load.pass(MS / 2);
@@ -271,9 +261,9 @@ mod tests {
         }
         slow.runs(501 * MS, MS * 3 / 2);
         assert_eq!(slow.changes, [Some(NodeId(3)), None]);
-        slow.runs(REST - MS * 10, MS);
+        slow.runs(COOLDOWN - MS * 10, MS);
         assert_eq!(slow.changes.len(), 2, "not at once again");
-        slow.runs(WATCHED * 2, MS);
+        slow.runs(SAMPLE * 2, MS);
         assert_eq!(slow.changes.len(), 3);
         assert_eq!(unsteady.spare.review(unsteady.now, false), Some(None));
         assert_eq!(unsteady.spare.review(unsteady.now, false), None);

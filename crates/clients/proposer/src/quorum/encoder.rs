@@ -1,7 +1,6 @@
-//! What goes out on one stream, in few bytes if the safekeeper understands that.
+//! Encodes the requests of one stream, and compresses their WAL if the safekeeper accepts that.
 //!
-//! Each stream has an encoder of its own: what a batch leaves out is what that safekeeper has seen on that stream. The
-//! way that a batch goes is chosen from what was measured on the stream ([`lakebed_walcodec::choice`]).
+//! Compression refers to earlier batches of the stream. The method follows its measured speed ([`lakebed_walcodec::choice`]).
 
 use std::time::Instant;
 
@@ -22,9 +21,8 @@ use crate::config::WireWal;
 /// Level of zstd: the next ones are slower than they are smaller.
 const ZSTD_LEVEL: i32 = 1;
 
-/// The sending half of a stream.
 #[derive(Debug)]
-pub(super) struct Pack {
+pub(super) struct RequestEncoder {
     format: WalFormat,
     wire: WireWal,
     /// The safekeeper takes batches.
@@ -36,9 +34,9 @@ pub(super) struct Pack {
     in_flight: InFlight,
 }
 
-impl Pack {
-    pub(super) fn new(branch: &Branch, wire: WireWal) -> Pack {
-        Pack {
+impl RequestEncoder {
+    pub(super) fn new(branch: &Branch, wire: WireWal) -> RequestEncoder {
+        RequestEncoder {
             format: branch.format(),
             wire,
             accepted: false,
@@ -49,13 +47,12 @@ impl Pack {
         }
     }
 
-    /// The safekeeper greeted, and named the version of batches that it takes; 0 if it does not know them.
-    pub(super) fn greeted(&mut self, codec: u32) {
+    /// Applies the codec version from the safekeeper's greeting.
+    pub(super) fn negotiate(&mut self, codec: u32) {
         self.accepted = codec == u32::from(VERSION) && self.wire != WireWal::Plain;
     }
 
-    /// A request as it goes out.
-    pub(super) fn message(&mut self, request: Request, branch: &Branch) -> v1::ProposerMessage {
+    pub(super) fn encode(&mut self, request: Request, branch: &Branch) -> v1::ProposerMessage {
         let message = match request {
             Request::Append {
                 generation,
@@ -83,7 +80,7 @@ impl Pack {
                     Err(error) => {
                         tracing::error!(%begin, %error, "WAL compression failed; sending uncompressed WAL");
                         self.accepted = false;
-                        return self.message(head.request(bytes), branch);
+                        return self.encode(head.request(bytes), branch);
                     }
                 }
             }
@@ -135,11 +132,11 @@ impl Pack {
 
     fn sent(&mut self, begin: Lsn, length: usize, bytes: usize) {
         let end = Lsn(begin.0 + length as u64);
-        self.in_flight.sent((begin, end), bytes, Instant::now());
+        self.in_flight.sent(begin..end, bytes, Instant::now());
     }
 
     /// The safekeeper has everything below `flush`.
-    pub(super) fn answered(&mut self, flush: Lsn) {
+    pub(super) fn acknowledged(&mut self, flush: Lsn) {
         self.in_flight
             .acknowledged(flush, Instant::now(), &mut self.choice);
     }
