@@ -5,6 +5,8 @@ pub(crate) mod cron_jobs;
 pub mod data_dir;
 pub(crate) mod directory;
 pub mod failed_start;
+pub(crate) mod instance;
 pub mod postgres;
 pub mod programs;
+pub(crate) mod running;
 pub mod unused;

@@ -166,6 +166,15 @@ pub struct Evictor {
     pub writer: PageWriter,
 }
 
+/// A compute's local files, their cache accounting, and the lease on the history from which they are filled.
+#[derive(Clone, Debug)]
+pub(crate) struct Storage {
+    pub(crate) region: Region,
+    pub(crate) files: Arc<Files>,
+    pub(crate) cache: Arc<LocalCache>,
+    pub(crate) history: HistoryLease,
+}
+
 /// What changes a compute's pages.
 #[derive(Debug)]
 pub enum PageWriter {

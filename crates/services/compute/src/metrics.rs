@@ -4,34 +4,21 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use lakebed_proposer::local_wal::LocalWal;
-use lakebed_proposer::quorum::Standing;
-use lakebed_proposer::spans::Spans;
-use lakebed_shim_abi::region::Region;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use tokio::sync::watch;
 
-use crate::commit::acks::Acks;
-use crate::commit::pace::Pace;
-use crate::files::Files;
-use crate::local_cache::LocalCache;
+use crate::commit::path::CommitPath;
+use crate::local_cache::Storage;
 
 /// Where the numbers are.
 #[derive(Clone, Debug)]
 pub struct Metrics {
-    pub(crate) region: Region,
-    pub(crate) files: Arc<Files>,
-    pub(crate) local: Arc<LocalWal>,
-    pub(crate) acks: Arc<Acks>,
-    pub(crate) pace: Arc<Pace>,
-    pub(crate) spans: Arc<Spans>,
+    pub(crate) storage: Storage,
+    pub(crate) commit: CommitPath,
     pub(crate) commit_delay_us: Arc<AtomicU32>,
-    pub(crate) local_cache: Arc<LocalCache>,
-    pub(crate) standing: watch::Receiver<Standing>,
 }
 
 impl Metrics {
@@ -42,11 +29,8 @@ impl Metrics {
 }
 
 /// The counters of the shim and of page reads, which a replica has too.
-pub(crate) fn encode_counters(
-    encoder: &mut DescriptorEncoder<'_>,
-    region: Region,
-    files: &Files,
-) -> fmt::Result {
+pub(crate) fn encode_counters(encoder: &mut DescriptorEncoder<'_>, storage: &Storage) -> fmt::Result {
+    let Storage { region, files, .. } = storage;
     let shim = &region.control().counters;
     let (files, pages) = (files.counters(), files.pages().counters());
     let counters = [
@@ -103,21 +87,22 @@ pub(crate) fn encode_counters(
 
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        encode_counters(&mut encoder, self.region, &self.files)?;
+        encode_counters(&mut encoder, &self.storage)?;
+        let spans = &self.commit.spans;
         let spans = [
-            ("wal_read", "Reading WAL that Postgres wrote", &self.spans.read),
+            ("wal_read", "Reading WAL that Postgres wrote", &spans.read),
             (
                 "wal_handed_over",
                 "Waking the quorum's driver",
-                &self.spans.handed_over,
+                &spans.handed_over,
             ),
-            ("wal_sent", "Sending WAL to all safekeepers", &self.spans.sent),
+            ("wal_sent", "Sending WAL to all safekeepers", &spans.sent),
             (
                 "wal_answered",
                 "Waiting for a quorum to acknowledge WAL",
-                &self.spans.answered,
+                &spans.answered,
             ),
-            ("wal_released", "Waking flushes that waited", &self.spans.released),
+            ("wal_released", "Waking flushes that waited", &spans.released),
         ];
         for (name, help, span) in spans {
             let (us, count) = span.total_us();
@@ -131,7 +116,7 @@ impl Collector for Metrics {
                 counter.encode(metric)?;
             }
         }
-        let standing = self.standing.borrow().clone();
+        let standing = self.commit.standing.borrow().clone();
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         let gauges = [
             (
@@ -157,22 +142,22 @@ impl Collector for Metrics {
             (
                 "local_wal_bytes",
                 "WAL in memory",
-                number(self.local.bytes() as u64),
+                number(self.commit.local.bytes() as u64),
             ),
             (
                 "pageservers_behind_bytes",
                 "Committed WAL that a pageserver has not ingested",
-                number(self.pace.behind()),
+                number(self.commit.pace.behind()),
             ),
             (
                 "wal_paced_us",
                 "Microseconds that WAL waited because pageservers are far behind",
-                number(self.pace.waited_us()),
+                number(self.commit.pace.waited_us()),
             ),
             (
                 "flushes_waiting",
                 "WAL writes that wait for the quorum",
-                number(self.acks.waiting() as u64),
+                number(self.commit.acks.waiting() as u64),
             ),
             (
                 "commit_delay_us",
@@ -182,17 +167,17 @@ impl Collector for Metrics {
             (
                 "local_cache_bytes",
                 "Size of the local page cache in bytes; 0 if it has no limit",
-                number(self.local_cache.bytes.load(Ordering::Relaxed)),
+                number(self.storage.cache.bytes.load(Ordering::Relaxed)),
             ),
             (
                 "local_cache_bound_bytes",
                 "Size limit of the local page cache in bytes; 0 if unlimited",
-                number(self.local_cache.limit()),
+                number(self.storage.cache.limit()),
             ),
             (
                 "files_with_state",
                 "Files whose blocks are fetched on demand",
-                number(self.files.slots_given() as u64),
+                number(self.storage.files.slots_given() as u64),
             ),
         ];
         for (name, help, value) in gauges {

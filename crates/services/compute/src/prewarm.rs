@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::ComputeConfig;
 use crate::files::Files;
-use crate::local_cache::LocalCache;
+use crate::local_cache::{LocalCache, Storage};
 use list::{List, Used};
 
 /// The list, relative to the data directory.
@@ -93,16 +93,16 @@ impl Prewarm {
     pub(crate) fn start(
         config: &ComputeConfig,
         version: PgVersion,
-        (region, files, local_cache): (Region, &Arc<Files>, &Arc<LocalCache>),
+        storage: &Storage,
         stop: &CancellationToken,
     ) -> Prewarm {
         let prewarm = Prewarm(Arc::new(Shared {
             enabled: config.prewarm,
             version,
             file: config.data_dir().join(PATH),
-            region,
-            files: files.clone(),
-            local_cache: local_cache.clone(),
+            region: storage.region,
+            files: storage.files.clone(),
+            local_cache: storage.cache.clone(),
             progress: Mutex::new(Progress {
                 state: if config.prewarm {
                     Phase::Running

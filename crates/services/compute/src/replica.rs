@@ -21,34 +21,26 @@ mod source;
 mod status;
 mod walsender;
 
-use lakebed_page_client::key_watch::KeyWatch;
-use lakebed_shim_abi::region::Life;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
-use crate::lifecycle::directory::Directory;
-use crate::lifecycle::postgres::Postgres;
-use crate::shared_memory::SharedMemory;
-use crate::sidecar::{Ended, FENCED_PATIENCE, STOP_PATIENCE};
+use crate::lifecycle::instance::{Instance, KILL_TIMEOUT, STOP_TIMEOUT};
+use crate::lifecycle::running::Ended;
 pub use position::{Position, Target};
 pub use status::ReplicaStatus;
 
 /// A replica whose Postgres accepts connections.
 #[derive(Debug)]
 pub struct Replica {
-    postgres: Postgres,
-    memory: SharedMemory,
     /// Returns when the replica cannot follow any further. A fixed replica has none.
     walsender: Option<oneshot::Receiver<anyhow::Error>>,
     /// Returns when the branch's name refers to another timeline.
     follower: JoinHandle<()>,
-    /// Returns after `stop`, when the feedback is withdrawn.
+    /// Returns after the shutdown, when the feedback is withdrawn.
     reporter: JoinHandle<()>,
-    key: KeyWatch,
     status: ReplicaStatus,
-    stop: DropGuard,
-    _directory: Directory,
+    instance: Instance,
 }
 
 impl Replica {
@@ -59,7 +51,7 @@ impl Replica {
 
     /// Serves until something ends it, and returns when Postgres has exited.
     pub async fn run(self, shutdown: CancellationToken) -> Ended {
-        let history = &self.status.history;
+        let running = &self.status.running;
         let walsender = async {
             match self.walsender {
                 Some(ended) => ended.await,
@@ -67,26 +59,23 @@ impl Replica {
             }
         };
         let ended = tokio::select! {
-            status = self.postgres.exited() => Ended::Postgres(status),
+            ended = self.instance.failed(running) => ended,
             result = walsender => Ended::Wal(match result {
                 Ok(error) => format!("{error:#}"),
                 Err(_) => "the WAL sender stopped unexpectedly".to_owned(),
             }),
-            reason = history.lost() => Ended::History(reason),
-            revoked = self.key.revoked() => Ended::Revoked(revoked),
             _ = self.follower => Ended::Renamed,
             () = shutdown.cancelled() => Ended::Stopped,
         };
         if ended == Ended::Stopped {
             tracing::info!("stopping Postgres");
-            self.postgres.stop(STOP_PATIENCE).await;
+            running.postgres.stop(STOP_TIMEOUT).await;
         } else {
             tracing::error!(reason = %ended, "the replica cannot continue");
         }
-        self.postgres.stop_now(FENCED_PATIENCE).await;
-        self.memory.region().set_life(Life::Stopped);
-        drop(self.stop);
-        let _ = tokio::join!(history.release(), self.reporter);
+        running.postgres.stop_now(KILL_TIMEOUT).await;
+        self.instance.shut_down();
+        let _ = tokio::join!(running.storage.history.release(), self.reporter);
         ended
     }
 }

@@ -25,7 +25,7 @@ use lakebed_wal::writer::WalWriter;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::files::Files;
+use crate::local_cache::Storage;
 use crate::shared_memory::wake;
 
 /// How long saving may go without progress.
@@ -70,15 +70,14 @@ impl StartKind {
 /// Saves the state of a Postgres that has exited, if its files are those of a clean shutdown. That includes one that
 /// refused to start: a typo in a setting must not empty unlogged tables. A failure loses what a crash would.
 pub(crate) async fn save(
-    files: &Files,
+    storage: &Storage,
     data: &Path,
     format: WalFormat,
-    region: Region,
     standing: &watch::Receiver<Standing>,
 ) {
     let mut standing = standing.clone();
     let saved = tokio::select! {
-        saved = async { files.save(&mut WalTail::open(data, format, region)?).await } => saved,
+        saved = async { storage.files.save(&mut WalTail::open(data, format, storage.region)?).await } => saved,
         _ = standing.wait_for(|standing| standing.lost.is_some()) => Err(anyhow!("the compute lost its quorum or was fenced")),
     };
     match &saved {

@@ -12,12 +12,12 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::Context;
-use lakebed_types::TimelineId;
+use lakebed_types::Lsn;
 use postgres_protocol::escape::escape_literal;
 
-use crate::config::ComputeConfig;
+use crate::configuration::isolation::short_name;
 use crate::configuration::settings::Settings;
-use crate::lifecycle::data_dir::Owner;
+use crate::lifecycle::instance::Instance;
 use crate::lifecycle::postgres::Postgres;
 
 /// A database's setting with the timeline and branch name under which the scheduler last ran, or `inherited` if it has yet to run on a branch.
@@ -27,27 +27,21 @@ const REPORT: &str = "cron-jobs";
 /// The most jobs that a notice names.
 const MAX_NAMED: u64 = 50;
 
-/// Where a compute's jobs come from.
-pub(crate) struct Origin {
-    pub timeline: TimelineId,
-    pub name: String,
-    /// The timeline was created from another.
-    pub branched: bool,
-    /// It has no WAL of its own, so every job is inherited.
-    pub is_new: bool,
-}
-
 /// Updates the jobs if the scheduler will run. If Postgres refuses that, has it ignore their addresses. Returns a notice.
+/// `branched` means that the timeline was created from another.
 pub(crate) async fn readdress(
-    config: &ComputeConfig,
-    origin: Origin,
+    instance: &Instance,
+    start: Lsn,
+    branched: bool,
     settings: &mut Settings,
-    shm: &Path,
-    owner: Owner,
 ) -> anyhow::Result<Option<String>> {
+    let Instance { config, branch, .. } = instance;
+    let (shm, owner) = (instance.memory.path(), instance.owner());
+    // The timeline has no WAL of its own, so every job is inherited.
+    let is_new = start == branch.start;
     let runs = settings.runs_cron();
     // Only the first start can tell that all jobs are inherited, and the parent may have left no mark.
-    let must_mark = origin.branched && origin.is_new && settings.loads_cron();
+    let must_mark = branched && is_new && settings.loads_cron();
     if !runs && !must_mark {
         return Ok(None);
     }
@@ -56,12 +50,7 @@ pub(crate) async fn readdress(
     let host = escape_literal(&setting("cron.host", "localhost"));
     let (sockets, port) = (escape_literal(&config.dir.to_string_lossy()), config.pg_port);
     let report = config.dir.join(REPORT);
-    let Origin {
-        timeline,
-        name,
-        branched,
-        is_new,
-    } = origin;
+    let (timeline, name) = (branch.timeline, short_name(branch));
     let own = escape_literal(&format!("{timeline}/{name}"));
     let path = escape_literal(&report.to_string_lossy());
     let remote = "nodename !~ '^/' and nodename not in ('localhost', '127.0.0.1', '::1')";

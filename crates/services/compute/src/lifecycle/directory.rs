@@ -81,7 +81,7 @@ impl Directory {
     }
 
     /// Leaves the files for the operator to repair a [failed start](crate::lifecycle::failed_start).
-    pub(crate) fn keep(mut self) {
+    pub(crate) fn keep(&mut self) {
         self.deletes = false;
     }
 }

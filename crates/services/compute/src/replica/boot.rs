@@ -1,4 +1,4 @@
-//! The stages of a replica's start.
+//! The stages of a replica's start. Those that a primary shares are methods of [`Instance`].
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -9,20 +9,12 @@ use std::time::Instant;
 
 use anyhow::Context;
 use futures::future::BoxFuture;
-use lakebed_fs::log_files;
-use lakebed_page_client::catalogue::CatalogueClient;
-use lakebed_page_client::history_lease::HistoryLease;
-use lakebed_page_client::key_watch::KeyWatch;
-use lakebed_page_client::pages::PageClient;
 use lakebed_proposer::follower::Follower;
-use lakebed_shim_abi::region::Life;
-use lakebed_types::{Lsn, Term};
+use lakebed_types::Term;
 use lakebed_wal::clean_stop::MARKER_FILE;
 use lakebed_wal::control::ControlFile;
-use lakebed_wal::page::WalFormat;
 use lakebed_wal::prologue::{InProgress, prologue};
-use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::watch;
 
 use super::in_progress::Search;
 use super::members::Members;
@@ -35,14 +27,13 @@ use crate::configuration::isolation::Isolation;
 use crate::configuration::settings::Settings;
 use crate::feedback::Relay;
 use crate::feedback::reporter::{Received, Reporter};
-use crate::files::{Files, server};
+use crate::lifecycle::clean_stop::StartKind;
 use crate::lifecycle::data_dir::{self, Owner, give, write_file};
 use crate::lifecycle::directory::Directory;
-use crate::lifecycle::postgres::Postgres;
-use crate::local_cache::{Evictor, LocalCache, PageWriter};
+use crate::lifecycle::instance::{BootPoint, Instance};
+use crate::lifecycle::running::Running;
+use crate::local_cache::PageWriter;
 use crate::old_wal::OldWal;
-use crate::prewarm::Prewarm;
-use crate::sidecar::{FENCED_PATIENCE, ready};
 
 const CONTROL_FILE: &str = "global/pg_control";
 
@@ -67,72 +58,41 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
         commits,
         began,
     } = position;
-    let stop = CancellationToken::new();
-    let guard = stop.clone().drop_guard();
-    let mut directory = Directory::take(&config, &branch).await?;
-    let (data, owner) = (config.data_dir(), directory.owner);
-    let memory = directory.begin()?;
-    let region = memory.region();
-    region.control().replica.store(true, Ordering::SeqCst);
-
+    let directory = Directory::take(&config, &branch).await?;
     let (follower, placement, safekeepers) = Follower::new(named, &branch);
-    let follower = tokio::spawn(follower.read_only().run(stop.clone()));
-    let members = Members::new(&branch, safekeepers.told());
-    let key = KeyWatch::new(&branch, &placement);
-    let history = HistoryLease::take(&branch, (Term(0), lsn), &config, &placement, &stop).await?;
-    let catalogue = CatalogueClient::new(&branch, lsn, &placement);
-    let pages = PageClient::start(&branch, lsn, &placement, &stop).context("the branch has no shards")?;
-    let on_demand = catalogue.receive_basebackup(Term(0), previous, |chunks| directory.receive(chunks));
-    let on_demand = on_demand.await?;
+    let instance = Instance::new(config.clone(), branch.clone(), placement, directory)?;
+    instance.region().control().replica.store(true, Ordering::SeqCst);
+    let follower = tokio::spawn(follower.read_only().run(instance.stop.clone()));
+    let (data, owner, term) = (config.data_dir(), instance.owner(), Term(0));
+    let at = BootPoint { term, lsn, previous };
+    let history = instance.lease_history(at).await?;
+
+    let backup = instance.base_backup(at, history).await?;
     let after_clean_stop = fs::remove_file(data.join(MARKER_FILE)).is_ok();
     let control = fs::read(data.join(CONTROL_FILE)).context("reading pg_control")?;
     let mut control = ControlFile::decode(&control)?;
     let search = Search {
-        members: &members,
+        members: &Members::new(&branch, safekeepers.told()),
         commits: &commits,
-        pages: &pages,
+        pages: &backup.pages,
         data: &data,
         lsn,
         next_xid: control.checkpoint().next_xid as u32,
     };
     // At a fixed LSN open transactions never commit, so they may look aborted.
-    let in_progress = if follows {
-        search.run(after_clean_stop).await?
-    } else {
-        InProgress::default()
+    let in_progress = match follows {
+        true => search.run(after_clean_stop).await?,
+        false => InProgress::default(),
     };
-    prepare_recovery(
-        &data,
-        owner,
-        branch.format(),
-        (previous, lsn),
-        &mut control,
-        &in_progress,
-    )
-    .context("preparing the data directory for recovery")?;
+    prepare_recovery(&instance, at, &mut control, &in_progress)
+        .context("preparing the data directory for recovery")?;
     let mut settings = Settings::new(&config, branch.version, Isolation::default())?;
     configuration::pin_recovery(&mut settings, &config, branch.version, follows);
     let limits = configuration::pin_limits(&mut settings, control.standby_limits(), in_progress.xids.len());
+    let catalogue = backup.catalogue.clone();
+    let old_wal = OldWal::new(branch.clone(), safekeepers.told(), owner);
+    let storage = instance.serve_files(backup, old_wal, StartKind::default())?;
 
-    let files = Arc::new(Files::new(
-        (data.clone(), on_demand, config.has_cache_limit()),
-        owner,
-        Term(0),
-        region,
-        pages,
-        catalogue.clone(),
-        OldWal::new(branch.clone(), safekeepers.told(), owner),
-    ));
-    let listen = |socket: &Path| {
-        server::bind(socket, owner).with_context(|| format!("listening on {}", socket.display()))
-    };
-    let connected = Arc::new(Notify::new());
-    tokio::spawn(server::serve(
-        listen(&config.shim_socket())?,
-        files.clone(),
-        connected.clone(),
-        stop.clone(),
-    ));
     let (report, progress) = watch::channel(Progress::new(lsn, Instant::now()));
     let feedback = Arc::new(Received::default());
     if follows && settings.is_on("hot_standby_feedback") {
@@ -140,8 +100,8 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
         let xmin = first_xmin(control.checkpoint().next_xid, &in_progress);
         feedback.xmin.store(xmin, Ordering::Relaxed);
     }
-    let mut reporter = Reporter::new(Relay::new(&branch, &placement), feedback.clone());
-    let walsender = WalSender {
+    let mut reporter = Reporter::new(Relay::new(&branch, &instance.placement), feedback.clone());
+    let sender = WalSender {
         source: Source {
             members: Members::new(&branch, safekeepers.told()),
             progress: report,
@@ -151,76 +111,45 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
         window_bytes: config.local_wal_bytes as u64,
         feedback,
     };
-    let walsender = if follows {
-        let listener = listen(&configuration::wal_socket(&config))?;
-        Some(
-            walsender
-                .start(listener, stop.clone())
-                .context("starting the WAL sender")?,
-        )
-    } else {
-        None
+    let walsender = match follows {
+        true => Some(sender.start(&instance)?),
+        false => None,
     };
 
-    let postgres = Postgres::spawn(&config, &settings, memory.path(), owner).await?;
-    let started = ready(&postgres, &config, &connected).await;
-    if let Err(error) = started.and(guard_directory(&data, owner).context("marking the data directory")) {
-        region.set_life(Life::Stopped);
-        postgres.stop_now(FENCED_PATIENCE).await;
+    let postgres = instance.spawn_postgres(&settings).await?;
+    if let Err(error) = instance.wait_ready(&postgres, guard_directory).await {
+        instance.abort(&postgres).await;
         return Err(error);
     }
-    // Every process of this Postgres has inherited the mapping by now.
-    memory.unlink();
     reporter.establish(progress.clone()).await;
-    let feedback_problem = reporter.problem.clone();
-    let reporter = tokio::spawn(reporter.run(stop.clone()));
     let boot = began.elapsed();
     let (open_xids, locks) = (in_progress.xids.len(), in_progress.locks.len());
     tracing::info!(branch = branch.name, start = %lsn, follows, open_xids, locks, ?boot, "the replica accepts connections");
 
-    tokio::spawn(log_files::bound(config.dir.clone(), stop.clone()));
     if follows {
-        let follow = configuration::follow(catalogue, data, owner, postgres.clone());
-        tokio::spawn(stop.clone().run_until_cancelled_owned(follow));
+        instance.spawn(configuration::follow(catalogue, data, owner, postgres.clone()));
     }
-    let local_cache = Arc::new(LocalCache::new(&config));
-    let prewarm = Prewarm::start(&config, branch.version, (region, &files, &local_cache), &stop);
-    if config.has_cache_limit() {
-        let evictor = Evictor {
-            cache: local_cache.clone(),
-            files: files.clone(),
-            region,
-            history: history.clone(),
-            writer: PageWriter::Replay(progress.clone()),
-        };
-        tokio::spawn(evictor.run(stop));
-    }
-    let pid = postgres.pid();
-    Ok(Replica {
+    let running = Running {
+        prewarm: instance.start_maintenance(&storage, PageWriter::Replay(progress.clone())),
+        feedback_problem: reporter.problem.clone(),
+        branch,
+        config,
         postgres,
-        memory,
+        storage,
+        settings,
+        boot,
+    };
+    Ok(Replica {
         walsender,
         follower,
-        reporter,
-        key,
+        reporter: tokio::spawn(reporter.run(instance.stop.clone())),
         status: ReplicaStatus {
-            branch,
-            config,
+            running,
             follows,
             start: lsn,
             progress,
-            history,
-            region,
-            files,
-            local_cache,
-            prewarm,
-            settings,
-            feedback_problem,
-            pid,
-            boot,
         },
-        stop: guard,
-        _directory: directory,
+        instance,
     })
 }
 
@@ -233,15 +162,15 @@ fn first_xmin(next_xid: u64, in_progress: &InProgress) -> u64 {
     next_xid.saturating_sub(age.into())
 }
 
-/// Turns the base backup of a primary into that of a standby whose last record is `(previous, lsn)`.
+/// Turns the base backup of a primary into that of a standby that has replayed up to the boot point.
 fn prepare_recovery(
-    data: &Path,
-    owner: Owner,
-    format: WalFormat,
-    (previous, lsn): (Lsn, Lsn),
+    instance: &Instance,
+    BootPoint { previous, lsn, .. }: BootPoint,
     control: &mut ControlFile,
     in_progress: &InProgress,
 ) -> anyhow::Result<()> {
+    let (data, owner) = (instance.config.data_dir(), instance.owner());
+    let format = instance.branch.format();
     let prologue = prologue(format, (previous, lsn), control.checkpoint(), in_progress);
     let prologue = prologue
         .with_context(|| format!("the boot records do not fit before the record from {previous} to {lsn}"))?;

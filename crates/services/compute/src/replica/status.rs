@@ -1,13 +1,9 @@
 //! A replica's status page and metrics.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use lakebed_control_client::branch::Branch;
-use lakebed_page_client::history_lease::HistoryLease;
-use lakebed_shim_abi::region::Region;
 use lakebed_types::Lsn;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -16,39 +12,22 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use super::progress::Progress;
-use crate::config::ComputeConfig;
-use crate::configuration::settings::Settings;
-use crate::feedback::Problem;
-use crate::files::Files;
-use crate::local_cache::LocalCache;
+use crate::lifecycle::running::Running;
 use crate::metrics::encode_counters;
-use crate::prewarm::Prewarm;
 
 /// What a running replica can be asked for. It is also the collector of its metrics.
 #[derive(Clone, Debug)]
 pub struct ReplicaStatus {
-    pub(super) branch: Branch,
-    pub(super) config: ComputeConfig,
+    pub(super) running: Running,
     pub(super) follows: bool,
     pub(super) start: Lsn,
     pub(super) progress: watch::Receiver<Progress>,
-    pub(super) history: HistoryLease,
-    pub(super) region: Region,
-    pub(super) files: Arc<Files>,
-    pub(super) local_cache: Arc<LocalCache>,
-    pub(super) prewarm: Prewarm,
-    pub(super) settings: Settings,
-    pub(super) feedback_problem: Problem,
-    pub(super) pid: i32,
-    pub(super) boot: Duration,
 }
 
 impl ReplicaStatus {
     /// Which parts of the configuration are not applied.
     pub fn notices(&self) -> Vec<String> {
-        let mut notices = self.settings.notices();
-        notices.extend(self.feedback_problem.notice());
-        notices
+        self.running.notices()
     }
 
     /// The replay LSN, and for a following replica its lag in bytes and seconds.
@@ -61,11 +40,7 @@ impl ReplicaStatus {
     /// The body of `/v1/status`.
     pub fn json(&self) -> serde_json::Value {
         let (replayed, lag) = self.replay();
-        json!({
-            "role": "compute",
-            "branch": self.branch.name,
-            "tenant": self.branch.tenant,
-            "timeline": self.branch.timeline,
+        self.running.status_json(json!({
             "start_lsn": self.start.to_string(),
             "replica": {
                 "mode": if self.follows { "following" } else { "fixed" },
@@ -74,24 +49,15 @@ impl ReplicaStatus {
                 "lag_seconds": lag.map(|(_, seconds)| seconds),
             },
             "notices": self.notices(),
-            "history_lease": self.history.status_json(),
-            "local_cache": self.local_cache.status_json(self.files.counters()),
-            "prewarm": self.prewarm.status_json(),
-            "postgres": {
-                "pid": self.pid,
-                "listen": self.config.pg_listen,
-                "port": self.config.pg_port,
-                "boot_ms": self.boot.as_secs_f64() * 1e3,
-            },
-        })
+        }))
     }
 }
 
 impl Collector for ReplicaStatus {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        encode_counters(&mut encoder, self.region, &self.files)?;
+        encode_counters(&mut encoder, &self.running.storage)?;
         let (replayed, lag) = self.replay();
-        let cache = &self.local_cache;
+        let cache = &self.running.storage.cache;
         let gauges = [
             (
                 "replica_replay_lsn",
@@ -124,6 +90,6 @@ impl Collector for ReplicaStatus {
             let (gauge, name) = (ConstGauge::new(value), format!("lakebed_compute_{name}"));
             gauge.encode(encoder.encode_descriptor(&name, help, None, gauge.metric_type())?)?;
         }
-        self.prewarm.encode(encoder)
+        self.running.prewarm.encode(encoder)
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use anyhow::Context;
 use bytes::BufMut;
 use lakebed_proto::stream::first::go_first;
 use lakebed_types::Lsn;
@@ -16,12 +17,13 @@ use lakebed_wal::page::WalFormat;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
-use tokio_util::sync::CancellationToken;
 
+use super::configuration::wal_socket;
 use super::filter::Filter;
 use super::members::RETRY;
 use super::source::{Records, Source};
 use crate::feedback::reporter::Received;
+use crate::lifecycle::instance::Instance;
 use crate::messages::{put_message, read_body, read_message};
 
 /// Limit on the WAL in one message.
@@ -46,15 +48,13 @@ pub(super) struct WalSender {
 }
 
 impl WalSender {
-    /// Runs until `stop`, or until the replica cannot follow any further; the receiver then gets the reason.
+    /// Runs until the compute stops, or until the replica cannot follow any further; the receiver then gets the reason.
     ///
     /// It has a thread and a runtime of its own, so WAL passes from a safekeeper's socket to Postgres's without waking
     /// another thread or queueing behind page reads. The source must not have connected yet.
-    pub(super) fn start(
-        self,
-        listener: UnixListener,
-        stop: CancellationToken,
-    ) -> io::Result<oneshot::Receiver<anyhow::Error>> {
+    pub(super) fn start(self, instance: &Instance) -> anyhow::Result<oneshot::Receiver<anyhow::Error>> {
+        let listener = instance.listen(&wal_socket(&instance.config))?;
+        let stop = instance.stop.clone();
         let (listener, (report, ended)) = (listener.into_std()?, oneshot::channel());
         let serve = async move {
             let error = match UnixListener::from_std(listener) {
@@ -75,7 +75,8 @@ impl WalSender {
                     }
                     Err(error) => tracing::error!(%error, "cannot create the WAL sender's runtime"),
                 }
-            })?;
+            })
+            .context("starting the WAL sender")?;
         Ok(ended)
     }
 

@@ -1,0 +1,203 @@
+//! The stages of a primary's start. Those that a replica shares are methods of [`Instance`].
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context, anyhow};
+use lakebed_control_client::branch::Branch;
+use lakebed_control_client::endpoint::FORCE_ISOLATION;
+use lakebed_page_client::catalogue::CatalogueClient;
+use lakebed_page_client::history_lease::HistoryLease;
+use lakebed_page_client::pages::Placement;
+use lakebed_proposer::election::{last_record_start, lost, win};
+use lakebed_proposer::quorum::{Members, Won};
+use tokio::sync::watch;
+
+use super::{Inspect, Sidecar};
+use crate::commit::group_commit::GroupCommit;
+use crate::commit::path::CommitPath;
+use crate::config::ComputeConfig;
+use crate::configuration::config_files::ConfigFiles;
+use crate::configuration::full_page_writes::{Switch, Told};
+use crate::configuration::isolation::{self, Isolation};
+use crate::configuration::own_config::OwnConfig;
+use crate::configuration::settings::Settings;
+use crate::feedback::Relay;
+use crate::feedback::collector::Collector;
+use crate::feedback::hold::Login;
+use crate::lifecycle::clean_stop::{self, StartKind};
+use crate::lifecycle::directory::Directory;
+use crate::lifecycle::failed_start::FailedStart;
+use crate::lifecycle::instance::{BootPoint, HANDSHAKE_TIMEOUT, Instance};
+use crate::lifecycle::running::Running;
+use crate::lifecycle::{cron_jobs, data_dir, unused};
+use crate::local_cache::PageWriter;
+use crate::metrics::Metrics;
+use crate::old_wal::OldWal;
+
+pub(super) async fn boot(
+    config: ComputeConfig,
+    branch: Branch,
+    placement: Placement,
+    members: Members,
+    still_named: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<Sidecar> {
+    let began = Instant::now();
+    let own_connection = config.own_connection()?;
+    let directory = Directory::take(&config, &branch).await?;
+    let failed_start = FailedStart::find(&config, branch.timeline)
+        .with_context(|| format!("reading the configuration left in {}", config.dir.display()))?;
+    let instance = Instance::new(config.clone(), branch.clone(), placement, directory)?;
+    let (data, owner) = (config.data_dir(), instance.owner());
+    let old_wal = OldWal::new(branch.clone(), members.told(), owner);
+    if config.if_unused {
+        unused::wait(&branch).await?;
+    }
+    let (commit, written) = CommitPath::start_proposer(&instance, members)?;
+    let won = win(&mut commit.standing.clone()).await?;
+    let (at, history) = lease_boot_point(&instance, &commit, won, still_named).await?;
+
+    let backup = instance.base_backup(at, history).await?;
+    let mut config_files =
+        ConfigFiles::new(&data, backup.catalogue.clone(), at.term).context("reading the configuration")?;
+    let mut notices = match failed_start {
+        Some(failed) => failed.adopt(&config, owner, &mut config_files).await?,
+        None => Vec::new(),
+    };
+    let (isolation, branched) = isolation_of(&instance, &backup.catalogue, &mut notices).await?;
+    notices.iter().for_each(|notice| tracing::warn!("{notice}"));
+    let mut settings = Settings::new(&config, branch.version, isolation)?;
+    let old_wal = old_wal.boot(&data.join("pg_wal"), won, &commit.standing).await?;
+    let storage = instance.serve_files(backup, old_wal, StartKind::take(&data, at.lsn)?)?;
+    let (set_page_images, page_images) = watch::channel(None);
+    let wal_reader = commit.start_reader(&instance, at, written, set_page_images.clone())?;
+    let cron_notice = cron_jobs::readdress(&instance, at.lsn, branched, &mut settings).await?;
+    notices.extend(cron_notice.inspect(|notice| tracing::warn!("{notice}")));
+
+    let postgres = instance.spawn_postgres(&settings).await?;
+    if let Err(error) = instance.wait_ready(&postgres, data_dir::mark_as_cache).await {
+        FailedStart::record(&config, branch.timeline, &config_files);
+        if postgres.has_exited().is_some() {
+            clean_stop::save(&storage, &data, branch.format(), &commit.standing).await;
+        }
+        drop(wal_reader);
+        instance.abort(&postgres).await;
+        instance.keep_directory();
+        return Err(error);
+    }
+    if settings.is_on("full_page_writes") {
+        // The boot checkpoint always says off, and Postgres does not log the mode that it starts with.
+        let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT, page_images.clone().wait_for(Option::is_some)).await;
+        set_page_images.send_modify(|mode| mode.iter_mut().for_each(|mode| mode.on = true));
+    }
+    let login = Login::new(&config, &own_connection, owner);
+    let mut collector = Collector::new(Relay::new(&branch, &instance.placement), login, settings.clone());
+    // Before gateways admit clients: replicas may have begun queries while no primary was running.
+    collector.round().await;
+    config_files.attach(storage.files.clone(), settings.clone());
+    let boot = began.elapsed();
+    tracing::info!(branch = branch.name, term = at.term.0, start = %at.lsn, ?boot, "Postgres accepts connections");
+
+    let writer = PageWriter::Sessions(Box::new(own_connection), commit.pace.clone());
+    let running = Running {
+        prewarm: instance.start_maintenance(&storage, writer),
+        feedback_problem: collector.problem.clone(),
+        branch,
+        config,
+        postgres,
+        storage,
+        settings,
+        boot,
+    };
+    instance.spawn(collector.run());
+    Ok(Sidecar {
+        inspect: manage_settings(&instance, running, commit, page_images, notices),
+        wal_reader,
+        config_files,
+        instance,
+    })
+}
+
+/// Finds the record that a new term continues, checks that the branch still has its name, and leases the term's start.
+async fn lease_boot_point(
+    instance: &Instance,
+    commit: &CommitPath,
+    Won { term, start: lsn }: Won,
+    still_named: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<(BootPoint, HistoryLease)> {
+    let (mut standing, mut watched) = (commit.standing.clone(), commit.standing.clone());
+    let lease = async {
+        let previous = last_record_start(&instance.branch, &mut standing, lsn);
+        let (previous, ()) = tokio::try_join!(previous, still_named)?;
+        let at = BootPoint { term, lsn, previous };
+        Ok((at, instance.lease_history(at).await?))
+    };
+    tokio::select! {
+        // A compute that was fenced meanwhile reports that, and not a timeout.
+        lost = lost(&mut watched) => Err(lost),
+        leased = lease => leased,
+    }
+}
+
+/// Starts the tasks that adjust `commit_delay` and `full_page_writes` while Postgres runs.
+fn manage_settings(
+    instance: &Instance,
+    running: Running,
+    commit: CommitPath,
+    page_images: watch::Receiver<Option<Told>>,
+    start_notices: Vec<String>,
+) -> Inspect {
+    let (dir, main_file) = (running.config.dir.clone(), running.settings.main_file());
+    let own = OwnConfig::new(dir, main_file, instance.owner(), running.postgres.clone());
+    let own = Arc::new(own);
+    let page_images = Switch::new(own.clone(), page_images, running.storage.files.libraries.clone());
+    instance.spawn(page_images.clone().follow_libraries());
+    let metrics = Metrics {
+        storage: running.storage.clone(),
+        commit,
+        commit_delay_us: Arc::default(),
+    };
+    let tunes_commit_delay = !running.settings.is_set("commit_delay");
+    if tunes_commit_delay {
+        let (spans, delay_us) = (metrics.commit.spans.clone(), metrics.commit_delay_us.clone());
+        tokio::spawn(GroupCommit { spans, own, delay_us }.run(instance.stop.clone()));
+    }
+    Inspect {
+        running,
+        metrics,
+        page_images,
+        tunes_commit_delay,
+        start_notices,
+    }
+}
+
+/// Reads whether the branch is isolated, and whether its timeline was created from another.
+async fn isolation_of(
+    Instance { config, branch, .. }: &Instance,
+    catalogue: &CatalogueClient,
+    notices: &mut Vec<String>,
+) -> anyhow::Result<(Isolation, bool)> {
+    let failed = |status: tonic::Status| {
+        let reason = status.message();
+        anyhow!("cannot determine whether the branch is isolated: {reason}")
+    };
+    let stored = catalogue.configuration(false).await.map_err(failed)?;
+    if config.settings.contains(&format!("{FORCE_ISOLATION}=on")) {
+        let isolation = Isolation {
+            isolated: true,
+            ..Isolation::of(branch, &stored)
+        };
+        return Ok((isolation, stored.branched));
+    }
+    if stored.branched && stored.predates_isolation && stored.activated_as.is_none() {
+        // Recorded under its name, so that it ends with a restore like any other activation.
+        let name = isolation::short_name(branch).to_owned();
+        let activate = catalogue.change_configuration(&stored, Vec::new(), Some(name));
+        activate.await.map_err(failed)?;
+        notices.push(
+            "this branch ran before Lakebed isolated branches, so its subscriptions, synchronous standbys and job \
+             schedulers stay on; `lakebed branch isolate` turns them off".to_owned(),
+        );
+    }
+    Ok((Isolation::of(branch, &stored), stored.branched))
+}
