@@ -28,8 +28,23 @@ impl Metrics {
     }
 }
 
-/// The counters of the shim and of page reads, which a replica has too.
-pub(crate) fn encode_counters(encoder: &mut DescriptorEncoder<'_>, storage: &Storage) -> fmt::Result {
+/// Encodes `lakebed_compute_{name}`.
+pub(crate) fn encode(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    metric: &dyn EncodeMetric,
+) -> fmt::Result {
+    let name = format!("lakebed_compute_{name}");
+    metric.encode(encoder.encode_descriptor(&name, help, None, metric.metric_type())?)
+}
+
+pub(crate) fn gauge(value: u64) -> ConstGauge {
+    ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+/// The metrics of the shim, page reads and the local cache, which a replica has too.
+pub(crate) fn encode_storage(encoder: &mut DescriptorEncoder<'_>, storage: &Storage) -> fmt::Result {
     let Storage { region, files, .. } = storage;
     let shim = &region.control().counters;
     let (files, pages) = (files.counters(), files.pages().counters());
@@ -78,16 +93,18 @@ pub(crate) fn encode_counters(encoder: &mut DescriptorEncoder<'_>, storage: &Sto
     ];
     for (name, help, value) in counters {
         let counter = ConstCounter::new(value.load(Ordering::Relaxed));
-        let name = format!("lakebed_compute_{name}");
-        let metric = encoder.encode_descriptor(&name, help, None, counter.metric_type())?;
-        counter.encode(metric)?;
+        encode(encoder, name, help, &counter)?;
     }
-    Ok(())
+    let (bytes, limit) = (storage.cache.bytes.load(Ordering::Relaxed), storage.cache.limit());
+    let help = "Size of the local page cache in bytes; 0 if it has no limit";
+    encode(encoder, "local_cache_bytes", help, &gauge(bytes))?;
+    let help = "Size limit of the local page cache in bytes; 0 if unlimited";
+    encode(encoder, "local_cache_bound_bytes", help, &gauge(limit))
 }
 
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        encode_counters(&mut encoder, &self.storage)?;
+        encode_storage(&mut encoder, &self.storage)?;
         let spans = &self.commit.spans;
         let spans = [
             ("wal_read", "Reading WAL that Postgres wrote", &spans.read),
@@ -107,84 +124,65 @@ impl Collector for Metrics {
         for (name, help, span) in spans {
             let (us, count) = span.total_us();
             for (what, value) in [("us", us), ("times", count)] {
-                let counter = ConstCounter::new(value);
-                let (name, help) = (
-                    format!("lakebed_compute_{name}_{what}"),
-                    format!("{help}, {what}"),
-                );
-                let metric = encoder.encode_descriptor(&name, &help, None, counter.metric_type())?;
-                counter.encode(metric)?;
+                let (name, help) = (format!("{name}_{what}"), format!("{help}, {what}"));
+                encode(&mut encoder, &name, &help, &ConstCounter::new(value))?;
             }
         }
         let standing = self.commit.standing.borrow().clone();
-        let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         let gauges = [
             (
                 "term",
                 "Term of this compute",
-                standing.won.map_or(0, |won| number(won.term.0)),
+                standing.won.map_or(0, |won| won.term.0),
             ),
             (
                 "commit_lsn",
                 "LSN up to which WAL is durable on a quorum",
-                number(standing.commit.0),
+                standing.commit.0,
             ),
             (
                 "safekeepers_generation",
                 "Safekeeper membership generation used by this compute",
-                number(standing.generation.0),
+                standing.generation.0,
             ),
             (
                 "safekeepers_settled",
                 "Latest safekeeper membership generation that took effect",
-                number(standing.settled.0),
+                standing.settled.0,
             ),
             (
                 "local_wal_bytes",
                 "WAL in memory",
-                number(self.commit.local.bytes() as u64),
+                self.commit.local.bytes() as u64,
             ),
             (
                 "pageservers_behind_bytes",
                 "Committed WAL that a pageserver has not ingested",
-                number(self.commit.pace.behind()),
+                self.commit.pace.behind(),
             ),
             (
                 "wal_paced_us",
                 "Microseconds that WAL waited because pageservers are far behind",
-                number(self.commit.pace.waited_us()),
+                self.commit.pace.waited_us(),
             ),
             (
                 "flushes_waiting",
                 "WAL writes that wait for the quorum",
-                number(self.commit.acks.waiting() as u64),
+                self.commit.acks.waiting() as u64,
             ),
             (
                 "commit_delay_us",
                 "Microseconds that the first of several commits waits for others; 0 also where it is set by hand",
-                i64::from(self.commit_delay_us.load(Ordering::Relaxed)),
-            ),
-            (
-                "local_cache_bytes",
-                "Size of the local page cache in bytes; 0 if it has no limit",
-                number(self.storage.cache.bytes.load(Ordering::Relaxed)),
-            ),
-            (
-                "local_cache_bound_bytes",
-                "Size limit of the local page cache in bytes; 0 if unlimited",
-                number(self.storage.cache.limit()),
+                u64::from(self.commit_delay_us.load(Ordering::Relaxed)),
             ),
             (
                 "files_with_state",
                 "Files whose blocks are fetched on demand",
-                number(self.storage.files.slots_given() as u64),
+                self.storage.files.slots_given() as u64,
             ),
         ];
         for (name, help, value) in gauges {
-            let gauge = ConstGauge::new(value);
-            let name = format!("lakebed_compute_{name}");
-            let metric = encoder.encode_descriptor(&name, help, None, gauge.metric_type())?;
-            gauge.encode(metric)?;
+            encode(&mut encoder, name, help, &gauge(value))?;
         }
         Ok(())
     }

@@ -17,12 +17,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context;
-use lakebed_shim_abi::region::Region;
 use lakebed_types::{PAGE_SIZE, PgVersion};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use serde::Serialize;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
@@ -30,8 +28,8 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ComputeConfig;
-use crate::files::Files;
-use crate::local_cache::{LocalCache, Storage};
+use crate::local_cache::Storage;
+use crate::metrics::{encode, gauge};
 use list::{List, Used};
 
 /// The list, relative to the data directory.
@@ -78,9 +76,7 @@ struct Shared {
     enabled: bool,
     version: PgVersion,
     file: PathBuf,
-    region: Region,
-    files: Arc<Files>,
-    local_cache: Arc<LocalCache>,
+    storage: Storage,
     progress: Mutex<Progress>,
     inherited: OnceCell<List>,
     /// What this compute stored last. Held during a save.
@@ -100,9 +96,7 @@ impl Prewarm {
             enabled: config.prewarm,
             version,
             file: config.data_dir().join(PATH),
-            region: storage.region,
-            files: storage.files.clone(),
-            local_cache: storage.cache.clone(),
+            storage: storage.clone(),
             progress: Mutex::new(Progress {
                 state: if config.prewarm {
                     Phase::Running
@@ -167,7 +161,7 @@ impl Shared {
         });
         self.progress().state = state;
         // A replica uses the primary's list, and stores none.
-        if self.region.control().replica.load(Ordering::Relaxed) {
+        if self.storage.region.control().replica.load(Ordering::Relaxed) {
             return;
         }
         let pause = || self.stopping.run_until_cancelled(tokio::time::sleep(interval));
@@ -197,19 +191,20 @@ impl Shared {
 
     /// Pages that may be local before prewarming ends. The rest of the cache is for pages that the list lacks.
     fn limit(&self) -> usize {
-        match self.local_cache.limit() {
+        match self.storage.cache.limit() {
             0 => usize::MAX,
             bytes => usize::try_from(bytes / 4 * 3 / PAGE_SIZE as u64).unwrap_or(usize::MAX),
         }
     }
 
     fn room(&self) -> usize {
-        let (files, load) = (&self.files, |count: &AtomicU64| count.load(Ordering::Relaxed));
+        let files = &self.storage.files;
+        let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         if !files.has_spare_slots() || load(&files.counters().evicted) > 0 {
             return 0;
         }
         // The measured size includes written pages, but is up to a second old.
-        let measured = load(&self.local_cache.bytes) / PAGE_SIZE as u64;
+        let measured = load(&self.storage.cache.bytes) / PAGE_SIZE as u64;
         let local = measured.max(load(&files.counters().filled));
         self.limit()
             .saturating_sub(usize::try_from(local).unwrap_or(usize::MAX))
@@ -221,13 +216,8 @@ impl Shared {
             let mut progress = self.progress();
             (progress.pages_listed, progress.pages_remaining) = (pages.len() as u64, pages.len() as u64);
         }
-        let waited_for = || {
-            self.region
-                .control()
-                .counters
-                .blocks_filled
-                .load(Ordering::Relaxed)
-        };
+        let shim = &self.storage.region.control().counters;
+        let waited_for = || shim.blocks_filled.load(Ordering::Relaxed);
         let (mut rest, mut seen) = (&pages[..], waited_for());
         while !rest.is_empty() && !self.stopping.is_cancelled() {
             let (batch, later) = rest.split_at(rest.len().min(BATCH_PAGES).min(self.room()));
@@ -235,7 +225,7 @@ impl Shared {
                 return Ok(Phase::CacheFull);
             }
             let began = Instant::now();
-            let fetched = self.files.warm(self.version, batch).await?;
+            let fetched = self.storage.files.warm(self.version, batch).await?;
             rest = later;
             {
                 let mut progress = self.progress();
@@ -261,7 +251,7 @@ impl Shared {
     async fn store(&self) -> anyhow::Result<()> {
         let mut saved = self.saved.lock().await;
         let inherited = self.inherited().await;
-        let (files, old, limit) = (self.files.clone(), inherited.clone(), self.limit());
+        let (files, old, limit) = (self.storage.files.clone(), inherited.clone(), self.limit());
         let hour = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 3600;
         let list = spawn_blocking(move || {
             let mut used = Used::default();
@@ -270,7 +260,7 @@ impl Shared {
         });
         let list = list.await?;
         if list != *saved.as_ref().unwrap_or(inherited) {
-            self.files.put(PATH, Some(list.encode())).await?;
+            self.storage.files.put(PATH, Some(list.encode())).await?;
             *saved = Some(list);
             self.progress().lists_saved += 1;
         }
@@ -294,10 +284,8 @@ impl Collector for Prewarm {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let progress = self.0.progress().clone();
         let mut put = |name: &str, help: &str, metric: &dyn EncodeMetric| {
-            let name = format!("lakebed_compute_prewarm_{name}");
-            metric.encode(encoder.encode_descriptor(&name, help, None, metric.metric_type())?)
+            encode(&mut encoder, &format!("prewarm_{name}"), help, metric)
         };
-        let gauge = |value: u64| ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
         put(
             "running",
             "Whether pages are being prewarmed",

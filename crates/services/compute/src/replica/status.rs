@@ -1,19 +1,18 @@
 //! A replica's status page and metrics.
 
 use std::fmt;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use lakebed_types::Lsn;
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::gauge::ConstGauge;
 use serde_json::json;
 use tokio::sync::watch;
 
 use super::progress::Progress;
 use crate::lifecycle::running::Running;
-use crate::metrics::encode_counters;
+use crate::metrics::{encode, encode_storage};
 
 /// What a running replica can be asked for. It is also the collector of its metrics.
 #[derive(Clone, Debug)]
@@ -55,9 +54,8 @@ impl ReplicaStatus {
 
 impl Collector for ReplicaStatus {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        encode_counters(&mut encoder, &self.running.storage)?;
+        encode_storage(&mut encoder, &self.running.storage)?;
         let (replayed, lag) = self.replay();
-        let cache = &self.running.storage.cache;
         let gauges = [
             (
                 "replica_replay_lsn",
@@ -74,21 +72,10 @@ impl Collector for ReplicaStatus {
                 "Time for which the replica has not been known to be current",
                 lag.map(|(_, seconds)| seconds),
             ),
-            (
-                "local_cache_bytes",
-                "Size of the local page cache in bytes; 0 if it has no limit",
-                Some(cache.bytes.load(Ordering::Relaxed) as f64),
-            ),
-            (
-                "local_cache_bound_bytes",
-                "Size limit of the local page cache in bytes; 0 if unlimited",
-                Some(cache.limit() as f64),
-            ),
         ];
         for (name, help, value) in gauges {
             let Some(value) = value else { continue };
-            let (gauge, name) = (ConstGauge::new(value), format!("lakebed_compute_{name}"));
-            gauge.encode(encoder.encode_descriptor(&name, help, None, gauge.metric_type())?)?;
+            encode(&mut encoder, name, help, &ConstGauge::new(value))?;
         }
         self.running.prewarm.encode(encoder)
     }
