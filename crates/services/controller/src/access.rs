@@ -4,6 +4,8 @@
 //! only that one's state says reliably which tenant a name stands for.
 
 pub(crate) mod problems;
+#[cfg(test)]
+pub(crate) mod tests;
 
 use std::sync::Arc;
 

@@ -24,7 +24,7 @@ const SERVICE: &str = "/lakebed.v1.Controller/";
 /// Marks a request that is not to be passed on again.
 const FORWARDED: &str = "lakebed-forwarded";
 /// Methods that can be sent again without knowing what became of the first attempt.
-const IDEMPOTENT: [&str; 8] = [
+pub(crate) const IDEMPOTENT: [&str; 8] = [
     "Claim",
     "Get",
     "List",

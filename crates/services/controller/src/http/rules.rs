@@ -149,22 +149,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_route_has_a_rule_and_no_viewer_changes_anything() {
-        let document = crate::http::openapi();
-        for (path, methods) in document["paths"].as_object().unwrap() {
-            for method in methods
-                .as_object()
-                .unwrap()
-                .keys()
-                .map(|method| method.to_uppercase())
-            {
-                let roles = roles(&method, path.strip_prefix("/v1").unwrap())
-                    .unwrap_or_else(|| panic!("{method} {path} has no rule"));
-                assert!(
-                    method == "GET" || !roles.contains(&Role::Viewer),
-                    "{method} {path}"
-                );
+    fn routes_keep_their_roles() {
+        let mut lines = Vec::new();
+        for (path, methods) in crate::http::openapi()["paths"].as_object().unwrap() {
+            for method in methods.as_object().unwrap().keys() {
+                let method = method.to_uppercase();
+                let roles = roles(&method, path.strip_prefix("/v1").unwrap()).unwrap();
+                lines.push(format!("{path} {method} {roles:?}"));
             }
         }
+        crate::access::tests::assert_golden("routes.golden", lines);
     }
 }

@@ -1,0 +1,73 @@
+//! Pins who may call what, and what is audited. `LAKEBED_UPDATE_GOLDEN=1` rewrites the files; review their diff.
+
+use std::fs;
+
+use prost::encoding::{string, uint64};
+
+use super::*;
+
+pub(crate) fn assert_golden(name: &str, mut lines: Vec<String>) {
+    let path = format!("{}/src/access/{name}", env!("CARGO_MANIFEST_DIR"));
+    lines.sort();
+    if std::env::var_os("LAKEBED_UPDATE_GOLDEN").is_some() {
+        fs::write(&path, lines.join("\n") + "\n").unwrap();
+    }
+    let golden = fs::read_to_string(&path).unwrap();
+    for (line, expected) in lines.iter().zip(golden.lines()) {
+        assert_eq!(line, expected, "{path}");
+    }
+    assert_eq!(lines.len(), golden.lines().count(), "{path}");
+}
+
+async fn inspect(rule: Rule, message: &[u8]) -> Result<Call, Status> {
+    let body = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
+    let request = Request::new(body.into());
+    Ok(rule.inspect(request, MAX_REQUEST_BYTES).await?.1)
+}
+
+/// A request with every field set: a string to `f://NUMBER`, a number to 1, a message to its default.
+async fn full_request(rule: Rule) -> Vec<u8> {
+    let mut message = Vec::new();
+    for field in 1..=20 {
+        let mut candidates = [Vec::new(), Vec::new(), Vec::new()];
+        uint64::encode(field, &1, &mut candidates[0]);
+        string::encode(field, &format!("f://{field}"), &mut candidates[1]);
+        string::encode(field, &String::new(), &mut candidates[2]);
+        for candidate in candidates {
+            if inspect(rule, &candidate).await.is_ok() {
+                message.extend(candidate);
+                break;
+            }
+        }
+    }
+    message
+}
+
+#[tokio::test]
+async fn rpcs_keep_their_rules() {
+    let (mut service, mut lines) = ("", Vec::new());
+    for line in include_str!("../../../../../proto/controller.proto").lines() {
+        match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
+            ["service", name, ..] => service = name,
+            ["rpc", method, ..] => {
+                let path = format!("/lakebed.v1.{service}/{method}");
+                let rule = rule(&path).expect(method);
+                let resent = forward::IDEMPOTENT
+                    .iter()
+                    .any(|prefix| method.starts_with(prefix));
+                lines.push(format!("{method} audit={:?} resent={resent}", rule.audit));
+                for (kind, message) in [("empty", Vec::new()), ("full", full_request(rule).await)] {
+                    let call = inspect(rule, &message).await.unwrap();
+                    let roles = call.roles.unwrap_or(rule.roles);
+                    lines.push(format!(
+                        "{method} {kind}: {roles:?} {:?} <{}>",
+                        call.subject, call.details
+                    ));
+                }
+            }
+            _ => {}
+        }
+    }
+    assert_golden("rpcs.golden", lines);
+    assert!(rule("/lakebed.v1.Controller/GetAnything").is_none());
+}
