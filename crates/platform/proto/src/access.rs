@@ -1,6 +1,7 @@
 //! Who may make which call. [`rule`] has the table; a call that is not in it is refused.
 
 mod details;
+mod operations;
 mod rules;
 
 use axum::body::{Body, to_bytes};
@@ -13,7 +14,7 @@ use lakebed_types::{TenantId, TimelineId};
 use tonic::Status;
 use tonic::service::Routes;
 
-pub use self::rules::{ADMINS, MANAGERS, READERS, TUNNELS, VIEWERS, WRITERS, rule};
+pub use self::rules::{ADMINS, MANAGERS, READERS, Rpc, TUNNELS, VIEWERS, WRITERS, rule};
 
 /// A gRPC message begins with a compression flag and its length.
 const PREFIX_BYTES: usize = 5;
@@ -40,6 +41,20 @@ pub enum Audit {
     Before,
     /// It is recorded once it has succeeded, because it may run while the log cannot be written.
     After,
+}
+
+/// How a controller that does not lead handles a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Forwarding {
+    /// A leader receives it at most once. If the response is lost, the caller learns that the result is unknown.
+    Once,
+    /// It may be sent again without knowing the result of the first attempt.
+    Resend,
+    /// As `Resend`, but the follower responds itself if it reaches no leader.
+    ResendOrLocal,
+    /// It is never forwarded.
+    Local,
 }
 
 /// What a request is about.

@@ -32,7 +32,22 @@ use crate::server::{Controller, MAX_REQUEST_BYTES};
 pub(crate) const CALLER: &str = "lakebed-caller";
 
 /// On a response: what the call has made, for the audit log.
-pub(crate) const MADE: &str = "lakebed-made";
+const MADE: &str = "lakebed-made";
+
+/// A response whose audit record describes what the call has `made`.
+pub(crate) fn with_audit_result<T>(message: T, made: &str) -> tonic::Response<T> {
+    // A header is ASCII.
+    let ascii = |c: char| match c.is_ascii() {
+        true => c.to_string(),
+        false => c.escape_unicode().to_string(),
+    };
+    let made: String = crate::audit::bounded(made).chars().map(ascii).collect();
+    let mut response = tonic::Response::new(message);
+    if let Ok(made) = made.parse() {
+        response.metadata_mut().insert(MADE, made);
+    }
+    response
+}
 
 /// Authenticates, forwards to the leader, authorises.
 pub(crate) fn protect(routes: Routes, controller: &Arc<Controller>) -> Routes {

@@ -11,6 +11,7 @@ use axum::http::request::Parts;
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use bytes::Bytes;
+use lakebed_proto::access::{Forwarding, Rpc};
 use lakebed_transport::with_causes;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
@@ -23,17 +24,6 @@ use crate::server::{Controller, LEADER_TIMEOUT, MAX_REQUEST_BYTES};
 const SERVICE: &str = "/lakebed.v1.Controller/";
 /// Marks a request that is not to be passed on again.
 const FORWARDED: &str = "lakebed-forwarded";
-/// Methods that can be sent again without knowing what became of the first attempt.
-pub(crate) const IDEMPOTENT: [&str; 8] = [
-    "Claim",
-    "Get",
-    "List",
-    "Resolve",
-    "RecordAudit",
-    "Register",
-    "Report",
-    "RemoveController",
-];
 /// A leader that has handed over gets this long to finish a request.
 const SUCCESSION_GRACE: Duration = Duration::from_millis(300);
 const RETRY: Duration = Duration::from_millis(100);
@@ -47,17 +37,18 @@ pub(crate) fn to_leader(routes: Routes, controller: Arc<Controller>) -> Routes {
 
 async fn route(State(controller): State<Arc<Controller>>, request: Request, local: Next) -> Response {
     let own = controller.config.node_id;
-    let method = request
-        .uri()
-        .path()
-        .strip_prefix(SERVICE)
-        .filter(|method| *method != "GetMember")
-        .map(str::to_owned);
+    let path = request.uri().path();
+    let forwarding = match Rpc::from_path(path) {
+        Some(rpc) => rpc.forwarding(),
+        // The leader may run a newer release.
+        None if path.starts_with(SERVICE) => Forwarding::Once,
+        None => Forwarding::Local,
+    };
     let is_elsewhere =
         controller.raft.status().borrow().leader != own && !request.headers().contains_key(FORWARDED);
-    let Some(method) = method.filter(|_| is_elsewhere) else {
+    if forwarding == Forwarding::Local || !is_elsewhere {
         return local.run(request).await;
-    };
+    }
     let (mut parts, body) = request.into_parts();
     // The service's own limit applies as well; a message has five bytes of framing.
     let Ok(body) = to_bytes(body, MAX_REQUEST_BYTES + 5).await else {
@@ -94,7 +85,7 @@ async fn route(State(controller): State<Arc<Controller>>, request: Request, loca
             () = deposed => ("it is no longer the leader".to_owned(), true),
             () = controller.ending.cancelled() => break "this controller is stopping; the request may or may not have been applied".to_owned(),
         };
-        if sent && !IDEMPOTENT.iter().any(|prefix| method.starts_with(prefix)) {
+        if sent && !matches!(forwarding, Forwarding::Resend | Forwarding::ResendOrLocal) {
             break format!(
                 "controller {leader} did not answer ({reason}); the request may or may not have been applied"
             );
@@ -104,8 +95,7 @@ async fn route(State(controller): State<Arc<Controller>>, request: Request, loca
         }
         sleep(RETRY).await;
     };
-    // This is what an operator looks at when there is no leader.
-    if method == "GetStatus" {
+    if forwarding == Forwarding::ResendOrLocal {
         return local.run(Request::from_parts(parts, body.into())).await;
     }
     Status::unavailable(failure).into_http()

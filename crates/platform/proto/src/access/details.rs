@@ -88,6 +88,11 @@ pub(super) fn settings(request: &v1::ChangeSettingsRequest) -> String {
     format!("set={:?} unset={:?}", names(&request.set), names(&request.unset))
 }
 
+pub(super) fn new_endpoint(request: &v1::CreateEndpointRequest) -> String {
+    let is_replica = request.mode > v1::EndpointMode::Primary as i32;
+    format!("replica={is_replica} {}", options(&request.options))
+}
+
 pub(super) fn options(change: &Option<v1::EndpointChange>) -> String {
     let change = change.clone().unwrap_or_default();
     let given = |name: &str, value: Option<String>| value.map(|value| format!("{name}={value}"));

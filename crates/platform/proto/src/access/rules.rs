@@ -1,4 +1,4 @@
-//! The table of access rules. Controllers may make every call.
+//! The access rules. Those of the controller come from [`operations`](super::operations). Controllers may make every call.
 
 use lakebed_auth::Role::{
     self, Admin, Agent, Compute, Gateway, Lake, Pageserver, Replica, Safekeeper, TenantAdmin, Viewer,
@@ -7,8 +7,8 @@ use lakebed_types::{TenantId, TimelineId};
 use prost::Message;
 use tonic::Status;
 
-use super::details::{Shown, control, key, options, settings, token_id};
-use super::{Audit, Call, Rule, Subject};
+use super::details::{Shown, control, key, new_endpoint, options, settings, token_id};
+use super::{Audit, Call, Forwarding, Rule, Subject};
 use crate::{convert, v1};
 
 /// May change the cluster.
@@ -61,13 +61,46 @@ macro_rules! rule {
     };
 }
 
+macro_rules! define_rpc {
+    ($($service:ident {$(
+        $rpc:ident($request:ident) -> $response:ident
+        { $forwarding:ident, $roles:expr $(, $audit:ident, |$r:ident| $call:expr $(, $field:ident)*)? }
+    )*})*) => {
+        /// An operation of the controller. `proto/controller.proto` describes each.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[non_exhaustive]
+        #[allow(missing_docs)]
+        pub enum Rpc { $($($rpc,)*)* }
+
+        impl Rpc {
+            /// The operation at a path such as `/lakebed.v1.Controller/GetTenant`.
+            pub fn from_path(path: &str) -> Option<Rpc> {
+                match path.strip_prefix("/lakebed.v1.")?.split_once('/')? {
+                    $($((stringify!($service), stringify!($rpc)) => Some(Rpc::$rpc),)*)*
+                    _ => None,
+                }
+            }
+
+            /// Who may call it, and what is audited.
+            pub fn rule(self) -> Rule {
+                match self {
+                    $($(Rpc::$rpc => rule!($roles $(, $audit, |$r: $request| $call $(, $field)*)?),)*)*
+                }
+            }
+
+            /// How a follower handles it.
+            pub fn forwarding(self) -> Forwarding {
+                match self { $($(Rpc::$rpc => Forwarding::$forwarding,)*)* }
+            }
+        }
+    };
+}
+
+crate::controller_operations!(define_rpc);
+
 /// The rule for a path such as `/lakebed.v1.Controller/GetTenant`.
 pub fn rule(path: &str) -> Option<Rule> {
     match path.strip_prefix("/lakebed.v1.")?.split_once('/')? {
-        ("Controller", method) => cluster_calls(method)
-            .or_else(|| tenant_calls(method))
-            .or_else(|| lake_calls(method))
-            .or_else(|| node_calls(method)),
         ("Safekeeper", method) => safekeeper_calls(method),
         ("Pageserver", method) => pageserver_calls(method),
         ("StandbyFeedback", "ReportXmin") => Some(rule!(READERS, Never, |r: ReportXminRequest| timeline(
@@ -88,357 +121,8 @@ pub fn rule(path: &str) -> Option<Rule> {
             &r.tenant
         ))),
         ("Supervisor", "StartCompute" | "StopCompute" | "ListComputes") => Some(rule!(ADMINS)),
-        _ => None,
+        _ => Rpc::from_path(path).map(Rpc::rule),
     }
-}
-
-fn cluster_calls(method: &str) -> Option<Rule> {
-    Some(match method {
-        "GetStatus" => rule!(
-            &[Admin, TenantAdmin, Viewer, Safekeeper],
-            Never,
-            |r: GetControllerStatusRequest| visible()
-        ),
-        "GetMember" => rule!(EVERYBODY, Never, |r: GetMemberRequest| visible()),
-        "DrainSafekeeper" => rule!(
-            ADMINS,
-            Before,
-            |r: DrainSafekeeperRequest| cluster(),
-            node_id,
-            draining,
-            lost
-        ),
-        "DrainNode" => rule!(ADMINS, Before, |r: DrainNodeRequest| cluster(), node_id, draining),
-        "DecommissionNode" => rule!(
-            ADMINS,
-            Before,
-            |r: DecommissionNodeRequest| cluster(),
-            node_id,
-            lost
-        ),
-        "Rebalance" => rule!(
-            &[Admin, Viewer],
-            Before,
-            |r: RebalanceRequest| cluster().only_if(!r.dry_run, ADMINS),
-            dry_run
-        ),
-        "RemoveController" => rule!(ADMINS, After, |r: RemoveControllerRequest| cluster(), node_id),
-        "Recover" => rule!(ADMINS, After, |r: RecoverRequest| cluster(), state),
-        "CreateToken" => rule!(
-            ADMINS,
-            Before,
-            |r: CreateTokenRequest| named(&r.tenant, ""),
-            name,
-            role,
-            tenant,
-            branch,
-            ttl_seconds
-        ),
-        "ListTokens" => rule!(ADMINS),
-        "RevokeToken" => rule!(ADMINS, Before, |r: RevokeTokenRequest| cluster()
-            .with(token_id(&r.id))),
-        "RotateTokenKey" => rule!(ADMINS, Before, |r: RotateTokenKeyRequest| cluster(), revoke),
-        "ListAudit" => rule!(VIEWERS, Never, |r: ListAuditRequest| listed(&r.tenant), tenant),
-        _ => return None,
-    })
-}
-
-fn tenant_calls(method: &str) -> Option<Rule> {
-    Some(match method {
-        "CreateTenant" => rule!(
-            ADMINS,
-            Before,
-            |r: CreateTenantRequest| named(&r.name, "").with(key(&r.encryption_key)),
-            name,
-            branch,
-            shards,
-            safekeepers,
-            retention
-        ),
-        "FinishImport" => rule!(
-            ADMINS,
-            Before,
-            |r: FinishImportRequest| named(&r.tenant, ""),
-            tenant
-        ),
-        "AcquireLease" | "ReleaseLease" => rule!(ADMINS),
-        "DeleteTenant" => rule!(
-            ADMINS,
-            Before,
-            |r: DeleteTenantRequest| named(&r.tenant, ""),
-            tenant,
-            purge
-        ),
-        "UndeleteTenant" => rule!(
-            ADMINS,
-            Before,
-            |r: UndeleteTenantRequest| named(&r.tenant, ""),
-            tenant,
-            name
-        ),
-        "ProtectTenant" => rule!(
-            ADMINS,
-            Before,
-            |r: ProtectTenantRequest| named(&r.tenant, ""),
-            tenant,
-            protected
-        ),
-        // A key's URI makes the nodes read a file or use their own credentials.
-        "EncryptTenant" => rule!(
-            ADMINS,
-            Before,
-            |r: EncryptTenantRequest| named(&r.tenant, "").with(key(&r.key)),
-            tenant
-        ),
-        "RotateTenantKey" => rule!(
-            ADMINS,
-            Before,
-            |r: RotateTenantKeyRequest| named(&r.tenant, "").with(key(&r.key)),
-            tenant
-        ),
-        "SetImageBounds" => rule!(
-            ADMINS,
-            Before,
-            |r: SetImageBoundsRequest| named(&r.tenant, ""),
-            tenant,
-            images
-        ),
-        "SetSecondaries" => rule!(
-            ADMINS,
-            Before,
-            |r: SetTenantSecondariesRequest| named(&r.tenant, ""),
-            tenant,
-            secondaries
-        ),
-        "SplitTenant" => rule!(
-            ADMINS,
-            Before,
-            |r: SplitTenantRequest| named(&r.tenant, ""),
-            tenant,
-            shards
-        ),
-        "AbortSplit" => rule!(
-            ADMINS,
-            Before,
-            |r: AbortSplitRequest| named(&r.tenant, ""),
-            tenant
-        ),
-        "MoveShard" => rule!(
-            ADMINS,
-            Before,
-            |r: MoveShardRequest| named(&r.tenant, ""),
-            tenant,
-            shard,
-            node_id
-        ),
-        "ChangeSafekeepers" => rule!(
-            ADMINS,
-            Before,
-            |r: ChangeSafekeepersRequest| named(&r.tenant, ""),
-            tenant,
-            branch,
-            safekeepers,
-            replace
-        ),
-        "AbortSafekeeperChange" => rule!(
-            ADMINS,
-            Before,
-            |r: AbortSafekeeperChangeRequest| named(&r.tenant, ""),
-            tenant,
-            branch
-        ),
-
-        "SetRetention" => rule!(
-            MANAGERS,
-            Before,
-            |r: SetRetentionRequest| named(&r.tenant, ""),
-            tenant,
-            retention
-        ),
-        "CreateBranch" => rule!(
-            MANAGERS,
-            Before,
-            |r: CreateBranchRequest| named(&r.tenant, ""),
-            tenant,
-            name,
-            from,
-            at,
-            ttl_seconds
-        ),
-        "RestoreBranch" => rule!(
-            MANAGERS,
-            Before,
-            |r: RestoreBranchRequest| named(&r.tenant, ""),
-            tenant,
-            branch,
-            at,
-            keep_as
-        ),
-        "ResetBranch" => rule!(
-            MANAGERS,
-            Before,
-            |r: ResetBranchRequest| named(&r.tenant, ""),
-            tenant,
-            branch,
-            from,
-            keep_as
-        ),
-        "DetachBranch" => rule!(
-            MANAGERS,
-            Before,
-            |r: DetachBranchRequest| named(&r.tenant, ""),
-            tenant,
-            branch
-        ),
-        "DeleteBranch" => rule!(
-            MANAGERS,
-            Before,
-            |r: DeleteBranchRequest| named(&r.tenant, ""),
-            tenant,
-            name,
-            purge
-        ),
-        "UndeleteBranch" => rule!(
-            MANAGERS,
-            Before,
-            |r: UndeleteBranchRequest| named(&r.tenant, ""),
-            tenant,
-            branch,
-            name
-        ),
-        "ProtectBranch" => rule!(
-            MANAGERS,
-            Before,
-            |r: ProtectBranchRequest| named(&r.tenant, ""),
-            tenant,
-            branch,
-            protected
-        ),
-        "ChangeSettings" => rule!(
-            MANAGERS,
-            Before,
-            |r: ChangeSettingsRequest| named(&r.tenant, "").with(settings(&r)),
-            tenant,
-            branch,
-            isolated
-        ),
-        "CreateEndpoint" => rule!(
-            MANAGERS,
-            Before,
-            |r: CreateEndpointRequest| named(&r.tenant, "").with(format!(
-                "replica={} {}",
-                r.mode > v1::EndpointMode::Primary as i32,
-                options(&r.options)
-            )),
-            tenant,
-            branch,
-            name,
-            at
-        ),
-        "UpdateEndpoint" => rule!(
-            MANAGERS,
-            Before,
-            |r: UpdateEndpointRequest| endpoint(&r.name).with(options(&r.change)),
-            name
-        ),
-        "DeleteEndpoint" => rule!(MANAGERS, Before, |r: EndpointRef| endpoint(&r.name), name),
-        "ControlEndpoint" => rule!(
-            MANAGERS,
-            Before,
-            |r: ControlRequest| endpoint(&r.endpoint).with(control(&r)),
-            endpoint
-        ),
-
-        "ListTenants" => rule!(VIEWERS, Never, |r: ListTenantsRequest| visible()),
-        "GetTenant" => rule!(VIEWERS, Never, |r: GetTenantRequest| named(&r.tenant, ""), tenant),
-        "ListBranches" => rule!(
-            VIEWERS,
-            Never,
-            |r: ListBranchesRequest| named(&r.tenant, ""),
-            tenant
-        ),
-        "GetSafekeepers" => rule!(
-            VIEWERS,
-            Never,
-            |r: GetSafekeepersRequest| named(&r.tenant, ""),
-            tenant,
-            branch
-        ),
-        "ListEndpoints" => rule!(
-            VIEWERS,
-            Never,
-            |r: ListEndpointsRequest| listed(&r.tenant),
-            tenant
-        ),
-        "GetEndpoint" => rule!(VIEWERS, Never, |r: EndpointRef| endpoint(&r.name), name),
-        "ResolveBranch" => rule!(
-            BRANCH_USERS,
-            Never,
-            |r: ResolveBranchRequest| named(&r.tenant, &r.branch),
-            tenant,
-            branch
-        ),
-        _ => return None,
-    })
-}
-
-fn lake_calls(method: &str) -> Option<Rule> {
-    Some(match method {
-        // A location makes a worker use its own files and credentials.
-        "CreateLakeJob" => rule!(
-            ADMINS,
-            Before,
-            |r: CreateLakeJobRequest| named(&r.tenant, ""),
-            name,
-            tenant,
-            branch
-        ),
-        "ControlLakeJob" => rule!(
-            MANAGERS,
-            Before,
-            |r: ControlLakeJobRequest| job(&r.name).with(format!("action={:?}", r.action())),
-            name
-        ),
-        "DeleteLakeJob" => rule!(
-            MANAGERS,
-            Before,
-            |r: DeleteLakeJobRequest| job(&r.name),
-            name,
-            force
-        ),
-        "GetLakeJob" => rule!(VIEWERS, Never, |r: LakeJobRef| job(&r.name), name),
-        "ListLakeJobs" => rule!(VIEWERS, Never, |r: ListLakeJobsRequest| listed(&r.tenant), tenant),
-        "RegisterLakeWorker" | "ResolveLakeEndpoint" | "AdvanceLakeCopy" => rule!(&[Lake]),
-        _ => return None,
-    })
-}
-
-fn node_calls(method: &str) -> Option<Rule> {
-    Some(match method {
-        "RegisterNode" => rule!(
-            &[Safekeeper, Pageserver],
-            Never,
-            |r: RegisterNodeRequest| cluster()
-                .only_if(r.role() == v1::NodeRole::Safekeeper, &[Safekeeper])
-                .only_if(r.role() == v1::NodeRole::Pageserver, &[Pageserver]),
-            node_id
-        ),
-        "ReportSettled" => rule!(WRITERS, Never, |r: ReportSettledRequest| timeline(&r.timeline)),
-        "ReportCaughtUp" => rule!(WRITERS, Never, |r: ReportCaughtUpRequest| timeline(&r.timeline)),
-        "RegisterAgent" | "ClaimEndpoint" | "GetComputeToken" => rule!(&[Agent]),
-        "ResolveEndpoint" => rule!(&[Agent, Gateway]),
-        "RegisterGateway" => rule!(&[Gateway]),
-        "GetTrust" => rule!(NODES),
-        "AddController" => rule!(
-            CONTROLLERS,
-            After,
-            |r: AddControllerRequest| cluster(),
-            node_id,
-            address
-        ),
-        "RecordAudit" => rule!(CONTROLLERS),
-        _ => return None,
-    })
 }
 
 fn safekeeper_calls(method: &str) -> Option<Rule> {

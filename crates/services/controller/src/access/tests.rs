@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use lakebed_proto::access::Rpc;
 use prost::encoding::{string, uint64};
 
 use super::*;
@@ -52,10 +53,8 @@ async fn rpcs_keep_their_rules() {
             ["rpc", method, ..] => {
                 let path = format!("/lakebed.v1.{service}/{method}");
                 let rule = rule(&path).expect(method);
-                let resent = forward::IDEMPOTENT
-                    .iter()
-                    .any(|prefix| method.starts_with(prefix));
-                lines.push(format!("{method} audit={:?} resent={resent}", rule.audit));
+                let forwarding = Rpc::from_path(&path).unwrap().forwarding();
+                lines.push(format!("{method} audit={:?} {forwarding:?}", rule.audit));
                 for (kind, message) in [("empty", Vec::new()), ("full", full_request(rule).await)] {
                     let call = inspect(rule, &message).await.unwrap();
                     let roles = call.roles.unwrap_or(rule.roles);

@@ -1,4 +1,4 @@
-//! Reading the audit log.
+//! Reading and appending to the audit log.
 
 use lakebed_auth::Principal;
 use lakebed_placement::access::AuditRecord;
@@ -14,6 +14,14 @@ use crate::{audit, wire};
 const MAX_PAGE_SIZE: u32 = 1000;
 
 impl Service {
+    pub(super) async fn record_audit(
+        &self,
+        request: v1::AuditRecord,
+    ) -> Result<v1::RecordAuditResponse, Status> {
+        self.0.record(audit::from_wire(&request)).await?;
+        Ok(v1::RecordAuditResponse {})
+    }
+
     pub(super) async fn list_audit(
         &self,
         reader: &Principal,

@@ -1,8 +1,12 @@
-//! Creating a branch, and resolving its name.
+//! Creating and detaching a branch, resolving its name, and changing its settings.
 
 use std::collections::BTreeSet;
 
-use lakebed_placement::{Change, Command, Rejection, RequestTag, State, TenantState, TimelineState, choose};
+use lakebed_control_client::controller::Client;
+use lakebed_page_client::configuration::Stored;
+use lakebed_placement::{
+    Change, Command, Outcome, Rejection, RequestTag, State, TenantState, TimelineState, choose,
+};
 use lakebed_proto::v1;
 use lakebed_proto::v1::create_branch_request::At as WireAt;
 use lakebed_types::{Lsn, NodeId, TenantId, TimelineId};
@@ -17,6 +21,50 @@ use crate::raft_node::unix_micros;
 use crate::wire;
 
 impl Service {
+    pub(super) async fn detach_branch(
+        &self,
+        request: v1::DetachBranchRequest,
+    ) -> Result<v1::BranchInfo, Status> {
+        // No default here: what is changed has to be named.
+        let name = wire::name(&request.branch)?;
+        let tenant = self
+            .look(|state| Ok(wire::tenant(state, &request.tenant)?.0))
+            .await?;
+        let command = Command::DetachBranch {
+            tenant,
+            name: name.clone(),
+        };
+        if self.commit(command).await? == Outcome::Applied {
+            tracing::info!(%tenant, branch = %name, "branch is being detached from its parent");
+        }
+        let info = self.look(|state| {
+            let tenant = wire::tenant(state, &request.tenant)?;
+            Ok(wire::branch_info(state, tenant, wire::branch(tenant.1, &name)?))
+        });
+        info.await
+    }
+
+    pub(super) async fn change_settings(
+        &self,
+        request: v1::ChangeSettingsRequest,
+    ) -> Result<v1::ChangeSettingsResponse, Status> {
+        let own = self
+            .0
+            .peers
+            .connections
+            .channel(&self.0.own_address().to_string())
+            .await;
+        let own = Client::new(own.map_err(|error| Status::unavailable(error.to_string()))?);
+        let stored = Stored::read(own, &request.tenant, &request.branch).await?;
+        let changed_files = stored
+            .change(&request.set, &request.unset, request.isolated)
+            .await?;
+        Ok(v1::ChangeSettingsResponse {
+            branch: stored.branch.name,
+            changed_files,
+        })
+    }
+
     pub(super) async fn create_branch(
         &self,
         request: v1::CreateBranchRequest,

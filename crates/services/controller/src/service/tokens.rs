@@ -11,10 +11,10 @@ use lakebed_placement::access::{Key, Token, TokenChange};
 use lakebed_placement::endpoint::{Located, Mode};
 use lakebed_placement::{Change, Cluster, Rejection, State};
 use lakebed_proto::v1;
-use lakebed_transport::Security;
+use lakebed_transport::{Caller, Security};
 use tonic::Status;
 
-use super::Service;
+use super::{Answer, Service};
 use crate::wire;
 use crate::{access, random};
 
@@ -152,7 +152,7 @@ impl Service {
         &self,
         caller: &Principal,
         request: v1::CreateTokenRequest,
-    ) -> Result<v1::CreatedToken, Status> {
+    ) -> Answer<v1::CreatedToken> {
         check_authenticated(caller)?;
         let name = wire::name(&request.name)?.to_string();
         if !(1..=MAX_TTL_SECONDS).contains(&request.ttl_seconds) {
@@ -182,10 +182,11 @@ impl Service {
             token,
         })
         .await?;
-        Ok(v1::CreatedToken {
+        let created = v1::CreatedToken {
             info: Some(info),
             token: signer.sign(&claims),
-        })
+        };
+        Ok(access::with_audit_result(created, &format!("id={}", claims.jti)))
     }
 
     pub(super) async fn compute_token(
@@ -224,7 +225,10 @@ impl Service {
         .await
     }
 
-    pub(super) async fn revoke_token(&self, id: String) -> Result<v1::TokenInfo, Status> {
+    pub(super) async fn revoke_token(
+        &self,
+        v1::RevokeTokenRequest { id }: v1::RevokeTokenRequest,
+    ) -> Result<v1::TokenInfo, Status> {
         let found = self.list_tokens().await?.into_iter().find(|token| token.id == id);
         // Without the argument, which may be the token itself.
         let found = found.ok_or_else(|| {
@@ -237,13 +241,21 @@ impl Service {
         })
     }
 
-    pub(super) async fn rotate_token_key(&self, revoke: bool) -> Result<v1::RotateTokenKeyResponse, Status> {
+    pub(super) async fn rotate_token_key(
+        &self,
+        request: v1::RotateTokenKeyRequest,
+    ) -> Result<v1::RotateTokenKeyResponse, Status> {
         Ok(v1::RotateTokenKeyResponse {
-            key: self.signer(Some(revoke)).await?.id.clone(),
+            key: self.signer(Some(request.revoke)).await?.id.clone(),
         })
     }
 
-    pub(super) async fn trust(&self) -> Result<v1::Trust, Status> {
+    pub(super) async fn get_trust(
+        &self,
+        caller: &Caller,
+        request: v1::GetTrustRequest,
+    ) -> Result<v1::Trust, Status> {
+        self.0.credential_problems.note(caller, &request.problem);
         let trust = self
             .look(|state| Ok(access::trust(&cluster(state)?.tokens)))
             .await?;

@@ -1,0 +1,152 @@
+//! Every operation of the controller, declared once.
+//!
+//! ```text
+//! Method(Request) -> Response { FORWARDING, ROLES, AUDIT, |request| SUBJECT, AUDITED FIELDS }
+//! ```
+//!
+//! See [`Forwarding`](super::Forwarding), [`Audit`](super::Audit) and [`Subject`](super::Subject). An entry that ends
+//! after its roles is about the whole cluster and is not audited. The table generates [`Rpc`](super::Rpc) with its
+//! rules, and the controller's gRPC services, so an RPC without an entry does not compile.
+
+/// Passes the table to the macro `$generate`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! controller_operations { ($generate:ident) => { $generate! {
+    Controller {
+        // The cluster, tokens and the audit log.
+        GetStatus(GetControllerStatusRequest) -> ControllerStatus
+            { ResendOrLocal, &[Admin, TenantAdmin, Viewer, Safekeeper], Never, |r| visible() }
+        GetMember(GetMemberRequest) -> MemberInfo { Local, EVERYBODY, Never, |r| visible() }
+        DrainSafekeeper(DrainSafekeeperRequest) -> DrainSafekeeperResponse
+            { Once, ADMINS, Before, |r| cluster(), node_id, draining, lost }
+        DrainNode(DrainNodeRequest) -> RegisteredNode
+            { Once, ADMINS, Before, |r| cluster(), node_id, draining }
+        DecommissionNode(DecommissionNodeRequest) -> RegisteredNode
+            { Once, ADMINS, Before, |r| cluster(), node_id, lost }
+        Rebalance(RebalanceRequest) -> RebalanceResponse
+            { Once, &[Admin, Viewer], Before, |r| cluster().only_if(!r.dry_run, ADMINS), dry_run }
+        RemoveController(RemoveControllerRequest) -> RemoveControllerResponse
+            { Resend, ADMINS, After, |r| cluster(), node_id }
+        Recover(RecoverRequest) -> RecoverResponse { Once, ADMINS, After, |r| cluster(), state }
+        CreateToken(CreateTokenRequest) -> CreatedToken
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), name, role, tenant, branch, ttl_seconds }
+        ListTokens(ListTokensRequest) -> ListTokensResponse { Resend, ADMINS }
+        RevokeToken(RevokeTokenRequest) -> TokenInfo
+            { Once, ADMINS, Before, |r| cluster().with(token_id(&r.id)) }
+        RotateTokenKey(RotateTokenKeyRequest) -> RotateTokenKeyResponse
+            { Once, ADMINS, Before, |r| cluster(), revoke }
+        ListAudit(ListAuditRequest) -> ListAuditResponse
+            { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
+
+        // Changes to tenants that need an admin.
+        CreateTenant(CreateTenantRequest) -> CreateTenantResponse
+            { Once, ADMINS, Before, |r| named(&r.name, "").with(key(&r.encryption_key)), name, branch, shards,
+              safekeepers, retention }
+        FinishImport(FinishImportRequest) -> TenantInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant }
+        AcquireLease(AcquireLeaseRequest) -> AcquireLeaseResponse { Once, ADMINS }
+        ReleaseLease(ReleaseLeaseRequest) -> ReleaseLeaseResponse { Once, ADMINS }
+        DeleteTenant(DeleteTenantRequest) -> DeleteTenantResponse
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, purge }
+        UndeleteTenant(UndeleteTenantRequest) -> TenantInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, name }
+        ProtectTenant(ProtectTenantRequest) -> TenantInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, protected }
+        // A key's URI makes the nodes read a file or use their own credentials.
+        EncryptTenant(EncryptTenantRequest) -> TenantInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, "").with(key(&r.key)), tenant }
+        RotateTenantKey(RotateTenantKeyRequest) -> TenantInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, "").with(key(&r.key)), tenant }
+        SetImageBounds(SetImageBoundsRequest) -> TenantInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, images }
+        SetSecondaries(SetTenantSecondariesRequest) -> TenantInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, secondaries }
+        SplitTenant(SplitTenantRequest) -> TenantInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, shards }
+        AbortSplit(AbortSplitRequest) -> TenantInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant }
+        MoveShard(MoveShardRequest) -> TenantInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, shard, node_id }
+        ChangeSafekeepers(ChangeSafekeepersRequest) -> SafekeepersInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, branch, safekeepers, replace }
+        AbortSafekeeperChange(AbortSafekeeperChangeRequest) -> SafekeepersInfo
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, branch }
+
+        // Changes that a tenant's admin may make.
+        SetRetention(SetRetentionRequest) -> TenantInfo
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, retention }
+        CreateBranch(CreateBranchRequest) -> BranchInfo
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, name, from, at, ttl_seconds }
+        RestoreBranch(RestoreBranchRequest) -> RestoreBranchResponse
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, branch, at, keep_as }
+        ResetBranch(ResetBranchRequest) -> RestoreBranchResponse
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, branch, from, keep_as }
+        DetachBranch(DetachBranchRequest) -> BranchInfo
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, branch }
+        DeleteBranch(DeleteBranchRequest) -> DeleteBranchResponse
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, name, purge }
+        UndeleteBranch(UndeleteBranchRequest) -> BranchInfo
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, branch, name }
+        ProtectBranch(ProtectBranchRequest) -> BranchInfo
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, branch, protected }
+        ChangeSettings(ChangeSettingsRequest) -> ChangeSettingsResponse
+            { Once, MANAGERS, Before, |r| named(&r.tenant, "").with(settings(&r)), tenant, branch, isolated }
+        CreateEndpoint(CreateEndpointRequest) -> EndpointInfo
+            { Once, MANAGERS, Before, |r| named(&r.tenant, "").with(new_endpoint(&r)), tenant, branch, name,
+              at }
+        UpdateEndpoint(UpdateEndpointRequest) -> EndpointInfo
+            { Once, MANAGERS, Before, |r| endpoint(&r.name).with(options(&r.change)), name }
+        DeleteEndpoint(EndpointRef) -> DeleteEndpointResponse
+            { Once, MANAGERS, Before, |r| endpoint(&r.name), name }
+        ControlEndpoint(ControlRequest) -> EndpointInfo
+            { Once, MANAGERS, Before, |r| endpoint(&r.endpoint).with(control(&r)), endpoint }
+
+        // Reads of tenants.
+        ListTenants(ListTenantsRequest) -> ListTenantsResponse { Resend, VIEWERS, Never, |r| visible() }
+        GetTenant(GetTenantRequest) -> TenantInfo
+            { Resend, VIEWERS, Never, |r| named(&r.tenant, ""), tenant }
+        ListBranches(ListBranchesRequest) -> ListBranchesResponse
+            { Resend, VIEWERS, Never, |r| named(&r.tenant, ""), tenant }
+        GetSafekeepers(GetSafekeepersRequest) -> SafekeepersInfo
+            { Resend, VIEWERS, Never, |r| named(&r.tenant, ""), tenant, branch }
+        ListEndpoints(ListEndpointsRequest) -> ListEndpointsResponse
+            { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
+        GetEndpoint(EndpointRef) -> EndpointInfo { Resend, VIEWERS, Never, |r| endpoint(&r.name), name }
+        ResolveBranch(ResolveBranchRequest) -> BranchInfo
+            { Resend, BRANCH_USERS, Never, |r| named(&r.tenant, &r.branch), tenant, branch }
+
+        // Lake jobs.
+        // A location makes a worker use its own files and credentials.
+        CreateLakeJob(CreateLakeJobRequest) -> CreateLakeJobResponse
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), name, tenant, branch }
+        ControlLakeJob(ControlLakeJobRequest) -> LakeJobInfo
+            { Once, MANAGERS, Before, |r| job(&r.name).with(format!("action={:?}", r.action())), name }
+        DeleteLakeJob(DeleteLakeJobRequest) -> DeleteLakeJobResponse
+            { Once, MANAGERS, Before, |r| job(&r.name), name, force }
+        GetLakeJob(LakeJobRef) -> LakeJobInfo { Resend, VIEWERS, Never, |r| job(&r.name), name }
+        ListLakeJobs(ListLakeJobsRequest) -> ListLakeJobsResponse
+            { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
+        RegisterLakeWorker(RegisterLakeWorkerRequest) -> RegisterLakeWorkerResponse { Resend, &[Lake] }
+        ResolveLakeEndpoint(ResolveLakeEndpointRequest) -> EndpointInfo { Resend, &[Lake] }
+        AdvanceLakeCopy(AdvanceLakeCopyRequest) -> AdvanceLakeCopyResponse { Once, &[Lake] }
+
+        // Calls of nodes and computes.
+        RegisterNode(RegisterNodeRequest) -> RegisterNodeResponse
+            { Resend, &[Safekeeper, Pageserver], Never, |r| cluster()
+              .only_if(r.role() == v1::NodeRole::Safekeeper, &[Safekeeper])
+              .only_if(r.role() == v1::NodeRole::Pageserver, &[Pageserver]), node_id }
+        ReportSettled(ReportSettledRequest) -> ReportSettledResponse
+            { Resend, WRITERS, Never, |r| timeline(&r.timeline) }
+        ReportCaughtUp(ReportCaughtUpRequest) -> ReportCaughtUpResponse
+            { Resend, WRITERS, Never, |r| timeline(&r.timeline) }
+        RegisterAgent(RegisterAgentRequest) -> RegisterAgentResponse { Resend, &[Agent] }
+        ClaimEndpoint(ClaimEndpointRequest) -> EndpointInfo { Resend, &[Agent] }
+        GetComputeToken(GetComputeTokenRequest) -> ComputeToken { Resend, &[Agent] }
+        ResolveEndpoint(EndpointRef) -> EndpointInfo { Resend, &[Agent, Gateway] }
+        RegisterGateway(GatewayInfo) -> RegisterGatewayResponse { Resend, &[Gateway] }
+        GetTrust(GetTrustRequest) -> Trust { Resend, NODES }
+        AddController(AddControllerRequest) -> AddControllerResponse
+            { Once, CONTROLLERS, After, |r| cluster(), node_id, address }
+        RecordAudit(AuditRecord) -> RecordAuditResponse { Resend, CONTROLLERS }
+    }
+}}}
