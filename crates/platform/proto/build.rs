@@ -21,6 +21,21 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     .map(|n| format!("{dir}/{n}.proto"));
     println!("cargo:rerun-if-changed={dir}");
     let fds = protox::compile(&files, [dir])?;
+
+    // Each endpoint option with its text for the audit log, so that a new option is audited without further code.
+    let messages = fds.file.iter().flat_map(|file| &file.message_type);
+    let change = messages.filter(|message| message.name() == "EndpointChange");
+    let options = change.flat_map(|message| &message.field).map(|field| {
+        let entry = match (field.proto3_optional(), field.r#type().as_str_name()) {
+            (true, _) => r#"("NAME", change.NAME.as_ref().map(|value| format!("{value:?}"))),"#,
+            (_, "TYPE_ENUM") => r#"("NAME", (change.NAME != 0).then(|| format!("{:?}", change.NAME()))),"#,
+            _ => r#"("NAME", change.NAME.shown()),"#,
+        };
+        entry.replace("NAME", field.name())
+    });
+    let path = std::env::var("OUT_DIR")? + "/endpoint_options.rs";
+    std::fs::write(path, format!("[{}]", options.collect::<String>()))?;
+
     tonic_prost_build::configure()
         .bytes(".")
         .extern_path(".lakebed.v1.StreamEnd", "::lakebed_transport::frame::StreamEnd")

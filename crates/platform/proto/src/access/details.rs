@@ -1,5 +1,7 @@
 //! The arguments of calls, as the audit log shows them.
 
+use std::collections::HashMap;
+
 use lakebed_input::rfc3339::format as time;
 use lakebed_types::Lsn;
 
@@ -27,6 +29,10 @@ shown! {
     u32 => |number| Some(number.to_string());
     u64 => |number| (*number != 0).then(|| number.to_string());
     Vec<u64> => |list| (!list.is_empty()).then(|| format!("{list:?}"));
+    Vec<String> => |list| (!list.is_empty()).then(|| format!("{list:?}"));
+    // Values may be passwords.
+    HashMap<String, String> => |map| (!map.is_empty()).then(|| format!("{:?}", map.keys()));
+    v1::endpoint_change::List => |list| Some(format!("{:?}", list.items));
     v1::Retention => |limit| Some(format!("{:?}", lakebed_input::retention_text(limit.window_seconds, limit.window_bytes)));
     v1::ImageBounds => |limit| Some(format!("deltas:{},bytes:{}", or_default(limit.deltas), or_default(limit.bytes)));
     v1::StateVersion => |state| Some(format!("{}.{}", state.epoch, state.revision));
@@ -93,47 +99,14 @@ pub(super) fn new_endpoint(request: &v1::CreateEndpointRequest) -> String {
     format!("replica={is_replica} {}", options(&request.options))
 }
 
+/// The options that are given. `build.rs` lists them from the schema.
 pub(super) fn options(change: &Option<v1::EndpointChange>) -> String {
-    let change = change.clone().unwrap_or_default();
-    let given = |name: &str, value: Option<String>| value.map(|value| format!("{name}={value}"));
-    let list = |items: Vec<&String>| (!items.is_empty()).then(|| format!("{items:?}"));
-    let all = [
-        given("set", list(change.set.keys().collect())),
-        given("unset", list(change.unset.iter().collect())),
-        given(
-            "allowed_networks",
-            change
-                .allowed_networks
-                .as_ref()
-                .map(|list| format!("{:?}", list.items)),
-        ),
-        given(
-            "custom_settings",
-            change
-                .custom_settings
-                .as_ref()
-                .map(|list| format!("{:?}", list.items)),
-        ),
-        given(
-            "admin_role",
-            change.admin_role.as_ref().map(|role| format!("{role:?}")),
-        ),
-        given(
-            "idle_timeout_ms",
-            change.idle_timeout_ms.map(|number| number.to_string()),
-        ),
-        given(
-            "idle_policy",
-            (change.idle_policy != 0).then(|| format!("{:?}", change.idle_policy())),
-        ),
-        given(
-            "memory_bytes",
-            change.memory_bytes.map(|number| number.to_string()),
-        ),
-        given("cpu_millis", change.cpu_millis.map(|number| number.to_string())),
-        given("pool_size", change.pool_size.map(|number| number.to_string())),
-    ];
-    all.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    let Some(change) = change else {
+        return String::new();
+    };
+    let all = include!(concat!(env!("OUT_DIR"), "/endpoint_options.rs")).into_iter();
+    let given = all.filter_map(|(name, value)| Some(format!("{name}={}", value?)));
+    given.collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn control(request: &v1::ControlRequest) -> String {

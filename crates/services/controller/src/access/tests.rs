@@ -3,6 +3,8 @@
 use std::fs;
 
 use lakebed_proto::access::Rpc;
+use lakebed_proto::v1;
+use prost::Message;
 use prost::encoding::{string, uint64};
 
 use super::*;
@@ -42,6 +44,24 @@ async fn full_request(rule: Rule) -> Vec<u8> {
         }
     }
     message
+}
+
+#[tokio::test]
+async fn endpoint_options_are_audited_without_the_values_of_settings() {
+    let request = v1::UpdateEndpointRequest {
+        name: "e".to_owned(),
+        change: Some(v1::EndpointChange {
+            set: [("primary_conninfo".to_owned(), "password=secret".to_owned())].into(),
+            pool_size: Some(0),
+            allowed_networks: Some(Default::default()),
+            ..Default::default()
+        }),
+    };
+    let call = inspect(Rpc::UpdateEndpoint.rule(), &request.encode_to_vec()).await;
+    assert_eq!(
+        call.unwrap().details,
+        r#"name="e" set=["primary_conninfo"] pool_size=0 allowed_networks=[]"#
+    );
 }
 
 #[tokio::test]
