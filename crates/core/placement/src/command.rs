@@ -10,7 +10,7 @@ use crate::name::Name;
 pub use crate::rejection::{Rejection, RejectionKind};
 use crate::retention::{Horizon, Retention};
 use crate::state::{
-    BASE_FORMAT, CLUSTER_FORMAT, ClusterIdentity, DecodeError, FORMAT, NodeRole, decode_versioned,
+    BASE_FORMAT, CLUSTER_FORMAT, ClusterIdentity, DecodeError, NodeRole, RECOVERY_FORMAT, decode_versioned,
 };
 
 /// A command with the time at which it was proposed: the only clock that the state machine knows.
@@ -27,7 +27,11 @@ impl Stamped {
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
         let format = match &self.command {
             // A member of an earlier release must stop here, and not reject what the others apply.
-            Command::Change(Change::Recover { state }) if state.starts_with(&format!("[{FORMAT},")) => FORMAT,
+            Command::Change(Change::Recover { state })
+                if state.starts_with(&format!("[{RECOVERY_FORMAT},")) =>
+            {
+                RECOVERY_FORMAT
+            }
             Command::Initialize { .. } | Command::Change(_) => CLUSTER_FORMAT,
             _ => BASE_FORMAT,
         };

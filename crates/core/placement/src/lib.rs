@@ -35,6 +35,7 @@ pub mod cluster;
 pub mod command;
 pub mod encryption;
 pub mod endpoint;
+pub mod entry;
 mod fleet;
 pub mod invariants;
 pub mod lake;

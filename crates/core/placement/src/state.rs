@@ -23,7 +23,10 @@ use crate::retention::{Horizon, Retention};
 /// 3: safekeepers may be lost, and [`Command::ShardDropped`](crate::Command::ShardDropped) names a generation.
 /// 4: [`State::cluster`] and everything that needs it: zones, members, deletions that can be undone, endpoints.
 /// 5: generations that name an epoch, and the leases of [`aftermath`]. Only a recovery introduces them.
-pub const FORMAT: u32 = 5;
+/// 6: [`TenantUpdate`](crate::entry::TenantUpdate), only in the log.
+pub const FORMAT: u32 = 6;
+/// The format of a recovered cluster.
+pub(crate) const RECOVERY_FORMAT: u32 = 5;
 /// The format of an initialized cluster until it is recovered.
 pub(crate) const CLUSTER_FORMAT: u32 = 4;
 /// The format that is written until [`Command::Initialize`](crate::Command::Initialize), so that an upgrade can be rolled back.
@@ -568,7 +571,7 @@ impl State {
         if self.cluster.is_none() {
             BASE_FORMAT
         } else if relocation::uses_epochs(self) || self.leases.keys().any(aftermath::is_reserved) {
-            FORMAT
+            RECOVERY_FORMAT
         } else {
             CLUSTER_FORMAT
         }

@@ -7,7 +7,7 @@ use crate::change::Change;
 use crate::command::{Outcome, Rejection};
 use crate::name::Name;
 use crate::recovery::aftermath;
-use crate::state::{FORMAT, Node, State, decode_versioned};
+use crate::state::{Node, RECOVERY_FORMAT, State, decode_versioned};
 
 /// The second form of the command's argument, since format 5.
 #[derive(Serialize, Deserialize)]
@@ -18,7 +18,7 @@ struct Addition {
 impl Change {
     /// The command that adds those tenants of `part` that are still left out.
     pub fn recover_tenants(part: State) -> Result<Change, serde_json::Error> {
-        let state = serde_json::to_string(&(FORMAT, Addition { add_tenants: part }))?;
+        let state = serde_json::to_string(&(RECOVERY_FORMAT, Addition { add_tenants: part }))?;
         Ok(Change::Recover { state })
     }
 }

@@ -9,7 +9,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use lakebed_placement::{Outcome, Stamped, State};
+use lakebed_placement::entry::LogEntry;
+use lakebed_placement::{Outcome, State};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole, Storage};
 use tokio::sync::{oneshot, watch};
@@ -421,13 +422,9 @@ impl Driver {
                 }
             } else if !entry.data.is_empty() {
                 // Only a new leader's first entry is empty.
-                let stamped =
-                    Stamped::decode(&entry.data).map_err(|source| RaftError::Decode { index, source })?;
-                let result = self
-                    .state
-                    .write()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .apply(&stamped);
+                let decoded =
+                    LogEntry::decode(&entry.data).map_err(|source| RaftError::Decode { index, source })?;
+                let result = decoded.apply(&mut self.state.write().unwrap_or_else(PoisonError::into_inner));
                 if let Err(rejection) = &result {
                     tracing::debug!(index, %rejection, "command rejected");
                 }

@@ -1,0 +1,155 @@
+//! The entries of the Raft log: a single command or, since format 6, an atomic update of a tenant's settings.
+
+use lakebed_types::{ImageBounds, TenantId};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use crate::state::{DecodeError, decode_versioned};
+use crate::{Change, Command, Outcome, Rejection, Retention, Stamped, State};
+
+/// The format that a controller must read before it is sent a [`TenantUpdate`].
+pub const TENANT_UPDATE_FORMAT: u32 = 6;
+
+/// New settings of a tenant. `None` keeps a setting.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TenantUpdate {
+    /// When pages get images.
+    pub images: Option<ImageBounds>,
+    /// How long history is retained.
+    pub retention: Option<Retention>,
+    /// Whether deletion is refused.
+    pub protected: Option<bool>,
+    /// Whether shards have secondaries.
+    pub secondaries: Option<bool>,
+}
+
+impl TenantUpdate {
+    fn apply(&self, state: &mut State, tenant: TenantId, at_unix_micros: i64) -> Result<Outcome, Rejection> {
+        if state.cluster.is_none() {
+            return Err(Rejection::UpgradeIncomplete);
+        }
+        // All four need a tenant that is not being deleted, and only the first checks anything else.
+        let commands = [
+            self.images
+                .map(|images| Command::SetImageBounds { tenant, images }),
+            self.retention
+                .map(|retention| Command::SetRetention { tenant, retention }),
+            self.protected.map(|protected| {
+                Change::Protect {
+                    tenant,
+                    branch: None,
+                    protected,
+                }
+                .into()
+            }),
+            self.secondaries
+                .map(|wanted| Change::SetSecondaries { tenant, wanted }.into()),
+        ];
+        let mut outcome = Outcome::Unchanged;
+        for command in commands.into_iter().flatten() {
+            let result = state.apply(&Stamped {
+                at_unix_micros,
+                command,
+            });
+            debug_assert!(
+                result.is_ok() || outcome == Outcome::Unchanged,
+                "a partial update"
+            );
+            if result? == Outcome::Applied {
+                outcome = Outcome::Applied;
+            }
+        }
+        Ok(outcome)
+    }
+}
+
+/// One entry. It is applied wholly or not at all.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum LogEntry {
+    /// A command of format 5 or earlier, which is stored without this wrapper.
+    #[serde(skip)]
+    Command(Box<Stamped>),
+    /// Changes several settings of a tenant.
+    UpdateTenant {
+        /// As in [`Stamped`].
+        at_unix_micros: i64,
+        /// The tenant.
+        tenant: TenantId,
+        /// Its new settings.
+        update: TenantUpdate,
+    },
+}
+
+impl LogEntry {
+    /// The stored form.
+    pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
+        match self {
+            LogEntry::Command(stamped) => stamped.encode(),
+            LogEntry::UpdateTenant { .. } => serde_json::to_vec(&(TENANT_UPDATE_FORMAT, self)),
+        }
+    }
+
+    /// Reads the stored form.
+    pub fn decode(bytes: &[u8]) -> Result<LogEntry, DecodeError> {
+        match serde_json::from_slice::<(u32, IgnoredAny)>(bytes)?.0 {
+            ..TENANT_UPDATE_FORMAT => decode_versioned(bytes).map(LogEntry::Command),
+            _ => decode_versioned(bytes),
+        }
+    }
+
+    /// See [`State::apply`].
+    pub fn apply(&self, state: &mut State) -> Result<Outcome, Rejection> {
+        match self {
+            LogEntry::Command(stamped) => state.apply(stamped),
+            LogEntry::UpdateTenant {
+                at_unix_micros,
+                tenant,
+                update,
+            } => update.apply(state, *tenant, *at_unix_micros),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{active, apply, initialized, tenant_id};
+
+    const GOLDEN: &str = include_str!("../../../../tests/fixtures/controller-commands-6.jsonl");
+
+    #[test]
+    fn format_6_changes_every_setting() {
+        let entry = LogEntry::decode(GOLDEN.as_bytes()).unwrap();
+        assert_eq!(entry.encode().unwrap(), GOLDEN.trim_end().as_bytes());
+        let mut state = initialized(active());
+        assert_eq!(entry.apply(&mut state), Ok(Outcome::Applied));
+        assert_eq!(entry.apply(&mut state), Ok(Outcome::Unchanged));
+        let tenant = &state.tenants[&tenant_id(1)];
+        assert_eq!(
+            (tenant.images.deltas, tenant.retention.seconds),
+            (Some(8), Some(60))
+        );
+        assert!(tenant.protected && tenant.secondaries.is_some());
+        assert_eq!(state.format(), 4);
+    }
+
+    #[test]
+    fn a_rejected_update_changes_nothing() {
+        let mut deleting = initialized(active());
+        apply(&mut deleting, Command::DeleteTenant { tenant: tenant_id(1) }).unwrap();
+        let invalid = GOLDEN.replace(r#""deltas":8"#, r#""deltas":0"#);
+        for (before, stored) in [
+            (active(), GOLDEN),
+            (deleting, GOLDEN),
+            (initialized(active()), &invalid),
+        ] {
+            let mut state = before.clone();
+            let entry = LogEntry::decode(stored.as_bytes()).unwrap();
+            assert!(entry.apply(&mut state).is_err());
+            assert_eq!((state.tenants, state.cluster), (before.tenants, before.cluster));
+        }
+    }
+}
