@@ -6,6 +6,7 @@
 //! * [`recoveries`]: which of a leader and a recovery takes effect.
 //! * [`named`], [`branch`]: a branch by name, and what its proposers and readers need to know about it.
 //! * [`endpoint`]: connection strings and passwords.
+//! * [`tenant`]: atomic changes of a tenant's settings.
 //! * [`registration`]: how a safekeeper or pageserver announces itself.
 //! * [`trust`]: how a node learns the keys that verify tokens.
 //! * [`bootstrap`]: imports a Postgres cluster as a tenant.
@@ -23,6 +24,7 @@ pub mod named;
 pub mod random;
 pub mod recoveries;
 pub mod registration;
+pub mod tenant;
 pub mod trust;
 pub mod unanswered;
 

@@ -43,6 +43,8 @@ pub(crate) struct Peers {
     /// What peers say of themselves, which is newer than the replicated state.
     announced: Mutex<BTreeMap<u64, Member>>,
     contact: Mutex<BTreeMap<u64, Instant>>,
+    /// The newest stored format that each peer reads, from its last response.
+    formats: Mutex<BTreeMap<u64, u32>>,
     join_obstacle: Mutex<String>,
     /// Why the process at a peer's address rejects this group's messages.
     refusals: Mutex<BTreeMap<u64, String>>,
@@ -60,6 +62,7 @@ impl Peers {
             outgoing: Mutex::new(Some(outgoing)),
             announced: Mutex::default(),
             contact: Mutex::default(),
+            formats: Mutex::default(),
             refusals: Mutex::default(),
             claimed: Mutex::default(),
             join_obstacle: Mutex::new("it is contacting its peers".to_owned()),
@@ -98,6 +101,11 @@ impl Peers {
     pub fn forget(&self, id: u64) {
         lock(&self.announced).remove(&id);
         lock(&self.contact).remove(&id);
+        lock(&self.formats).remove(&id);
+    }
+
+    pub fn format(&self, id: u64) -> Option<u32> {
+        lock(&self.formats).get(&id).copied()
     }
 
     pub fn is_reachable(&self, id: u64) -> bool {
@@ -245,7 +253,9 @@ async fn deliver(controller: &Controller, to: u64, batch: Vec<Message>) -> Resul
         }
         _ => lock(&controller.peers.refusals).remove(&to),
     };
-    sent.map(drop).map_err(|error| error.to_string())
+    let response = sent.map_err(|error| error.to_string())?;
+    lock(&controller.peers.formats).insert(to, response.state_format);
+    Ok(())
 }
 
 /// Receives the messages of the other controllers.

@@ -28,7 +28,9 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use lakebed_placement::entry::{LogEntry, TenantUpdate};
 use lakebed_placement::{Change, Command, Outcome, Rejection, Stamped, State};
+use lakebed_types::TenantId;
 use raft::eraftpb::Message;
 use tokio::sync::{oneshot, watch};
 
@@ -196,7 +198,33 @@ impl RaftNode {
             at_unix_micros: self.stamps.next(known, unix_micros()),
             command,
         };
-        let data = stamped
+        self.append(LogEntry::Command(Box::new(stamped)), limit, timeout)
+            .await
+    }
+
+    /// As [`propose`](Self::propose). Every member must read the format of the update.
+    pub(crate) async fn update_tenant(
+        &self,
+        tenant: TenantId,
+        update: TenantUpdate,
+        timeout: Duration,
+    ) -> Result<Outcome, ProposeError> {
+        let at_unix_micros = self.stamps.next(self.state().clock_unix_micros, unix_micros());
+        let entry = LogEntry::UpdateTenant {
+            at_unix_micros,
+            tenant,
+            update,
+        };
+        self.append(entry, MAX_COMMAND_BYTES, timeout).await
+    }
+
+    async fn append(
+        &self,
+        entry: LogEntry,
+        limit: usize,
+        timeout: Duration,
+    ) -> Result<Outcome, ProposeError> {
+        let data = entry
             .encode()
             .map_err(|error| ProposeError::Unstorable(error.to_string()))?;
         if data.len() > limit {

@@ -14,7 +14,6 @@ use lakebed_controller_core::Leader;
 use lakebed_controller_core::standing::Standing;
 use lakebed_keys::Providers;
 use lakebed_placement::{Change, Condition, Conditions, Observed, Outcome, State};
-use lakebed_proto::v1::controller_server::ControllerServer;
 use lakebed_proto::v1::raft_server::RaftServer;
 use lakebed_transport::Security;
 use lakebed_transport::server::GrpcServer;
@@ -25,7 +24,6 @@ use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use tonic::service::Routes;
 
 use crate::audit::Refusals;
 use crate::config::{ControllerConfig, Identity};
@@ -180,9 +178,9 @@ impl Controller {
         ];
         tracing::info!(%address, node_id = self.config.node_id, "controller ready");
         let _ = on_ready.send(address);
-        let service =
-            ControllerServer::new(Service::new(self.clone())).max_decoding_message_size(MAX_REQUEST_BYTES);
-        let routes = Routes::new(service).add_service(RaftServer::new(RaftService(self.clone())));
+        let routes = Service::new(self.clone())
+            .into_routes()
+            .add_service(RaftServer::new(RaftService(self.clone())));
         let (controller, told, mut raft) = (self.clone(), shutdown.clone(), self.raft.status());
         let served = GrpcServer::on(listener).serve_until(access::protect(routes, &self), async move {
             tokio::select! {

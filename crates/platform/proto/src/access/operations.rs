@@ -149,4 +149,10 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
             { Once, CONTROLLERS, After, |r| cluster(), node_id, address }
         RecordAudit(AuditRecord) -> RecordAuditResponse { Resend, CONTROLLERS }
     }
+    TenantSettings {
+        UpdateTenant(UpdateTenantRequest) -> TenantInfo
+            { Once, MANAGERS, Before, |r| named(&r.tenant, "")
+              .only_if(r.images.is_some() || r.protected.is_some() || r.secondaries.is_some(), ADMINS),
+              tenant, retention, images, protected, secondaries }
+    }
 }}}

@@ -1,11 +1,25 @@
 //! Implements the gRPC services from the table of operations in [`lakebed_proto::access`].
 
+use std::sync::Arc;
+
 use futures::future::BoxFuture;
 use lakebed_proto::v1;
+use lakebed_proto::v1::controller_server::ControllerServer;
+use lakebed_proto::v1::tenant_settings_server::TenantSettingsServer;
+use tonic::service::Routes;
 use tonic::{Request, Response};
 
 use super::{Answer, Service};
 use crate::access::{caller, with_audit_result};
+use crate::server::MAX_REQUEST_BYTES;
+
+impl Service {
+    pub(crate) fn into_routes(self) -> Routes {
+        let service = Arc::new(self);
+        Routes::new(ControllerServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(TenantSettingsServer::from_arc(service).max_decoding_message_size(MAX_REQUEST_BYTES))
+    }
+}
 
 /// Runs an RPC, given the service `$s`, the caller `$c` and the request `$r`. The default, in the last arm, passes the
 /// request to the method of the same name.

@@ -1,6 +1,7 @@
 //! Creating a tenant, the end of its import, and what is set for it.
 
 use lakebed_placement::encryption::EncryptionChange;
+use lakebed_placement::entry::{TENANT_UPDATE_FORMAT, TenantUpdate};
 use lakebed_placement::{
     Change, Command, Rejection, Retention, State, Tenant, TenantState, TimelineState, choose,
 };
@@ -8,7 +9,8 @@ use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, ShardCount, TenantId, TimelineId};
 use tonic::Status;
 
-use super::{Service, encryption};
+use super::{Service, encryption, tokens};
+use crate::server::PROPOSE_TIMEOUT;
 use crate::{random, wire};
 
 pub(super) fn random_id() -> Result<[u8; 16], Status> {
@@ -78,11 +80,7 @@ impl Service {
                 let (create, key) = (Box::new(command), self.new_key(tenant, uri, holders).await?);
                 command = Change::Encryption(EncryptionChange::Create { create, key }).into();
             }
-            let proposed = self
-                .0
-                .raft
-                .propose(wrap(command), crate::server::PROPOSE_TIMEOUT)
-                .await;
+            let proposed = self.0.raft.propose(wrap(command), PROPOSE_TIMEOUT).await;
             match proposed {
                 Ok(_) => existed = false,
                 // Two asked at the same time; the answer is the same as if one had come later.
@@ -110,6 +108,36 @@ impl Service {
             Ok(ready.then(|| answer(state, (id, tenant), existed)))
         });
         wait.await
+    }
+
+    pub(super) async fn update_tenant(
+        &self,
+        request: v1::UpdateTenantRequest,
+    ) -> Result<v1::TenantInfo, Status> {
+        let mut update = TenantUpdate::default();
+        update.retention = request.retention.as_ref().map(wire::retention).transpose()?;
+        update.images = request.images.map(|images| convert::image_bounds(Some(&images)));
+        (update.protected, update.secondaries) = (request.protected, request.secondaries);
+        self.0.active().await?;
+        // A controller that joins later starts from a snapshot, so it never reads this entry.
+        let membership = self.0.changing_members.lock().await;
+        let tenant = self.look(|state| {
+            // The first release must be able to open the log until the cluster is initialized.
+            tokens::cluster(state)?;
+            Ok(wire::tenant(state, &request.tenant)?.0)
+        });
+        let (tenant, raft) = (tenant.await?, self.0.raft_status());
+        for id in [raft.voters, raft.learners].concat() {
+            if id != self.0.config.node_id {
+                check_reads_updates(id, self.0.peers.format(id))?;
+            }
+        }
+        tracing::info!(%tenant, ?update, "changing tenant settings");
+        let updated = self.0.raft.update_tenant(tenant, update, PROPOSE_TIMEOUT).await;
+        drop(membership);
+        updated.map_err(wire::not_proposed)?;
+        self.0.backed_up().await;
+        self.info(&tenant.to_string()).await
     }
 
     pub(super) async fn set_retention(
@@ -208,6 +236,18 @@ impl Service {
     }
 }
 
+/// A controller stops at a log entry that it cannot read.
+fn check_reads_updates(id: u64, format: Option<u32>) -> Result<(), Status> {
+    let problem = match format {
+        Some(TENANT_UPDATE_FORMAT..) => return Ok(()),
+        Some(_) => "runs an older release; upgrade it",
+        None => "has not reported its release to the leader; start or remove it",
+    };
+    Err(Status::failed_precondition(format!(
+        "cannot change several settings at once: controller {id} {problem}, or change one setting at a time"
+    )))
+}
+
 /// Whether a request is the one that created the tenant, as far as it says.
 fn check_equal(
     tenant: &Tenant,
@@ -258,5 +298,15 @@ fn answer(state: &State, tenant: (TenantId, &Tenant), existed: bool) -> v1::Crea
         tenant: Some(wire::tenant_info(state, tenant.0, tenant.1)),
         branch: root.map(|(id, timeline)| wire::branch_info(state, tenant, (*id, timeline))),
         existed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_older_or_unknown_controller_blocks_updates() {
+        let allowed = [None, Some(4), Some(5), Some(6), Some(7)]
+            .map(|format| super::check_reads_updates(2, format).is_ok());
+        assert_eq!(allowed, [false, false, false, true, true]);
     }
 }
