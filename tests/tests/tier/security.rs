@@ -5,6 +5,7 @@ mod foreign;
 mod matrix;
 mod mistakes;
 mod rotation;
+mod tenant_settings;
 
 use std::fs;
 use std::path::{Path, PathBuf};

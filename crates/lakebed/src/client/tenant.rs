@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lakebed_control_client::bootstrap::{DataDirectory, ImportNote, NewTenant, Retention};
-use lakebed_control_client::listing;
+use lakebed_control_client::controller::retention_to_wire;
+use lakebed_control_client::{listing, tenant};
 use lakebed_fs::owner::owner_of;
 use lakebed_input::{self as input, Bound, Bytes, Seconds};
 use lakebed_pghost::initdb::Initial;
@@ -86,44 +87,31 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
             secondaries,
             client,
         } => {
-            let (_, mut client) = controller(&client).await?;
+            let (address, mut client) = controller(&client).await?;
             let request = v1::GetTenantRequest { tenant: name.clone() };
-            let mut info = client.get_tenant(request).await.map_err(told)?.into_inner();
-            if image_deltas.is_some() || image_bytes.is_some() {
-                let known = info.images.unwrap_or_default();
-                let images = v1::ImageBounds {
-                    deltas: image_deltas.map_or(known.deltas, Bound::some),
-                    bytes: image_bytes.map_or(known.bytes, |bound| bound.some().map(|Bytes(bytes)| bytes)),
-                };
-                let request = v1::SetImageBoundsRequest {
-                    tenant: name.clone(),
-                    images: Some(images),
-                };
-                info = client.set_image_bounds(request).await.map_err(told)?.into_inner();
-            }
-            if let Some(secondaries) = secondaries {
-                let request = v1::SetTenantSecondariesRequest {
-                    tenant: name.clone(),
-                    secondaries,
-                };
-                info = client.set_secondaries(request).await.map_err(told)?.into_inner();
-            }
-            if window.is_some() || window_bytes.is_some() {
-                let known = info.retention.unwrap_or_default();
-                let known = Retention {
-                    seconds: known.window_seconds,
-                    bytes: known.window_bytes,
-                };
-                let wanted = retention(known, window, window_bytes);
-                let request = v1::SetRetentionRequest {
-                    tenant: name,
-                    retention: Some(v1::Retention {
-                        window_seconds: wanted.seconds,
-                        window_bytes: wanted.bytes,
-                    }),
-                };
-                info = client.set_retention(request).await.map_err(told)?.into_inner();
-            }
+            let info = client.get_tenant(request).await.map_err(told)?.into_inner();
+            let (known, images) = (
+                info.retention.unwrap_or_default(),
+                info.images.unwrap_or_default(),
+            );
+            let known = Retention {
+                seconds: known.window_seconds,
+                bytes: known.window_bytes,
+            };
+            let images = v1::ImageBounds {
+                deltas: image_deltas.map_or(images.deltas, Bound::some),
+                bytes: image_bytes.map_or(images.bytes, |bound| bound.some().map(|Bytes(bytes)| bytes)),
+            };
+            let request = v1::UpdateTenantRequest {
+                tenant: name,
+                retention: (window.is_some() || window_bytes.is_some())
+                    .then(|| retention_to_wire(retention(known, window, window_bytes))),
+                images: (image_deltas.is_some() || image_bytes.is_some()).then_some(images),
+                protected: None,
+                secondaries,
+            };
+            let channel = lakebed_transport::connect_lazy(&address)?;
+            let info = tenant::update(channel, request).await.map_err(told)?;
             show(&[info], as_json);
         }
         TenantCommand::Encrypt {

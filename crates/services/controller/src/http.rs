@@ -32,6 +32,7 @@ use lakebed_control_client::controller::Client;
 use lakebed_transport::with_causes;
 use tokio::sync::Semaphore;
 use tonic::Status;
+use tonic::transport::Channel;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 
@@ -58,6 +59,10 @@ struct Api {
 
 impl Api {
     async fn client(&self) -> Result<Client, Problem> {
+        self.channel().await.map(Client::new)
+    }
+
+    async fn channel(&self) -> Result<Channel, Problem> {
         let address = self.controller.own_address().to_string();
         let channel = match lakebed_transport::delegated() {
             // It has the caller's rights, so it is not shared.
@@ -72,7 +77,7 @@ impl Api {
                 .await
                 .map_err(|error| error.to_string()),
         };
-        Ok(Client::new(channel.map_err(Status::unavailable)?))
+        Ok(channel.map_err(Status::unavailable)?)
     }
 }
 

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use lakebed_control_client::bootstrap::{self, BootstrapError};
+use lakebed_control_client::tenant;
 use lakebed_fs::owner::owner_of;
 use lakebed_pghost::initdb::Initial;
 use lakebed_pghost::installed;
@@ -369,65 +370,31 @@ struct TenantChanges {
 }
 
 /// Change a tenant's settings.
+///
+/// Applies all of them or none.
 #[utoipa::path(patch, path = "/v1/tenants/{tenant}", tag = "tenants", params(TenantPath), responses((status = 200, description = "The tenant", body = Tenant)))]
 async fn update_tenant(
     State(api): State<Api>,
     Path(path): Path<TenantPath>,
     Json(changes): Json<TenantChanges>,
 ) -> Answer<Tenant> {
-    let mut client = api.client().await?;
-    let mut info = client
-        .get_tenant(v1::GetTenantRequest { tenant: path.name()? })
-        .await?
-        .into_inner();
-    let id = values::hex(&info.tenant);
-    // An invalid value changes nothing: retention is checked here, and the images come first.
-    let retention = changes
-        .retention
-        .map(|changes| changes.applied_to(info.retention.unwrap_or_default()));
-    retention.as_ref().map(wire::retention).transpose()?;
-    if let Some(changes) = changes.images {
-        let known = info.images.unwrap_or_default();
-        let (deltas, bytes) = (
-            changes.deltas.unwrap_or(known.deltas),
-            changes.bytes.unwrap_or(known.bytes),
-        );
-        info = client
-            .set_image_bounds(v1::SetImageBoundsRequest {
-                tenant: id.clone(),
-                images: Some(v1::ImageBounds { deltas, bytes }),
-            })
-            .await?
-            .into_inner();
-    }
-    if retention.is_some() {
-        info = client
-            .set_retention(v1::SetRetentionRequest {
-                tenant: id.clone(),
-                retention,
-            })
-            .await?
-            .into_inner();
-    }
-    if let Some(protected) = changes.protected {
-        info = client
-            .protect_tenant(v1::ProtectTenantRequest {
-                tenant: id.clone(),
-                protected,
-            })
-            .await?
-            .into_inner();
-    }
-    if let Some(secondaries) = changes.secondaries {
-        info = client
-            .set_secondaries(v1::SetTenantSecondariesRequest {
-                tenant: id,
-                secondaries,
-            })
-            .await?
-            .into_inner();
-    }
-    Ok(Json(info.into()))
+    let request = v1::GetTenantRequest { tenant: path.name()? };
+    let info = api.client().await?.get_tenant(request).await?.into_inner();
+    let (retention, images) = (
+        info.retention.unwrap_or_default(),
+        info.images.unwrap_or_default(),
+    );
+    let request = v1::UpdateTenantRequest {
+        tenant: values::hex(&info.tenant),
+        retention: changes.retention.map(|changes| changes.applied_to(retention)),
+        images: changes.images.map(|changes| v1::ImageBounds {
+            deltas: changes.deltas.unwrap_or(images.deltas),
+            bytes: changes.bytes.unwrap_or(images.bytes),
+        }),
+        protected: changes.protected,
+        secondaries: changes.secondaries,
+    };
+    Ok(Json(tenant::update(api.channel().await?, request).await?.into()))
 }
 
 #[derive(Deserialize, IntoParams)]
