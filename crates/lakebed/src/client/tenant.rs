@@ -6,6 +6,7 @@ use anyhow::{Context, bail};
 use lakebed_control_client::bootstrap::{DataDirectory, ImportNote, NewTenant, Retention};
 use lakebed_control_client::controller::retention_to_wire;
 use lakebed_control_client::{listing, tenant};
+use lakebed_controller::http::Tenant;
 use lakebed_fs::owner::owner_of;
 use lakebed_input::{self as input, Bound, Bytes, Seconds};
 use lakebed_pghost::initdb::Initial;
@@ -299,33 +300,30 @@ fn images_text(images: Option<&v1::ImageBounds>) -> String {
     }
 }
 
-/// Pageserver of each shard.
-fn owners(shards: &[v1::ShardLocation]) -> Vec<u64> {
-    let owner = |shard: &v1::ShardLocation| shard.node.as_ref().map_or(0, |node| node.node_id);
-    shards.iter().map(owner).collect()
-}
-
-/// One tenant as JSON.
+/// The HTTP API's view of a tenant, in the flat shape of the command line.
 pub fn json_of(tenant: &v1::TenantInfo) -> Value {
+    let view = json!(Tenant::from(tenant.clone()));
+    let of_shards =
+        |field: &str| Vec::from_iter((0..tenant.shards.len()).map(|index| &view["shards"][index][field]));
     json!({
-        "name": tenant.name,
-        "tenant": TenantId::from_slice(&tenant.tenant).ok(),
-        "state": deletion::state(tenant.state().as_str_name(), tenant.purge_unix_micros),
-        "protected": tenant.protected,
-        "encryption": tenant.encryption.as_ref().map(encryption::json_of),
-        "restorable_until": deletion::until(tenant.purge_unix_micros),
-        "secondaries": tenant.secondaries.then(|| tenant.shards.iter().map(|shard| Some(shard.secondary).filter(|node| *node != 0)).collect::<Vec<_>>()),
-        "attached": tenant.shards.iter().map(|shard| shard.attached).collect::<Vec<_>>(),
+        "name": view["name"],
+        "tenant": view["id"],
+        "state": view["state"],
+        "protected": view["protected"],
+        "encryption": view["encryption"],
+        "restorable_until": view["restorable_until"],
+        "secondaries": tenant.secondaries.then(|| of_shards("secondary")),
+        "attached": of_shards("attached"),
         "shards": tenant.shards.len(),
-        "split_into": (!tenant.split.is_empty()).then_some(tenant.split.len()),
+        "split_into": view["splitting_into"],
         "former_shards": tenant.former_shards,
-        "pageservers": owners(&tenant.shards),
+        "pageservers": of_shards("node"),
         "window": window_text(tenant.retention.as_ref()),
-        "window_seconds": tenant.retention.and_then(|window| window.window_seconds),
-        "window_bytes": tenant.retention.and_then(|window| window.window_bytes),
+        "window_seconds": view["retention"]["seconds"],
+        "window_bytes": view["retention"]["bytes"],
         "images_after": images_text(tenant.images.as_ref()),
-        "image_deltas": tenant.images.and_then(|images| images.deltas),
-        "image_bytes": tenant.images.and_then(|images| images.bytes),
+        "image_deltas": view["images"]["deltas"],
+        "image_bytes": view["images"]["bytes"],
     })
 }
 

@@ -39,6 +39,7 @@ use utoipa_axum::router::OpenApiRouter;
 use crate::server::Controller;
 pub use lake::view::{CreatedLakeJob, LakeJob, LakeTable};
 use problem::Problem;
+pub use tenants::Tenant;
 
 const MAX_BODY_BYTES: usize = 64 << 10;
 /// A new lake job may carry a policy.

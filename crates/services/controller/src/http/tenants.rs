@@ -41,7 +41,7 @@ pub(super) fn routes() -> OpenApiRouter<Api> {
 
 /// A Postgres cluster with all its branches.
 #[derive(Serialize, ToSchema)]
-struct Tenant {
+pub struct Tenant {
     id: String,
     name: String,
     /// `importing`, `active`, `deleted` (it can be restored) or `deleting`.
