@@ -9,7 +9,7 @@ use lakebed_control_client::listing;
 use lakebed_keys::KeyUri;
 use lakebed_proto::v1::{self, EncryptionPhase, KeyState};
 use lakebed_types::TenantId;
-use serde_json::{Value, json};
+use serde_json::json;
 use tonic::{Code, Status};
 
 use super::{controller, key_usage, table, told};
@@ -167,21 +167,6 @@ fn detail(encryption: &v1::TenantEncryption) -> String {
     }
 }
 
-/// A tenant's encryption as JSON, with the fields of the HTTP API.
-pub fn json_of(encryption: &v1::TenantEncryption) -> Value {
-    let some = |text: &String| (!text.is_empty()).then(|| text.clone());
-    let condition = encryption.condition.as_ref();
-    json!({
-        "key": encryption.key,
-        "version": encryption.version,
-        "phase": word(encryption.phase().as_str_name()),
-        "waiting_for": some(&encryption.waiting_for),
-        "plaintext_remaining": encryption.plaintext_remaining,
-        "key_state": condition.map(|condition| word(condition.state().as_str_name())),
-        "reason": condition.and_then(|condition| some(&condition.reason)),
-    })
-}
-
 /// A tenant's encryption in a few words.
 pub fn summary(encryption: &v1::TenantEncryption) -> String {
     match encryption.condition.as_ref().map(v1::KeyCondition::state) {
@@ -194,7 +179,7 @@ pub fn summary(encryption: &v1::TenantEncryption) -> String {
 fn show(tenants: &[v1::TenantInfo], as_json: bool) {
     if as_json {
         for tenant in tenants {
-            let encryption = tenant.encryption.as_ref().map(json_of);
+            let encryption = &super::tenant::json_of(tenant)["encryption"];
             let (id, deleted) = (id_of(tenant), tenant.purge_unix_micros != 0);
             println!(
                 "{}",
