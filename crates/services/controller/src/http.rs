@@ -39,6 +39,7 @@ use utoipa_axum::router::OpenApiRouter;
 use crate::server::Controller;
 pub use lake::view::{CreatedLakeJob, LakeJob, LakeTable};
 use problem::Problem;
+use rules::Rules;
 pub use tenants::Tenant;
 
 const MAX_BODY_BYTES: usize = 64 << 10;
@@ -53,6 +54,7 @@ type Answer<T> = Result<Json<T>, Problem>;
 
 #[derive(Clone)]
 struct Api {
+    rules: Arc<Rules>,
     controller: Arc<Controller>,
     requests: Arc<Semaphore>,
     creations: Arc<Semaphore>,
@@ -94,7 +96,7 @@ impl Api {
 )]
 struct Document;
 
-fn api() -> OpenApiRouter<Api> {
+fn api() -> (OpenApiRouter<Api>, Rules) {
     let all = [
         cluster::routes(),
         tenants::routes(),
@@ -110,15 +112,17 @@ fn api() -> OpenApiRouter<Api> {
         operations::routes(),
         access::routes(),
     ];
-    all.into_iter().fold(
-        OpenApiRouter::with_openapi(Document::openapi()),
-        OpenApiRouter::merge,
-    )
+    let (mut router, mut rules) = (OpenApiRouter::with_openapi(Document::openapi()), Rules::default());
+    for route in all.into_iter().flatten() {
+        rules.add(&route);
+        router = router.routes(route.handler);
+    }
+    (router, rules)
 }
 
 /// The OpenAPI document.
 pub fn openapi() -> serde_json::Value {
-    let mut document = serde_json::json!(api().into_openapi());
+    let mut document = serde_json::json!(api().0.into_openapi());
     problem::document(&mut document);
     document["components"]["securitySchemes"] = serde_json::json!({
         "token": { "type": "http", "scheme": "bearer", "bearerFormat": "JWT" },
@@ -131,7 +135,9 @@ pub fn openapi() -> serde_json::Value {
 
 /// The routes to add to a controller's admin server, as guarded routes: the API and the console.
 pub fn routes(controller: Arc<Controller>) -> Router {
+    let (api, rules) = api();
     let state = Api {
+        rules: Arc::new(rules),
         controller,
         requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
         creations: Arc::new(Semaphore::new(MAX_CREATIONS)),
@@ -139,7 +145,7 @@ pub fn routes(controller: Arc<Controller>) -> Router {
     let public = console::routes()
         .route("/openapi.json", get(async || Json(openapi())))
         .route_layer(middleware::from_fn(guard::require_tls));
-    Router::from(api())
+    Router::from(api)
         .layer(DefaultBodyLimit::max(MAX_JOB_BODY_BYTES))
         .layer(middleware::from_fn_with_state(state.clone(), guard::admit))
         .layer(middleware::map_response(problem::from_plain_errors))

@@ -9,8 +9,6 @@ use lakebed_proto::v1;
 use lakebed_transport::Caller;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::problem::Problem;
 use super::values::{self, NewName, Page};
@@ -19,13 +17,13 @@ use crate::rfc3339;
 
 const DEFAULT_TTL_SECONDS: u64 = 30 * 86_400;
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(get_caller))
-        .routes(routes!(list_tokens, create_token))
-        .routes(routes!(revoke_token))
-        .routes(routes!(rotate_key))
-        .routes(routes!(list_audit))
+super::rules::routes! {
+    get_caller: GetMember,
+    list_tokens: ListTokens,
+    create_token: CreateToken,
+    revoke_token: RevokeToken,
+    rotate_key: RotateTokenKey,
+    list_audit: ListAudit,
 }
 
 /// The sender of a request.

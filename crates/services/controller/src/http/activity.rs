@@ -5,16 +5,14 @@ use axum::extract::{Path, State};
 use lakebed_proto::v1::{self, ComputeSample};
 use serde::Serialize;
 use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::endpoints::EndpointPath;
 use super::inspect::is_running;
 use super::{Answer, Api, values};
 use crate::rfc3339;
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(get_activity))
+super::rules::routes! {
+    get_activity: GetEndpoint,
 }
 
 /// What a compute did in the last 15 minutes. Each list has the oldest interval first, and is empty unless the compute runs.

@@ -7,8 +7,6 @@ use lakebed_proto::v1::{self, create_branch_request, restore_branch_request};
 use lakebed_types::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::operations::{Accepted, Operation, Target, accepted};
 use super::problem::Problem;
@@ -18,16 +16,19 @@ use super::{Answer, Api};
 /// A hundred years, which keeps an expiry within RFC 3339.
 const MAX_TTL_SECONDS: u64 = 3_153_600_000;
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(list_branches, create_branch))
-        .routes(routes!(get_branch, update_branch, delete_branch))
-        .routes(routes!(undelete_branch))
-        .routes(routes!(restore_branch))
-        .routes(routes!(reset_branch))
-        .routes(routes!(detach_branch))
-        .routes(routes!(get_safekeepers, change_safekeepers))
-        .routes(routes!(abort_safekeeper_change))
+super::rules::routes! {
+    list_branches: ListBranches,
+    create_branch: CreateBranch,
+    get_branch: ResolveBranch,
+    update_branch: ProtectBranch,
+    delete_branch: DeleteBranch,
+    undelete_branch: UndeleteBranch,
+    restore_branch: RestoreBranch,
+    reset_branch: ResetBranch,
+    detach_branch: DetachBranch,
+    get_safekeepers: GetSafekeepers,
+    change_safekeepers: ChangeSafekeepers,
+    abort_safekeeper_change: AbortSafekeeperChange,
 }
 
 /// A history of one tenant's data.

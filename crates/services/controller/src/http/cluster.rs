@@ -6,24 +6,22 @@ use axum::http::StatusCode;
 use lakebed_proto::v1;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::operations::{Accepted, Operation, Target, accepted};
 use super::problem::Problem;
 use super::values::{self, Page};
 use super::{Answer, Api};
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(get_cluster))
-        .routes(routes!(remove_controller))
-        .routes(routes!(list_nodes))
-        .routes(routes!(get_node))
-        .routes(routes!(drain_node))
-        .routes(routes!(undrain_node))
-        .routes(routes!(decommission_node))
-        .routes(routes!(preview_rebalance, rebalance))
+super::rules::routes! {
+    get_cluster: GetStatus,
+    remove_controller: RemoveController,
+    list_nodes: GetStatus,
+    get_node: GetStatus,
+    drain_node: DrainNode,
+    undrain_node: DrainNode,
+    decommission_node: DecommissionNode,
+    preview_rebalance: GetStatus,
+    rebalance: Rebalance,
 }
 
 pub(super) async fn status(api: &Api) -> Result<v1::ControllerStatus, Problem> {

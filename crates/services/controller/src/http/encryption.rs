@@ -6,17 +6,15 @@ use axum::http::StatusCode;
 use lakebed_proto::v1;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::problem::Problem;
 use super::values::TenantPath;
 use super::{Answer, Api};
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(get_encryption, encrypt_tenant))
-        .routes(routes!(rotate_key))
+super::rules::routes! {
+    get_encryption: GetTenant,
+    encrypt_tenant: EncryptTenant,
+    rotate_key: RotateTenantKey,
 }
 
 /// The encryption of a tenant's data at rest.

@@ -14,21 +14,21 @@ use lakebed_types::Lsn;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::problem::Problem;
 use super::values::{self, NewName, Page, Point};
 use super::{Answer, Api};
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(list_endpoints, create_endpoint))
-        .routes(routes!(get_endpoint, update_endpoint, delete_endpoint))
-        .routes(routes!(start_endpoint))
-        .routes(routes!(suspend_endpoint))
-        .routes(routes!(restart_endpoint))
-        .routes(routes!(set_role_password))
+super::rules::routes! {
+    list_endpoints: ListEndpoints,
+    create_endpoint: CreateEndpoint,
+    get_endpoint: GetEndpoint,
+    update_endpoint: UpdateEndpoint,
+    delete_endpoint: DeleteEndpoint,
+    start_endpoint: ControlEndpoint,
+    suspend_endpoint: ControlEndpoint,
+    restart_endpoint: ControlEndpoint,
+    set_role_password: ControlEndpoint,
 }
 
 /// A name under which clients reach a branch through the gateways.

@@ -40,7 +40,7 @@ pub(super) async fn admit(
         "/v1/lake/jobs" => MAX_JOB_BODY_BYTES,
         _ => MAX_BODY_BYTES,
     };
-    let caller = rules::authorize(&api.controller, &peer, &mut parts, origin).await?;
+    let caller = rules::authorize(&api, &peer, &mut parts, origin).await?;
     let busy = |_| {
         Problem::new(
             StatusCode::TOO_MANY_REQUESTS,

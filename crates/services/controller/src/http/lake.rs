@@ -10,8 +10,6 @@ use lakebed_lake_spec::Spec;
 use lakebed_proto::v1::{self, LakeAction};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use self::new::NewLakeJob;
 use self::view::{CreatedLakeJob, LakeJob};
@@ -19,15 +17,17 @@ use super::problem::{Problem, internal};
 use super::values::{self, Page};
 use super::{Answer, Api};
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(list_lake_jobs, create_lake_job))
-        .routes(routes!(get_lake_job, delete_lake_job))
-        .routes(routes!(get_lake_policy))
-        .routes(routes!(refresh_lake_job))
-        .routes(routes!(pause_lake_job))
-        .routes(routes!(resume_lake_job))
-        .routes(routes!(list_lake_workers))
+super::rules::routes! {
+    list_lake_jobs: ListLakeJobs,
+    create_lake_job: CreateLakeJob,
+    get_lake_job: GetLakeJob,
+    delete_lake_job: DeleteLakeJob,
+    // A policy can hold values, so viewers may not read it.
+    get_lake_policy: ControlLakeJob,
+    refresh_lake_job: ControlLakeJob,
+    pause_lake_job: ControlLakeJob,
+    resume_lake_job: ControlLakeJob,
+    list_lake_workers: GetStatus,
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -14,8 +14,6 @@ use lakebed_transport::Caller;
 use lakebed_types::TenantId;
 use serde::Serialize;
 use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::problem::Problem;
 use super::{Answer, Api, cluster, values};
@@ -23,10 +21,9 @@ use super::{Answer, Api, cluster, values};
 /// Each listed operation costs a few calls.
 const MAX_LISTED: usize = 50;
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(list_operations))
-        .routes(routes!(get_operation))
+super::rules::routes! {
+    list_operations: GetStatus,
+    get_operation: GetStatus,
 }
 
 /// The goal of an operation. Tenants and timelines are IDs.

@@ -14,8 +14,6 @@ use lakebed_transport::Caller;
 use lakebed_types::{ForkNumber, Lsn, PageKey};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::problem::{Problem, internal};
 use super::values::{self, BranchPath};
@@ -24,10 +22,10 @@ use super::{Answer, Api};
 const DEFAULT_HOT_PAGES: u32 = 20;
 const MAX_HOT_PAGES: u32 = 100;
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(list_hot_pages))
-        .routes(routes!(explain_page))
+super::rules::routes! {
+    list_hot_pages: GetTenant,
+    // Like settings, a page's history is not for viewers.
+    explain_page: ChangeSettings,
 }
 
 #[derive(Clone, Copy, Deserialize, ToSchema)]

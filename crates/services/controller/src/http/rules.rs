@@ -1,72 +1,62 @@
-//! Who may use which route. A route that is not listed is refused.
+//! Who may use which route. Each route names the operation whose roles it uses; any other request is refused.
+
+use std::collections::BTreeMap;
 
 use axum::extract::{FromRequestParts, MatchedPath, RawPathParams};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, header};
 use lakebed_auth::{Role, Target};
-use lakebed_proto::access::{ADMINS, MANAGERS, Subject, VIEWERS};
+use lakebed_proto::access::{MANAGERS, Rpc, Subject, VIEWERS};
 use lakebed_transport::{Caller, Peer};
 use tonic::Status;
+use utoipa_axum::router::UtoipaMethodRouter;
 
-use super::operations;
+use super::{Api, operations};
 use crate::access::target;
 use crate::audit::Entry;
-use crate::server::Controller;
 
-/// `route` is below `/v1`.
-fn roles(method: &str, route: &str) -> Option<&'static [Role]> {
-    let of_branch = route.strip_prefix("/tenants/{tenant}/branches/{branch}");
-    let of_tenant = route.strip_prefix("/tenants/{tenant}");
-    let of_endpoint = route.strip_prefix("/endpoints/{endpoint}");
-    Some(match (method, of_branch, of_tenant, of_endpoint) {
-        ("GET", Some("" | "/safekeepers" | "/wal" | "/layers" | "/pages/hot"), ..)
-        | ("GET", _, Some("" | "/branches" | "/encryption" | "/storage"), _)
-        | ("GET", .., Some("" | "/activity")) => VIEWERS,
-        ("GET" | "PATCH", Some("/settings"), ..)
-        | ("GET", Some("/pages/explain"), ..)
-        | ("PATCH" | "DELETE", Some(""), ..)
-        | ("POST", Some("/undelete" | "/restore" | "/reset" | "/detach"), ..)
-        | ("PATCH", _, Some(""), _)
-        | ("POST", _, Some("/branches"), _)
-        | ("PATCH" | "DELETE", .., Some(""))
-        | ("POST", .., Some("/start" | "/restart" | "/suspend" | "/password")) => MANAGERS,
-        ("PUT", Some("/safekeepers"), ..)
-        | ("POST", Some("/safekeepers/abort"), ..)
-        | ("DELETE", _, Some(""), _)
-        | ("POST", _, Some("/undelete" | "/split/abort" | "/encryption/rotate"), _)
-        | ("PUT", _, Some("/split" | "/shards/{shard}" | "/encryption"), _) => ADMINS,
-        _ => match (method, route) {
-            (
-                "GET",
-                "/cluster" | "/nodes" | "/nodes/{id}" | "/rebalance" | "/operations/{id}" | "/tenants"
-                | "/endpoints" | "/audit" | "/operations" | "/whoami",
-            ) => VIEWERS,
-            ("GET", "/lake/jobs" | "/lake/jobs/{job}" | "/lake/workers") => VIEWERS,
-            (
-                "POST",
-                "/endpoints"
-                | "/lake/jobs/{job}/refresh"
-                | "/lake/jobs/{job}/pause"
-                | "/lake/jobs/{job}/resume",
-            )
-            | ("GET", "/lake/jobs/{job}/policy")
-            | ("DELETE", "/lake/jobs/{job}") => MANAGERS,
-            (
-                "POST",
-                "/tenants"
-                | "/lake/jobs"
-                | "/rebalance"
-                | "/nodes/{id}/drain"
-                | "/nodes/{id}/undrain"
-                | "/nodes/{id}/decommission"
-                | "/tokens"
-                | "/tokens/rotate-key",
-            )
-            | ("GET", "/tokens")
-            | ("DELETE", "/controllers/{id}" | "/tokens/{id}") => ADMINS,
-            _ => return None,
-        },
-    })
+/// Defines a module's `routes()` from pairs of a handler and an [`Rpc`].
+macro_rules! routes {
+    ($($handler:ident: $rpc:ident,)*) => {
+        pub(super) fn routes() -> Vec<super::rules::Route> {
+            vec![$(super::rules::Route {
+                handler: utoipa_axum::routes!($handler),
+                rpc: lakebed_proto::access::Rpc::$rpc,
+            }),*]
+        }
+    };
+}
+pub(super) use routes;
+
+pub(super) struct Route {
+    pub handler: UtoipaMethodRouter<Api>,
+    pub rpc: Rpc,
+}
+
+/// The roles of each `METHOD PATH`.
+#[derive(Default)]
+pub(super) struct Rules(BTreeMap<String, Vec<Role>>);
+
+impl Rules {
+    pub fn add(&mut self, route: &Route) {
+        for (path, item) in &route.handler.1.paths {
+            // Nodes and computes do not use this API, and viewers only read.
+            let methods = [
+                ("GET", &item.get, VIEWERS),
+                ("POST", &item.post, MANAGERS),
+                ("PUT", &item.put, MANAGERS),
+                ("PATCH", &item.patch, MANAGERS),
+                ("DELETE", &item.delete, MANAGERS),
+            ];
+            for (method, operation, eligible) in methods {
+                if operation.is_some() {
+                    let mut roles = route.rpc.rule().roles.to_vec();
+                    roles.retain(|role| eligible.contains(role));
+                    self.0.insert(format!("{method} {path}"), roles);
+                }
+            }
+        }
+    }
 }
 
 fn subject(route: &str, parameters: &RawPathParams) -> Subject {
@@ -85,7 +75,9 @@ fn subject(route: &str, parameters: &RawPathParams) -> Subject {
 
 /// The caller of a request that may go on. `origin` is the result of the check of where it comes from.
 pub(super) async fn authorize(
-    controller: &Controller,
+    Api {
+        controller, rules, ..
+    }: &Api,
     peer: &Peer,
     parts: &mut Parts,
     origin: Result<(), &str>,
@@ -105,7 +97,7 @@ pub(super) async fn authorize(
         route.strip_prefix("/v1").unwrap_or_default(),
     );
     // Only controllers pass without a rule, to hear that the path or method does not exist.
-    let roles = roles(method, route).unwrap_or_default();
+    let roles = rules.0.get(&action).map(Vec::as_slice).unwrap_or_default();
     let authorization = parts
         .headers
         .get(header::AUTHORIZATION)
@@ -146,15 +138,13 @@ pub(super) async fn authorize(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     #[test]
     fn routes_keep_their_roles() {
-        let mut lines = Vec::new();
+        let (rules, mut lines) = (crate::http::api().1, Vec::new());
         for (path, methods) in crate::http::openapi()["paths"].as_object().unwrap() {
             for method in methods.as_object().unwrap().keys() {
                 let method = method.to_uppercase();
-                let roles = roles(&method, path.strip_prefix("/v1").unwrap()).unwrap();
+                let roles = &rules.0[&format!("{method} {path}")];
                 lines.push(format!("{path} {method} {roles:?}"));
             }
         }

@@ -8,15 +8,15 @@ use lakebed_page_client::configuration::Stored;
 use lakebed_proto::v1;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::problem::Problem;
 use super::values::BranchPath;
 use super::{Answer, Api};
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(get_settings, update_settings))
+super::rules::routes! {
+    // Settings can hold passwords, so viewers may not read them.
+    get_settings: ChangeSettings,
+    update_settings: ChangeSettings,
 }
 
 /// A branch's stored Postgres configuration.

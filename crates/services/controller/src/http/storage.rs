@@ -9,8 +9,6 @@ use lakebed_types::{Lsn, PageKey};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::problem::Problem;
 use super::values::{self, BranchPath, TenantPath};
@@ -18,10 +16,9 @@ use super::{Answer, Api};
 
 const MAX_LAYERS: u32 = 5000;
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(get_storage))
-        .routes(routes!(get_layers))
+super::rules::routes! {
+    get_storage: GetTenant,
+    get_layers: GetTenant,
 }
 
 /// A tenant's layers in object storage, summed over its shards. WAL is not included.

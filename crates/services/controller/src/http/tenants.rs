@@ -16,8 +16,6 @@ use lakebed_types::PgVersion;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::encryption::Encryption;
 use super::operations::{Accepted, Operation, Target, accepted};
@@ -29,14 +27,16 @@ use crate::{random, wire};
 /// How long the steps before and after the import of a new tenant's files may take.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(list_tenants, create_tenant))
-        .routes(routes!(get_tenant, update_tenant, delete_tenant))
-        .routes(routes!(undelete_tenant))
-        .routes(routes!(split_tenant))
-        .routes(routes!(abort_split))
-        .routes(routes!(move_shard))
+super::rules::routes! {
+    list_tenants: ListTenants,
+    create_tenant: CreateTenant,
+    get_tenant: GetTenant,
+    update_tenant: UpdateTenant,
+    delete_tenant: DeleteTenant,
+    undelete_tenant: UndeleteTenant,
+    split_tenant: SplitTenant,
+    abort_split: AbortSplit,
+    move_shard: MoveShard,
 }
 
 /// A Postgres cluster with all its branches.

@@ -6,16 +6,14 @@ use lakebed_proto::v1::{self, EndpointMode};
 use lakebed_types::Lsn;
 use serde::Serialize;
 use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::inspect::Inspected;
 use super::problem::Problem;
 use super::values::{self, BranchPath};
 use super::{Answer, Api};
 
-pub(super) fn routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new().routes(routes!(get_wal))
+super::rules::routes! {
+    get_wal: GetSafekeepers,
 }
 
 /// The steps of a branch's WAL. The nodes are asked at slightly different moments, so a lag is approximate under load.
