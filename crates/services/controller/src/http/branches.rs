@@ -33,7 +33,7 @@ super::rules::routes! {
 
 /// A history of one tenant's data.
 #[derive(Serialize, ToSchema)]
-struct Branch {
+pub struct Branch {
     tenant: String,
     name: String,
     /// ID of its timeline. A restore gives the branch a new one.

@@ -33,7 +33,7 @@ super::rules::routes! {
 
 /// A name under which clients reach a branch through the gateways.
 #[derive(Serialize, ToSchema)]
-struct Endpoint {
+pub struct Endpoint {
     name: String,
     tenant: String,
     branch: String,
