@@ -37,6 +37,8 @@ use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::server::Controller;
+pub use branches::Branch;
+pub use endpoints::Endpoint;
 pub use lake::view::{CreatedLakeJob, LakeJob, LakeTable};
 use problem::Problem;
 use rules::Rules;
