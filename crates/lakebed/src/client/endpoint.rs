@@ -428,7 +428,7 @@ fn word(constant: &str) -> String {
 }
 
 /// One endpoint as JSON, with the field names of the HTTP API.
-fn json_of(endpoint: &v1::EndpointInfo) -> Value {
+pub(super) fn json_of(endpoint: &v1::EndpointInfo) -> Value {
     let (options, status) = (
         endpoint.options.clone().unwrap_or_default(),
         endpoint.status.clone().unwrap_or_default(),

@@ -13,6 +13,8 @@ pub mod import;
 mod key_usage;
 pub mod lake;
 pub mod node;
+#[cfg(test)]
+mod released_json;
 pub mod restore;
 pub mod safekeepers;
 pub mod status;
