@@ -109,9 +109,7 @@ function restoreBranch(branch, time, done) {
   const submit = async (/** @type {Values} */ values) => {
     const body = { at: pointOf(values), keep_as: values.keep || undefined };
     const request = change("POST", `${branchRoute(branch)}/restore`, { body, idempotencyKey: keyOf(body) });
-    const result = /** @type {{ branch: Api.Branch, before: Api.Branch, notices: string[] }} */ (
-      await request.catch(explainConflict(branch))
-    );
+    const result = /** @type {Api.Restored} */ (await request.catch(explainConflict(branch)));
     done(result.branch);
     toast(`Restored ${branch.name}. Its previous state is branch ${result.before.name}.`);
     for (const text of result.notices) toast(text, { isError: true });
@@ -138,9 +136,7 @@ function restoreBranch(branch, time, done) {
 function resetBranch(branch, done) {
   const submit = async (/** @type {Values} */ { from, keep }) => {
     const request = change("POST", `${branchRoute(branch)}/reset`, { body: { from, keep_as: keep || undefined } });
-    const result = /** @type {{ branch: Api.Branch, notices: string[] }} */ (
-      await request.catch(explainConflict(branch))
-    );
+    const result = /** @type {Api.ResetResult} */ (await request.catch(explainConflict(branch)));
     done(result.branch);
     toast(`Reset ${branch.name} to the state of ${from}`);
     for (const text of result.notices) toast(text, { isError: true });
@@ -190,7 +186,7 @@ function undeleteBranch(branch, done) {
 function deleteBranch(branch, done) {
   const submit = async () => {
     // With the timeline, a branch that has taken the name meanwhile is safe.
-    /** @type {{ restorable_until: string | null }} */
+    /** @type {Api.Deletion} */
     const { restorable_until: until } = await change("DELETE", branchRoute(branch), {
       query: { timeline: branch.timeline },
     });

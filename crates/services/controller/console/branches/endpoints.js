@@ -95,11 +95,14 @@ function suspend({ name, connections }) {
 /** @param {Api.Endpoint} endpoint */
 function setPassword(endpoint) {
   const submit = async (/** @type {Record<string, string>} */ { role }) => {
-    /** @type {{ password: string, connection: string | null }} */
+    /** @type {Api.Password} */
     const { password, connection } = await change("POST", path`/endpoints/${endpoint.name}/password`, {
       body: { role },
     });
-    const secrets = [copyable(password, "password"), connection && copyable(connection, "connection string")];
+    const secrets = [
+      password && copyable(password, "password"),
+      connection && copyable(connection, "connection string"),
+    ];
     openDialog(
       `New password of ${role}`,
       h(

@@ -117,7 +117,7 @@ function activity(endpoints, signal) {
  */
 function isolation(branch, signal) {
   const route = `${branchRoute(branch)}/settings`;
-  /** @type {Watch<{ isolated: boolean }>} */
+  /** @type {Watch<Api.Settings>} */
   const settings = new Watch(signal, 30_000, () => get(route, signal));
   const submit = async () => {
     await change("PATCH", route, { body: { isolated: false } });

@@ -24,6 +24,7 @@ import {
   when,
 } from "../ui/widgets.js";
 
+/** @type {Record<string, string>} */
 const KINDS = { export: "export", sync: "synced table", copy: "masked copy" };
 
 /** @type {Record<string, import("../ui/widgets.js").Tone>} */
@@ -89,7 +90,7 @@ export function lakeJobPage({ params: { job: name = "" }, signal }) {
   const route = path`/lake/jobs/${name}`;
   /** @type {Watch<Api.LakeJob>} */
   const job = new Watch(signal, 1500, () => get(route, signal));
-  const beside = mirror(job, (it) => [stateOf(it), badge(KINDS[it.kind])]);
+  const beside = mirror(job, (it) => [stateOf(it), badge(KINDS[it.kind] ?? it.kind)]);
   const tools = mirror(job, (it) => manages({ id: it.tenant_id }) && controls(it, route));
   return [
     pageHeader(name, { trail: [["Lake", "#/lake"]], beside, tools }),
@@ -115,7 +116,7 @@ function summary(job) {
     ["Branch", h("a", { href: branchLink(branch) }, `${job.tenant}/${job.branch}`)],
     ["Source", job.source],
     ["Target", job.target],
-    ["Mode", job.settings.mode],
+    ["Mode", /** @type {string | undefined} */ (job.settings.mode)],
     ["Lag", job.kind !== "copy" && lag(job)],
     ["Refresh", job.refreshes > job.refreshed && "Requested"],
     ["Policy hash", job.policy_sha256 && mono(job.policy_sha256)],
@@ -151,7 +152,7 @@ function tableList({ tables, kind }) {
 function controls(job, route) {
   const act = (/** @type {string} */ action) => () => change("POST", `${route}/${action}`);
   const showPolicy = async () => {
-    /** @type {{ text: string }} */
+    /** @type {Api.LakePolicy} */
     const { text } = await get(`${route}/policy`);
     openDialog(`Policy of ${job.name}`, h("div", { class: "fields" }, h("pre", { class: "text" }, text)), "wide");
   };
@@ -177,6 +178,7 @@ function remove({ name, kind }, route) {
     toast(`Deleting ${name}`);
     location.hash = "#/lake";
   };
+  /** @type {Record<string, string>} */
   const remains = {
     export: "The lake tables stay, and are no longer updated.",
     sync: "The table stays with its rows, and is no longer refreshed.",
