@@ -1,7 +1,6 @@
 //! Connecting to a controller.
 
 use std::error::Error as _;
-use std::time::Duration;
 
 use anyhow::anyhow;
 use lakebed_placement::{Retention, StateVersion};
@@ -11,12 +10,10 @@ use lakebed_transport::with_causes;
 use tonic::transport::{Channel, Error};
 use tonic::{Code, Status};
 
-use crate::hedge::first_success;
+use crate::controllers::Controllers;
 
 /// Metadata of a `NOT_FOUND` status whose tenant or branch existed and was deleted.
 pub const DELETED: &str = "lakebed-deleted";
-/// How long a controller may take to say who it is.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client of one controller; cheap to clone.
 pub type Client = ControllerClient<Channel>;
@@ -31,34 +28,12 @@ pub async fn connect(address: &str) -> Result<Client, Error> {
         .map(ControllerClient::new)
 }
 
-/// Connects to a controller that knows a leader, or else to any that answers. Returns its address too.
+/// [`Controllers::connect`] for a caller that connects once.
 ///
 /// # Errors
 /// None answers.
 pub async fn connect_any(controllers: &[String]) -> anyhow::Result<(String, Client)> {
-    let leaderless = std::sync::OnceLock::new();
-    let greet = async |address: &String| {
-        let mut client = connect(address).await.map_err(|error| {
-            anyhow!(
-                "cannot connect to controller {address} (is it running?): {}",
-                with_causes(&error)
-            )
-        })?;
-        let member = tokio::time::timeout(GREETING_TIMEOUT, client.get_member(v1::GetMemberRequest {})).await;
-        match member
-            .map_err(|_| anyhow!("controller {address} did not answer within {GREETING_TIMEOUT:?}"))?
-        {
-            Ok(member) if member.get_ref().leader_id != 0 => Ok((address.clone(), client)),
-            // An older release, or not a controller: the request itself will tell.
-            _ => {
-                let _ = leaderless.set((address.clone(), client));
-                Err(anyhow!("controller {address} knows no leader"))
-            }
-        }
-    };
-    let found = first_success(controllers, &greet, |_| false).await;
-    let found = found.unwrap_or_else(|| Err(anyhow!("no controller is given")));
-    found.or_else(|error| leaderless.get().cloned().ok_or(error))
+    Controllers::new(controllers.to_vec()).connect().await
 }
 
 /// A failed call as an error for the user: the server's message, or a hint if no Lakebed service sent one.

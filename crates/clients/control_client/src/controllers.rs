@@ -1,16 +1,40 @@
-//! A daemon's lasting connection to any of the controllers.
+//! The client of a cluster's controllers, with failover. Any controller passes a request on to the leader.
+//!
+//! | Method | Sends a request | Use |
+//! |---|---|---|
+//! | [`Controllers::call`] | at most once; the next call fails over | any request |
+//! | [`Controllers::call_idempotent`] | to one controller after another, until one responds | requests that may be applied twice |
+//! | [`Controllers::connect`] | only `GetMember` | a command that makes several calls to one controller |
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use lakebed_proto::v1;
+use lakebed_transport::with_causes;
+use tokio::sync::OnceCell;
 use tonic::{Code, Response, Status};
 
-use crate::controller::{Client, connect_any, told};
+use crate::controller::{Client, connect, told};
+use crate::hedge::first_success;
 
-/// Keeps its connection until a call fails, and then looks for another controller.
+/// How long a controller may take to report its leader.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Keeps its connections until they fail.
 pub struct Controllers {
     addresses: Vec<String>,
-    client: Mutex<Option<Client>>,
+    /// Where [`Controllers::call`] sends.
+    chosen: Mutex<Option<Client>>,
+    pool: Mutex<Pool>,
+}
+
+#[derive(Default)]
+struct Pool {
+    /// By address. Concurrent calls share one attempt to connect.
+    connections: HashMap<String, Arc<OnceCell<Client>>>,
+    /// The controller that succeeded last is tried first.
+    preferred: String,
 }
 
 impl Controllers {
@@ -18,49 +42,160 @@ impl Controllers {
     pub fn new(addresses: Vec<String>) -> Controllers {
         Controllers {
             addresses,
-            client: Mutex::default(),
+            chosen: Mutex::default(),
+            pool: Mutex::default(),
         }
     }
 
-    fn client(&self) -> MutexGuard<'_, Option<Client>> {
-        self.client.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Connects to a controller that knows a leader, or else to any that responds. Returns its address too.
+    ///
+    /// # Errors
+    /// None responds.
+    pub async fn connect(&self) -> anyhow::Result<(String, Client)> {
+        // After a partition, an old connection can hang although a new one works.
+        *lock(&self.pool) = Pool::default();
+        let leaderless = &OnceLock::new();
+        let probe = |address: String, mut client: Client| async move {
+            match client.get_member(v1::GetMemberRequest {}).await {
+                Ok(member) if member.get_ref().leader_id != 0 => Ok(client),
+                // An older release, or not a controller: the request itself will tell.
+                _ => {
+                    let _ = leaderless.set((address, client));
+                    Err(Status::unavailable("it knows no leader"))
+                }
+            }
+        };
+        match self.hedge(PROBE_TIMEOUT, probe, |_| false).await {
+            (address, Ok(client)) => Ok((address, client)),
+            (_, Err(status)) => leaderless
+                .get()
+                .cloned()
+                .ok_or_else(|| anyhow::anyhow!("{}", status.message())),
+        }
     }
 
     /// One attempt.
     ///
     /// # Errors
-    /// The controller's answer, or `UNAVAILABLE` for any other failure.
+    /// The controller's answer, or `UNAVAILABLE` for any other failure. The request may then have been applied.
     pub async fn call<T, F>(&self, timeout: Duration, request: impl FnOnce(Client) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let attempt = async {
-            let known = self.client().clone();
+            let known = lock(&self.chosen).clone();
             let client = match known {
                 Some(client) => client,
                 None => {
-                    let (_, client) = connect_any(&self.addresses)
-                        .await
-                        .map_err(|error| Status::unavailable(format!("{error:#}")))?;
-                    self.client().insert(client).clone()
+                    let connected = self.connect().await;
+                    let (_, client) = connected.map_err(|error| Status::unavailable(error.to_string()))?;
+                    lock(&self.chosen).insert(client).clone()
                 }
             };
             request(client).await
         };
         let failure = match tokio::time::timeout(timeout, attempt).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
-            Ok(Err(status))
-                if !matches!(
-                    status.code(),
-                    Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal
-                ) =>
-            {
-                return Err(status);
-            }
-            Ok(Err(status)) => format!("{:#}", told(status)),
-            Err(_) => format!("no controller answered within {timeout:?}"),
+            Ok(Err(status)) if is_outage(&status) => Status::unavailable(told(status).to_string()),
+            Ok(Err(status)) => status,
+            Err(_) => Status::unavailable(format!("no controller answered within {timeout:?}")),
         };
-        *self.client() = None;
-        Err(Status::unavailable(failure))
+        if needs_reconnect(&failure) {
+            *lock(&self.chosen) = None;
+        }
+        Err(failure)
+    }
+
+    /// Tries the controllers until one succeeds or fails with a status that `is_final`. Each has `timeout`, and a slow one
+    /// does not delay the next, so several may apply the request. Returns the address and result of the last to finish;
+    /// without any address, the result is `INVALID_ARGUMENT`.
+    pub async fn call_idempotent<T, F>(
+        &self,
+        timeout: Duration,
+        request: impl Fn(Client) -> F,
+        is_final: fn(&Status) -> bool,
+    ) -> (String, Result<T, Status>)
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let (address, result) = self.hedge(timeout, |_, client| request(client), is_final).await;
+        (address, result.map(Response::into_inner))
+    }
+
+    async fn hedge<T, F>(
+        &self,
+        timeout: Duration,
+        request: impl Fn(String, Client) -> F,
+        is_final: fn(&Status) -> bool,
+    ) -> (String, Result<T, Status>)
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let (mut order, preferred) = (self.addresses.clone(), lock(&self.pool).preferred.clone());
+        order.sort_by_key(|address| *address != preferred);
+        let attempt = |address: &String| {
+            let (address, request) = (address.clone(), &request);
+            async move {
+                let send = async { request(address.clone(), self.connection(&address).await?).await };
+                let status = match tokio::time::timeout(timeout, send).await {
+                    Ok(Ok(response)) => return Ok((address, response)),
+                    Ok(Err(status)) => status,
+                    Err(_) => {
+                        Status::unavailable(format!("controller {address} did not answer within {timeout:?}"))
+                    }
+                };
+                if needs_reconnect(&status) {
+                    lock(&self.pool).connections.remove(&address);
+                }
+                Err((address, status))
+            }
+        };
+        match first_success(&order, attempt, |(_, status)| is_final(status)).await {
+            Some(Ok((address, response))) => {
+                lock(&self.pool).preferred.clone_from(&address);
+                (address, Ok(response))
+            }
+            Some(Err((address, status))) => (address, Err(status)),
+            None => (
+                String::new(),
+                Err(Status::invalid_argument("no controller is configured")),
+            ),
+        }
+    }
+
+    async fn connection(&self, address: &str) -> Result<Client, Status> {
+        let cell = Arc::clone(
+            lock(&self.pool)
+                .connections
+                .entry(address.to_owned())
+                .or_default(),
+        );
+        let connected = cell.get_or_try_init(|| connect(address)).await;
+        connected.cloned().map_err(|error| {
+            let mut status = Status::unavailable(format!(
+                "cannot connect to controller {address} (is it running?): {}",
+                with_causes(&error)
+            ));
+            status.set_source(Arc::new(error));
+            status
+        })
     }
 }
+
+fn is_outage(status: &Status) -> bool {
+    use Code::{Cancelled, Internal, Unavailable, Unknown};
+    matches!(status.code(), Unavailable | Unknown | Cancelled | Internal)
+}
+
+/// Credentials belong to a connection and may have been renewed, and the server may not be a controller at all.
+fn needs_reconnect(status: &Status) -> bool {
+    use Code::{PermissionDenied, Unauthenticated, Unimplemented};
+    is_outage(status) || matches!(status.code(), Unauthenticated | PermissionDenied | Unimplemented)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,7 +1,7 @@
 //! The client side of the control plane.
 //!
-//! * [`controller`]: a connection to a controller. Every caller gets its client here. [`hedge`] picks among several.
-//! * [`controllers`]: a daemon's lasting connection to any of them.
+//! * [`controllers`]: the client that chooses a controller and fails over. It is built on [`controller`], a connection to
+//!   one of them, and [`hedge`].
 //! * [`listing`]: paged lists. [`backups`]: the controllers' state in object storage.
 //! * [`recoveries`]: which of a leader and a recovery takes effect.
 //! * [`named`], [`branch`]: a branch by name, and what its proposers and readers need to know about it.

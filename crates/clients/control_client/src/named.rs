@@ -5,10 +5,11 @@ use std::time::Duration;
 use lakebed_auth::Role;
 use lakebed_proto::v1;
 use lakebed_transport::Security;
+use tonic::{Code, Status};
 
 use crate::branch::Branch;
-use crate::controller::{DELETED, connect, told};
-use crate::hedge::first_success;
+use crate::controller::{Client, DELETED, told};
+use crate::controllers::Controllers;
 use crate::unanswered::Unanswered;
 
 /// How long controllers may take at the start.
@@ -131,46 +132,34 @@ impl Named {
     }
 
     async fn describe(&self, read_only: bool) -> Result<(Branch, v1::BranchInfo), (anyhow::Error, bool)> {
-        let ask = |controller| self.resolve_at(controller, read_only);
-        let answer = first_success(&self.controllers, ask, |(error, _)| error.is::<Deleted>()).await;
-        answer.unwrap_or_else(|| Err((anyhow::anyhow!("no controller"), true)))
-    }
-
-    async fn resolve_at(
-        &self,
-        controller: &String,
-        read_only: bool,
-    ) -> Result<(Branch, v1::BranchInfo), (anyhow::Error, bool)> {
-        let ask = async {
-            let mut client = connect(controller).await.map_err(|error| (error.into(), false))?;
-            let request = v1::ResolveBranchRequest {
-                tenant: self.tenant.clone(),
-                branch: self.name.clone(),
-                read_only,
-            };
-            let answer = client.resolve_branch(request).await.map_err(|status| {
-                if matches!(
-                    status.code(),
-                    tonic::Code::PermissionDenied | tonic::Code::Unauthenticated
-                ) {
-                    return (told(status).context(Denied), true);
-                }
-                let permanent = matches!(
-                    status.code(),
-                    tonic::Code::NotFound | tonic::Code::InvalidArgument
-                );
-                match status.metadata().contains_key(DELETED) {
-                    true => (told(status).context(Deleted), true),
-                    false => (told(status), permanent),
-                }
-            })?;
-            let branch = Branch::from_wire(answer.get_ref()).map_err(|error| (error.into(), false))?;
-            Ok((branch, answer.into_inner()))
+        let request = &v1::ResolveBranchRequest {
+            tenant: self.tenant.clone(),
+            branch: self.name.clone(),
+            read_only,
         };
-        match tokio::time::timeout(ONE_CONTROLLER, ask).await {
-            Ok(answer) => answer
-                .map_err(|(error, permanent)| (error.context(format!("controller {controller}")), permanent)),
-            Err(_) => Err((anyhow::anyhow!("controller {controller} does not answer"), false)),
-        }
+        let resolve = |mut client: Client| async move { client.resolve_branch(request.clone()).await };
+        let controllers = Controllers::new(self.controllers.clone());
+        let (address, result) = controllers
+            .call_idempotent(ONE_CONTROLLER, resolve, is_deleted)
+            .await;
+        let (error, permanent) = match result {
+            Ok(info) => match Branch::from_wire(&info) {
+                Ok(branch) => return Ok((branch, info)),
+                Err(error) => (error.into(), false),
+            },
+            Err(status) => match status.code() {
+                Code::PermissionDenied | Code::Unauthenticated => (told(status).context(Denied), true),
+                _ if is_deleted(&status) => (told(status).context(Deleted), true),
+                code => (
+                    told(status),
+                    matches!(code, Code::NotFound | Code::InvalidArgument),
+                ),
+            },
+        };
+        Err((error.context(format!("controller {address}")), permanent))
     }
+}
+
+fn is_deleted(status: &Status) -> bool {
+    status.metadata().contains_key(DELETED)
 }

@@ -3,30 +3,28 @@
 //! A registration is repeated every second as a heartbeat, with the node's health. The *incarnation* tells processes and data directories apart: see [`fresh_incarnation`]
 //! and [`stored_incarnation`].
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use lakebed_fs::atomic;
 use lakebed_proto::v1;
 use lakebed_proto::v1::RegisterNodeRequest;
+use lakebed_transport::Backoff;
 use lakebed_transport::version::{OLDEST_PROTOCOL, PROTOCOL};
-use lakebed_transport::{Backoff, with_causes};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use crate::controller::{Client, connect, version_from_wire};
-use crate::hedge::first_success;
+use crate::controller::{Client, version_from_wire};
+use crate::controllers::Controllers;
 use crate::random;
 
 /// The pause between two registrations.
 const REPEAT: Duration = Duration::from_secs(1);
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 /// How long a controller may take.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a daemon tells about itself.
 #[derive(Clone, Debug)]
@@ -192,9 +190,8 @@ fn is_final(status: &Status) -> bool {
 
 /// Sends heartbeats over connections that it keeps.
 struct Sender {
-    /// The controller that answered last comes first.
     registration: Registration,
-    clients: Mutex<BTreeMap<String, Client>>,
+    controllers: Controllers,
     /// The newest state that a controller has reported. It exposes a controller that was restored from an old copy.
     seen: Option<v1::StateVersion>,
 }
@@ -202,15 +199,15 @@ struct Sender {
 impl Sender {
     fn new(registration: Registration) -> Sender {
         Sender {
+            controllers: Controllers::new(registration.controllers.clone()),
             registration,
-            clients: Mutex::default(),
             seen: None,
         }
     }
 
     async fn send(&mut self, report: Report) -> Result<u32, Status> {
         let registration = &self.registration;
-        let request = RegisterNodeRequest {
+        let request = &RegisterNodeRequest {
             node_id: registration.node_id,
             role: registration.role.into(),
             address: registration.address.clone(),
@@ -226,17 +223,12 @@ impl Sender {
             seen: self.seen.clone(),
             vitals: report.vitals,
         };
-        let answer = first_success(
-            &registration.controllers,
-            |address| self.send_to(address, &request),
-            is_final,
-        )
-        .await;
-        let (address, response) =
-            answer.ok_or_else(|| Status::invalid_argument("no controller is configured"))??;
-        self.registration
+        let register = |mut client: Client| async move { client.register_node(request.clone()).await };
+        let (_, result) = self
             .controllers
-            .sort_by_key(|other| *other != address);
+            .call_idempotent(TIMEOUT, register, is_final)
+            .await;
+        let response = result?;
         let known = self.seen.as_ref().map(version_from_wire);
         let is_news =
             |told: &v1::StateVersion| known.is_none_or(|known| !known.is_after(&version_from_wire(told)));
@@ -244,29 +236,6 @@ impl Sender {
             self.seen = Some(told);
         }
         Ok(response.protocol)
-    }
-
-    async fn send_to(
-        &self,
-        address: &String,
-        request: &RegisterNodeRequest,
-    ) -> Result<(String, v1::RegisterNodeResponse), Status> {
-        let clients = || self.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        let call = async {
-            // Put back only after a success.
-            let kept = clients().remove(address);
-            let mut client = match kept {
-                Some(client) => client,
-                None => connect(address).await.map_err(|error| {
-                    Status::unavailable(format!("cannot connect to {address}: {}", with_causes(&error)))
-                })?,
-            };
-            let response = client.register_node(request.clone()).await?;
-            clients().insert(address.clone(), client);
-            Ok((address.clone(), response.into_inner()))
-        };
-        let late = |_| Status::unavailable(format!("{address} did not answer within {PATIENCE:?}"));
-        tokio::time::timeout(PATIENCE, call).await.map_err(late)?
     }
 }
 

@@ -9,7 +9,8 @@ use lakebed_fs::atomic;
 use lakebed_proto::v1;
 use lakebed_transport::Security;
 
-use crate::controller::{Client, connect_any, told};
+use crate::controller::{Client, told};
+use crate::controllers::Controllers;
 
 /// A revocation takes at most this long to reach a node.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -20,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Keeps an [`Authority`] current.
 pub struct Follower {
     authority: &'static Authority,
-    controllers: Vec<String>,
+    controllers: Controllers,
     file: Option<PathBuf>,
 }
 
@@ -40,17 +41,16 @@ impl Follower {
         }
         Follower {
             authority,
-            controllers,
+            controllers: Controllers::new(controllers),
             file,
         }
     }
 
     /// Never returns.
     pub async fn run(self) {
-        let (mut client, mut is_stored, mut trouble) = (None, true, None);
+        let (mut is_stored, mut trouble) = (true, None);
         loop {
-            let fetched = tokio::time::timeout(TIMEOUT, self.fetch(&mut client)).await;
-            let failure = match fetched.map_err(anyhow::Error::from).flatten() {
+            let failure = match self.fetch().await {
                 Ok(trust) => {
                     is_stored &= !self.authority.set(&trust);
                     let stored = if is_stored {
@@ -73,22 +73,13 @@ impl Follower {
         }
     }
 
-    /// Keeps the client only if it works.
-    async fn fetch(&self, kept: &mut Option<Client>) -> anyhow::Result<Trust> {
-        let mut client = match kept.take() {
-            Some(client) => client,
-            None => connect_any(&self.controllers).await?.1,
+    async fn fetch(&self) -> anyhow::Result<Trust> {
+        let problem = Security::installed().and_then(|security| security.problem());
+        let request = v1::GetTrustRequest {
+            problem: problem.unwrap_or_default(),
         };
-        let trust = client
-            .get_trust(v1::GetTrustRequest {
-                problem: Security::installed()
-                    .and_then(|security| security.problem())
-                    .unwrap_or_default(),
-            })
-            .await
-            .map_err(told)?
-            .into_inner();
-        *kept = Some(client);
+        let get = |mut client: Client| async move { client.get_trust(request).await };
+        let trust = self.controllers.call(TIMEOUT, get).await.map_err(told)?;
         Ok(Trust {
             keys: trust.keys.into_iter().collect(),
             revoked: trust.revoked.into_iter().collect(),

@@ -1,16 +1,13 @@
 //! What a gateway asks of the controllers.
 
-use std::collections::HashMap;
-use std::sync::Mutex;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use lakebed_control_client::controller::Client;
-use lakebed_control_client::hedge::first_success;
+use lakebed_control_client::controllers;
 use lakebed_proto::v1;
 use tonic::{Code, Response, Status};
-
-use crate::lock;
 
 /// The control plane. Callers limit the time of each call.
 #[async_trait]
@@ -22,11 +19,7 @@ pub trait Directory: Send + Sync + 'static {
 }
 
 /// The controllers of a cluster.
-pub struct Controllers {
-    clients: HashMap<String, Client>,
-    /// The controller that answered last is asked first.
-    order: Mutex<Vec<String>>,
-}
+pub struct Controllers(controllers::Controllers);
 
 impl Controllers {
     /// Connects when the first call is made.
@@ -38,31 +31,22 @@ impl Controllers {
             !addresses.is_empty(),
             "`controllers` in table [node] is empty: a gateway needs them to find endpoints"
         );
-        let mut clients = HashMap::new();
         for address in addresses {
             let channel = lakebed_transport::connect_lazy(address);
-            let channel = channel.with_context(|| format!("invalid controller address `{address}`"))?;
-            clients.insert(address.clone(), Client::new(channel));
+            channel.with_context(|| format!("invalid controller address `{address}`"))?;
         }
-        Ok(Controllers {
-            clients,
-            order: Mutex::new(addresses.to_vec()),
-        })
+        Ok(Controllers(controllers::Controllers::new(addresses.to_vec())))
     }
 
     async fn ask<T, F>(&self, call: impl Fn(Client) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let order = lock(&self.order).clone();
-        let ask = |address: &String| {
-            let (response, address) = (call(self.clients[address].clone()), address.clone());
-            async move { Ok::<_, Status>((response.await?.into_inner(), address)) }
-        };
-        let answer = first_success(&order, ask, is_unknown_name).await;
-        let (response, address) = answer.expect("there is a controller")?;
-        lock(&self.order).sort_by_key(|other| *other != address);
-        Ok(response)
+        // The callers of `Directory` limit the time.
+        self.0
+            .call_idempotent(Duration::MAX, call, is_unknown_name)
+            .await
+            .1
     }
 }
 
