@@ -5,18 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::Context;
 use futures::future::BoxFuture;
 use lakebed_control_client::Branch;
 use lakebed_control_client::Named;
 use lakebed_control_client::bootstrap::{BootstrapError, NewTenant, create_tenant_with_key};
-use lakebed_control_client::controller::connect;
+use lakebed_control_client::controller::{Client, told};
+use lakebed_control_client::controllers::Controllers;
 use lakebed_control_client::named::{Denied, check_token};
 use lakebed_pgwire::Target;
 use lakebed_proposer::config::{ProposerConfig, WireWal};
 use lakebed_proto::v1;
 use lakebed_transport::Backoff;
 use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
 
 use crate::backup::RunningServer;
 use crate::connection::ConnectionError;
@@ -191,45 +192,26 @@ impl WalClient {
 
     /// The branch, and the first LSN at which it can be read.
     async fn branch(&self, stop: &CancellationToken) -> anyhow::Result<(Branch, u64)> {
-        let mut last = anyhow::anyhow!("no controller is given");
-        for controller in &self.config.controllers {
-            match self.branch_of(controller, stop).await {
-                Ok(branch) => return Ok(branch),
-                Err(error) if stop.is_cancelled() || is_final(&error) || is_servers(&error) => {
-                    return Err(error);
-                }
-                Err(error) => last = error.context(format!("controller {controller}")),
-            }
-        }
-        Err(last)
-    }
-
-    async fn branch_of(&self, controller: &str, stop: &CancellationToken) -> anyhow::Result<(Branch, u64)> {
         let NewTenant { name, branch, .. } = &self.config.tenant;
-        let mut client = connect(controller).await?;
-        let resolve = client.resolve_branch(v1::ResolveBranchRequest {
+        let request = &v1::ResolveBranchRequest {
             tenant: name.clone(),
             branch: branch.clone(),
             ..Default::default()
-        });
-        let found = tokio::time::timeout(CONTROLLER, resolve)
-            .await
-            .context("the request timed out")?;
+        };
+        let resolve = |mut client: Client| async move { client.resolve_branch(request.clone()).await };
+        let is_missing = |status: &Status| status.code() == Code::NotFound;
+        let controllers = Controllers::new(self.config.controllers.clone());
+        let (controller, found) = controllers.call_idempotent(CONTROLLER, resolve, is_missing).await;
         let info = match found {
-            Ok(found) if found.get_ref().state() == v1::BranchState::Active => found.into_inner(),
-            Ok(_) => self.make_tenant(controller, stop).await?,
-            Err(status) if status.code() == tonic::Code::NotFound => {
-                self.make_tenant(controller, stop).await?
+            Ok(info) if info.state() == v1::BranchState::Active => info,
+            Err(status) if !is_missing(&status) => {
+                let error = match status.code() {
+                    Code::PermissionDenied | Code::Unauthenticated => told(status).context(Denied),
+                    _ => told(status),
+                };
+                return Err(error.context(format!("controller {controller}")));
             }
-            Err(status)
-                if matches!(
-                    status.code(),
-                    tonic::Code::PermissionDenied | tonic::Code::Unauthenticated
-                ) =>
-            {
-                return Err(anyhow::anyhow!("{}", status.message()).context(Denied));
-            }
-            Err(status) => anyhow::bail!("{}", status.message()),
+            _ => self.make_tenant(&controller, stop).await?,
         };
         if self.encryption_key.is_some() && !info.encrypted {
             let text =
@@ -287,22 +269,11 @@ fn is_setup(error: &anyhow::Error) -> bool {
         .any(|cause| cause.downcast_ref().is_some_and(ConnectionError::is_setup))
 }
 
-/// Whether the server failed, so that there is no use in asking another controller.
-fn is_servers(error: &anyhow::Error) -> bool {
-    error.chain().any(|cause| {
-        let source = matches!(cause.downcast_ref(), Some(BootstrapError::Source { .. }));
-        source || cause.is::<ConnectionError>()
-    })
-}
-
 /// Whether there is no use in trying again.
 fn is_final(error: &anyhow::Error) -> bool {
     let refused = |error: &BootstrapError| match error {
         BootstrapError::Controller(status) => {
-            matches!(
-                status.code(),
-                tonic::Code::InvalidArgument | tonic::Code::AlreadyExists
-            )
+            matches!(status.code(), Code::InvalidArgument | Code::AlreadyExists)
         }
         BootstrapError::Source { hopeless, .. } => *hopeless,
         _ => false,
