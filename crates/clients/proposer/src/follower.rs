@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lakebed_control_client::branch::{Branch, Placement, ShardAddress};
-use lakebed_control_client::controller::connect;
-use lakebed_control_client::hedge::first_success;
+use lakebed_control_client::controller::{Client, told};
+use lakebed_control_client::controllers::Controllers;
 use lakebed_control_client::named::{Deleted, Named, ONE_CONTROLLER, RETRY};
 use lakebed_proto::{convert, v1};
 use lakebed_types::Generation;
@@ -149,34 +149,25 @@ impl Follower {
 
     /// Tells the first controller that takes it.
     async fn tell(&self, news: News) -> anyhow::Result<()> {
-        let tell = |controller| async move {
-            let told = tokio::time::timeout(ONE_CONTROLLER, self.tell_one(controller, news)).await;
-            told.context("no answer")
-                .flatten()
-                .with_context(|| format!("controller {controller}"))
+        let report = |mut client: Client| async move {
+            let timeline = Some(self.timeline.clone());
+            Ok(match news {
+                News::Settled(Generation(generation)) => {
+                    let request = v1::ReportSettledRequest { timeline, generation };
+                    client.report_settled(request).await?.map(drop)
+                }
+                News::CaughtUp(attempt) => {
+                    let request = v1::ReportCaughtUpRequest { timeline, attempt };
+                    client.report_caught_up(request).await?.map(drop)
+                }
+            })
         };
-        first_success(
-            &self.named.controllers,
-            |controller| tell(controller.as_str()),
-            |_| false,
-        )
-        .await
-        .context("no controller")?
-    }
-
-    async fn tell_one(&self, controller: &str, news: News) -> anyhow::Result<()> {
-        let mut client = connect(controller).await?;
-        let timeline = Some(self.timeline.clone());
-        let told = match news {
-            News::Settled(Generation(generation)) => {
-                let request = v1::ReportSettledRequest { timeline, generation };
-                client.report_settled(request).await.map(drop)
-            }
-            News::CaughtUp(attempt) => {
-                let request = v1::ReportCaughtUpRequest { timeline, attempt };
-                client.report_caught_up(request).await.map(drop)
-            }
-        };
-        told.map_err(|status| anyhow::anyhow!("{}", status.message()))
+        let controllers = Controllers::new(self.named.controllers.clone());
+        let (address, result) = controllers
+            .call_idempotent(ONE_CONTROLLER, report, |_| false)
+            .await;
+        result
+            .map_err(told)
+            .with_context(|| format!("controller {address}"))
     }
 }
