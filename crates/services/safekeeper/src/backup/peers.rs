@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use lakebed_control_client::hedge::first_success;
+use lakebed_control_client::controller::Client;
+use lakebed_control_client::controllers::Controllers;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{connect, convert, v1};
 use lakebed_types::{Epoch, Generation, Lsn, NodeId, Term};
@@ -172,16 +173,8 @@ impl Peers {
     /// Asks the controllers where safekeepers are, again and again, until `stop`; sooner when somebody asks for one that is not known.
     pub async fn follow(&self, controllers: Vec<String>, stop: CancellationToken) {
         loop {
-            let listed = first_success(
-                &controllers,
-                |controller| async { list(controller).await.ok_or(()) },
-                |()| false,
-            );
-            let addresses = tokio::time::timeout(CONTROLLER_PATIENCE, listed)
-                .await
-                .ok()
-                .flatten()
-                .and_then(Result::ok);
+            let listed = tokio::time::timeout(CONTROLLER_PATIENCE, list(&controllers)).await;
+            let addresses = listed.ok().flatten();
             // A controller that has lost its directory knows no nodes.
             let known = addresses
                 .filter(|addresses| !addresses.is_empty())
@@ -202,18 +195,19 @@ impl Peers {
     }
 }
 
-async fn list(controller: &str) -> Option<BTreeMap<NodeId, String>> {
-    let mut client = lakebed_control_client::controller::connect(controller)
-        .await
-        .ok()?;
-    let status = client
-        .get_status(v1::GetControllerStatusRequest {
+async fn list(controllers: &[String]) -> Option<BTreeMap<NodeId, String>> {
+    let get = |mut client: Client| async move {
+        let request = v1::GetControllerStatusRequest {
             addresses_only: true,
             ..Default::default()
-        })
-        .await
-        .ok()?;
-    let safekeepers = status.into_inner().nodes.into_iter().filter_map(|registered| {
+        };
+        client.get_status(request).await
+    };
+    let controllers = Controllers::new(controllers.to_vec());
+    let (_, status) = controllers
+        .call_idempotent(CONTROLLER_PATIENCE, get, |_| false)
+        .await;
+    let safekeepers = status.ok()?.nodes.into_iter().filter_map(|registered| {
         let node = registered.node?;
         let role = v1::NodeRole::Safekeeper as i32;
         (registered.role == role).then_some((NodeId(node.node_id), node.address))
