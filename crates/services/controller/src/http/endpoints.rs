@@ -1,14 +1,11 @@
 //! Endpoints.
 
-use std::collections::BTreeMap;
-
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use lakebed_control_client::endpoint::{Login, connection_string, control, random_password, set_password};
 use lakebed_placement::endpoint::EndpointName;
 use lakebed_proto::v1::create_endpoint_request::At;
-use lakebed_proto::v1::endpoint_change::List;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
 use lakebed_types::Lsn;
 use serde::{Deserialize, Serialize};
@@ -18,6 +15,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::problem::Problem;
 use super::values::{self, NewName, Page, Point};
 use super::{Answer, Api};
+use crate::wire::endpoints::options::{EndpointOptions, OptionsView};
 
 super::rules::routes! {
     list_endpoints: ListEndpoints,
@@ -45,17 +43,9 @@ pub struct Endpoint {
     connection: Option<String>,
     /// Null without a pooler.
     pooled_connection: Option<String>,
-    /// Null if it is always on.
-    idle_timeout_seconds: Option<u64>,
-    /// `close`, `keep` or `park`.
-    idle_policy: String,
-    settings: BTreeMap<String, String>,
-    memory_bytes: Option<u64>,
-    cpus: Option<f64>,
-    pool_size: Option<u32>,
-    allowed_networks: Vec<String>,
-    custom_settings: Vec<String>,
-    admin_role: String,
+    #[serde(flatten)]
+    #[schema(inline)]
+    options: OptionsView,
     agent: Option<String>,
     /// `suspended`, `starting`, `running`, `failed`, or `unknown` if its agent does not respond.
     state: String,
@@ -76,12 +66,21 @@ pub struct Endpoint {
     lag_seconds: Option<f64>,
 }
 
+impl Endpoint {
+    /// The label and text of each option, for people. The text is empty if the option is not set.
+    pub fn option_lines(&self) -> Vec<(&'static str, String)> {
+        self.options.lines()
+    }
+
+    /// Its idle timeout, for people.
+    pub fn idle_timeout(&self) -> String {
+        self.options.idle_timeout()
+    }
+}
+
 impl From<v1::EndpointInfo> for Endpoint {
     fn from(info: v1::EndpointInfo) -> Endpoint {
-        let (options, status) = (
-            info.options.clone().unwrap_or_default(),
-            info.status.clone().unwrap_or_default(),
-        );
+        let status = info.status.clone().unwrap_or_default();
         let (lsn, admin) = (
             |lsn: u64| (lsn != 0).then(|| Lsn(lsn).to_string()),
             Login::admin(&info),
@@ -100,16 +99,7 @@ impl From<v1::EndpointInfo> for Endpoint {
             name: info.name,
             tenant: info.tenant_name,
             branch: info.branch,
-            idle_timeout_seconds: (options.idle_timeout_ms != 0)
-                .then_some(options.idle_timeout_ms.div_ceil(1000)),
-            idle_policy: values::word(options.idle_policy().as_str_name()),
-            settings: options.settings.into_iter().collect(),
-            memory_bytes: (options.memory_bytes != 0).then_some(options.memory_bytes),
-            cpus: (options.cpu_millis != 0).then_some(f64::from(options.cpu_millis) / 1000.0),
-            pool_size: (options.pool_size != 0).then_some(options.pool_size),
-            allowed_networks: options.allowed_networks,
-            custom_settings: options.custom_settings,
-            admin_role: options.admin_role,
+            options: info.options.unwrap_or_default().into(),
             agent: values::text(info.agent),
             state: match status.state() {
                 EndpointState::Unspecified => "unknown".to_owned(),
@@ -168,93 +158,6 @@ async fn list_endpoints(State(api): State<Api>, Query(query): Query<Selection>) 
     Ok(Json(Page::of(page.endpoints, page.next_page_token)))
 }
 
-/// What a suspension does to idle connections without session state.
-#[derive(Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum IdlePolicy {
-    Close,
-    Keep,
-    Park,
-}
-
-/// Options of an endpoint. Those that are left out stay as they are; null removes a timeout, limit, pooler or setting.
-#[derive(Default, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct EndpointOptions {
-    #[serde(default, deserialize_with = "values::present")]
-    #[schema(value_type = Option<u64>, minimum = 1)]
-    idle_timeout_seconds: Option<Option<u64>>,
-    idle_policy: Option<IdlePolicy>,
-    /// Postgres settings, applied at the next start.
-    #[serde(default)]
-    settings: BTreeMap<String, Option<String>>,
-    /// Applied at the next start.
-    #[serde(default, deserialize_with = "values::present")]
-    #[schema(value_type = Option<u64>, minimum = 1)]
-    memory_bytes: Option<Option<u64>>,
-    /// Applied at the next start.
-    #[serde(default, deserialize_with = "values::present")]
-    #[schema(value_type = Option<f64>, minimum = 0.01)]
-    cpus: Option<Option<f64>>,
-    /// PgBouncer's server connections for each role and database.
-    #[serde(default, deserialize_with = "values::present")]
-    #[schema(value_type = Option<u32>, minimum = 1)]
-    pool_size: Option<Option<u32>>,
-    /// CIDR blocks that clients may come from; empty for all.
-    allowed_networks: Option<Vec<String>>,
-    /// Only stored: parking restores all custom settings.
-    custom_settings: Option<Vec<String>>,
-    /// The superuser as which the agent logs in.
-    admin_role: Option<String>,
-}
-
-impl EndpointOptions {
-    fn into_change(self) -> Result<v1::EndpointChange, Problem> {
-        if self.cpus.flatten().is_some_and(|cpus| cpus < 0.01) {
-            return Err(Problem::invalid("`cpus` must be at least 0.01"));
-        }
-        let seconds = self
-            .idle_timeout_seconds
-            .map(|given| values::positive("idle_timeout_seconds", given))
-            .transpose()?;
-        let idle_policy = match self.idle_policy {
-            None => v1::IdlePolicy::Unspecified,
-            Some(IdlePolicy::Close) => v1::IdlePolicy::Close,
-            Some(IdlePolicy::Keep) => v1::IdlePolicy::Keep,
-            Some(IdlePolicy::Park) => v1::IdlePolicy::Park,
-        };
-        Ok(v1::EndpointChange {
-            idle_timeout_ms: seconds.map(|seconds| seconds.saturating_mul(1000)),
-            idle_policy: idle_policy.into(),
-            unset: self
-                .settings
-                .iter()
-                .filter(|(_, value)| value.is_none())
-                .map(|(name, _)| name.clone())
-                .collect(),
-            set: self
-                .settings
-                .into_iter()
-                .filter_map(|(name, value)| Some((name, value?)))
-                .collect(),
-            memory_bytes: self
-                .memory_bytes
-                .map(|given| values::positive("memory_bytes", given))
-                .transpose()?,
-            cpu_millis: self
-                .cpus
-                .map(|cpus| cpus.map_or(0, |cpus| (cpus * 1000.0).round() as u32)),
-            pool_size: self
-                .pool_size
-                .map(|given| values::positive("pool_size", given))
-                .transpose()?,
-            allowed_networks: self.allowed_networks.map(|items| List { items }),
-            custom_settings: self.custom_settings.map(|items| List { items }),
-            admin_role: self.admin_role,
-        })
-    }
-}
-
 /// What an endpoint's compute does.
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -301,7 +204,12 @@ async fn create_endpoint(
         name: new.name.into(),
         mode: mode.into(),
         at: new.at.map(|at| at.to(At::AtLsn, At::AtUnixMicros)).transpose()?,
-        options: Some(new.options.unwrap_or_default().into_change()?),
+        options: Some(
+            new.options
+                .unwrap_or_default()
+                .into_change()
+                .map_err(Problem::invalid)?,
+        ),
     };
     let created = api.client().await?.create_endpoint(request).await?;
     Ok((StatusCode::CREATED, Json(created.into_inner().into())))
@@ -327,7 +235,7 @@ async fn update_endpoint(
 ) -> Answer<Endpoint> {
     let request = v1::UpdateEndpointRequest {
         name: path.endpoint,
-        change: Some(options.into_change()?),
+        change: Some(options.into_change().map_err(Problem::invalid)?),
     };
     Ok(Json(
         api.client()

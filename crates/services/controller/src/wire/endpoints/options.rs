@@ -1,0 +1,518 @@
+//! The options of an endpoint, from a flag or JSON field to the stored value and back.
+//!
+//! ```text
+//! flags, JSON ─► EndpointOptions ─► v1::EndpointChange ─► changed ─► Options (stored)
+//! text, JSON  ◄─ OptionsView     ◄─ v1::EndpointOptions ◄─ to_wire ◄────┘
+//! ```
+//!
+//! Messages and stored options are built without `..`, so that the compiler points out where a new option is missing.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::num::NonZeroU32;
+use std::str::FromStr;
+
+use clap::{Args, ValueEnum};
+use indicatif::HumanBytes;
+use lakebed_input::{Bound, Bytes, Seconds, retention_text};
+use lakebed_pgconf::{canonical, managed};
+use lakebed_placement::endpoint::{self as stored, Options};
+use lakebed_proto::v1::{self, endpoint_change::List};
+use serde::{Deserialize, Deserializer, Serialize};
+use tonic::Status;
+use utoipa::ToSchema;
+
+use crate::handover;
+
+const MAX_ITEMS: usize = 100;
+const MAX_VALUE_BYTES: usize = 1024;
+const MAX_IDLE_TIMEOUT_MS: u64 = 30 * 86_400_000;
+const MIN_MEMORY_BYTES: u64 = 64 << 20;
+
+/// None for `none` in a flag and null in JSON. Without the alias, clap would make the flag's value optional.
+type Limit<T> = Option<T>;
+
+/// Options of an endpoint. Those that are left out stay as they are; null removes a timeout, limit, pooler or setting.
+// A field's comment goes into the OpenAPI document, and its `help` into `--help`.
+#[derive(Args, Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EndpointOptions {
+    #[arg(long = "idle-timeout", value_name = "DURATION", value_parser = limit(|Seconds(seconds)| seconds))]
+    #[arg(help = "Suspend it after this long without activity, or `none` to keep it running. Initially 5m")]
+    #[serde(default, deserialize_with = "nullable")]
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    idle_timeout_seconds: Option<Limit<u64>>,
+    #[arg(long, value_name = "POLICY")]
+    #[arg(help = "What a suspension does to idle connections without session state. Initially `close`")]
+    idle_policy: Option<IdlePolicy>,
+    #[arg(long, value_name = "NAME=VALUE", help = "Postgres setting; repeatable")]
+    #[serde(skip)]
+    set: Vec<String>,
+    /// Postgres settings, applied at the next start.
+    #[arg(skip)]
+    #[serde(default)]
+    settings: BTreeMap<String, Option<String>>,
+    /// Applied at the next start.
+    #[arg(long = "memory", value_name = "SIZE", value_parser = limit(|Bytes(bytes)| bytes))]
+    #[arg(help = "Memory limit of its compute, such as 4GiB, or `none`")]
+    #[serde(default, deserialize_with = "nullable")]
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    memory_bytes: Option<Limit<u64>>,
+    /// Applied at the next start.
+    #[arg(long, value_name = "N", value_parser = limit(|cpus: f64| cpus))]
+    #[arg(help = "Processor limit of its compute, such as 0.5 or 4, or `none`")]
+    #[serde(default, deserialize_with = "nullable")]
+    #[schema(value_type = Option<f64>, minimum = 0.01)]
+    cpus: Option<Limit<f64>>,
+    /// PgBouncer's server connections for each role and database.
+    #[arg(long, value_name = "N", value_parser = limit(NonZeroU32::get))]
+    #[arg(help = "Run PgBouncer with this many server connections for each role and database, or `none`")]
+    #[serde(default, deserialize_with = "nullable")]
+    #[schema(value_type = Option<u32>, minimum = 1)]
+    pool_size: Option<Limit<u32>>,
+    /// CIDR blocks that clients may come from; empty for all.
+    #[arg(long = "allow", value_delimiter = ',', value_name = "CIDR,...")]
+    #[arg(help = "Networks that clients may come from, such as 10.0.0.0/8, or `all`. Replaces the list")]
+    allowed_networks: Option<Vec<String>>,
+    /// Only stored: parking restores all custom settings.
+    #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
+    #[arg(help = "Not needed: parking restores all custom settings. The list, or `none`, is only stored")]
+    custom_settings: Option<Vec<String>>,
+    /// The superuser as which the agent logs in.
+    #[arg(long, value_name = "ROLE")]
+    #[arg(help = "Superuser as which the agent checks sessions and passwords. Initially `postgres`")]
+    admin_role: Option<String>,
+}
+
+/// What a suspension does to idle connections without session state.
+#[derive(Clone, Copy, Debug, Deserialize, ToSchema, ValueEnum)]
+#[serde(rename_all = "snake_case")]
+enum IdlePolicy {
+    /// Close them with an error.
+    Close,
+    /// Stay awake while any connection is open.
+    Keep,
+    /// Keep them open at the gateway, and wake at their next message.
+    Park,
+}
+
+/// Parses a flag's value as a `T`, or `none`.
+fn limit<T: FromStr, N>(number: fn(T) -> N) -> impl Clone + Fn(&str) -> Result<Limit<N>, T::Err> {
+    move |text| Ok(text.parse::<Bound<T>>()?.some().map(number))
+}
+
+fn nullable<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Option<Limit<T>>, D::Error> {
+    Limit::deserialize(field).map(Some)
+}
+
+/// gRPC has 0 for no limit.
+fn nonzero<T: Default + PartialEq>(name: &str, given: Option<Limit<T>>) -> Result<Option<T>, String> {
+    match given {
+        Some(Some(zero)) if zero == T::default() => Err(format!("`{name}` must be at least 1")),
+        given => Ok(given.map(Option::unwrap_or_default)),
+    }
+}
+
+impl EndpointOptions {
+    /// The request for options that were parsed from a command line.
+    ///
+    /// # Errors
+    /// A flag has an invalid value.
+    pub fn into_change_from_flags(mut self) -> anyhow::Result<v1::EndpointChange> {
+        anyhow::ensure!(
+            self.cpus.flatten().is_none_or(|cpus| cpus >= 0.01),
+            "--cpus must be at least 0.01, or `none`"
+        );
+        for setting in &self.set {
+            let Some((name, value)) = setting.split_once('=') else {
+                anyhow::bail!("--set {setting}: expected NAME=VALUE");
+            };
+            self.settings
+                .insert(name.trim().to_owned(), Some(value.trim().to_owned()));
+        }
+        let list = |items: Vec<String>, empty: &str| match items == [empty] {
+            true => Vec::new(),
+            false => items.iter().map(|item| item.trim().to_owned()).collect(),
+        };
+        self.allowed_networks = self.allowed_networks.map(|items| list(items, "all"));
+        self.custom_settings = self.custom_settings.map(|items| list(items, "none"));
+        self.into_change().map_err(anyhow::Error::msg)
+    }
+
+    pub(crate) fn into_change(self) -> Result<v1::EndpointChange, String> {
+        if self.cpus.flatten().is_some_and(|cpus| cpus < 0.01) {
+            return Err("`cpus` must be at least 0.01".to_owned());
+        }
+        let seconds = nonzero("idle_timeout_seconds", self.idle_timeout_seconds)?;
+        let idle_policy = match self.idle_policy {
+            None => v1::IdlePolicy::Unspecified,
+            Some(IdlePolicy::Close) => v1::IdlePolicy::Close,
+            Some(IdlePolicy::Keep) => v1::IdlePolicy::Keep,
+            Some(IdlePolicy::Park) => v1::IdlePolicy::Park,
+        };
+        let unset = self.settings.iter().filter(|(_, value)| value.is_none());
+        Ok(v1::EndpointChange {
+            idle_timeout_ms: seconds.map(|seconds| seconds.saturating_mul(1000)),
+            idle_policy: idle_policy.into(),
+            unset: unset.map(|(name, _)| name.clone()).collect(),
+            set: self
+                .settings
+                .into_iter()
+                .filter_map(|(name, value)| Some((name, value?)))
+                .collect(),
+            memory_bytes: nonzero("memory_bytes", self.memory_bytes)?,
+            cpu_millis: self
+                .cpus
+                .map(|cpus| cpus.map_or(0, |cpus| (cpus * 1000.0).round() as u32)),
+            pool_size: nonzero("pool_size", self.pool_size)?,
+            allowed_networks: self.allowed_networks.map(|items| List { items }),
+            custom_settings: self.custom_settings.map(|items| List { items }),
+            admin_role: self.admin_role,
+        })
+    }
+}
+
+/// The options that an endpoint has.
+#[derive(Serialize, ToSchema)]
+pub struct OptionsView {
+    /// Null if it is always on.
+    idle_timeout_seconds: Option<u64>,
+    /// `close`, `keep` or `park`.
+    idle_policy: String,
+    settings: BTreeMap<String, String>,
+    memory_bytes: Option<u64>,
+    cpus: Option<f64>,
+    pool_size: Option<u32>,
+    allowed_networks: Vec<String>,
+    custom_settings: Vec<String>,
+    admin_role: String,
+}
+
+impl From<v1::EndpointOptions> for OptionsView {
+    fn from(options: v1::EndpointOptions) -> OptionsView {
+        OptionsView {
+            idle_timeout_seconds: (options.idle_timeout_ms != 0)
+                .then_some(options.idle_timeout_ms.div_ceil(1000)),
+            idle_policy: options
+                .idle_policy()
+                .as_str_name()
+                .trim_start_matches("IDLE_POLICY_")
+                .to_lowercase(),
+            settings: options.settings.into_iter().collect(),
+            memory_bytes: (options.memory_bytes != 0).then_some(options.memory_bytes),
+            cpus: (options.cpu_millis != 0).then_some(f64::from(options.cpu_millis) / 1000.0),
+            pool_size: (options.pool_size != 0).then_some(options.pool_size),
+            allowed_networks: options.allowed_networks,
+            custom_settings: options.custom_settings,
+            admin_role: options.admin_role,
+        }
+    }
+}
+
+impl OptionsView {
+    pub fn idle_timeout(&self) -> String {
+        match self.idle_timeout_seconds {
+            None => "none".to_owned(),
+            seconds => retention_text(seconds, None),
+        }
+    }
+
+    /// The lines of `lakebed endpoint show`.
+    pub fn lines(&self) -> Vec<(&'static str, String)> {
+        fn text(value: Option<impl ToString>) -> String {
+            value.map(|value| value.to_string()).unwrap_or_default()
+        }
+        let settings = self.settings.iter();
+        let settings: Vec<_> = settings.map(|(name, value)| format!("{name}={value}")).collect();
+        let idle = format!("{}, policy {}", self.idle_timeout(), self.idle_policy);
+        vec![
+            ("idle timeout", idle),
+            ("settings", settings.join(", ")),
+            ("memory", text(self.memory_bytes.map(HumanBytes))),
+            ("cpus", text(self.cpus.map(|cpus| format!("{cpus:?}")))),
+            ("pool size", text(self.pool_size)),
+            ("allowed networks", self.allowed_networks.join(", ")),
+            ("custom settings", self.custom_settings.join(", ")),
+        ]
+    }
+}
+
+pub(super) fn to_wire(options: Options) -> v1::EndpointOptions {
+    let idle_policy = match options.idle_policy {
+        stored::IdlePolicy::Close => v1::IdlePolicy::Close,
+        stored::IdlePolicy::Keep => v1::IdlePolicy::Keep,
+        stored::IdlePolicy::Park => v1::IdlePolicy::Park,
+    };
+    v1::EndpointOptions {
+        idle_timeout_ms: options.idle_timeout_ms,
+        idle_policy: idle_policy.into(),
+        settings: options.settings.into_iter().collect(),
+        memory_bytes: options.memory_bytes,
+        cpu_millis: options.cpu_millis,
+        pool_size: options.pool_size,
+        allowed_networks: options.allowed_networks,
+        custom_settings: options.custom_settings,
+        admin_role: options.admin_role,
+    }
+}
+
+/// `options` after a change, if the result is valid.
+pub fn changed(mut options: Options, change: v1::EndpointChange) -> Result<Options, Status> {
+    let idle_policy = match v1::IdlePolicy::try_from(change.idle_policy) {
+        Ok(v1::IdlePolicy::Unspecified) => options.idle_policy,
+        Ok(v1::IdlePolicy::Close) => stored::IdlePolicy::Close,
+        Ok(v1::IdlePolicy::Keep) => stored::IdlePolicy::Keep,
+        Ok(v1::IdlePolicy::Park) => stored::IdlePolicy::Park,
+        Err(_) => {
+            return Err(Status::invalid_argument(
+                "the idle policy must be close, keep or park",
+            ));
+        }
+    };
+    if change
+        .set
+        .keys()
+        .chain(&change.unset)
+        .any(|name| handover::is_reserved(&canonical(name)))
+    {
+        return Err(Status::invalid_argument(
+            "lakebed.handover_* and lakebed.passwords_from are reserved for resets and restores",
+        ));
+    }
+    for name in &change.unset {
+        options.settings.remove(&canonical(name));
+    }
+    options.settings.extend(
+        change
+            .set
+            .into_iter()
+            .map(|(name, value)| (canonical(&name), value)),
+    );
+    let options = Options {
+        idle_policy,
+        settings: options.settings,
+        idle_timeout_ms: change.idle_timeout_ms.unwrap_or(options.idle_timeout_ms),
+        memory_bytes: change.memory_bytes.unwrap_or(options.memory_bytes),
+        cpu_millis: change.cpu_millis.unwrap_or(options.cpu_millis),
+        pool_size: change.pool_size.unwrap_or(options.pool_size),
+        admin_role: change.admin_role.unwrap_or(options.admin_role),
+        allowed_networks: change
+            .allowed_networks
+            .map_or(options.allowed_networks, |list| list.items),
+        custom_settings: change
+            .custom_settings
+            .map_or(options.custom_settings, |list| list.items),
+    };
+    check(&options).map_err(Status::invalid_argument)?;
+    Ok(options)
+}
+
+fn check(options: &Options) -> Result<(), String> {
+    let lists = [
+        options
+            .settings
+            .keys()
+            .filter(|name| !handover::is_reserved(name))
+            .count(),
+        options.allowed_networks.len(),
+        options.custom_settings.len(),
+    ];
+    let rules = [
+        (
+            options.idle_timeout_ms == 0 || (1000..=MAX_IDLE_TIMEOUT_MS).contains(&options.idle_timeout_ms),
+            "the idle timeout must be between 1 second and 30 days, or none",
+        ),
+        (
+            options.memory_bytes == 0 || (MIN_MEMORY_BYTES..=1 << 50).contains(&options.memory_bytes),
+            "the memory limit must be between 64 MiB and 1 PiB, or none",
+        ),
+        (
+            options.cpu_millis == 0 || (10..=4_096_000).contains(&options.cpu_millis),
+            "the processor limit must be between 0.01 and 4096, or none",
+        ),
+        (options.pool_size <= 10_000, "the pool size must be at most 10000"),
+        (
+            (1..=63).contains(&options.admin_role.len()) && !options.admin_role.contains(char::is_control),
+            "the admin role must have 1 to 63 bytes and no control characters",
+        ),
+        (
+            lists.iter().all(|length| *length <= MAX_ITEMS),
+            "an endpoint has at most 100 settings, networks and custom settings each",
+        ),
+    ];
+    if let Some((_, rule)) = rules.iter().find(|(holds, _)| !holds) {
+        return Err((*rule).to_owned());
+    }
+    let shown = |text: &str| format!("{:?}", text.chars().take(64).collect::<String>());
+    if let Some(network) = options
+        .allowed_networks
+        .iter()
+        .find(|network| !is_network(network))
+    {
+        return Err(format!(
+            "{} is not a network: expected an address with a prefix length, such as 10.0.0.0/8",
+            shown(network)
+        ));
+    }
+    if let Some(name) = options
+        .custom_settings
+        .iter()
+        .find(|name| !is_setting(name) || !name.contains('.'))
+    {
+        return Err(format!(
+            "{} is not the name of a custom setting, such as app.tenant",
+            shown(name)
+        ));
+    }
+    for (name, value) in &options.settings {
+        if !is_setting(name) {
+            return Err(format!("{} is not the name of a Postgres setting", shown(name)));
+        }
+        if value.len() > MAX_VALUE_BYTES || value.contains(char::is_control) {
+            return Err(format!(
+                "the value of {name} has control characters or more than {MAX_VALUE_BYTES} bytes"
+            ));
+        }
+        let refusal = match name.as_str() {
+            "full_page_writes" => Some("use ALTER SYSTEM for it"),
+            _ => managed::find(name)
+                .filter(|managed| !managed.accepts(value))
+                .map(|managed| managed.reason),
+        };
+        if let Some(reason) = refusal {
+            return Err(format!("{name} = {} is refused: {reason}", shown(value)));
+        }
+    }
+    Ok(())
+}
+
+fn is_setting(name: &str) -> bool {
+    let is_word =
+        |word: &str| !word.is_empty() && word.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+    name.len() <= 127 && name.split('.').all(is_word)
+}
+
+fn is_network(text: &str) -> bool {
+    let Some((address, length)) = text.split_once('/') else {
+        return false;
+    };
+    let length = length
+        .parse::<u8>()
+        .ok()
+        .filter(|parsed| parsed.to_string() == length);
+    matches!(
+        (address.parse(), length),
+        (Ok(IpAddr::V4(_)), Some(..=32)) | (Ok(IpAddr::V6(_)), Some(..=128))
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn from_flags(flags: &str) -> anyhow::Result<v1::EndpointChange> {
+        let command = EndpointOptions::augment_args(clap::Command::new("update").no_binary_name(true));
+        let matches = command.try_get_matches_from(flags.split_whitespace())?;
+        EndpointOptions::from_arg_matches(&matches)?.into_change_from_flags()
+    }
+
+    fn from_json(body: &Value) -> anyhow::Result<v1::EndpointChange> {
+        EndpointOptions::deserialize(body)?
+            .into_change()
+            .map_err(anyhow::Error::msg)
+    }
+
+    #[test]
+    fn flags_and_json_make_the_same_change_and_every_option_is_shown_again() {
+        let all = json!({
+            "idle_timeout_seconds": 60, "idle_policy": "park", "settings": { "work_mem": "8MB" },
+            "memory_bytes": 1 << 30, "cpus": 0.5, "pool_size": 20, "allowed_networks": ["10.0.0.0/8", "::1/128"],
+            "custom_settings": ["app.tenant"], "admin_role": "owner",
+        });
+        let schema = json!(<EndpointOptions as utoipa::PartialSchema>::schema());
+        let names = |object: &Value| object.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
+        assert_eq!(
+            names(&all),
+            names(&schema["properties"]),
+            "add the new option to this test"
+        );
+        let set = "--idle-timeout 1m --idle-policy park --set work_mem=8MB --memory 1GiB --cpus 0.5 --pool-size 20 \
+                   --allow 10.0.0.0/8,::1/128 --custom-settings app.tenant --admin-role owner";
+        let none = json!({
+            "idle_timeout_seconds": null, "memory_bytes": null, "cpus": null, "pool_size": null,
+            "allowed_networks": [], "custom_settings": [],
+        });
+        let remove = "--idle-timeout none --memory none --cpus none --pool-size none --allow all --custom-settings none";
+        let (mut options, mut expected) = (Options::default(), serde_json::Map::new());
+        for (flags, body) in [(set, all), ("", json!({})), (remove, none)] {
+            let change = from_json(&body).unwrap();
+            assert_eq!(from_flags(flags).unwrap(), change);
+            options = changed(options, change).unwrap();
+            expected.extend(body.as_object().unwrap().clone());
+            assert_eq!(
+                json!(OptionsView::from(to_wire(options.clone()))),
+                json!(expected)
+            );
+        }
+    }
+
+    #[test]
+    fn an_invalid_value_does_not_remove_a_limit() {
+        for flags in [
+            "--pool-size 0",
+            "--pool-size",
+            "--cpus NaN",
+            "--cpus 0",
+            "--set a",
+        ] {
+            assert!(from_flags(flags).is_err(), "{flags}");
+        }
+        for body in [
+            json!({ "pool_size": 0 }),
+            json!({ "cpus": 0 }),
+            json!({ "set": [] }),
+        ] {
+            assert!(from_json(&body).is_err(), "{body}");
+        }
+        let all = from_json(&json!({ "allowed_networks": ["all"] })).unwrap();
+        assert!(changed(Options::default(), all).is_err());
+    }
+
+    #[test]
+    fn a_change_keeps_the_rest_and_refuses_what_cannot_work() {
+        let set = |name: &str, value: &str| v1::EndpointChange {
+            set: [(name.to_owned(), value.to_owned())].into(),
+            ..Default::default()
+        };
+        let network = |text: &str| v1::EndpointChange {
+            allowed_networks: Some(v1::endpoint_change::List {
+                items: vec![text.to_owned()],
+            }),
+            ..Default::default()
+        };
+        let first = changed(Options::default(), set("Work-Mem", "8MB")).unwrap();
+        let second = changed(first, network("fd00::/8")).unwrap();
+        assert_eq!(
+            (second.settings["work_mem"].as_str(), second.idle_timeout_ms),
+            ("8MB", 300_000)
+        );
+        let short = v1::EndpointChange {
+            idle_timeout_ms: Some(5),
+            ..Default::default()
+        };
+        for refused in [
+            set("fsync", "off"),
+            set("port", "1"),
+            set("a=b", ""),
+            set("work_mem", "1\n"),
+            network("10.0.0.0/33"),
+            network("host/8"),
+            short,
+        ] {
+            assert!(changed(second.clone(), refused.clone()).is_err(), "{refused:?}");
+        }
+    }
+}
