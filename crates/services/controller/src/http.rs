@@ -37,6 +37,7 @@ use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::server::Controller;
+pub use crate::wire::endpoints::options::EndpointOptions;
 pub use branches::Branch;
 pub use endpoints::Endpoint;
 pub use lake::view::{CreatedLakeJob, LakeJob, LakeTable};
