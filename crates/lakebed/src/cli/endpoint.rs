@@ -2,8 +2,8 @@
 
 use std::ffi::OsString;
 
-use clap::{Args, Subcommand, ValueEnum};
-use lakebed_input::{Bound, Bytes, Seconds};
+use clap::{Args, Subcommand};
+use lakebed_controller::http::EndpointOptions;
 
 use super::{ClientArgs, examples};
 
@@ -107,47 +107,6 @@ pub struct EndpointTarget {
     pub name: String,
     #[command(flatten)]
     pub client: ClientArgs,
-}
-
-#[derive(Debug, Args)]
-pub struct EndpointOptions {
-    /// Suspend it after this long without activity, or `none` to keep it running. Initially 5m.
-    #[arg(long, value_name = "DURATION")]
-    pub idle_timeout: Option<Bound<Seconds>>,
-    /// What a suspension does to idle connections without session state. Initially `close`.
-    #[arg(long, value_name = "POLICY")]
-    pub idle_policy: Option<IdlePolicy>,
-    /// Postgres setting; repeatable.
-    #[arg(long = "set", value_name = "NAME=VALUE")]
-    pub settings: Vec<String>,
-    /// Memory limit of its compute, such as 4GiB, or `none`.
-    #[arg(long, value_name = "SIZE")]
-    pub memory: Option<Bound<Bytes>>,
-    /// Processor limit of its compute, such as 0.5 or 4, or `none`.
-    #[arg(long, value_name = "N")]
-    pub cpus: Option<Bound<f64>>,
-    /// Run PgBouncer with this many server connections for each role and database, or `none`.
-    #[arg(long, value_name = "N")]
-    pub pool_size: Option<Bound<std::num::NonZeroU32>>,
-    /// Networks that clients may come from, such as 10.0.0.0/8, or `all`. Replaces the list.
-    #[arg(long, value_delimiter = ',', value_name = "CIDR,...")]
-    pub allow: Option<Vec<String>>,
-    /// Not needed: parking restores all custom settings. The list, or `none`, is only stored.
-    #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
-    pub custom_settings: Option<Vec<String>>,
-    /// Superuser as which the agent checks sessions and passwords. Initially `postgres`.
-    #[arg(long, value_name = "ROLE")]
-    pub admin_role: Option<String>,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum IdlePolicy {
-    /// Close them with an error.
-    Close,
-    /// Stay awake while any connection is open.
-    Keep,
-    /// Keep them open at the gateway, and wake at their next message.
-    Park,
 }
 
 #[derive(Debug, Args)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use indicatif::HumanBytes;
 use lakebed_control_client::listing;
+use lakebed_controller::http::Branch;
 use lakebed_input::rfc3339;
 use lakebed_input::{Seconds, unix_micros};
 use lakebed_proto::v1::{self, create_branch_request::At};
@@ -240,31 +241,22 @@ fn timeline_of(branch: &v1::BranchInfo) -> Option<TimelineId> {
     TimelineId::from_slice(&names.timeline).ok()
 }
 
-/// One branch as JSON.
+/// The HTTP API's view of a branch, with the differences that `--json` was released with.
 pub fn json_of(branch: &v1::BranchInfo) -> Value {
-    let timeline = timeline_of(branch);
-    // As long as nothing was given up, history begins where the branch does.
+    let mut row = json!(Branch::from(branch.clone()));
+    if let Some(fields) = row.as_object_mut() {
+        fields.retain(|name, _| !["tenant", "parent_timeline", "safekeepers"].contains(&name.as_str()));
+    }
+    // While all history is retained, it begins where the branch does.
     let (history_lsn, history_since) = match branch.horizon_lsn {
         0 => (branch.start_lsn, branch.created_unix_micros),
         horizon => (horizon, branch.horizon_unix_micros),
     };
-    json!({
-        "name": branch.name,
-        "timeline": timeline,
-        "state": deletion::state(branch.state().as_str_name(), branch.purge_unix_micros),
-        "protected": branch.protected,
-        "restorable_until": deletion::until(branch.purge_unix_micros),
-        "parent": (!branch.parent_name.is_empty()).then_some(&branch.parent_name),
-        "detaching": branch.detaching,
-        "endpoint": (!branch.endpoint.is_empty()).then_some(&branch.endpoint),
-        "start_lsn": Lsn(branch.start_lsn).to_string(),
-        "logical_bytes": branch.logical_bytes,
-        "created": rfc3339::format(branch.created_unix_micros),
-        "window": window_text(branch.retention.as_ref()),
-        "history_lsn": Lsn(history_lsn).to_string(),
-        "history_since": rfc3339::format(history_since),
-        "expires": (branch.expires_unix_micros != 0).then(|| rfc3339::format(branch.expires_unix_micros)),
-    })
+    row["history_lsn"] = json!(Lsn(history_lsn).to_string());
+    row["history_since"] = json!(rfc3339::format(history_since));
+    row["created"] = json!(rfc3339::format(branch.created_unix_micros));
+    row["window"] = json!(window_text(branch.retention.as_ref()));
+    row
 }
 
 /// Prints a branch and its connection string.

@@ -9,19 +9,17 @@ use lakebed_agent::layout;
 use lakebed_control_client::controller::Client;
 use lakebed_control_client::endpoint::{self as endpoints, Login};
 use lakebed_control_client::listing;
-use lakebed_input::{retention_text, rfc3339};
+use lakebed_controller::http::Endpoint;
 use lakebed_pghost::installed;
 use lakebed_placement::endpoint::POOLER_SUFFIX;
 use lakebed_proto::v1::create_branch_request::At as BranchAt;
 use lakebed_proto::v1::create_endpoint_request::At;
-use lakebed_proto::v1::endpoint_change::List;
-use lakebed_proto::v1::{self, EndpointAction, EndpointMode, EndpointState};
-use lakebed_types::Lsn;
+use lakebed_proto::v1::{self, EndpointAction, EndpointMode};
 use serde_json::{Value, json};
 
 use super::branch::position;
 use super::{Tier, addresses, controller, table, tier_of, told};
-use crate::cli::{ClientArgs, EndpointCommand, EndpointOptions, EndpointTarget, IdlePolicy, PsqlArgs};
+use crate::cli::{ClientArgs, EndpointCommand, EndpointTarget, PsqlArgs};
 use crate::progress::Progress;
 
 const NO_GATEWAY: &str =
@@ -56,7 +54,7 @@ pub async fn run(command: EndpointCommand, as_json: bool) -> anyhow::Result<()> 
                 Some(BranchAt::AtUnixMicros(micros)) => Some(At::AtUnixMicros(micros)),
                 _ => None,
             };
-            let options = Some(change(options, Vec::new())?);
+            let options = Some(options.into_change_from_flags()?);
             let (
                 Tier {
                     mut controller,
@@ -98,7 +96,10 @@ pub async fn run(command: EndpointCommand, as_json: bool) -> anyhow::Result<()> 
             options,
             unset,
         } => {
-            let change = change(options, unset)?;
+            let change = v1::EndpointChange {
+                unset,
+                ..options.into_change_from_flags()?
+            };
             ensure!(
                 change != v1::EndpointChange::default(),
                 "nothing to change: see `lakebed endpoint update --help`"
@@ -141,49 +142,6 @@ pub async fn run(command: EndpointCommand, as_json: bool) -> anyhow::Result<()> 
         as_json,
     );
     Ok(())
-}
-
-fn change(options: EndpointOptions, unset: Vec<String>) -> anyhow::Result<v1::EndpointChange> {
-    let pair = |setting: &String| {
-        let (name, value) = setting
-            .split_once('=')
-            .with_context(|| format!("--set {setting}: expected NAME=VALUE"))?;
-        anyhow::Ok((name.trim().to_owned(), value.trim().to_owned()))
-    };
-    let list = |items: Vec<String>, empty: &str| List {
-        items: if items == [empty] {
-            Vec::new()
-        } else {
-            items.iter().map(|item| item.trim().to_owned()).collect()
-        },
-    };
-    let cpus = options.cpus.map(|cpus| cpus.some());
-    ensure!(
-        cpus.flatten().is_none_or(|cpus| cpus >= 0.01),
-        "--cpus must be at least 0.01, or `none`"
-    );
-    let idle_policy = match options.idle_policy {
-        None => v1::IdlePolicy::Unspecified,
-        Some(IdlePolicy::Close) => v1::IdlePolicy::Close,
-        Some(IdlePolicy::Keep) => v1::IdlePolicy::Keep,
-        Some(IdlePolicy::Park) => v1::IdlePolicy::Park,
-    };
-    Ok(v1::EndpointChange {
-        idle_timeout_ms: options
-            .idle_timeout
-            .map(|timeout| timeout.some().map_or(0, |seconds| seconds.0.saturating_mul(1000))),
-        idle_policy: idle_policy.into(),
-        set: options.settings.iter().map(pair).collect::<Result<_, _>>()?,
-        unset,
-        memory_bytes: options
-            .memory
-            .map(|memory| memory.some().map_or(0, |bytes| bytes.0)),
-        cpu_millis: cpus.map(|cpus| cpus.map_or(0, |cpus| (cpus * 1000.0).round() as u32)),
-        pool_size: options.pool_size.map(|size| size.some().map_or(0, u32::from)),
-        allowed_networks: options.allow.map(|items| list(items, "all")),
-        custom_settings: options.custom_settings.map(|items| list(items, "none")),
-        admin_role: options.admin_role,
-    })
 }
 
 /// The gateway of a local tier is known even while a new leader has not heard from it.
@@ -401,7 +359,7 @@ async fn list(client: &ClientArgs, branch: Option<String>, as_json: bool) -> any
             text("mode"),
             text("state"),
             text("agent"),
-            idle_timeout(&endpoint),
+            Endpoint::from(endpoint).idle_timeout(),
             detail.to_owned(),
         ]);
     }
@@ -411,61 +369,8 @@ async fn list(client: &ClientArgs, branch: Option<String>, as_json: bool) -> any
     Ok(())
 }
 
-fn idle_timeout(endpoint: &v1::EndpointInfo) -> String {
-    match endpoint
-        .options
-        .as_ref()
-        .map_or(0, |options| options.idle_timeout_ms)
-    {
-        0 => "none".to_owned(),
-        milliseconds => retention_text(Some(milliseconds.div_ceil(1000)), None),
-    }
-}
-
-/// `running` for `ENDPOINT_STATE_RUNNING`.
-fn word(constant: &str) -> String {
-    constant.rsplit('_').next().unwrap_or_default().to_lowercase()
-}
-
-/// One endpoint as JSON, with the field names of the HTTP API.
 pub(super) fn json_of(endpoint: &v1::EndpointInfo) -> Value {
-    let (options, status) = (
-        endpoint.options.clone().unwrap_or_default(),
-        endpoint.status.clone().unwrap_or_default(),
-    );
-    let text = |text: &String| (!text.is_empty()).then(|| text.clone());
-    let lsn = |lsn: u64| (lsn != 0).then(|| Lsn(lsn).to_string());
-    let admin = Login::admin(endpoint);
-    json!({
-        "name": endpoint.name,
-        "tenant": endpoint.tenant_name,
-        "branch": endpoint.branch,
-        "mode": word(endpoint.mode().as_str_name()),
-        "lsn": lsn(endpoint.lsn),
-        "connection": endpoints::connection_string(endpoint, admin),
-        "pooled_connection": endpoints::connection_string(endpoint, Login { pooled: true, ..admin }),
-        "idle_timeout_seconds": (options.idle_timeout_ms != 0).then_some(options.idle_timeout_ms.div_ceil(1000)),
-        "idle_policy": word(options.idle_policy().as_str_name()),
-        "settings": options.settings,
-        "memory_bytes": (options.memory_bytes != 0).then_some(options.memory_bytes),
-        "cpus": (options.cpu_millis != 0).then_some(f64::from(options.cpu_millis) / 1000.0),
-        "pool_size": (options.pool_size != 0).then_some(options.pool_size),
-        "allowed_networks": options.allowed_networks,
-        "custom_settings": options.custom_settings,
-        "admin_role": options.admin_role,
-        "agent": text(&endpoint.agent),
-        "state": if status.state() == EndpointState::Unspecified { "unknown".to_owned() } else { word(status.state().as_str_name()) },
-        "awake_because": status.awake_because,
-        "message": text(&status.message),
-        "notices": status.notices,
-        "connections": status.connections,
-        "starts": status.starts,
-        "started": (status.started_unix_micros != 0).then(|| rfc3339::format(status.started_unix_micros)),
-        "admin": text(&status.admin),
-        "replay_lsn": lsn(status.replay_lsn),
-        "lag_bytes": status.lag_bytes,
-        "lag_seconds": status.lag_seconds,
-    })
+    json!(Endpoint::from(endpoint.clone()))
 }
 
 fn show(endpoint: &v1::EndpointInfo, as_json: bool) {
@@ -474,26 +379,13 @@ fn show(endpoint: &v1::EndpointInfo, as_json: bool) {
         println!("{row}");
         return;
     }
-    let (options, status) = (
-        endpoint.options.clone().unwrap_or_default(),
-        endpoint.status.clone().unwrap_or_default(),
-    );
-    let field = |key: &str| match &row[key] {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
-    let mut settings: Vec<String> = options
-        .settings
-        .iter()
-        .map(|(name, value)| format!("{name}={value}"))
-        .collect();
-    settings.sort();
+    let status = endpoint.status.clone().unwrap_or_default();
+    let field = |key: &str| row[key].as_str().unwrap_or_default().to_owned();
     let lag = status
         .lag_bytes
         .zip(status.lag_seconds)
         .map(|(bytes, seconds)| format!("{}, {seconds:.3} s", HumanBytes(bytes)));
-    let lines = [
+    let mut lines = vec![
         ("endpoint", field("name")),
         ("branch", format!("{}/{}", endpoint.tenant_name, endpoint.branch)),
         ("mode", format!("{} {}", field("mode"), field("lsn"))),
@@ -502,25 +394,10 @@ fn show(endpoint: &v1::EndpointInfo, as_json: bool) {
         ("awake because", status.awake_because.join("; ")),
         ("lag", lag.unwrap_or_default()),
         ("agent", field("agent")),
-        (
-            "idle timeout",
-            format!("{}, policy {}", idle_timeout(endpoint), field("idle_policy")),
-        ),
-        ("settings", settings.join(", ")),
-        (
-            "memory",
-            row["memory_bytes"]
-                .as_u64()
-                .map(|bytes| HumanBytes(bytes).to_string())
-                .unwrap_or_default(),
-        ),
-        ("cpus", field("cpus")),
-        ("pool size", field("pool_size")),
-        ("allowed networks", options.allowed_networks.join(", ")),
-        ("custom settings", options.custom_settings.join(", ")),
-        ("connection", field("connection")),
-        ("pooled connection", field("pooled_connection")),
     ];
+    lines.extend(Endpoint::from(endpoint.clone()).option_lines());
+    lines.push(("connection", field("connection")));
+    lines.push(("pooled connection", field("pooled_connection")));
     for (label, value) in lines.iter().filter(|(_, value)| !value.is_empty()) {
         println!("{label}: {}", value.trim_end());
     }
