@@ -19,11 +19,11 @@ use lakebed_wal::clean_stop::{CleanStop, MARKER_FILE, StopRecord};
 use lakebed_wal::control::{Checkpoint, ControlError, ControlFile};
 use lakebed_wal::page::WalFormat;
 
-use crate::import::CONTROL_FILE;
-use crate::ingest::clean_stop::LAST_STOP;
-use crate::layer_handle::Miss;
+use crate::storage::layer_handle::Miss;
 use crate::timeline::obtain::MayMiss;
 use crate::timeline::{OWN_FILES, Timeline, TimelineError};
+use crate::write::import::CONTROL_FILE;
+use crate::write::ingest::clean_stop::LAST_STOP;
 use origins::Origins;
 
 /// Directories that Postgres expects and does not make (`initdb.c`, `subdirs`).

@@ -27,13 +27,13 @@ use tonic::service::Routes;
 
 use crate::catalogue::Catalogue;
 use crate::config::PageserverConfig;
-use crate::hot::{Heat, Order, PageName};
 use crate::metrics::Metrics;
 use crate::node::{DISCARDED, Node};
-use crate::readers::Readers;
-use crate::receive::remove_spools;
+use crate::read::hot::{Heat, Order, PageName};
+use crate::read::readers::Readers;
 use crate::service::PageService;
 use crate::timeline::history::Lease;
+use crate::write::receive::remove_spools;
 
 /// Format of the data directory.
 const FORMAT: &str = "lakebed pageserver 2\n";

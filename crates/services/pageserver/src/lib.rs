@@ -5,14 +5,14 @@
 //! * [`ingest`]: WAL records become versions of pages and entries of the [`catalogue`].
 //! * [`timeline`]: where versions live, from memory to object storage, and how a page is read.
 //! * [`basebackup`]: the files that a compute boots from.
-//! * [`layer_store`], [`manifest`]: the durable parts. [`compaction`]: the task that merges layers, in the [`background`].
+//! * [`layer_store`], [`manifest`]: the durable parts. `compaction`: the task that merges layers, in the `background`.
 //!   [`deletion`]: what is left of a timeline goes.
 //! * [`layer_handle`]: a layer, wherever it is; [`layer_disk`]: what of them is on local disk.
 //! * [`reconstruct`]: replaying a page's values.
 //! * [`page_cache`]: built pages, kept in memory; [`block_cache`]: blocks of layers.
 //! * [`image_queue`]: pages whose chains reads found long get images.
 //! * [`fill`]: what a shard begins with that is split off another; [`former_files`]: what it gets at the end.
-//! * [`node`]: the shards that this process owns; [`feed`]: WAL comes in; [`service`]: gRPC; [`daemon`]: the process.
+//! * [`node`]: the shards that this process owns; `feed`: WAL comes in; [`service`]: gRPC; [`daemon`]: the process.
 #![forbid(unsafe_code)]
 
 pub mod basebackup;
@@ -32,12 +32,9 @@ mod storage;
 pub mod timeline;
 mod write;
 
+// The public paths. Code in this crate imports these modules from where they are defined.
 pub use maintenance::image_queue;
-use maintenance::{background, compaction};
-use read::readers;
 pub use read::{block_cache, hot, page_cache, reconstruct};
 pub use split::{fill, former_files};
-use storage::partial_layer;
 pub use storage::{deletion, layer_disk, layer_handle, layer_store, local_file, manifest};
 pub use write::{data_directory, import, ingest};
-use write::{feed, receive, spool_cipher};

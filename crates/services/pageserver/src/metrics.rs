@@ -37,7 +37,7 @@ pub struct Metrics {
     pub page_layers: Histogram,
     /// Blocks read for each page, of data and of index.
     pub page_blocks: Histogram,
-    /// Layers that were asked for pages that were served: hits, but for the waits of [`crate::layer_disk::DiskMetrics`].
+    /// Layers that were asked for pages that were served: hits, but for the waits of [`crate::storage::layer_disk::DiskMetrics`].
     pub layer_reads: Counter,
     /// Time of the replay of each page that was built.
     pub page_redo_seconds: Histogram,

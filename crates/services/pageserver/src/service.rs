@@ -17,13 +17,13 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::basebackup::{BasebackupError, basebackup};
 use crate::clock::unix_micros;
-use crate::fill::FillError;
-use crate::manifest::{Cluster, Parent};
 use crate::node::{Attachment, Node, NodeError, Taken, TimelineSpec, wait_for};
-use crate::receive::{Spool, outside, receive_directory};
-use crate::spool_cipher::SpoolCipher;
+use crate::split::fill::FillError;
+use crate::storage::manifest::{Cluster, Parent};
 use crate::timeline::history::Kept;
 use crate::timeline::{Identity, NotTaken, Timeline, TimelineError};
+use crate::write::receive::{Spool, outside, receive_directory};
+use crate::write::spool_cipher::SpoolCipher;
 
 mod chunks;
 mod explain;
@@ -658,8 +658,8 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::layer_store::LayerStoreError;
-    use crate::manifest::ManifestError;
+    use crate::storage::layer_store::LayerStoreError;
+    use crate::storage::manifest::ManifestError;
 
     #[test]
     fn what_passes_is_asked_again_and_what_does_not_is_an_error() {

@@ -9,7 +9,7 @@
 //! * `read`: a page at an LSN, its [`read::Cost`]. `image`: images of pages that reads found with long chains.
 //! * `flush`: what is in memory becomes layers. `commit`: a change of the layers becomes durable, in object storage.
 //! * `history`: what is kept of what was, for whom.
-//! * `compaction`: layers are merged; [`crate::compaction`] is the task. `replayed`: what is read often is merged for that.
+//! * `compaction`: layers are merged; [`crate::maintenance::compaction`] is the task. `replayed`: what is read often is merged for that.
 //! * `changes`: what ingest publishes of a record, and how it gets into memory.
 //! * `encryption`: the tenant's key, and layers that are still plaintext.
 //! * `obtain`: layers that are not on local disk, or damaged there, are fetched. `warm_up`: before they are missed.
@@ -52,11 +52,11 @@ use tokio::sync::{Notify, watch};
 use crate::catalogue::below::Shared;
 use crate::catalogue::{Catalogue, Encoded, Entry};
 use crate::clock::unix_micros;
-use crate::layer_disk::LayerDisk;
-use crate::layer_handle::LayerHandle;
-use crate::layer_store::LayerStore;
-use crate::manifest::log::Log;
-use crate::manifest::{Cluster, Manifest, Parent, Place};
+use crate::storage::layer_disk::LayerDisk;
+use crate::storage::layer_handle::LayerHandle;
+use crate::storage::layer_store::LayerStore;
+use crate::storage::manifest::log::Log;
+use crate::storage::manifest::{Cluster, Manifest, Parent, Place};
 pub use changes::Changes;
 use commit::{Commits, Said};
 pub use error::{NotTaken, TimelineError};
@@ -327,7 +327,7 @@ impl Timeline {
         }
     }
 
-    /// Opens a stored timeline, of which `claimed` is what [`crate::manifest::claim`] gave. Layers of pages stay where they
+    /// Opens a stored timeline, of which `claimed` is what [`crate::storage::manifest::claim`] gave. Layers of pages stay where they
     /// are; those of the catalogue, which is kept in memory, are fetched if they are missing on local disk.
     ///
     /// # Errors

@@ -1,6 +1,6 @@
 //! How far each replication origin is, as Postgres reads it when it starts.
 //!
-//! WAL tells it, and ingest keeps it ([`crate::ingest::origin_path`]). What is older than the timeline is in the file that the
+//! WAL tells it, and ingest keeps it ([`crate::write::ingest::origin_path`]). What is older than the timeline is in the file that the
 //! cluster was imported with; it counts for an origin of which no WAL has told since.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes};
 
 use super::{BackupItem, BasebackupError};
-use crate::ingest::ORIGINS;
+use crate::write::ingest::ORIGINS;
 
 const FILE: &str = "pg_logical/replorigin_checkpoint";
 const MAGIC: u32 = 0x1257_DADE;
@@ -77,7 +77,7 @@ fn decode(file: &[u8]) -> Option<BTreeMap<u16, u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ingest::origin_path;
+    use crate::write::ingest::origin_path;
 
     #[test]
     fn each_origin_is_where_wal_or_else_the_import_says() {

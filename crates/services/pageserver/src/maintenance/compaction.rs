@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::clock::sleep_until;
-use crate::manifest::ManifestError;
 use crate::node::Node;
+use crate::storage::manifest::ManifestError;
 use crate::timeline::compaction::{Next, Running, Slice};
 use crate::timeline::detach::Basing;
 use crate::timeline::{Timeline, TimelineError};

@@ -13,8 +13,8 @@ use std::time::Instant;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::hot::PageName;
 use crate::node::Node;
+use crate::read::hot::PageName;
 use crate::timeline::image::Added;
 use crate::timeline::{Timeline, TimelineError};
 

@@ -10,9 +10,10 @@ use tokio::sync::{SemaphorePermit, watch};
 
 use super::open_queue::OpenQueue;
 use super::{Attachment, Node, NodeError, Running, Shard, ShardKey, TimelineSpec, owned, wait_for};
-use crate::manifest::{self, Parent, Place};
+use crate::maintenance::compaction;
+use crate::storage::manifest::{self, Parent, Place};
 use crate::timeline::{Identity, Timeline, TimelineError, warm_up};
-use crate::{compaction, feed};
+use crate::write::feed;
 
 /// How long a branch waits for the parent to ingest the branch point.
 const BRANCH_WAIT: Duration = Duration::from_secs(30);

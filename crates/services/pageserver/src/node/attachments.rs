@@ -13,7 +13,7 @@ use lakebed_types::{Generation, ImageBounds, ShardIdentity, TenantId, TimelineId
 use serde::{Deserialize, Serialize};
 
 use super::{Node, NodeError, Shard, ShardKey, blocking};
-use crate::manifest::{Cluster, Parent};
+use crate::storage::manifest::{Cluster, Parent};
 use crate::timeline::history::Kept;
 
 /// The file of the list.

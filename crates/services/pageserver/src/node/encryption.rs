@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::secondary::parse_key;
 use super::{Node, NodeError, ShardKey, blocking};
 use crate::clock::sleep_until;
-use crate::layer_store::is_plaintext;
+use crate::storage::layer_store::is_plaintext;
 use crate::timeline::{Timeline, TimelineError};
 
 /// Pause between passes over a tenant that is being encrypted, since timelines may be attached meanwhile.

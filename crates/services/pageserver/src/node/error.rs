@@ -7,8 +7,8 @@ use lakebed_blobstore::BlobError;
 use lakebed_crypto::KeyError;
 use lakebed_types::{Generation, Lsn, ShardIdentity, TenantId, TimelineId};
 
-use crate::layer_store::LayerStoreError;
-use crate::manifest::ManifestError;
+use crate::storage::layer_store::LayerStoreError;
+use crate::storage::manifest::ManifestError;
 use crate::timeline::{NotTaken, TimelineError};
 
 /// Why a request of the controller was not done.
@@ -84,10 +84,10 @@ pub enum NodeError {
     },
     /// A shard that is split off could not be filled.
     #[error("{0}")]
-    NotFilled(Arc<crate::fill::FillError>),
+    NotFilled(Arc<crate::split::fill::FillError>),
     /// The import failed.
     #[error(transparent)]
-    Import(#[from] crate::import::ImportError),
+    Import(#[from] crate::write::import::ImportError),
     /// The local list of attachments could not be written.
     #[error("{path}: {source}")]
     Local {

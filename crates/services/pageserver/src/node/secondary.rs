@@ -20,10 +20,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Node, ShardKey};
-use crate::layer_disk::Urgency;
-use crate::layer_handle::{LayerHandle, Miss};
-use crate::layer_store::LayerStore;
-use crate::manifest::Place;
+use crate::storage::layer_disk::Urgency;
+use crate::storage::layer_handle::{LayerHandle, Miss};
+use crate::storage::layer_store::LayerStore;
+use crate::storage::manifest::Place;
 use crate::timeline::TimelineError;
 
 /// Timelines of a shard that are polled in every round because they changed lately.

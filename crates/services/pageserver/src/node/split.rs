@@ -23,10 +23,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::attachments::parents_first;
 use super::{Node, NodeError, Running, Shard, ShardKey, owned, wait_for};
-use crate::deletion;
-use crate::fill::{self, FillError, Progress};
-use crate::former_files::{FormerFiles, Stored};
-use crate::manifest::Place;
+use crate::split::fill::{self, FillError, Progress};
+use crate::split::former_files::{FormerFiles, Stored};
+use crate::storage::deletion;
+use crate::storage::manifest::Place;
 use crate::timeline::TimelineError;
 
 /// How long a new shard may take to catch up, before the controllers ask again.

@@ -5,7 +5,7 @@ use lakebed_layer::{Stored, ValueKind};
 use lakebed_redo::{Managers, PageBytes, PageRecord, StoredPlace, redo_vm_clear, redo_vm_truncate};
 use lakebed_types::{Lsn, PAGE_SIZE, PageKey};
 
-use crate::manifest::Cluster;
+use crate::storage::manifest::Cluster;
 
 /// A value that does not fit its page. Stored bytes passed their checksum, so redo has a bug or the page's base was
 /// wrong; the timeline needs an operator.

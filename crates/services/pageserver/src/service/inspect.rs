@@ -8,8 +8,8 @@ use lakebed_layer::{LayerDesc, LayerKind};
 use lakebed_proto::v1::{self, HotOrder};
 use lakebed_types::{Lsn, PageKey};
 
-use crate::hot::{Heat, Order, PageName};
 use crate::node::Node;
+use crate::read::hot::{Heat, Order, PageName};
 use crate::timeline::Timeline;
 
 /// Keeps a response well below the 4 MiB that clients accept.

@@ -11,10 +11,10 @@ use lakebed_types::{Lsn, PageKey};
 use tonic::Status;
 
 use super::{invalid, read_point, timeline_id};
-use crate::hot::PageName;
-use crate::local_file::{scanning, without_waiting};
 use crate::node::{Node, NodeError};
-use crate::page_cache::PageCache;
+use crate::read::hot::PageName;
+use crate::read::page_cache::PageCache;
+use crate::storage::local_file::{scanning, without_waiting};
 use crate::timeline::read::Cost;
 use crate::timeline::{Timeline, TimelineError};
 

@@ -15,7 +15,7 @@
 //! A copy keeps its name, and names must not be used twice: so the new shard's generation is above those of all copies,
 //! which the controllers see to and which is checked here.
 //!
-//! Files that no WAL carries go to shard 0 alone, the old one until it is retired: see [`crate::former_files`].
+//! Files that no WAL carries go to shard 0 alone, the old one until it is retired: see [`crate::split::former_files`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use lakebed_types::{Generation, TimelineId};
 use prometheus_client::metrics::counter::Counter;
 use tokio_util::sync::CancellationToken;
 
-use crate::manifest::{FORMAT, Gone, Manifest, ManifestError, Place, Version};
+use crate::storage::manifest::{FORMAT, Gone, Manifest, ManifestError, Place, Version};
 
 /// Copies under way at a time.
 const AT_ONCE: usize = 16;

@@ -15,10 +15,10 @@ use lakebed_types::{Generation, Lsn, TimelineId};
 
 use crate::catalogue::below::Shared;
 use crate::catalogue::{self, Catalogue, Entry};
-use crate::fill::layers;
-use crate::layer_store::{LayerStoreError, open_container};
-use crate::manifest::{Parent, Place};
 use crate::node::NodeError;
+use crate::split::fill::layers;
+use crate::storage::layer_store::{LayerStoreError, open_container};
+use crate::storage::manifest::{Parent, Place};
 use crate::timeline::TimelineError;
 
 /// Layers of one timeline that are read at a time.

@@ -13,8 +13,8 @@
 use lakebed_blobstore::{BlobStore, paths};
 use lakebed_types::{Generation, ShardIdentity, TenantId};
 
-use crate::manifest::{self, ManifestError, Place, Version};
 use crate::node::NodeError;
+use crate::storage::manifest::{self, ManifestError, Place, Version};
 use crate::timeline::TimelineError;
 
 /// Deletes all objects of a shard's timeline. Repeating it is harmless.

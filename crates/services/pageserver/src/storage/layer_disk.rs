@@ -24,8 +24,8 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::block_cache::{BlockCache, BlocksOfFile};
-use crate::layer_handle::LayerHandle;
+use crate::read::block_cache::{BlockCache, BlocksOfFile};
+use crate::storage::layer_handle::LayerHandle;
 
 /// Downloads for reads at a time. Each takes three parts of memory ([`lakebed_blobstore::PART_BYTES`]).
 const DOWNLOADS: usize = 4;

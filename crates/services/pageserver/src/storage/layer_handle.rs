@@ -35,9 +35,9 @@ use lakebed_layer::LayerDesc;
 use lakebed_layer::format::ReadError;
 use tokio::sync::{Notify, watch};
 
-use crate::layer_disk::Urgency;
-use crate::layer_store::{Layer, LayerStore, LayerStoreError};
-use crate::partial_layer::{NotFetched, PartialLayer};
+use crate::storage::layer_disk::Urgency;
+use crate::storage::layer_store::{Layer, LayerStore, LayerStoreError};
+use crate::storage::partial_layer::{NotFetched, PartialLayer};
 
 /// For so long it is not tried again to repair what could not be.
 const REMEMBERED: Duration = Duration::from_secs(60);

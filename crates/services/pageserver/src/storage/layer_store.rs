@@ -1,7 +1,7 @@
 //! Layers of one timeline: files on local disk, and objects of the same names in object storage.
 //!
 //! A layer is written as a local file, a block at a time, then uploaded in parts. From then on the file is a cache of the
-//! object, which may go and come again: [`crate::layer_handle`] knows when. What is fetched is written beside, fsynced, opened
+//! object, which may go and come again: [`crate::storage::layer_handle`] knows when. What is fetched is written beside, fsynced, opened
 //! with all that an open layer has in memory checked, and only then gets its name; blocks are checked by those who read them.
 
 use std::fs::{self, File};
@@ -24,9 +24,9 @@ use tokio::sync::Notify;
 
 pub use super::layer_sink::LayerSink;
 use super::layer_sink::Temporary;
-use crate::layer_disk::LayerDisk;
-use crate::layer_handle::Fetched;
-use crate::local_file::LocalFile;
+use crate::storage::layer_disk::LayerDisk;
+use crate::storage::layer_handle::Fetched;
+use crate::storage::local_file::LocalFile;
 
 mod encryption;
 mod ranges;

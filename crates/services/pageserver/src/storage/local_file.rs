@@ -4,7 +4,7 @@
 //! goes on. Nearly always the block is in the operating system's page cache. [`without_waiting`] makes reads of files in its
 //! scope fail where it is not (`RWF_NOWAIT`); who gets that error makes the read again on a thread that may wait, next to
 //! those of other pages. There is no guess about what is cached, and a read that finds everything costs one system call as before;
-//! none if it is of a block that is read often ([`crate::block_cache`]).
+//! none if it is of a block that is read often ([`crate::read::block_cache`]).
 //!
 //! That failed read is not lost: the operating system begins to fetch the block. Reads past its page cache (`O_DIRECT`) could not
 //! begin so, and came to half as many pages a second (benches/RESULTS.md, *Design comparisons*).
@@ -20,8 +20,8 @@ use lakebed_crypto::container;
 use lakebed_layer::format::ReadAt;
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
-use crate::block_cache::BlocksOfFile;
-use crate::partial_layer::Chunks;
+use crate::read::block_cache::BlocksOfFile;
+use crate::storage::partial_layer::Chunks;
 
 /// Blocks up to here are read into memory that is used again.
 const SCRATCH_BYTES: usize = 128 << 10;
@@ -71,7 +71,7 @@ pub struct LocalFile {
     kept: Option<BlocksOfFile>,
     /// Set for an encrypted file. Offsets and cached blocks are then those of its plaintext.
     container: Option<container::Reader>,
-    /// Set for a [partial](crate::partial_layer) file.
+    /// Set for a [partial](crate::storage::partial_layer) file.
     chunks: Option<Arc<Chunks>>,
 }
 
@@ -204,7 +204,7 @@ mod tests {
     use std::io::Write;
 
     use super::*;
-    use crate::block_cache::BlockCache;
+    use crate::read::block_cache::BlockCache;
 
     #[test]
     fn what_is_not_in_memory_is_not_waited_for() {

@@ -16,7 +16,7 @@ use lakebed_layer::LayerDesc;
 use lakebed_layer::format::ReadError;
 use tokio::sync::OnceCell;
 
-use crate::layer_store::{Layer, LayerStore, LayerStoreError, blocking};
+use crate::storage::layer_store::{Layer, LayerStore, LayerStoreError, blocking};
 
 /// Bytes per request. At 20 ms and 100 MB/s, the transfer adds little to the latency.
 const CHUNK_BYTES: u64 = 128 << 10;

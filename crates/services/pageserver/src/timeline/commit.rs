@@ -12,11 +12,11 @@ use lakebed_layer::{Durable, Edit, LayerDesc, LayerId, LayerMap, durable_steps};
 use lakebed_types::{Generation, Lsn, PageKey, TimelineId};
 
 use super::{Layers, State, Timeline, TimelineError};
-use crate::background;
 use crate::clock::unix_micros;
-use crate::layer_handle::LayerHandle;
-use crate::manifest::log::Log;
-use crate::manifest::{self, Gone, Manifest, ManifestError, Parent, Version};
+use crate::maintenance::background;
+use crate::storage::layer_handle::LayerHandle;
+use crate::storage::manifest::log::Log;
+use crate::storage::manifest::{self, Gone, Manifest, ManifestError, Parent, Version};
 
 /// What a manifest says besides its layers, and the next one may say otherwise.
 #[derive(Clone, Debug, Default)]

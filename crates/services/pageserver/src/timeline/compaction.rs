@@ -16,11 +16,11 @@ use super::commit::{blocking, in_background};
 use super::detach::Basing;
 use super::read::Redo;
 use super::{Layers, Timeline, TimelineError};
-use crate::background;
 use crate::catalogue::Catalogue;
 use crate::catalogue::thin::{Progress, ThinnedTimes};
-use crate::layer_store::{LayerSink, LayerStoreError};
-use crate::local_file::LocalFile;
+use crate::maintenance::background;
+use crate::storage::layer_store::{LayerSink, LayerStoreError};
+use crate::storage::local_file::LocalFile;
 
 /// Bytes of index blocks that are kept while one looks for pages that are gone.
 const DEAD_INDEX_BYTES: usize = 4 << 20;
@@ -317,7 +317,7 @@ impl Timeline {
         done
     }
 
-    /// Compacts until there is nothing to do. For tests; the daemon's task is [`crate::compaction`].
+    /// Compacts until there is nothing to do. For tests; the daemon's task is [`crate::maintenance::compaction`].
     ///
     /// # Errors
     /// See [`TimelineError`].

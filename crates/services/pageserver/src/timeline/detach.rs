@@ -6,7 +6,7 @@
 //!
 //! A *base* is layers of history with an image of every page at the branch point, below everything that the branch has.
 //! They are made range by range, in the order of the pages, as the last thing that compaction does, and each counts when
-//! its manifest is stored. The manifest says how far it is ([`crate::manifest::Manifest::based`]), so whatever interrupts
+//! its manifest is stored. The manifest says how far it is ([`crate::storage::manifest::Manifest::based`]), so whatever interrupts
 //! it, the next one goes on there, and no layer is ever without a manifest that names it for long. With the last range the
 //! same manifest gives up the parent and has a catalogue layer with everything as of the branch point.
 //!
@@ -31,10 +31,10 @@ use tokio::sync::OnceCell;
 use super::commit::{blocking, in_background};
 use super::read::Cost;
 use super::{Link, Timeline, TimelineError};
-use crate::background;
 use crate::catalogue::below::Shared;
 use crate::catalogue::{Catalogue, DatabasePlace, Encoded};
-use crate::layer_store::{LayerSink, LayerStoreError};
+use crate::maintenance::background;
+use crate::storage::layer_store::{LayerSink, LayerStoreError};
 
 /// How long reads of the parent are waited for at a time; a read takes no longer.
 const READS_END: Duration = Duration::from_secs(60);

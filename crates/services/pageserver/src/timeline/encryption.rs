@@ -7,7 +7,7 @@ use lakebed_crypto::KeyError;
 use lakebed_layer::LayerId;
 
 use super::{Timeline, TimelineError};
-use crate::layer_store::LayerStoreError;
+use crate::storage::layer_store::LayerStoreError;
 
 impl Timeline {
     /// Fails while the tenant is encrypted and its key cannot be used. Nothing may be served then, not even from memory.

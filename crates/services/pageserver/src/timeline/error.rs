@@ -9,10 +9,10 @@ use lakebed_layer::format::{ReadError, WriteError};
 use lakebed_types::{Lsn, PageKey, Term, TimelineId};
 
 use crate::catalogue::CatalogueError;
-use crate::layer_handle::Miss;
-use crate::layer_store::LayerStoreError;
-use crate::manifest::ManifestError;
-use crate::reconstruct::ReconstructError;
+use crate::read::reconstruct::ReconstructError;
+use crate::storage::layer_handle::Miss;
+use crate::storage::layer_store::LayerStoreError;
+use crate::storage::manifest::ManifestError;
 
 /// Why a read, a flush or a merge failed.
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +32,7 @@ pub enum TimelineError {
     /// A layer that the read needs is not to be had from object storage either.
     #[error("{0}")]
     Unobtainable(Arc<LayerStoreError>),
-    /// A block is not in memory, and the read was made where it must not wait ([`crate::local_file`]): to be made again where it may.
+    /// A block is not in memory, and the read was made where it must not wait ([`crate::storage::local_file`]): to be made again where it may.
     #[error("a block would have to be read from disk")]
     Cold,
     /// A merge met a damaged layer, which is whole again: the merge is over, and the next one finds it so.

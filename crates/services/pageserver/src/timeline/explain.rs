@@ -13,7 +13,7 @@ use lakebed_types::{Lsn, PageKey, TimelineId};
 
 use super::read::Watch;
 use super::{Timeline, TimelineError};
-use crate::reconstruct;
+use crate::read::reconstruct;
 
 /// Where values were looked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

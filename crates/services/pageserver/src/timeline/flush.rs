@@ -13,9 +13,9 @@ use super::commit::{Commits, blocking};
 use super::read::Cost;
 use super::{Layers, Timeline, TimelineError, empty_table};
 use crate::catalogue::Encoded;
-use crate::layer_handle::LayerHandle;
-use crate::layer_store::{LayerSink, LayerStoreError};
-use crate::reconstruct;
+use crate::read::reconstruct;
+use crate::storage::layer_handle::LayerHandle;
+use crate::storage::layer_store::{LayerSink, LayerStoreError};
 
 /// What one flush stores. After a failure the next flush stores the same again.
 #[derive(Clone, Debug)]

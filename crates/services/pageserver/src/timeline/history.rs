@@ -31,7 +31,7 @@ use super::commit::Said;
 use super::{Timeline, TimelineError};
 use crate::catalogue::Catalogue;
 use crate::clock::sleep_until;
-use crate::manifest::KeptLease;
+use crate::storage::manifest::KeptLease;
 
 /// Leases of one timeline: computes of one branch are one, but for those that are being superseded.
 const MAX_LEASES: usize = 1000;

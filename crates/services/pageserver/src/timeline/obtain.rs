@@ -15,9 +15,9 @@ use lakebed_layer::format::{ReadError, WriteError};
 use tokio::time::Instant;
 
 use super::{Layers, Timeline, TimelineError};
-use crate::layer_disk::Urgency;
-use crate::layer_handle::{LayerHandle, Miss};
-use crate::layer_store::{Layer, LayerStoreError};
+use crate::storage::layer_disk::Urgency;
+use crate::storage::layer_handle::{LayerHandle, Miss};
+use crate::storage::layer_store::{Layer, LayerStoreError};
 
 /// How long a read waits for all layers that it misses together.
 pub const OBTAIN_WAIT: Duration = Duration::from_secs(30);

@@ -14,8 +14,8 @@ use lakebed_types::{Lsn, PAGE_SIZE, PageKey};
 use super::read::{Cost, View, life};
 use super::{Timeline, TimelineError};
 use crate::catalogue::{Catalogue, Life};
-use crate::page_cache::PageCache;
-use crate::reconstruct;
+use crate::read::page_cache::PageCache;
+use crate::read::reconstruct;
 
 /// A page that is being read.
 struct Reading {

@@ -12,8 +12,8 @@ use lakebed_types::{Lsn, PageKey};
 use super::explain::Source;
 use super::{Layers, Link, State, Timeline, TimelineError};
 use crate::catalogue::{Catalogue, Life};
-use crate::layer_store::Layer;
-use crate::reconstruct;
+use crate::read::reconstruct;
+use crate::storage::layer_store::Layer;
 
 /// What a read cost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::Timeline;
-use crate::layer_disk::Urgency;
-use crate::layer_handle::{LayerHandle, Miss};
+use crate::storage::layer_disk::Urgency;
+use crate::storage::layer_handle::{LayerHandle, Miss};
 
 /// Reads within this time of each other are equally recent, so that the list changes rarely.
 const REMEMBER: Duration = Duration::from_secs(300);

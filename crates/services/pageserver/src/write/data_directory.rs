@@ -9,7 +9,7 @@ use lakebed_types::data_directory::{
 };
 use lakebed_types::{PAGE_SIZE, PageKey, RelTag};
 
-use crate::spool_cipher::SpoolCipher;
+use crate::write::spool_cipher::SpoolCipher;
 
 /// Pages of a file that are in memory at a time.
 const PIECE_PAGES: usize = 128;

@@ -34,11 +34,11 @@ use self::debt::Debt;
 use self::lag::Lag;
 use self::watches::Subscription;
 use crate::clock::sleep_until;
-use crate::ingest::{IngestStop, Ingestor};
-use crate::manifest::Cluster;
 use crate::node::Node;
 use crate::replication_slots;
+use crate::storage::manifest::Cluster;
 use crate::timeline::Timeline;
+use crate::write::ingest::{IngestStop, Ingestor};
 
 /// Pause before the next safekeeper is tried.
 const RETRY: Duration = Duration::from_millis(200);

@@ -25,10 +25,10 @@ use lakebed_wal::page::WalFormat;
 use lakebed_wal::stream::WalDecoder;
 
 use crate::catalogue::Entry;
-use crate::data_directory::{DataDirectoryError, Item, visit_spool};
-use crate::manifest::Cluster;
-use crate::spool_cipher::SpoolCipher;
+use crate::storage::manifest::Cluster;
 use crate::timeline::{Changes, TimelineError, empty_table};
+use crate::write::data_directory::{DataDirectoryError, Item, visit_spool};
+use crate::write::spool_cipher::SpoolCipher;
 
 /// Path of the control file, relative to the data directory.
 pub const CONTROL_FILE: &str = "global/pg_control";

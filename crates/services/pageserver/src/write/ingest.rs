@@ -22,7 +22,7 @@ use rustc_hash::FxHashMap;
 
 use crate::basebackup::parameters;
 use crate::catalogue::{DatabasePlace, Entry};
-use crate::layer_handle::Miss;
+use crate::storage::layer_handle::Miss;
 use crate::timeline::obtain::MayMiss;
 use crate::timeline::{Changes, Timeline, TimelineError};
 

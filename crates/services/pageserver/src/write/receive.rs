@@ -9,8 +9,8 @@ use lakebed_types::Lsn;
 use lakebed_types::data_directory::{is_inside, tablespace_of};
 use tonic::{Status, Streaming};
 
-use crate::import::{Circumstances, Running};
-use crate::spool_cipher::SpoolCipher;
+use crate::write::import::{Circumstances, Running};
+use crate::write::spool_cipher::SpoolCipher;
 
 /// Begins names of directories of imports, inside of a pageserver's.
 const PREFIX: &str = "import-";

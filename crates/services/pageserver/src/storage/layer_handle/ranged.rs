@@ -1,4 +1,4 @@
-//! Page reads of an absent layer, through its [partial copy](crate::partial_layer).
+//! Page reads of an absent layer, through its [partial copy](crate::storage::partial_layer).
 //!
 //! Whatever goes wrong with a partial copy, it is dropped and the read waits for the whole layer. Only that path judges
 //! whether the object is corrupt.
@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::{LayerHandle, Local, Miss};
-use crate::layer_disk::Urgency;
-use crate::layer_store::{Layer, LayerStoreError};
-use crate::partial_layer::{NotFetched, PartialLayer};
+use crate::storage::layer_disk::Urgency;
+use crate::storage::layer_store::{Layer, LayerStoreError};
+use crate::storage::partial_layer::{NotFetched, PartialLayer};
 
 impl LayerHandle {
     /// As [`LayerHandle::local`], for a read of single pages. The layer may be incomplete.

@@ -15,8 +15,8 @@ use lakebed_layer::format::LayerReader;
 use lakebed_layer::{LayerId, LayerMap};
 
 use super::{Layer, LayerSink, LayerStore, LayerStoreError, Temporary, blocking};
-use crate::local_file::{self, LocalFile};
-use crate::partial_layer::Chunks;
+use crate::storage::local_file::{self, LocalFile};
+use crate::storage::partial_layer::Chunks;
 
 /// Whether a local file exists and does not begin as a container.
 pub(crate) fn is_plaintext(path: &Path) -> io::Result<bool> {

@@ -1,4 +1,4 @@
-//! What a [partial layer](crate::partial_layer) needs of the disk and of object storage.
+//! What a [partial layer](crate::storage::partial_layer) needs of the disk and of object storage.
 
 use std::fs::{self, File};
 use std::ops::Range;
@@ -9,7 +9,7 @@ use lakebed_crypto::container;
 use lakebed_layer::{LayerDesc, LayerId};
 
 use super::{Layer, LayerStore, LayerStoreError};
-use crate::partial_layer::Chunks;
+use crate::storage::partial_layer::Chunks;
 
 impl LayerStore {
     /// A sparse file without a name, and its length: that of the object, in the form that the tenant's layers should have.

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::sleep_until;
-use crate::manifest::ManifestError;
 use crate::node::Node;
+use crate::storage::manifest::ManifestError;
 use crate::timeline::{Timeline, TimelineError};
 
 /// A change is stored at most this much later.
