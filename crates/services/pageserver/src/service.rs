@@ -573,7 +573,9 @@ impl Pageserver for PageService {
     ) -> Result<Response<v1::BranchConfiguration>, Status> {
         let request = request.into_inner();
         let timeline = self.catalogue_of(request.timeline.as_ref()).await?;
-        Ok(Response::new(timeline.configuration(request.with_files)))
+        Ok(Response::new(
+            timeline.auxiliary_files().configuration(request.with_files),
+        ))
     }
 
     async fn change_configuration(
@@ -585,7 +587,7 @@ impl Pageserver for PageService {
             return Err(outside(&edit.path));
         }
         let timeline = self.catalogue_of(request.timeline.as_ref()).await?;
-        let changed = timeline.change_configuration(request);
+        let changed = timeline.auxiliary_files().change_configuration(request);
         if !changed.map_err(|error| status(error.into()))? {
             return Err(Status::aborted(
                 "nothing was changed: a compute started or the configuration was edited meanwhile; retry",

@@ -1,4 +1,4 @@
-//! One timeline of one shard: versions of pages, in memory and in layers, and the catalogue.
+//! One timeline of one shard: versions of pages, in memory and in layers, and the catalogue (timeline metadata).
 //!
 //! ```text
 //! ingest ──► active table ──flush──► level-0 layers ──compaction──► current and history layers
@@ -6,22 +6,35 @@
 //!                 └──────────── a read goes this way ─────────────────────────┘ and on into the parent at the branch point
 //! ```
 //!
-//! * `read`: a page at an LSN, its [`read::Cost`]. `image`: images of pages that reads found with long chains.
-//! * `flush`: what is in memory becomes layers. `commit`: a change of the layers becomes durable, in object storage.
-//! * `history`: what is kept of what was, for whom.
-//! * `compaction`: layers are merged; [`crate::maintenance::compaction`] is the task. `replayed`: what is read often is merged for that.
-//! * `changes`: what ingest publishes of a record, and how it gets into memory.
-//! * `encryption`: the tenant's key, and layers that are still plaintext.
-//! * `obtain`: layers that are not on local disk, or damaged there, are fetched. `warm_up`: before they are missed.
+//! [`Timeline`] assembles these parts, and its methods (`api`) delegate to them. Each part keeps its state private.
 //!
-//! One task ingests; any number read. Positions: `remote_consistent == disk_consistent <= last_record`: a layer counts
-//! once its manifest is stored. A record that cannot be ingested stops the timeline: it serves what it has and says
-//! why it went no further.
+//! | Part | Owns | Uses |
+//! |---|---|---|
+//! | `history::Retention` | horizon, branch points and leases | |
+//! | `writer::Writer` | memtables, `last_record` | |
+//! | `read::Reader` | index cache, redo | retention |
+//! | `layer_set::LayerSet` | layers, parent link, manifests, `disk_consistent` | retention |
+//! | `auxiliary::AuxiliaryFiles` | files that no WAL carries | writer, retention |
+//! | `flush::Flusher` | | writer, reader, layer set |
+//! | `compaction::Compactor` | sizes of dropped pages | reader, layer set |
+//! | `detach::Detacher` | progress of a detach | reader, layer set |
+//! | `encryption::Encryptor` | count of plaintext objects | layer set |
+//!
+//! One task ingests; any number read. A record that cannot be ingested stops ingest, and reads continue.
+//!
+//! # Lock order
+//!
+//! 1. `LayerSet::manifests`, the only lock that is held across I/O;
+//! 2. `Common::state`;
+//! 3. the catalogue, then the catalogues of ancestors;
+//! 4. any one of the others. No lock is taken while one of those is held.
+//!
+//! A read releases a timeline's `state` before it takes the parent's.
 
+mod api;
+mod auxiliary;
 mod changes;
-mod commit;
 pub mod compaction;
-mod configuration;
 pub mod detach;
 mod encryption;
 mod error;
@@ -29,41 +42,47 @@ pub mod explain;
 mod flush;
 pub mod history;
 pub mod image;
+mod layer_set;
+mod manifests;
 pub mod obtain;
-mod pages;
 pub mod read;
 mod replayed;
 pub(crate) mod warm_up;
+mod writer;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use lakebed_blobstore::BlobStore;
-use lakebed_layer::format::IndexCache;
-use lakebed_layer::{DeadBytes, ImagePolicy, LayerId, LayerKind, LayerMap, Memtable, PlanPolicy};
+use lakebed_layer::{ImagePolicy, LayerId, LayerMap, Memtable, PlanPolicy};
 use lakebed_redo::Managers;
-use lakebed_types::{Generation, Lsn, PAGE_SIZE, RelTag, ShardIdentity, TenantId, Term, TimelineId};
-use tokio::sync::{Notify, watch};
+use lakebed_types::{Generation, Lsn, ShardIdentity, TenantId, TimelineId};
+use tokio::sync::Notify;
 
+use crate::catalogue::Catalogue;
 use crate::catalogue::below::Shared;
-use crate::catalogue::{Catalogue, Encoded, Entry};
-use crate::clock::unix_micros;
+use crate::maintenance::background;
 use crate::storage::layer_disk::LayerDisk;
 use crate::storage::layer_handle::LayerHandle;
-use crate::storage::layer_store::LayerStore;
-use crate::storage::manifest::log::Log;
-use crate::storage::manifest::{Cluster, Manifest, Parent, Place};
-pub use changes::Changes;
-use commit::{Commits, Said};
-pub use error::{NotTaken, TimelineError};
-use flush::Frozen;
-use history::History;
+use crate::storage::manifest::{Cluster, Manifest, Parent};
+use auxiliary::AuxiliaryFiles;
+use compaction::Compactor;
+use detach::Detacher;
+use encryption::Encryptor;
+use flush::Flusher;
+use history::{History, Retention};
 use image::ImageRule;
-use replayed::Replays;
+use layer_set::{Committed, LayerSet};
+use manifests::ManifestWriter;
+use obtain::Fetcher;
+use read::Reader;
+use writer::{Memtables, Writer};
+
+pub use changes::Changes;
+pub use error::{NotTaken, TimelineError};
 
 /// Catalogue files that are the tier's own and never part of a basebackup begin with this.
 pub const OWN_FILES: &str = ".lakebed/";
@@ -125,27 +144,47 @@ impl Thresholds {
     }
 }
 
-/// What the write path changes and every read sees.
+/// The settings and data that the parts of a timeline have in common.
 #[derive(Debug)]
-struct State {
-    active: Memtable,
-    /// Values that are not in the active table are at or below.
-    begin: Lsn,
-    /// Catalogue entries that are in no layer yet.
-    pending: Encoded,
-    /// Being flushed.
-    frozen: Option<Frozen>,
-    layers: Arc<Layers>,
-    /// Where a read goes on that the layers do not end, for a branch that is not detached.
-    parent: Option<Arc<Link>>,
-    /// Values were half taken: nothing more may be stored.
-    broken: bool,
-    /// Another shard is about to take over: see [`Timeline::retire`].
-    retired: bool,
-    stopped: Option<String>,
+struct Common {
+    identity: Identity,
+    thresholds: Thresholds,
+    images: ImageRule,
+    fetcher: Fetcher,
+    state: RwLock<State>,
+    /// It has its own lock, so that branches can read it without taking `state`.
+    catalogue: Shared,
+    /// Notified when compaction may have new work.
+    compaction_due: Notify,
 }
 
-/// What a branch hangs on. Who reads there holds it: a branch that is detached waits for them.
+/// One lock covers both halves, so that a read finds flushed values in exactly one of them.
+#[derive(Debug)]
+struct State {
+    memtables: Memtables,
+    committed: Committed,
+}
+
+impl Common {
+    fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+        // A poisoned lock means that a thread panicked in the middle of a change; the data is not trustworthy then.
+        look(&self.state.read().expect("the timeline's state lock is poisoned"))
+    }
+
+    fn write<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        change(&mut self.state.write().expect("the timeline's state lock is poisoned"))
+    }
+
+    fn layers(&self) -> Arc<Layers> {
+        self.read(|state| state.committed.layers())
+    }
+
+    fn parent(&self) -> Option<Arc<Link>> {
+        self.read(|state| state.committed.parent())
+    }
+}
+
+/// A branch's link to its parent. Reads of the parent hold it, so that a detach can wait for them.
 #[derive(Debug)]
 pub struct Link {
     /// The parent.
@@ -189,38 +228,20 @@ pub struct Sizes {
 pub struct Timeline {
     /// What never changes.
     pub identity: Identity,
-    files: Arc<LayerStore>,
-    manifests: Place,
-    thresholds: Thresholds,
-    images: ImageRule,
-    /// Redo of extensions' records.
-    managers: Managers,
-    index_cache: IndexCache,
-    state: RwLock<State>,
-    /// What the write path adds to while it holds `state`; branches look here too, and keep nobody from that.
-    catalogue: Shared,
-    last_record: watch::Sender<Lsn>,
-    /// Rung by readers whose WAL does not come.
+    common: Arc<Common>,
+    retention: Arc<Retention>,
+    writer: Arc<Writer>,
+    reader: Arc<Reader>,
+    layers: Arc<LayerSet>,
+    auxiliary: AuxiliaryFiles,
+    flusher: Arc<Flusher>,
+    compactor: Arc<Compactor>,
+    detacher: Arc<Detacher>,
+    encryptor: Encryptor,
+    /// Notified by readers whose WAL does not arrive.
     stalled: Notify,
     /// It has no feed, only watches.
     dormant: AtomicBool,
-    /// Notified when a file that no WAL carries awaits a flush.
-    file_news: Notify,
-    /// Notified when a manifest has superseded another.
-    manifest_news: Notify,
-    disk_consistent: watch::Sender<Lsn>,
-    /// What is kept of history. Taken after `commits` where both are.
-    history: RwLock<History>,
-    /// Rung when there may be more to merge: history may be given up, or pages are read often.
-    merge_news: Notify,
-    /// Held through a change of the layers, so that there is one at a time.
-    commits: Arc<tokio::sync::Mutex<Commits>>,
-    detaching: detach::Progress,
-    /// What compaction found of pages that are gone.
-    dead: Mutex<DeadBytes>,
-    replays: Replays,
-    /// See [`Timeline::plaintext_objects`].
-    plaintext_objects: AtomicU64,
 }
 
 /// Where a timeline is to be kept, and how.
@@ -245,86 +266,12 @@ impl Timeline {
         parent: Option<(Arc<Timeline>, Lsn)>,
         storage: Storage,
     ) -> Arc<Timeline> {
-        let said = Said {
-            horizon: identity.start,
-            parent: parent.as_ref().map(hangs_on),
-            ..Said::default()
-        };
-        let commits = Commits {
-            said,
-            ..Commits::default()
-        };
-        // There is no manifest yet that could number what is stored before the first one; the clock does.
-        let first_number = 1 << 63 | unix_micros().cast_unsigned() << 11;
-        let catalogue = inherited(&parent, identity.timeline);
-        Arc::new(Self::build(
-            identity,
-            parent,
-            storage,
-            first_number,
-            catalogue,
-            commits,
-        ))
-    }
-
-    fn build(
-        identity: Identity,
-        parent: Option<(Arc<Timeline>, Lsn)>,
-        storage: Storage,
-        first_number: u64,
-        catalogue: Catalogue,
-        commits: Commits,
-    ) -> Timeline {
-        let Storage {
-            directory,
-            disk,
-            store,
-            thresholds,
-            managers,
-        } = storage;
-        let manifests = Place::new(&store, identity.tenant, identity.shard, identity.timeline);
-        let numbers = (identity.generation, first_number);
-        let files = Arc::new(LayerStore::new(
-            (directory, disk),
-            store,
-            manifests.directory(),
-            numbers,
-        ));
-        let state = State {
-            active: empty_table(),
-            begin: identity.start,
-            pending: Encoded::default(),
-            frozen: None,
-            layers: Arc::default(),
-            parent: parent.map(|(timeline, lsn)| Arc::new(Link { timeline, lsn })),
-            broken: false,
-            retired: false,
-            stopped: None,
-        };
-        Timeline {
-            last_record: watch::Sender::new(identity.start),
-            disk_consistent: watch::Sender::new(identity.start),
-            identity,
-            files,
-            manifests,
-            thresholds,
-            images: ImageRule::new(thresholds.images),
-            managers,
-            index_cache: IndexCache::new(thresholds.index_cache_bytes),
-            state: RwLock::new(state),
-            catalogue: Shared::new(catalogue),
-            stalled: Notify::new(),
-            dormant: AtomicBool::new(false),
-            file_news: Notify::new(),
-            manifest_news: Notify::new(),
-            history: RwLock::default(),
-            merge_news: Notify::new(),
-            commits: Arc::new(tokio::sync::Mutex::new(commits)),
-            detaching: detach::Progress::default(),
-            dead: Mutex::default(),
-            replays: Replays::default(),
-            plaintext_objects: AtomicU64::new(1),
-        }
+        let link = parent.as_ref().map(|(parent, lsn)| Parent {
+            timeline: parent.identity.timeline,
+            lsn: *lsn,
+        });
+        let manifests = ManifestWriter::new(&identity, &storage.store, link);
+        Self::assemble(identity, parent, storage, manifests, History::default())
     }
 
     /// Opens a stored timeline, of which `claimed` is what [`crate::storage::manifest::claim`] gave. Layers of pages stay where they
@@ -339,352 +286,88 @@ impl Timeline {
         claimed: (Manifest, u64),
     ) -> Result<Arc<Timeline>, TimelineError> {
         let (manifest, sequence) = claimed;
-        let log = Log::claimed((identity.generation, sequence), &manifest)?;
-        let catalogue = inherited(&parent, identity.timeline);
-        let commits = Commits {
-            sequence,
-            log: Some(log),
-            gone: manifest.gone,
-            said: Said {
-                parent: manifest.parent,
-                based: manifest.based,
-                branches: manifest.branches,
-                horizon: manifest.horizon,
-            },
-            superseded: None,
-            deleted: false,
-        };
-        // Who was there when the owner before ended is given the time to come back.
+        let manifests = ManifestWriter::claimed(&identity, &storage.store, &manifest, sequence)?;
+        // Holders of the previous owner's leases get time to renew them.
         let quiet_until = Instant::now() + storage.thresholds.lease;
-        let given_up = if commits.said.horizon > identity.start {
-            commits.said.horizon
-        } else {
-            Lsn(0)
+        let horizon = Some(manifest.horizon)
+            .filter(|horizon| *horizon > identity.start)
+            .unwrap_or_default();
+        let history = History::restored(horizon, manifest.branches, manifest.leases, quiet_until);
+        let timeline = Self::assemble(identity, parent, storage, manifests, history);
+        timeline.layers.load(manifest.map).await?;
+        Ok(timeline)
+    }
+
+    fn assemble(
+        identity: Identity,
+        parent: Option<(Arc<Timeline>, Lsn)>,
+        storage: Storage,
+        manifests: ManifestWriter,
+        history: History,
+    ) -> Arc<Timeline> {
+        let flushed = manifests.header().disk_consistent;
+        let parent = parent.map(|(timeline, lsn)| Link { timeline, lsn });
+        let inherited = |link: &Link| {
+            Catalogue::of_branch(
+                link.timeline.common.catalogue.clone(),
+                link.lsn,
+                identity.timeline,
+            )
         };
-        let history = History::restored(
-            given_up,
-            commits.said.branches.clone(),
-            manifest.leases,
-            quiet_until,
-        );
-        // Nobody else has this sequence number, so nobody else gives these numbers to layers.
-        let first_number = sequence << 24;
-        let mut timeline = Self::build(identity, parent, storage, first_number, catalogue, commits);
-        timeline.history = RwLock::new(history);
-        timeline.files.remove_strangers(&manifest.map);
-        let handles = manifest.map.layers();
-        let open = handles.map(|desc| (desc.id, LayerHandle::of_stored(desc, &timeline.files)));
-        let open = open.collect();
-        let layers = Layers {
-            map: manifest.map,
-            open,
-        };
-        // One that was split off shard 0 has layers with all of it.
-        let whole = timeline.identity.shard.keeps_catalogue();
-        for id in layers.map.catalogue() {
-            let sections = || layers.sections(*id);
-            let sections = timeline.obtaining(sections).await?;
-            let load =
-                |catalogue: &mut Catalogue| catalogue.load(sections, |entry| whole || entry.is_of_lives());
-            timeline.catalogue.change(load)?;
-        }
-        let state = timeline.state.get_mut();
-        let state = state.map_err(|_| TimelineError::Internal("a lock is poisoned".to_owned()))?;
-        state.begin = manifest.disk_consistent;
-        state.layers = Arc::new(layers);
-        timeline.last_record.send_replace(manifest.disk_consistent);
-        timeline.disk_consistent.send_replace(manifest.disk_consistent);
-        timeline.manifest_news.notify_one();
-        Ok(Arc::new(timeline))
-    }
-
-    fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        // A poisoned lock means that a thread panicked in the middle of a change; the data is not trustworthy then.
-        look(&self.state.read().expect("the timeline's state lock is poisoned"))
-    }
-
-    fn write<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        change(&mut self.state.write().expect("the timeline's state lock is poisoned"))
-    }
-
-    /// Redo of extensions' records.
-    pub fn managers(&self) -> &Managers {
-        &self.managers
-    }
-
-    /// What it hangs on, for a branch that is not detached.
-    pub fn parent(&self) -> Option<Arc<Link>> {
-        self.read(|state| state.parent.clone())
-    }
-
-    /// End of the last ingested record.
-    pub fn last_record(&self) -> Lsn {
-        *self.last_record.borrow()
-    }
-
-    /// Everything up to here is in object storage.
-    pub fn disk_consistent(&self) -> Lsn {
-        *self.disk_consistent.borrow()
-    }
-
-    /// Follows [`Timeline::disk_consistent`].
-    pub fn watch_disk_consistent(&self) -> watch::Receiver<Lsn> {
-        self.disk_consistent.subscribe()
-    }
-
-    /// Follows [`Timeline::last_record`].
-    pub fn watch_last_record(&self) -> watch::Receiver<Lsn> {
-        self.last_record.subscribe()
-    }
-
-    /// A reader tells that it waits and nothing is ingested.
-    pub fn complain(&self) {
-        self.stalled.notify_waiters();
-    }
-
-    /// Returns when a reader complains.
-    pub async fn complaint(&self) {
-        self.stalled.notified().await;
-    }
-
-    /// Whether it waits for WAL without a feed.
-    pub fn is_dormant(&self) -> bool {
-        self.dormant.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_dormant(&self, dormant: bool) {
-        self.dormant.store(dormant, Ordering::Relaxed);
-    }
-
-    /// Why ingest stopped, if it did.
-    pub fn stopped(&self) -> Option<String> {
-        self.read(|state| state.stopped.clone())
-    }
-
-    /// Marks the timeline as stopped at a record that it cannot ingest.
-    pub fn stop(&self, reason: String) {
-        self.write(|state| state.stopped.get_or_insert(reason).clone());
-    }
-
-    /// Bytes in memory and in layers.
-    pub fn sizes(&self) -> Sizes {
-        self.read(|state| {
-            let map = &state.layers.map;
-            let frozen = state.frozen.as_ref().map_or(0, |frozen| frozen.table.bytes());
-            let count = |kind| map.layers().filter(|desc| desc.kind == kind).count();
-            Sizes {
-                memory_bytes: state.active.bytes() + state.active.spare_bytes() + frozen,
-                layers: map.layers().count(),
-                layer_bytes: map.layers().map(|desc| desc.bytes).sum(),
-                level0: count(LayerKind::Level0),
-                history: count(LayerKind::History),
-                history_bytes: map
-                    .layers()
-                    .filter(|desc| desc.kind == LayerKind::History)
-                    .map(|desc| desc.bytes)
-                    .sum(),
-                partitions: map.partitions().count(),
-                copies: map.copies().count(),
-                dead_bytes: self.dead().total(),
-            }
-        })
-    }
-
-    /// Bytes in memory tables, and of what they keep for the next ones.
-    pub fn memory_bytes(&self) -> usize {
-        self.read(|state| {
-            let frozen = state.frozen.as_ref().map_or(0, |frozen| frozen.table.bytes());
-            state.active.bytes() + state.active.spare_bytes() + frozen
-        })
-    }
-
-    /// The layers, as the manifest has them.
-    pub fn layer_map(&self) -> Arc<LayerMap> {
-        self.read(|state| state.layers.map.clone())
-    }
-
-    /// Publishes changes and moves the last record to `end`. Memory is bounded by whoever calls this: it waits while
-    /// [`Timeline::memory_bytes`] is above what it may be.
-    pub fn publish(&self, mut changes: Changes, end: Lsn) {
-        self.publish_from(&mut changes, end);
-    }
-
-    /// As [`Timeline::publish`], of a new timeline's first changes, with a table of pages that came before them.
-    pub fn publish_first(&self, images: Memtable, changes: Changes, end: Lsn) {
-        self.write(|state| {
-            debug_assert!(state.active.is_empty(), "a timeline begins once");
-            state.active = images;
+        let common = Arc::new(Common {
+            identity: identity.clone(),
+            thresholds: storage.thresholds,
+            images: ImageRule::new(storage.thresholds.images),
+            fetcher: Fetcher::new(manifests.place().clone(), identity.generation),
+            catalogue: Shared::new(parent.as_ref().map(inherited).unwrap_or_default()),
+            state: RwLock::new(State {
+                memtables: Memtables::new(flushed),
+                committed: Committed::new(parent),
+            }),
+            compaction_due: Notify::new(),
         });
-        self.publish(changes, end);
-    }
-
-    /// As [`Timeline::publish`]. The changes are none then, with their memory kept for those that come next.
-    pub(crate) fn publish_from(&self, changes: &mut Changes, end: Lsn) {
-        self.write(|state| {
-            if let Err(error) = changes.store(&mut state.active) {
-                // A bug. What was taken of the batch is not seen, and must not be stored.
-                state.broken = true;
-                state.stopped.get_or_insert(error.to_string());
-            }
-            if state.broken {
-                return;
-            }
-            if !changes.entries.is_empty() {
-                self.catalogue
-                    .change(|catalogue| catalogue.add_all(&changes.entries));
-                for (lsn, entry) in &changes.entries {
-                    state.pending.add(*lsn, entry);
-                }
-            }
-            // Inside the lock, so that a flush sees values and position together.
-            self.last_record.send_replace(end);
-        });
-        changes.clear();
-    }
-
-    /// Stores a file's content (`None` removes it) as of the last record. Durable after the next [`Timeline::flush`].
-    ///
-    /// # Errors
-    /// [`NotTaken::Retired`].
-    pub fn put_file(&self, path: String, content: Option<Bytes>) -> Result<(), NotTaken> {
-        self.write(|state| self.put_latest_file(state, path, content))
-    }
-
-    fn put_latest_file(
-        &self,
-        state: &mut State,
-        path: String,
-        content: Option<Bytes>,
-    ) -> Result<(), NotTaken> {
-        let last = self.last_record();
-        // Who hears of no success tells the same again, for as long as object storage is away.
-        let known = self.catalogue(|catalogue| catalogue.file(&path, last) == content);
-        if known && !state.retired {
-            return Ok(());
-        }
-        let branches = self.history(|history| history.branches_at(last));
-        for (path, content) in self.catalogue(|catalogue| catalogue.to_keep(&path, last, &branches)) {
-            self.put_file_at(state, last, path, Some(content))?;
-        }
-        self.put_file_at(state, last, path, content)
-    }
-
-    /// Forgets what was kept of files for a branch that is gone, or that stands on its own. Until the next flush it may come back,
-    /// which harms nobody.
-    fn forget_files_of(&self, branch: TimelineId) {
-        let forgotten = self.write(|state| {
-            let kept = self.catalogue(|catalogue| catalogue.kept_for(branch));
-            let mut paths = kept.into_iter().map(|(path, ..)| path);
-            paths.try_for_each(|path| self.put_file_at(state, self.last_record(), path, None))
-        });
-        if let Err(error) = forgotten {
-            tracing::debug!(%branch, %error, "could not delete files retained for a branch");
-        }
-    }
-
-    fn put_file_at(
-        &self,
-        state: &mut State,
-        lsn: Lsn,
-        path: String,
-        content: Option<Bytes>,
-    ) -> Result<(), NotTaken> {
-        self.put_entry(state, lsn, &Entry::File(path, content))
-    }
-
-    fn put_entry(&self, state: &mut State, lsn: Lsn, entry: &Entry) -> Result<(), NotTaken> {
-        if state.retired {
-            return Err(NotTaken::Retired);
-        }
-        self.catalogue.change(|catalogue| catalogue.add(lsn, entry));
-        state.pending.add(lsn, entry);
-        self.file_news.notify_one();
-        Ok(())
-    }
-
-    /// A compute of this term boots or writes. Refused when a later one did so before.
-    ///
-    /// # Errors
-    /// See [`NotTaken`].
-    pub fn compute_term(&self, term: Term) -> Result<(), NotTaken> {
-        let path = format!("{OWN_FILES}term/{}", self.identity.timeline);
-        self.write(|state| {
-            let lsn = self.last_record();
-            let known = self.catalogue(|catalogue| catalogue.file(&path, lsn));
-            let known = known.and_then(|bytes| bytes[..].try_into().ok());
-            let known = Term(known.map_or(0, u64::from_le_bytes));
-            if term < known {
-                return Err(NotTaken::Superseded(known));
-            }
-            if term > known {
-                if known.0 == 0 {
-                    self.note_first_compute(state, lsn)?;
-                }
-                let content = Bytes::copy_from_slice(&term.0.to_le_bytes());
-                return self.put_file_at(state, lsn, path, Some(content));
-            }
-            Ok(())
+        let retention = Retention::new(&common, history);
+        let writer = Writer::new(&common, flushed);
+        let reader = Reader::new(&common, &retention, &storage);
+        let layers = LayerSet::new(&common, &retention, manifests, storage);
+        Arc::new(Timeline {
+            auxiliary: AuxiliaryFiles::new(&common, &writer, &retention),
+            flusher: Flusher::new(&common, &writer, &reader, &layers),
+            compactor: Compactor::new(&common, &reader, &layers),
+            detacher: Detacher::new(&common, &reader, &layers),
+            encryptor: Encryptor::new(&layers),
+            stalled: Notify::new(),
+            dormant: AtomicBool::new(false),
+            identity,
+            common,
+            retention,
+            writer,
+            reader,
+            layers,
         })
     }
-
-    /// Takes no file any more that no WAL carries: another shard is about to begin with what is here, and would not have it.
-    pub fn retire(&self) {
-        self.write(|state| state.retired = true);
-    }
-
-    /// Takes files over that a retired shard 0 took until now, as of when they came: `former` has its files up to `upto`, which this
-    /// one has reached. How many there were; durable after the next [`Timeline::flush`].
-    ///
-    /// # Errors
-    /// [`NotTaken::Retired`].
-    pub fn adopt(&self, former: &Shared, upto: Lsn) -> Result<usize, NotTaken> {
-        self.write(|state| {
-            let bounds = (self.identity.start, upto);
-            let missing = former.ask(|former| self.catalogue(|own| own.missing_files(former, bounds)));
-            for (lsn, entry) in &missing {
-                self.put_entry(state, *lsn, entry)?;
-            }
-            Ok(missing.len())
-        })
-    }
-
-    /// Memory that its index cache uses.
-    pub(crate) fn index_cache_bytes(&self) -> usize {
-        self.index_cache.bytes()
-    }
-
-    /// Asks the catalogue.
-    pub fn catalogue<T>(&self, question: impl FnOnce(&Catalogue) -> T) -> T {
-        self.catalogue.ask(question)
-    }
-
-    /// Bytes of all relations at the last record. Absent on shards that do not know sizes.
-    pub fn logical_bytes(&self) -> Option<u64> {
-        let knows = self.identity.shard.keeps_catalogue();
-        knows.then(|| self.catalogue(Catalogue::blocks) * PAGE_SIZE as u64)
-    }
-
-    /// Size of a fork.
-    pub fn relation_size(&self, rel: RelTag, lsn: Lsn) -> Option<u32> {
-        self.catalogue(|catalogue| catalogue.size(rel, lsn))
-    }
-}
-
-fn hangs_on((parent, lsn): &(Arc<Timeline>, Lsn)) -> Parent {
-    Parent {
-        timeline: parent.identity.timeline,
-        lsn: *lsn,
-    }
-}
-
-/// The catalogue that a timeline begins with.
-fn inherited(parent: &Option<(Arc<Timeline>, Lsn)>, timeline: TimelineId) -> Catalogue {
-    let parent = parent.as_ref();
-    let branch = parent.map(|(parent, lsn)| Catalogue::of_branch(parent.catalogue.clone(), *lsn, timeline));
-    branch.unwrap_or_default()
 }
 
 /// Its bound is [`Thresholds::flush_bytes`] and who publishes: a table cannot end in the middle of a batch.
 pub(crate) fn empty_table() -> Memtable {
     Memtable::new(usize::MAX)
+}
+
+/// Runs what nobody waits for, below reads in priority.
+async fn in_background<T: Send + 'static>(
+    name: &'static str,
+    work: impl FnOnce() -> Result<T, TimelineError> + Send + 'static,
+) -> Result<T, TimelineError> {
+    background::run(name, work)
+        .await
+        .map_err(TimelineError::Internal)?
+}
+
+/// Runs what reads and writes files where it may take its time.
+async fn blocking<T: Send + 'static>(
+    name: &'static str,
+    work: impl FnOnce() -> Result<T, TimelineError> + Send + 'static,
+) -> Result<T, TimelineError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| TimelineError::Internal(format!("{name}: {error}")))?
 }

@@ -86,7 +86,7 @@ impl Node {
                 let open = shard
                     .timelines
                     .values()
-                    .map(|running| running.timeline.plaintext_objects());
+                    .map(|running| running.timeline.encryptor().plaintext_objects());
                 open.sum::<u64>() + shard.unopened.len() as u64
             });
             resuming.chain(held).sum()
@@ -135,7 +135,7 @@ impl Node {
         let mut outcome = Ok(());
         if !required {
             for timeline in self.timelines_of(tenant) {
-                outcome = outcome.and(timeline.encrypt_objects().await);
+                outcome = outcome.and(timeline.encryptor().encrypt_objects().await);
             }
         }
         let files = self.plaintext_files(tenant).await?;

@@ -19,37 +19,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lakebed_layer::format::{Codec, LayerWriter, ReadCount};
-use lakebed_layer::{Base, Chain, Edit, LayerDesc, LayerKind, ValueKind};
-use lakebed_types::{Lsn, PageKey, RelTag, ShardIdentity, TimelineId};
+use lakebed_layer::format::LayerWriter;
+use lakebed_layer::{Base, LayerDesc, LayerKind, ValueKind};
+use lakebed_types::{PageKey, RelTag, ShardIdentity, TimelineId};
 use tokio::sync::OnceCell;
 
-use super::commit::{blocking, in_background};
-use super::read::Cost;
-use super::{Link, Timeline, TimelineError};
+use super::layer_set::LayerSet;
+use super::read::{Cost, Reader};
+use super::{Common, Link, TimelineError, blocking, in_background};
 use crate::catalogue::below::Shared;
 use crate::catalogue::{Catalogue, DatabasePlace, Encoded};
 use crate::maintenance::background;
-use crate::storage::layer_store::{LayerSink, LayerStoreError};
+use crate::storage::layer_store::LayerSink;
 
 /// How long reads of the parent are waited for at a time; a read takes no longer.
 const READS_END: Duration = Duration::from_secs(60);
 /// Pause between two looks.
 const LOOK: Duration = Duration::from_millis(10);
-
-/// How far a branch is.
-#[derive(Debug, Default)]
-pub(super) struct Progress {
-    wanted: AtomicBool,
-    pages: OnceCell<Arc<Pages>>,
-    done: AtomicU64,
-    /// What it hung on, until the parent has forgotten it.
-    former: Mutex<Option<Arc<Link>>>,
-}
 
 /// How far a branch is, for people.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -150,43 +140,64 @@ pub struct Based {
     layer: Option<LayerDesc>,
 }
 
-impl Timeline {
-    /// Has it detached, by the task that compacts. Repeating it is harmless.
-    pub fn detach(&self) {
-        self.detaching.wanted.store(true, Ordering::Relaxed);
-        self.merge_news.notify_one();
+/// Copies the pages that a branch reads from its ancestors, then unlinks it.
+#[derive(Debug)]
+pub(super) struct Detacher {
+    common: Arc<Common>,
+    reader: Arc<Reader>,
+    layers: Arc<LayerSet>,
+    wanted: AtomicBool,
+    pages: OnceCell<Arc<Pages>>,
+    done: AtomicU64,
+    /// The former parent, until it has removed the branch point.
+    former: Mutex<Option<Arc<Link>>>,
+}
+
+impl Detacher {
+    pub fn new(common: &Arc<Common>, reader: &Arc<Reader>, layers: &Arc<LayerSet>) -> Arc<Self> {
+        Arc::new(Detacher {
+            common: common.clone(),
+            reader: reader.clone(),
+            layers: layers.clone(),
+            wanted: AtomicBool::new(false),
+            pages: OnceCell::new(),
+            done: AtomicU64::new(0),
+            former: Mutex::default(),
+        })
     }
 
-    /// How far that is.
+    fn former(&self) -> MutexGuard<'_, Option<Arc<Link>>> {
+        self.former.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn detach(&self) {
+        self.wanted.store(true, Ordering::Relaxed);
+        self.common.compaction_due.notify_one();
+    }
+
     pub fn detached(&self) -> Detached {
-        let pages = self.detaching.pages.get();
+        let pages = self.pages.get();
         Detached {
-            done: self.parent().is_none() && self.former().is_none(),
-            pages_done: self.detaching.done.load(Ordering::Relaxed),
+            done: self.common.parent().is_none() && self.former().is_none(),
+            pages_done: self.done.load(Ordering::Relaxed),
             pages_known: pages.map_or(0, |pages| pages.count()),
         }
     }
 
-    /// Whether it reads from this timeline, or may have done so a moment ago.
     pub fn hangs_on(&self, timeline: TimelineId) -> bool {
-        let links = [self.parent(), self.former()];
+        let links = [self.common.parent(), self.former().clone()];
         links
             .iter()
             .flatten()
             .any(|link| link.timeline.identity.timeline == timeline)
     }
 
-    fn former(&self) -> Option<Arc<Link>> {
-        let former = self.detaching.former.lock();
-        former.unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
     /// Begins with the next range, if it is to be detached.
-    pub(super) async fn next_base(self: &Arc<Self>) -> Result<Option<Box<Basing>>, TimelineError> {
-        let Some(link) = self.parent() else {
+    pub async fn next_base(self: &Arc<Self>) -> Result<Option<Box<Basing>>, TimelineError> {
+        let Some(link) = self.common.parent() else {
             return Ok(None);
         };
-        if !self.detaching.wanted.load(Ordering::Relaxed) {
+        if !self.wanted.load(Ordering::Relaxed) {
             return Ok(None);
         }
         // What ancestors have in their memory alone would not be found below.
@@ -201,8 +212,8 @@ impl Timeline {
         let find = || async move {
             blocking("finding the pages of a branch", move || of.pages_of_ancestors()).await
         };
-        let pages = self.detaching.pages.get_or_try_init(find).await?.clone();
-        let from = self.commits.lock().await.said.based.unwrap_or(PageKey::LOWEST);
+        let pages = self.pages.get_or_try_init(find).await?.clone();
+        let from = self.layers.lock().await.header().based.unwrap_or(PageKey::LOWEST);
         Ok(Some(Box::new(Basing {
             from,
             next: from,
@@ -214,12 +225,12 @@ impl Timeline {
     /// Reads the indexes of all layers of the ancestors.
     fn pages_of_ancestors(&self) -> Result<Arc<Pages>, TimelineError> {
         let mut pages = Pages::default();
-        let mut link = self.parent();
+        let mut link = self.common.parent();
         while let Some(ancestor) = link {
             let timeline = &ancestor.timeline;
             // Again from the beginning when layers were exchanged meanwhile: what is added twice is there once.
             timeline.obtaining_here(|| {
-                let layers = timeline.read(|state| state.layers.clone());
+                let layers = timeline.common.layers();
                 for desc in layers.map.layers().filter(|desc| desc.pages_span.is_some()) {
                     let read = layers.reader(desc.id)?.for_each_page(|key| pages.add(key));
                     read.map_err(|error| layers.blame(error.into()))?;
@@ -228,33 +239,33 @@ impl Timeline {
             })?;
             link = timeline.parent();
         }
-        let start = self.identity.start;
-        for (to, from) in self.catalogue(|catalogue| catalogue.copied_databases(start)) {
+        let start = self.common.identity.start;
+        for (to, from) in self
+            .common
+            .catalogue
+            .ask(|catalogue| catalogue.copied_databases(start))
+        {
             pages.copy(to, from);
         }
         Ok(Arc::new(pages))
     }
 
-    /// Goes on with a range for about `time`. Nothing counts before it is committed.
-    ///
-    /// # Errors
-    /// See [`TimelineError`]; the range is to be begun again then.
     pub async fn base_for(
         self: &Arc<Self>,
         mut basing: Box<Basing>,
         time: Duration,
     ) -> Result<(Box<Basing>, Option<Based>), TimelineError> {
-        self.check_key()?;
-        let timeline = self.clone();
+        self.reader.check_key()?;
+        let this = self.clone();
         let work = move || {
             let begin = Instant::now();
             let (pages, next, from) = (basing.pages.clone(), basing.next, basing.from);
             let mut to = None;
-            for key in pages.from(next, timeline.identity.shard) {
+            for key in pages.from(next, this.common.identity.shard) {
                 let full = basing
                     .writer
                     .as_ref()
-                    .is_some_and(|writer| writer.bytes() >= timeline.thresholds.plan.layer_bytes);
+                    .is_some_and(|writer| writer.bytes() >= this.common.thresholds.plan.layer_bytes);
                 if full {
                     to = Some(key);
                     break;
@@ -263,16 +274,14 @@ impl Timeline {
                     basing.next = key;
                     return Ok((basing, None));
                 }
-                timeline.base_of(&key, &mut basing.writer)?;
+                this.base_of(&key, &mut basing.writer)?;
                 background::give_way();
-                timeline.detaching.done.fetch_add(1, Ordering::Relaxed);
+                this.done.fetch_add(1, Ordering::Relaxed);
             }
             let mut layer = None;
             if let Some(writer) = basing.writer.take() {
-                let start = timeline.identity.start;
-                let (sink, desc) = writer.finish(start, start, &[])?;
-                timeline.files.seal(desc.id, sink)?;
-                layer = Some(desc);
+                let start = this.common.identity.start;
+                layer = Some(this.layers.finish_layer(writer, start..=start, &[])?);
             }
             Ok((basing, Some(Based { from, to, layer })))
         };
@@ -281,21 +290,25 @@ impl Timeline {
 
     /// Writes the page as it was at the branch point.
     fn base_of(
-        self: &Arc<Self>,
+        &self,
         key: &PageKey,
         writer: &mut Option<LayerWriter<LayerSink>>,
     ) -> Result<(), TimelineError> {
-        let start = self.identity.start;
+        let start = self.common.identity.start;
         let (kind, body) = match key {
             PageKey::Control => {
-                let Some(control) = self.obtaining_here(|| self.control_below(start))? else {
+                let Some(control) = self
+                    .common
+                    .fetcher
+                    .obtaining_here(|| self.reader.control(start))?
+                else {
                     return Ok(());
                 };
                 (ValueKind::State, control)
             }
             _ => {
-                let read = || self.page_of_life(key, start, &mut Cost::default());
-                let page = self.obtaining_here(read)?;
+                let read = || self.reader.page_of_life(key, start, &mut Cost::default());
+                let page = self.common.fetcher.obtaining_here(read)?;
                 (ValueKind::Image, Bytes::from(page as Box<[u8]>))
             }
         };
@@ -305,102 +318,66 @@ impl Timeline {
         }
         let writer = match writer {
             Some(writer) => writer,
-            None => {
-                let (id, sink) = self.files.begin().map_err(LayerStoreError::Create)?;
-                let kind = LayerKind::History;
-                writer.insert(LayerWriter::new(sink, id, kind, Codec::of(kind))?)
-            }
+            None => writer.insert(self.layers.begin_layer(LayerKind::History)?),
         };
         Ok(writer.body(key, start, kind, &body)?)
     }
 
-    fn control_below(&self, lsn: Lsn) -> Result<Option<Bytes>, TimelineError> {
-        let mut chain = Chain::new(Lsn(0), lsn);
-        self.collect(&PageKey::Control, &mut chain, &mut ReadCount::default(), &mut ())?;
-        Ok(chain.into_values().last().map(|(_, value)| value.body))
-    }
-
-    /// Makes a range's base count. With the last one the timeline has no parent any more.
-    ///
-    /// # Errors
-    /// See [`TimelineError`]; nothing has changed then.
     pub async fn commit_base(self: &Arc<Self>, based: Based) -> Result<(), TimelineError> {
         let Based { from, to, layer } = based;
         let last = to.is_none();
-        let mut new = Vec::from_iter(layer);
         let mut catalogue = None;
         if last {
-            let timeline = self.clone();
-            let base = blocking("the base of a catalogue", move || timeline.base_of_catalogue()).await?;
-            new.push(base.0);
+            let this = self.clone();
+            let base = blocking("the base of a catalogue", move || this.base_of_catalogue()).await?;
             catalogue = Some(base);
         }
-        let edit = Edit::Base(Base {
+        let base = Base {
             from,
             pages: layer,
             catalogue: catalogue.as_ref().map(|(layer, _)| *layer),
-        });
-        let mut commits = self.commits.lock().await;
-        let mut said = commits.said.clone();
-        said.based = to;
-        if last {
-            said.parent = None;
-        }
-        let flushed = self.disk_consistent();
-        let give_up = |state: &mut super::State| {
-            if let Some((_, base)) = catalogue {
-                let start = self.identity.start;
-                self.catalogue.change(|catalogue| catalogue.rest_on(base, start));
-                let former = self.detaching.former.lock();
-                *former.unwrap_or_else(PoisonError::into_inner) = state.parent.take();
+        };
+        let detached = |parent| {
+            if let Some((_, resident)) = catalogue {
+                let start = self.common.identity.start;
+                self.common.catalogue.change(|own| own.rest_on(resident, start));
+                *self.former() = parent;
             }
         };
-        let done = self.commit_saying(&mut commits, Some(edit), &new, (flushed, said), give_up);
-        if let Err(error) = done.await {
-            self.remove_new(&new);
-            return Err(error);
-        }
+        self.layers.commit_base(base, to, detached).await?;
         if last {
-            tracing::info!(timeline = %self.identity.timeline, "the branch is detached from its parent");
+            tracing::info!(timeline = %self.common.identity.timeline, "the branch is detached from its parent");
         }
         Ok(())
     }
 
     /// Everything as of the branch point: a catalogue layer, and what stays resident in the parent's place.
     fn base_of_catalogue(&self) -> Result<(LayerDesc, Shared), TimelineError> {
-        let start = self.identity.start;
-        let entries = self.catalogue(|catalogue| catalogue.as_of(start));
+        let start = self.common.identity.start;
+        let entries = self.common.catalogue.ask(|catalogue| catalogue.as_of(start));
         let entries: Vec<_> = entries.into_iter().map(|entry| (start, entry)).collect();
-        let sections = Encoded::of(&entries).to_sections();
-        let layer = self.write_layer(LayerKind::Catalogue, (start, start), &sections, |_| Ok(()))?;
+        let layer = self
+            .layers
+            .write_catalogue(&Encoded::of(&entries), start..=start)?;
         let mut base = Catalogue::default();
         base.add_all(&entries);
         Ok((layer, Shared::new(base)))
     }
 
-    /// Once the branch is detached and nobody reads its former parent for it any more: has that forget it.
-    ///
-    /// # Errors
-    /// See [`TimelineError`]; it is to be tried again.
-    pub async fn leave_parent(self: &Arc<Self>) -> Result<(), TimelineError> {
-        let Some(parent) = self.former().map(|link| link.timeline.clone()) else {
+    pub async fn leave_parent(&self) -> Result<(), TimelineError> {
+        let Some(parent) = self.former().as_ref().map(|link| link.timeline.clone()) else {
             return Ok(());
         };
         let deadline = tokio::time::Instant::now() + READS_END;
-        let read = || {
-            let former = self.detaching.former.lock();
-            let former = former.unwrap_or_else(PoisonError::into_inner);
-            former.as_ref().is_some_and(|link| Arc::strong_count(link) > 1)
-        };
-        while read() {
+        let is_read = |link: &Arc<Link>| Arc::strong_count(link) > 1;
+        while self.former().as_ref().is_some_and(is_read) {
             if tokio::time::Instant::now() >= deadline {
                 return Err(TimelineError::ParentIsRead(parent.identity.timeline));
             }
             tokio::time::sleep(LOOK).await;
         }
-        parent.remove_branch(self.identity.timeline).await?;
-        let former = self.detaching.former.lock();
-        *former.unwrap_or_else(PoisonError::into_inner) = None;
+        parent.remove_branch(self.common.identity.timeline).await?;
+        *self.former() = None;
         Ok(())
     }
 }

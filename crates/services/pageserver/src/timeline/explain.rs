@@ -11,9 +11,10 @@ use lakebed_layer::{Chain, LayerId, LayerKind, Stored, ValueKind};
 use lakebed_redo::{PageBytes, PageRecord, StoredPlace};
 use lakebed_types::{Lsn, PageKey, TimelineId};
 
-use super::read::Watch;
-use super::{Timeline, TimelineError};
+use super::read::{Reader, Watch, copied};
+use super::{Identity, TimelineError};
 use crate::read::reconstruct;
+use crate::storage::manifest::Cluster;
 
 /// Where values were looked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,10 +114,10 @@ struct Watched<'a> {
 }
 
 impl Watch for Watched<'_> {
-    fn asked(&mut self, timeline: &Timeline, source: Source, chain: &Chain, count: &ReadCount) {
+    fn asked(&mut self, identity: &Identity, source: Source, chain: &Chain, count: &ReadCount) {
         let now = Instant::now();
         self.steps.push(Step {
-            timeline: timeline.identity.timeline,
+            timeline: identity.timeline,
             key: self.key,
             source,
             values: chain.len() - self.values,
@@ -129,90 +130,85 @@ impl Watch for Watched<'_> {
     }
 }
 
-impl Timeline {
-    /// Builds a page as a read does, and tells how.
-    ///
-    /// # Errors
-    /// As [`Timeline::page`].
-    pub fn explain(&self, key: &PageKey, lsn: Lsn) -> Result<Explained, TimelineError> {
-        if !self.identity.shard.owns(key) {
-            return Err(TimelineError::WrongShard(*key));
-        }
+pub(super) fn explain(
+    reader: &Reader,
+    cluster: &Cluster,
+    key: &PageKey,
+    lsn: Lsn,
+) -> Result<Explained, TimelineError> {
+    reader.check_shard(key)?;
+    let begin = Instant::now();
+    let mut explained = Explained {
+        floor: reader.life(key, lsn).floor,
+        copied_from: None,
+        steps: Vec::new(),
+        values: Vec::new(),
+        page: reconstruct::zeros(),
+        took: Duration::ZERO,
+    };
+    reader.if_kept(lsn, || explain_life(reader, cluster, key, lsn, &mut explained))?;
+    explained.took = begin.elapsed();
+    Ok(explained)
+}
+
+fn explain_life(
+    reader: &Reader,
+    cluster: &Cluster,
+    key: &PageKey,
+    lsn: Lsn,
+    explained: &mut Explained,
+) -> Result<(), TimelineError> {
+    let life = reader.life(key, lsn);
+    let mut chain = Chain::new(life.floor, lsn);
+    let first = explained.steps.len();
+    let mut watched = Watched {
+        key: *key,
+        steps: &mut explained.steps,
+        since: Instant::now(),
+        values: 0,
+        count: ReadCount::default(),
+    };
+    reader.collect(key, &mut chain, &mut ReadCount::default(), &mut watched)?;
+    // The chain was filled from its newest value on, step by step.
+    let of_own = (first..).zip(&explained.steps[first..]);
+    let mut found_by: Vec<usize> = of_own
+        .flat_map(|(at, step)| std::iter::repeat_n(at, step.values))
+        .collect();
+    if let Some(source) = copied(key, &life).filter(|_| !chain.has_base()) {
+        explained.copied_from.get_or_insert(source);
+        explain_life(reader, cluster, &source, life.floor, explained)?;
+    }
+    for value in chain.values() {
         let begin = Instant::now();
-        let mut explained = Explained {
-            floor: self.life(key, lsn).floor,
-            copied_from: None,
-            steps: Vec::new(),
-            values: Vec::new(),
-            page: reconstruct::zeros(),
-            took: Duration::ZERO,
-        };
-        self.if_kept(lsn, || self.explain_life(key, lsn, &mut explained))?;
-        explained.took = begin.elapsed();
-        Ok(explained)
+        reader.redo(key, &mut explained.page, std::iter::once(value))?;
+        let took = begin.elapsed();
+        explained.values.push(Replayed {
+            step: found_by.pop().unwrap_or(first),
+            lsn: value.lsn,
+            kind: value.kind,
+            record: record_name(reader, cluster, key, value),
+            bytes: value.body.len(),
+            took,
+        });
     }
+    Ok(())
+}
 
-    fn explain_life(&self, key: &PageKey, lsn: Lsn, explained: &mut Explained) -> Result<(), TimelineError> {
-        let life = self.life(key, lsn);
-        let mut chain = Chain::new(life.floor, lsn);
-        let first = explained.steps.len();
-        let mut watched = Watched {
-            key: *key,
-            steps: &mut explained.steps,
-            since: Instant::now(),
-            values: 0,
-            count: ReadCount::default(),
-        };
-        self.collect(key, &mut chain, &mut ReadCount::default(), &mut watched)?;
-        // The chain was filled from its newest value on, step by step.
-        let of_own = (first..).zip(&explained.steps[first..]);
-        let mut found_by: Vec<usize> = of_own
-            .flat_map(|(at, step)| std::iter::repeat_n(at, step.values))
-            .collect();
-        if let Some(source) = self.copied(key, &life).filter(|_| !chain.has_base()) {
-            explained.copied_from.get_or_insert(source);
-            self.explain_life(&source, life.floor, explained)?;
-        }
-        for value in chain.values() {
-            let begin = Instant::now();
-            let cluster = &self.identity.cluster;
-            reconstruct::replay(
-                cluster,
-                &self.managers,
-                key,
-                &mut explained.page,
-                std::iter::once(value),
-            )
-            .map_err(|source| TimelineError::Reconstruct { key: *key, source })?;
-            let took = begin.elapsed();
-            explained.values.push(Replayed {
-                step: found_by.pop().unwrap_or(first),
-                lsn: value.lsn,
-                kind: value.kind,
-                record: self.record_name(key, value),
-                bytes: value.body.len(),
-                took,
-            });
-        }
-        Ok(())
+fn record_name(reader: &Reader, cluster: &Cluster, key: &PageKey, value: Stored<'_>) -> Option<String> {
+    let (PageKey::Rel { rel, block }, ValueKind::Base | ValueKind::Delta) = (*key, value.kind) else {
+        return None;
+    };
+    let version = cluster.postgres_major;
+    let place = StoredPlace {
+        version,
+        end: value.lsn,
+        rel,
+        block,
+    };
+    let PageRecord { rmid, info, .. } = PageRecord::decode(value.body, place).ok()?;
+    if let Some(manager) = reader.managers().get(rmid) {
+        return Some(format!("{}/{}", manager.name(), manager.operation(info & 0xF0)));
     }
-
-    fn record_name(&self, key: &PageKey, value: Stored<'_>) -> Option<String> {
-        let (PageKey::Rel { rel, block }, ValueKind::Base | ValueKind::Delta) = (*key, value.kind) else {
-            return None;
-        };
-        let version = self.identity.cluster.postgres_major;
-        let place = StoredPlace {
-            version,
-            end: value.lsn,
-            rel,
-            block,
-        };
-        let PageRecord { rmid, info, .. } = PageRecord::decode(value.body, place).ok()?;
-        if let Some(manager) = self.managers.get(rmid) {
-            return Some(format!("{}/{}", manager.name(), manager.operation(info & 0xF0)));
-        }
-        let operation = names::operation_or_bits(version, rmid, info);
-        Some(format!("{}/{operation}", rmgr::name(rmid)))
-    }
+    let operation = names::operation_or_bits(version, rmid, info);
+    Some(format!("{}/{operation}", rmgr::name(rmid)))
 }

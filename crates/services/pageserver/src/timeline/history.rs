@@ -20,15 +20,14 @@
 //! is kept below its horizon stays; when they begin to, there is a lease's time once more.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use lakebed_layer::ReadPoints;
 use lakebed_types::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 
-use super::commit::Said;
-use super::{Timeline, TimelineError};
+use super::{Common, TimelineError};
 use crate::catalogue::Catalogue;
 use crate::clock::sleep_until;
 use crate::storage::manifest::KeptLease;
@@ -52,7 +51,7 @@ pub(super) struct History {
     horizon: Lsn,
     branches: BTreeMap<TimelineId, Lsn>,
     /// Those that are being made, and that no manifest has yet.
-    being_made: BTreeMap<TimelineId, Lsn>,
+    pending_branches: BTreeMap<TimelineId, Lsn>,
     /// When each ends.
     leases: BTreeMap<(Lsn, String), Instant>,
     allowed: Kept,
@@ -89,18 +88,33 @@ impl History {
     }
 
     pub fn set_branches(&mut self, branches: BTreeMap<TimelineId, Lsn>) {
-        self.being_made.retain(|branch, _| !branches.contains_key(branch));
+        self.pending_branches
+            .retain(|branch, _| !branches.contains_key(branch));
         self.branches = branches;
     }
 
-    /// A branch is not made after all, or gone.
-    pub fn give_up_branch(&mut self, branch: TimelineId) {
-        self.being_made.remove(&branch);
+    pub fn begin_branch(&mut self, branch: TimelineId, lsn: Lsn) {
+        self.pending_branches.insert(branch, lsn);
+    }
+
+    /// Refuses all reads from now on.
+    pub fn mark_deleted(&mut self) {
+        self.deleted = true;
+    }
+
+    fn not_kept(&self, asked: Lsn) -> TimelineError {
+        let horizon = self.horizon;
+        TimelineError::NotKept { asked, horizon }
+    }
+
+    /// Forgets a branch whose creation was aborted.
+    pub fn abort_branch(&mut self, branch: TimelineId) {
+        self.pending_branches.remove(&branch);
     }
 
     /// Branches that begin at `lsn`.
     pub fn branches_at(&self, lsn: Lsn) -> Vec<TimelineId> {
-        let all = self.branches.iter().chain(&self.being_made);
+        let all = self.branches.iter().chain(&self.pending_branches);
         let there = all.filter(|(_, at)| **at == lsn);
         there.map(|(branch, _)| *branch).collect()
     }
@@ -227,145 +241,98 @@ pub struct KeptHistory {
     pub leases: Vec<Lease>,
 }
 
-impl Timeline {
-    pub(super) fn history<T>(&self, look: impl FnOnce(&History) -> T) -> T {
-        look(&self.history.read().expect("the history's lock is poisoned"))
-    }
+/// Decides which LSNs may be read. The layer set makes its decisions durable.
+#[derive(Debug)]
+pub(super) struct Retention {
+    common: Arc<Common>,
+    history: RwLock<History>,
+}
 
-    pub(super) fn history_mut<T>(&self, change: impl FnOnce(&mut History) -> T) -> T {
-        change(&mut self.history.write().expect("the history's lock is poisoned"))
-    }
-
-    /// Reads at `lsn` if all that it needs is kept: before the read, and still after it. What it says in between, an error too,
-    /// is of no account otherwise.
-    pub(super) fn if_kept<T>(
-        &self,
-        lsn: Lsn,
-        read: impl FnOnce() -> Result<T, TimelineError>,
-    ) -> Result<T, TimelineError> {
-        self.check_key()?;
-        self.check_kept(lsn)?;
-        let read = read();
-        self.check_kept(lsn)?;
-        read
-    }
-
-    /// A branch is about to copy what there is of files: from now on what it has of them is kept for it.
-    pub fn begin_branch(&self, branch: TimelineId, lsn: Lsn) {
-        self.history_mut(|history| history.being_made.insert(branch, lsn));
-    }
-
-    /// Refuses an LSN at which not all that a read needs is kept.
-    ///
-    /// # Errors
-    /// [`TimelineError::NotKept`], [`TimelineError::Deleted`].
-    pub fn check_kept(&self, lsn: Lsn) -> Result<(), TimelineError> {
-        self.history(|history| match history.is_readable(lsn) {
-            _ if history.deleted => Err(TimelineError::Deleted(self.identity.timeline)),
-            true => Ok(()),
-            false => Err(TimelineError::NotKept {
-                asked: lsn,
-                horizon: history.horizon,
-            }),
+impl Retention {
+    pub fn new(common: &Arc<Common>, history: History) -> Arc<Self> {
+        Arc::new(Retention {
+            common: common.clone(),
+            history: RwLock::new(history),
         })
     }
 
-    /// Tells how far the horizon may rise.
+    pub fn read(&self) -> RwLockReadGuard<'_, History> {
+        self.history.read().expect("the history's lock is poisoned")
+    }
+
+    pub fn write(&self) -> RwLockWriteGuard<'_, History> {
+        self.history.write().expect("the history's lock is poisoned")
+    }
+
+    /// Expires leases and raises the horizon in memory, at most to `disk_consistent`. Returns the horizon.
+    pub fn advance(&self, disk_consistent: Lsn) -> Lsn {
+        let mut history = self.write();
+        history.advance(Instant::now(), disk_consistent);
+        history.horizon
+    }
+
+    /// The LSNs that compaction must keep readable, given the durable horizon.
+    pub fn read_points(&self, horizon: Lsn) -> ReadPoints {
+        let kept = self.read().points(horizon);
+        with_copies(kept, self.common.catalogue.ask(Catalogue::copies))
+    }
+
+    pub fn check_kept(&self, lsn: Lsn) -> Result<(), TimelineError> {
+        let history = self.read();
+        if history.deleted {
+            return Err(TimelineError::Deleted(self.common.identity.timeline));
+        }
+        if !history.is_readable(lsn) {
+            return Err(history.not_kept(lsn));
+        }
+        Ok(())
+    }
+
     pub fn allow(&self, kept: Kept) {
-        let comes_into_force = self.read(|state| state.layers.map.is_of_split());
-        let quiet_until = Instant::now() + self.thresholds.lease;
-        let changed = self.history_mut(|history| {
-            let changed = history.allowed != kept;
-            if comes_into_force && !history.allowed.horizon.is_valid() {
-                history.quiet_until = history.quiet_until.max(Some(quiet_until));
-            }
+        let comes_into_force = self.common.layers().map.is_of_split();
+        let quiet_until = Instant::now() + self.common.thresholds.lease;
+        let mut history = self.write();
+        if comes_into_force && !history.allowed.horizon.is_valid() {
+            history.quiet_until = history.quiet_until.max(Some(quiet_until));
+        }
+        if history.allowed != kept {
             history.allowed = kept;
-            changed
-        });
-        if changed {
-            self.merge_news.notify_one();
+            self.common.compaction_due.notify_one();
         }
     }
 
-    /// Keeps `lsn` readable for a holder, for as long as is returned; or renews that.
-    ///
-    /// # Errors
-    /// It is not kept any more, or there are too many leases.
     pub fn lease(&self, lsn: Lsn, holder: &str) -> Result<Duration, TimelineError> {
-        let time = self.thresholds.lease;
+        let time = self.common.thresholds.lease;
         self.check_kept(lsn)?;
-        let granted = self.history_mut(|history| {
-            let granted = history.grant(lsn, holder, Instant::now() + time);
-            (granted, history.horizon)
-        });
-        match granted {
-            (Ok(()), _) => {
-                // Compaction sets its timer for the lease's end.
-                self.merge_news.notify_one();
-                Ok(time)
-            }
-            (Err(NoLease::NotKept), horizon) => Err(TimelineError::NotKept { asked: lsn, horizon }),
-            (Err(NoLease::TooMany), _) => Err(TimelineError::TooManyLeases(MAX_LEASES)),
-        }
+        let mut history = self.write();
+        let granted = history.grant(lsn, holder, Instant::now() + time);
+        granted.map_err(|refusal| match refusal {
+            NoLease::NotKept => history.not_kept(lsn),
+            NoLease::TooMany => TimelineError::TooManyLeases(MAX_LEASES),
+        })?;
+        // Compaction sets its timer for the lease's end.
+        self.common.compaction_due.notify_one();
+        Ok(time)
     }
 
-    /// Gives a lease back.
     pub fn release(&self, lsn: Lsn, holder: &str) {
-        self.history_mut(|history| history.release(lsn, holder));
-        self.merge_news.notify_one();
+        self.write().release(lsn, holder);
+        self.common.compaction_due.notify_one();
     }
 
-    /// From now on nothing of it is read or stored: a branch that is deleted must not be read while its parent gives up what
-    /// it needs. Returns when nothing is being stored any more.
-    pub async fn end(&self) {
-        self.history_mut(|history| history.deleted = true);
-        self.commits.lock().await.deleted = true;
-    }
-
-    /// Returns when more of history may be given up than before, or when that may be so by the clock, or when pages were
-    /// read so often that images of them are worth a merge.
     pub async fn merges_may_be_due(&self) {
-        let next = self.history(History::next_change);
+        let next = self.read().next_change();
         tokio::select! {
-            () = self.merge_news.notified() => {}
+            () = self.common.compaction_due.notified() => {}
             () = sleep_until(next.map(Into::into)) => {}
         }
     }
 
-    /// Forgets leases that are over, and raises the horizon as far as it may, durably.
-    ///
-    /// # Errors
-    /// See [`TimelineError`]. Nothing is given up then.
-    pub async fn advance_history(self: &Arc<Self>) -> Result<(), TimelineError> {
-        let mut commits = self.commits.lock().await;
-        let stored = self.disk_consistent();
-        let horizon = self.history_mut(|history| {
-            history.advance(Instant::now(), stored);
-            history.horizon
-        });
-        if horizon <= commits.said.horizon || !commits.stored() {
-            return Ok(());
-        }
-        let said = Said {
-            horizon,
-            ..commits.said.clone()
-        };
-        self.commit_saying(&mut commits, None, &[], (stored, said), |_| {})
-            .await
-    }
-
-    /// LSNs that merges keep.
-    pub(super) async fn read_points(&self) -> ReadPoints {
-        let commits = self.commits.lock().await;
-        let kept = self.history(|history| history.points(commits.said.horizon));
-        with_copies(kept, self.catalogue(Catalogue::copies))
-    }
-
-    /// For status.
     pub fn kept_history(&self) -> KeptHistory {
         let now = Instant::now();
-        self.history(|history| KeptHistory {
-            horizon: history.horizon.max(self.identity.consistent),
+        let history = self.read();
+        KeptHistory {
+            horizon: history.horizon.max(self.common.identity.consistent),
             allowed: history.allowed.horizon,
             branches: history.branches.clone(),
             leases: history
@@ -377,7 +344,7 @@ impl Timeline {
                     left: until.saturating_duration_since(now),
                 })
                 .collect(),
-        })
+        }
     }
 }
 

@@ -23,8 +23,9 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use lakebed_layer::{Chain, ImagePolicy};
 use lakebed_types::PageKey;
 
-use super::read::Cost;
-use super::{Timeline, TimelineError};
+use super::TimelineError;
+use super::read::{Cost, Reader};
+use super::writer::Writer;
 
 /// When a page gets an image. Every read looks, and the tenant may change it meanwhile: who sees one new number beside an old
 /// one makes an image earlier or later, no wrong one.
@@ -41,6 +42,18 @@ impl ImageRule {
             bytes: policy.bytes.into(),
         }
     }
+
+    pub fn policy(&self) -> ImagePolicy {
+        ImagePolicy {
+            deltas: self.deltas.load(Ordering::Relaxed),
+            bytes: self.bytes.load(Ordering::Relaxed),
+        }
+    }
+
+    pub fn set(&self, policy: ImagePolicy) {
+        self.deltas.store(policy.deltas, Ordering::Relaxed);
+        self.bytes.store(policy.bytes, Ordering::Relaxed);
+    }
 }
 
 /// What became of an image.
@@ -56,57 +69,23 @@ pub enum Added {
     NoRoom,
 }
 
-impl Timeline {
-    /// When pages get images at present.
-    pub fn image_policy(&self) -> ImagePolicy {
-        ImagePolicy {
-            deltas: self.images.deltas.load(Ordering::Relaxed),
-            bytes: self.images.bytes.load(Ordering::Relaxed),
-        }
+pub(super) fn add_image(
+    reader: &Reader,
+    writer: &Writer,
+    rule: &ImageRule,
+    key: &PageKey,
+) -> Result<Added, TimelineError> {
+    reader.check_shard(key)?;
+    let newest = writer.last_record();
+    let life = reader.life(key, newest);
+    let (mut chain, mut cost) = (Chain::new(life.floor, newest), Cost::default());
+    reader.collect(key, &mut chain, &mut cost.layers, &mut ())?;
+    let Some(changed) = chain.newest() else {
+        return Ok(Added::NotDue);
+    };
+    if !chain.since_image().is_due(&rule.policy()) {
+        return Ok(Added::NotDue);
     }
-
-    /// Changes that for the flushes, merges and reads to come. Nothing is written for it.
-    pub fn set_image_policy(&self, policy: ImagePolicy) {
-        self.images.deltas.store(policy.deltas, Ordering::Relaxed);
-        self.images.bytes.store(policy.bytes, Ordering::Relaxed);
-    }
-
-    /// Whether a read that replayed so much wants an image.
-    pub fn wants_image(&self, cost: &Cost) -> bool {
-        cost.since.is_due(&self.image_policy())
-    }
-
-    /// Makes an image of the page's newest version, if its chain is long.
-    ///
-    /// # Errors
-    /// As a read of the page.
-    pub fn add_image(&self, key: &PageKey) -> Result<Added, TimelineError> {
-        if !self.identity.shard.owns(key) {
-            return Err(TimelineError::WrongShard(*key));
-        }
-        let newest = self.last_record();
-        let life = self.life(key, newest);
-        let (mut chain, mut cost) = (Chain::new(life.floor, newest), Cost::default());
-        self.collect(key, &mut chain, &mut cost.layers, &mut ())?;
-        let Some(changed) = chain.newest() else {
-            return Ok(Added::NotDue);
-        };
-        if !chain.since_image().is_due(&self.image_policy()) {
-            return Ok(Added::NotDue);
-        }
-        let page = self.page_of_chain(key, (life, newest), chain, &mut cost)?;
-        self.write(|state| {
-            if state.begin > newest || state.broken {
-                return Ok(Added::Late);
-            }
-            if state.active.bytes() >= self.thresholds.flush_bytes {
-                return Ok(Added::NoRoom);
-            }
-            let added = state
-                .active
-                .insert_image(key, changed.max(state.begin), &page[..]);
-            added.map_err(|error| TimelineError::Internal(error.to_string()))?;
-            Ok(Added::Yes)
-        })
-    }
+    let page = reader.page_of_chain(key, (life, newest), chain, &mut cost)?;
+    writer.insert_image(key, &page, changed, newest)
 }

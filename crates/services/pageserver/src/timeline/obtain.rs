@@ -2,7 +2,7 @@
 //!
 //! A read ([`super::read`]) goes through layers that are open in memory, without waiting for anything. What it cannot have so,
 //! because the layer is not on local disk, or because its file is damaged, is a [`Miss`] in its error. Here is who waits for
-//! the remedy: [`Timeline::obtaining`] in tasks, [`Timeline::obtaining_here`] in threads that may block. Layers that came are
+//! the remedy: [`super::Timeline::obtaining`] in tasks, [`super::Timeline::obtaining_here`] in threads that may block. Layers that came are
 //! held until the read is through, so that one that needs several gets them all, however small the disk is.
 
 use std::io;
@@ -12,12 +12,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use lakebed_layer::LayerId;
 use lakebed_layer::format::{ReadError, WriteError};
+use lakebed_types::Generation;
 use tokio::time::Instant;
 
-use super::{Layers, Timeline, TimelineError};
+use super::{Layers, TimelineError};
 use crate::storage::layer_disk::Urgency;
 use crate::storage::layer_handle::{LayerHandle, Miss};
 use crate::storage::layer_store::{Layer, LayerStoreError};
+use crate::storage::manifest::Place;
 
 /// How long a read waits for all layers that it misses together.
 pub const OBTAIN_WAIT: Duration = Duration::from_secs(30);
@@ -100,11 +102,21 @@ impl Layers {
     }
 }
 
-impl Timeline {
-    /// Makes a read, as often as it takes until all layers that it needs are there.
-    ///
-    /// # Errors
-    /// The read's own, or why a layer is not to be had.
+/// Downloads the layers that a read misses, and repeats the read.
+#[derive(Debug)]
+pub(super) struct Fetcher {
+    manifests: Place,
+    generation: Generation,
+}
+
+impl Fetcher {
+    pub fn new(manifests: Place, generation: Generation) -> Fetcher {
+        Fetcher {
+            manifests,
+            generation,
+        }
+    }
+
     pub async fn obtaining<T, E: MayMiss>(&self, mut read: impl FnMut() -> Result<T, E>) -> Result<T, E> {
         let error = match read() {
             Ok(done) => return Ok(done),
@@ -113,10 +125,6 @@ impl Timeline {
         self.obtaining_after(error, read).await
     }
 
-    /// As [`Timeline::obtaining`], when the read was made once already.
-    ///
-    /// # Errors
-    /// As [`Timeline::obtaining`].
     pub async fn obtaining_after<T, E: MayMiss>(
         &self,
         mut error: E,
@@ -138,10 +146,6 @@ impl Timeline {
         }
     }
 
-    /// As [`Timeline::obtaining`], on a thread of the runtime that may block.
-    ///
-    /// # Errors
-    /// As [`Timeline::obtaining`].
     pub fn obtaining_here<T, E: MayMiss>(&self, mut read: impl FnMut() -> Result<T, E>) -> Result<T, E> {
         match read() {
             Err(error) if error.miss().is_some() => {
@@ -161,7 +165,7 @@ impl Timeline {
     /// Why a layer is not to be had. An object that is gone was deleted by a newer owner, if there is one.
     async fn unobtainable(&self, error: Arc<LayerStoreError>) -> TimelineError {
         if error.is_missing_object()
-            && let Err(superseded) = self.manifests.current(self.identity.generation).await
+            && let Err(superseded) = self.manifests.current(self.generation).await
         {
             return superseded.into();
         }

@@ -1,17 +1,24 @@
-//! A page at an LSN.
+//! Reconstructs a page at an LSN from the memtables, the layers and the ancestors.
+//!
+//! The pages of one request are built one after the other, but share their lookups of retention, catalogue, memtables and
+//! layers. Each lookup takes a lock or a reference count, which under contention costs as much as searching a layer.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lakebed_layer::format::ReadCount;
-use lakebed_layer::{Chain, LayerId, LayerKind, MakeImage, ReadPoints, SinceImage, Value, read_by};
-use lakebed_redo::{PageBytes, checksum};
-use lakebed_types::{Lsn, PageKey};
+use lakebed_crypto::{KeyError, Keyring};
+use lakebed_layer::format::{IndexCache, ReadCount};
+use lakebed_layer::{Chain, LayerId, LayerKind, SinceImage, Stored, read_by};
+use lakebed_redo::{Managers, PageBytes, checksum};
+use lakebed_types::{Lsn, PAGE_SIZE, PageKey};
 
 use super::explain::Source;
-use super::{Layers, Link, State, Timeline, TimelineError};
+use super::history::Retention;
+use super::replayed::Replays;
+use super::{Common, Identity, Layers, Link, State, Storage, TimelineError};
 use crate::catalogue::{Catalogue, Life};
+use crate::read::page_cache::PageCache;
 use crate::read::reconstruct;
 use crate::storage::layer_store::Layer;
 
@@ -30,48 +37,49 @@ pub struct Cost {
     pub took: Duration,
 }
 
-/// Who wants to know how a chain is collected.
+/// Observes how a chain is collected.
 pub(super) trait Watch {
     /// What `source` has of the page is in the chain now.
-    fn asked(&mut self, timeline: &Timeline, source: Source, chain: &Chain, count: &ReadCount);
+    fn asked(&mut self, timeline: &Identity, source: Source, chain: &Chain, count: &ReadCount);
 }
 
-/// Nobody.
+/// No observer.
 impl Watch for () {
-    fn asked(&mut self, _: &Timeline, _: Source, _: &Chain, _: &ReadCount) {}
+    fn asked(&mut self, _: &Identity, _: Source, _: &Chain, _: &ReadCount) {}
 }
 
-/// What a timeline has on disk, as it is at one moment. Several reads may go through it: each layer is opened once then, and
-/// between threads that read, its locks and counts cost as much as a look into it.
-pub(super) struct View {
+/// A snapshot of a timeline's layers and parent. Reads that share it open each layer once.
+struct View {
     layers: Arc<Layers>,
     open: Vec<(LayerId, Arc<Layer>)>,
-    /// Layers and parent are looked at together: a branch that is detached gets the ones and gives up the other at once.
     next: Option<Arc<Link>>,
     /// Deltas from current layers and those of level 0 that are not counted yet.
     replayed: usize,
 }
 
 impl View {
-    pub(super) fn of(state: &State) -> View {
+    fn of(state: &State) -> View {
         View {
-            layers: state.layers.clone(),
+            layers: state.committed.layers(),
             open: Vec::new(),
-            next: state.parent.clone(),
+            next: state.committed.parent(),
             replayed: 0,
         }
     }
 
     /// The reads through it are done; this page stands for all of them.
-    pub(super) fn end(self, timeline: &Timeline, key: &PageKey) -> Option<Arc<Link>> {
-        timeline.count_replayed(&self.layers.map, key, self.replayed);
+    fn end(self, reader: &Reader, key: &PageKey) -> Option<Arc<Link>> {
+        let policy = &reader.common.thresholds.plan;
+        if reader.replays.count(&self.layers.map, key, self.replayed, policy) {
+            reader.common.compaction_due.notify_one();
+        }
         self.next
     }
 
-    /// Offers `chain` what the layers of `timeline` have of the page.
+    /// Offers `chain` what the layers have of the page.
     fn read(
         &mut self,
-        timeline: &Timeline,
+        reader: &Reader,
         key: &PageKey,
         chain: &mut Chain,
         count: &mut ReadCount,
@@ -93,7 +101,7 @@ impl View {
             };
             let before = chain.len();
             if let Some((_, layer)) = open.get(at) {
-                layer.read(page, chain, &timeline.index_cache, count)?;
+                layer.read(page, chain, &reader.index_cache, count)?;
             }
             if desc.kind != LayerKind::History {
                 *replayed += (chain.len() - before).saturating_sub(usize::from(chain.has_base()));
@@ -104,23 +112,216 @@ impl View {
                 first: desc.first,
                 last: desc.last,
             };
-            watch.asked(timeline, source, chain, count);
+            watch.asked(&reader.common.identity, source, chain, count);
             Ok(())
         });
         read.map_err(|error| layers.blame(error))
     }
 }
 
-impl Timeline {
+/// A page that is being read.
+struct Reading {
+    life: Life,
+    lsn: Lsn,
+    /// What was built of it before, in the same life, and at which LSN.
+    known: Option<(Lsn, Bytes)>,
+    /// What came since, or all of it.
+    chain: Chain,
+}
+
+/// The read path. It changes nothing but its caches and statistics.
+#[derive(Debug)]
+pub(super) struct Reader {
+    common: Arc<Common>,
+    retention: Arc<Retention>,
+    keyring: Keyring,
+    managers: Managers,
+    index_cache: IndexCache,
+    replays: Replays,
+}
+
+impl Reader {
+    pub fn new(common: &Arc<Common>, retention: &Arc<Retention>, storage: &Storage) -> Arc<Self> {
+        Arc::new(Reader {
+            common: common.clone(),
+            retention: retention.clone(),
+            keyring: storage.disk.keyring().clone(),
+            managers: storage.managers.clone(),
+            index_cache: IndexCache::new(storage.thresholds.index_cache_bytes),
+            replays: Replays::default(),
+        })
+    }
+
+    pub fn managers(&self) -> &Managers {
+        &self.managers
+    }
+
+    pub fn index_cache(&self) -> &IndexCache {
+        &self.index_cache
+    }
+
+    pub fn replays(&self) -> &Replays {
+        &self.replays
+    }
+
+    pub fn check_key(&self) -> Result<(), KeyError> {
+        self.keyring.check(self.common.identity.tenant)
+    }
+
+    #[inline]
+    pub fn check_shard(&self, key: &PageKey) -> Result<(), TimelineError> {
+        if !self.common.identity.shard.owns(key) {
+            return Err(TimelineError::WrongShard(*key));
+        }
+        Ok(())
+    }
+
+    /// Runs `read` if `lsn` is retained before and after it. Otherwise its result, even an error, is discarded.
+    pub fn if_kept<T>(
+        &self,
+        lsn: Lsn,
+        read: impl FnOnce() -> Result<T, TimelineError>,
+    ) -> Result<T, TimelineError> {
+        self.check_key()?;
+        self.retention.check_kept(lsn)?;
+        let read = read();
+        self.retention.check_kept(lsn)?;
+        read
+    }
+
+    pub fn page_with(
+        &self,
+        cache: &PageCache,
+        key: &PageKey,
+        lsn: Lsn,
+    ) -> Result<(Bytes, Cost), TimelineError> {
+        let mut built = None;
+        self.if_kept(lsn, || {
+            self.build_pages(cache, std::slice::from_ref(key), lsn, |page| built = Some(page));
+            Ok(())
+        })?;
+        let unbuilt = || Err(TimelineError::Internal("no page was built".to_owned()));
+        let (page, cost) = built.unwrap_or_else(unbuilt)?;
+        cache.put(self.common.identity.timeline, key, lsn, &page);
+        Ok((page, cost))
+    }
+
+    pub fn pages_with(
+        &self,
+        cache: &PageCache,
+        keys: &[PageKey],
+        lsn: Lsn,
+    ) -> Vec<Result<(Bytes, Cost), TimelineError>> {
+        let mut pages = Vec::with_capacity(keys.len());
+        let kept = self.if_kept(lsn, || {
+            self.build_pages(cache, keys, lsn, |page| pages.push(page));
+            Ok(())
+        });
+        if kept.is_err() {
+            // Each of them is told why.
+            return keys.iter().map(|key| self.page_with(cache, key, lsn)).collect();
+        }
+        for (key, page) in keys.iter().zip(&pages) {
+            if let Ok((page, _)) = page {
+                cache.put(self.common.identity.timeline, key, lsn, page);
+            }
+        }
+        pages
+    }
+
+    /// Builds pages in the order of their keys.
+    fn build_pages(
+        &self,
+        cache: &PageCache,
+        keys: &[PageKey],
+        lsn: Lsn,
+        mut built: impl FnMut(Result<(Bytes, Cost), TimelineError>),
+    ) {
+        let begin = Instant::now();
+        let mut pages: Vec<Reading> = self.common.catalogue.ask(|catalogue| {
+            let pages = keys.iter().map(|key| self.begin(cache, catalogue, key, lsn));
+            pages.collect()
+        });
+        let mut view = self.common.read(|state| {
+            for (key, page) in keys.iter().zip(&mut pages) {
+                self.collect_from_memory(state, key, &mut page.chain, &ReadCount::default(), &mut ());
+            }
+            View::of(state)
+        });
+        let mut at = Instant::now();
+        let of_all = (at - begin) / u32::try_from(keys.len()).unwrap_or(u32::MAX).max(1);
+        for (key, page) in keys.iter().zip(pages) {
+            let mut cost = Cost::default();
+            let page = match self.common.identity.shard.owns(key) {
+                true => self.finish(&mut view, key, page, &mut cost),
+                false => Err(TimelineError::WrongShard(*key)),
+            };
+            let now = Instant::now();
+            cost.took = of_all + (now - std::mem::replace(&mut at, now));
+            built(page.map(|page| (page, cost)));
+        }
+        if let Some(last) = keys.last() {
+            view.end(self, last);
+        }
+    }
+
+    fn begin(&self, cache: &PageCache, catalogue: &Catalogue, key: &PageKey, lsn: Lsn) -> Reading {
+        let life = life(catalogue, key, lsn);
+        // Of an earlier life of the page it is of no use.
+        let known = cache.get(self.common.identity.timeline, key, lsn);
+        let known = known.filter(|(at, _)| *at >= life.floor);
+        let from = known.as_ref().map_or(life.floor, |(at, _)| *at);
+        Reading {
+            life,
+            lsn,
+            known,
+            chain: Chain::new(from, lsn),
+        }
+    }
+
+    fn finish(
+        &self,
+        view: &mut View,
+        key: &PageKey,
+        page: Reading,
+        cost: &mut Cost,
+    ) -> Result<Bytes, TimelineError> {
+        let Reading {
+            life,
+            lsn,
+            known,
+            mut chain,
+        } = page;
+        self.collect_from_layers(view, key, &mut chain, &mut cost.layers, &mut ())?;
+        // Sent from where it lies, it need not be copied. With a checksum to be set it must.
+        let image = chain
+            .image_alone()
+            .filter(|image| image.len() == PAGE_SIZE && !self.common.identity.cluster.data_checksums);
+        if let Some(image) = image {
+            cost.values = 1;
+            return Ok(image);
+        }
+        let page = match known {
+            Some((_, known)) if chain.is_empty() => return Ok(known),
+            Some((_, known)) if !chain.has_base() => {
+                let mut page = reconstruct::zeros();
+                page.copy_from_slice(&known);
+                self.replay(key, chain, (page, false), cost)?
+            }
+            _ => self.page_of_chain(key, (life, lsn), chain, cost)?,
+        };
+        Ok(self.sealed(key, page))
+    }
+
     /// Offers `chain` what this timeline and its ancestors have of the page.
-    pub(super) fn collect(
+    pub fn collect(
         &self,
         key: &PageKey,
         chain: &mut Chain,
         count: &mut ReadCount,
         watch: &mut impl Watch,
     ) -> Result<(), TimelineError> {
-        let mut view = self.read(|state| {
+        let mut view = self.common.read(|state| {
             self.collect_from_memory(state, key, chain, count, watch);
             View::of(state)
         });
@@ -129,7 +330,7 @@ impl Timeline {
         collected
     }
 
-    pub(super) fn collect_from_memory(
+    fn collect_from_memory(
         &self,
         state: &State,
         key: &PageKey,
@@ -137,16 +338,16 @@ impl Timeline {
         count: &ReadCount,
         watch: &mut impl Watch,
     ) {
-        state.active.read(key, chain);
-        watch.asked(self, Source::Memory, chain, count);
-        if let Some(frozen) = &state.frozen {
-            frozen.table.read(key, chain);
-            watch.asked(self, Source::Frozen, chain, count);
+        state.memtables.active().read(key, chain);
+        watch.asked(&self.common.identity, Source::Memory, chain, count);
+        if let Some(frozen) = state.memtables.frozen() {
+            frozen.read(key, chain);
+            watch.asked(&self.common.identity, Source::Frozen, chain, count);
         }
     }
 
     /// The rest, from what `view` shows and from ancestors.
-    pub(super) fn collect_from_layers(
+    fn collect_from_layers(
         &self,
         view: &mut View,
         key: &PageKey,
@@ -161,8 +362,8 @@ impl Timeline {
         let mut next = view.next.clone();
         while let Some(link) = next.filter(|_| !chain.is_complete()) {
             chain.limit(link.lsn);
-            let parent = &*link.timeline;
-            let mut view = parent.read(|state| {
+            let parent = &*link.timeline.reader;
+            let mut view = parent.common.read(|state| {
                 parent.collect_from_memory(state, key, chain, count, watch);
                 View::of(state)
             });
@@ -173,22 +374,8 @@ impl Timeline {
         Ok(())
     }
 
-    /// A relation's or SLRU's page at an LSN: zeros if it has no version.
-    ///
-    /// # Errors
-    /// See [`TimelineError`].
-    pub fn page(&self, key: &PageKey, lsn: Lsn) -> Result<Box<PageBytes>, TimelineError> {
-        self.page_and_cost(key, lsn).map(|(page, _)| page)
-    }
-
-    /// As [`Timeline::page`], and what it cost.
-    ///
-    /// # Errors
-    /// See [`TimelineError`].
     pub fn page_and_cost(&self, key: &PageKey, lsn: Lsn) -> Result<(Box<PageBytes>, Cost), TimelineError> {
-        if !self.identity.shard.owns(key) {
-            return Err(TimelineError::WrongShard(*key));
-        }
+        self.check_shard(key)?;
         let mut cost = Cost::default();
         let page = self.if_kept(lsn, || self.page_of_life(key, lsn, &mut cost))?;
         Ok((page, cost))
@@ -196,19 +383,19 @@ impl Timeline {
 
     /// A page as it is handed out: with its checksum, if the cluster's pages carry one. Redo leaves that alone, as
     /// Postgres does until it writes the page.
-    pub(super) fn sealed(&self, key: &PageKey, mut page: Box<PageBytes>) -> Bytes {
-        if let (PageKey::Rel { block, .. }, true) = (key, self.identity.cluster.data_checksums) {
+    fn sealed(&self, key: &PageKey, mut page: Box<PageBytes>) -> Bytes {
+        if let (PageKey::Rel { block, .. }, true) = (key, self.common.identity.cluster.data_checksums) {
             checksum::set(&mut page, *block);
         }
         Bytes::from(page as Box<[u8]>)
     }
 
     /// Where the history of the page begins that counts at `lsn`.
-    pub(super) fn life(&self, key: &PageKey, lsn: Lsn) -> Life {
-        self.catalogue(|catalogue| life(catalogue, key, lsn))
+    pub fn life(&self, key: &PageKey, lsn: Lsn) -> Life {
+        self.common.catalogue.ask(|catalogue| life(catalogue, key, lsn))
     }
 
-    pub(super) fn page_of_life(
+    pub fn page_of_life(
         &self,
         key: &PageKey,
         lsn: Lsn,
@@ -220,23 +407,15 @@ impl Timeline {
         self.page_of_chain(key, (life, lsn), chain, cost)
     }
 
-    /// The page that it began as a copy of, with its whole database.
-    pub(super) fn copied(&self, key: &PageKey, life: &Life) -> Option<PageKey> {
-        match (key, life.copied_from) {
-            (PageKey::Rel { block, .. }, Some(rel)) => Some(PageKey::Rel { rel, block: *block }),
-            _ => None,
-        }
-    }
-
     /// What a chain makes of a page whose life at `lsn` this is.
-    pub(super) fn page_of_chain(
+    pub fn page_of_chain(
         &self,
         key: &PageKey,
         (life, lsn): (Life, Lsn),
         chain: Chain,
         cost: &mut Cost,
     ) -> Result<Box<PageBytes>, TimelineError> {
-        let begin = match self.copied(key, &life).filter(|_| !chain.has_base()) {
+        let begin = match copied(key, &life).filter(|_| !chain.has_base()) {
             // The copy was made of the template's files as of this record, which is after everything before it.
             Some(source) => {
                 let page = self.page_of_life(&source, life.floor, cost)?;
@@ -253,7 +432,7 @@ impl Timeline {
     }
 
     /// Replays a chain on what its page begins as; that may be the chain's oldest value already.
-    pub(super) fn replay(
+    fn replay(
         &self,
         key: &PageKey,
         chain: Chain,
@@ -261,119 +440,48 @@ impl Timeline {
         cost: &mut Cost,
     ) -> Result<Box<PageBytes>, TimelineError> {
         let begin = Instant::now();
-        let cluster = &self.identity.cluster;
         let values = chain.values().skip(usize::from(has_oldest));
-        let replayed = reconstruct::replay(cluster, &self.managers, key, &mut page, values);
+        let replayed = self.redo(key, &mut page, values);
         cost.values += chain.len();
         cost.since = chain.since_image();
         cost.redo += begin.elapsed();
-        match replayed {
-            Ok(()) => Ok(page),
-            Err(source) => Err(TimelineError::Reconstruct { key: *key, source }),
-        }
+        replayed.map(|()| page)
     }
 
-    /// The control state's bytes at an LSN.
-    ///
-    /// # Errors
-    /// See [`TimelineError`].
-    pub fn control(&self, lsn: Lsn) -> Result<Bytes, TimelineError> {
-        self.if_kept(lsn, || {
-            let mut chain = Chain::new(Lsn(0), lsn);
-            self.collect(&PageKey::Control, &mut chain, &mut ReadCount::default(), &mut ())?;
-            let newest = chain.into_values().last();
-            newest
-                .map(|(_, value)| value.body)
-                .ok_or(TimelineError::NoControl(lsn))
-        })
+    /// Applies `values` to a page, oldest first.
+    #[inline]
+    pub fn redo<'a>(
+        &self,
+        key: &PageKey,
+        page: &mut PageBytes,
+        values: impl Iterator<Item = Stored<'a>> + Clone,
+    ) -> Result<(), TimelineError> {
+        reconstruct::replay(&self.common.identity.cluster, &self.managers, key, page, values)
+            .map_err(|source| TimelineError::Reconstruct { key: *key, source })
+    }
+
+    /// The control state at `lsn`, without a check of retention.
+    pub fn control(&self, lsn: Lsn) -> Result<Option<Bytes>, TimelineError> {
+        let mut chain = Chain::new(Lsn(0), lsn);
+        self.collect(&PageKey::Control, &mut chain, &mut ReadCount::default(), &mut ())?;
+        Ok(chain.into_values().last().map(|(_, value)| value.body))
     }
 }
 
-pub(super) fn life(catalogue: &Catalogue, key: &PageKey, lsn: Lsn) -> Life {
+/// The page of a template database that this page began as a copy of.
+pub(super) fn copied(key: &PageKey, life: &Life) -> Option<PageKey> {
+    match (key, life.copied_from) {
+        (PageKey::Rel { block, .. }, Some(rel)) => Some(PageKey::Rel { rel, block: *block }),
+        _ => None,
+    }
+}
+
+fn life(catalogue: &Catalogue, key: &PageKey, lsn: Lsn) -> Life {
     match key {
         PageKey::Rel { rel, block } => catalogue.life(*rel, *block, lsn),
         _ => Life {
             floor: Lsn(0),
             copied_from: None,
         },
-    }
-}
-
-/// Makes the images of a merge.
-pub(super) struct Redo<'a> {
-    pub timeline: &'a Timeline,
-    /// LSNs that the merge keeps.
-    pub points: &'a ReadPoints,
-}
-
-impl Redo<'_> {
-    /// Whether somebody reads the page between `lsn` and the end of its life. Otherwise its values are given up, and so may be what
-    /// they need: the template of a copy, or that it was one.
-    fn is_read(&mut self, key: &PageKey, lsn: Lsn) -> bool {
-        let end = self.ends(key).into_iter().find(|end| *end >= lsn);
-        self.points.newest_in(lsn, end.unwrap_or(Lsn::MAX)).is_some()
-    }
-}
-
-impl MakeImage for Redo<'_> {
-    type Error = TimelineError;
-
-    fn read(&mut self, key: &PageKey, lsn: Lsn) -> Result<Option<Bytes>, TimelineError> {
-        if !self.is_read(key, lsn) {
-            return Ok(None);
-        }
-        let read = || self.timeline.page_of_life(key, lsn, &mut Cost::default());
-        built(key, self.timeline.obtaining_here(read))
-    }
-
-    fn ends(&mut self, key: &PageKey) -> Vec<Lsn> {
-        match key {
-            PageKey::Rel { rel, block } => {
-                // Others were the parent's: what began after them is there.
-                let start = self.timeline.identity.start;
-                let ends = |catalogue: &Catalogue| catalogue.ends(*rel, *block, start);
-                self.timeline.catalogue(ends)
-            }
-            _ => Vec::new(),
-        }
-    }
-
-    fn image(
-        &mut self,
-        key: &PageKey,
-        lsn: Lsn,
-        values: &[(Lsn, Value)],
-    ) -> Result<Option<Bytes>, TimelineError> {
-        let timeline = self.timeline;
-        // Its versions are not steps from one to the next.
-        if *key == PageKey::Control || !self.is_read(key, lsn) {
-            return Ok(None);
-        }
-        let life = timeline.life(key, lsn);
-        let page = timeline.obtaining_here(|| {
-            let (mut chain, mut cost) = (Chain::new(life.floor, lsn), Cost::default());
-            chain.offer(values.iter().cloned());
-            if !chain.is_complete() {
-                // What is below the inputs: the parent's, or after a detachment the own base, in layers of history.
-                let start = timeline.identity.start;
-                chain.limit(start);
-                timeline.collect(key, &mut chain, &mut cost.layers, &mut ())?;
-            }
-            timeline.page_of_chain(key, (life, lsn), chain, &mut cost)
-        });
-        built(key, page)
-    }
-}
-
-/// The image of a merge. Without one it keeps the page's values, and readers of a page that cannot be replayed hear of it; the others
-/// must not wait for it.
-fn built(key: &PageKey, page: Result<Box<PageBytes>, TimelineError>) -> Result<Option<Bytes>, TimelineError> {
-    match page {
-        Ok(page) => Ok(Some(Bytes::from(page as Box<[u8]>))),
-        Err(error @ TimelineError::Reconstruct { .. }) => {
-            tracing::warn!(page = %key, %error, "could not create a page image");
-            Ok(None)
-        }
-        Err(error) => Err(error),
     }
 }

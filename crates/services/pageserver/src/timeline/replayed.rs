@@ -4,12 +4,10 @@
 //! stands for all of them. So a partition gets its part of what was replayed, however the pages are spread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use lakebed_layer::{LayerMap, Replayed};
+use lakebed_layer::{LayerMap, PlanPolicy, Replayed};
 use lakebed_types::PageKey;
-
-use super::Timeline;
 
 /// Deltas for which one page stands.
 const COUNTED_AT_ONCE: u64 = 1024;
@@ -21,27 +19,23 @@ pub(super) struct Replays {
     by_partition: Mutex<Replayed>,
 }
 
-impl Timeline {
-    /// Counts deltas that a read has from current layers and those of level 0.
-    pub(super) fn count_replayed(&self, map: &LayerMap, key: &PageKey, deltas: usize) {
+impl Replays {
+    /// Counts deltas that a read has from current layers and those of level 0. Returns whether images are due.
+    pub fn count(&self, map: &LayerMap, key: &PageKey, deltas: usize, policy: &PlanPolicy) -> bool {
         if deltas == 0 {
-            return;
+            return false;
         }
         let deltas = deltas as u64;
-        let before = self.replays.sum.fetch_add(deltas, Ordering::Relaxed);
+        let before = self.sum.fetch_add(deltas, Ordering::Relaxed);
         let passed = before.wrapping_add(deltas) / COUNTED_AT_ONCE - before / COUNTED_AT_ONCE;
-        if passed > 0 {
-            let policy = &self.thresholds.plan;
-            let paid = self.replayed(|replayed| replayed.add(map, key, passed * COUNTED_AT_ONCE, policy));
-            if paid {
-                self.merge_news.notify_one();
-            }
-        }
+        passed > 0
+            && self
+                .by_partition()
+                .add(map, key, passed * COUNTED_AT_ONCE, policy)
     }
 
-    pub(super) fn replayed<T>(&self, look: impl FnOnce(&mut Replayed) -> T) -> T {
+    pub fn by_partition(&self) -> MutexGuard<'_, Replayed> {
         // Sums, each of them right at any moment.
-        let replayed = self.replays.by_partition.lock();
-        look(&mut replayed.unwrap_or_else(PoisonError::into_inner))
+        self.by_partition.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

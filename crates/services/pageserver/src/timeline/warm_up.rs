@@ -11,17 +11,19 @@
 //! The same task closes a timeline's files and empties its index cache when no layer was read for the idle period. It then
 //! waits, without a timer, until a layer is opened again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use lakebed_layer::LayerId;
+use lakebed_layer::format::IndexCache;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::Timeline;
+use super::layer_set::LayerSet;
+use super::{Timeline, TimelineError};
 use crate::storage::layer_disk::Urgency;
 use crate::storage::layer_handle::{LayerHandle, Miss};
 
@@ -52,13 +54,13 @@ pub(crate) async fn run(timeline: Arc<Timeline>, idle: Duration, stop: Cancellat
         }
         let mut stored = Vec::new();
         loop {
-            timeline.files.layer_opened().await;
+            timeline.layers.files().layer_opened().await;
             is_current = false;
             loop {
-                let since = timeline.files.disk().tick();
+                let since = timeline.layers.files().disk().tick();
                 tokio::time::sleep(idle).await;
                 stored = Box::pin(timeline.remember_recent(stored).instrument(span())).await;
-                if timeline.close_unless_read(since) {
+                if close_unless_read(&timeline.layers, timeline.reader.index_cache(), since) {
                     break;
                 }
             }
@@ -69,100 +71,84 @@ pub(crate) async fn run(timeline: Arc<Timeline>, idle: Duration, stop: Cancellat
         () = work => {}
         () = stop.cancelled() => {}
     }
-    if !is_current || timeline.files.layer_opened().now_or_never().is_some() {
+    if !is_current || timeline.layers.files().layer_opened().now_or_never().is_some() {
         // An end is not held up by advice.
         let _ = tokio::time::timeout(LAST_WORD, Box::pin(timeline.remember_recent(Vec::new()))).await;
     }
 }
 
-impl Timeline {
-    /// Its layers, wherever they are.
-    pub fn handles(&self) -> Vec<Arc<LayerHandle>> {
-        self.read(|state| state.layers.open.values().cloned().collect())
+/// Closes all layer files, unless one was read at the disk's tick `since` or later. Returns whether all are closed.
+fn close_unless_read(layers: &LayerSet, index_cache: &IndexCache, since: u64) -> bool {
+    let handles = layers.handles();
+    let closed = handles.iter().all(|handle| handle.last_read() < since)
+        && handles.iter().all(|handle| handle.close());
+    if closed {
+        index_cache.clear();
     }
+    closed
+}
 
-    /// Closes all layer files, unless one was read at the disk's tick `since` or later. Returns whether all are closed.
-    fn close_unless_read(&self, since: u64) -> bool {
-        let handles = self.handles();
-        let closed = handles.iter().all(|handle| handle.last_read() < since)
-            && handles.iter().all(|handle| handle.close());
-        if closed {
-            self.index_cache.clear();
+pub(super) async fn warm_up(layers: &LayerSet) -> usize {
+    let turn = layers.files().disk().background_turn().await;
+    let recent = layers.files().recent().await;
+    drop(turn);
+    let recent = match recent {
+        Ok(recent) => recent,
+        Err(error) => {
+            tracing::debug!(%error, "no list of recently read layers");
+            return 0;
         }
-        closed
-    }
-
-    /// Fetches layers that were read lately, as far as there is room; how many.
-    pub async fn warm_up(&self) -> usize {
-        let turn = self.files.disk().background_turn().await;
-        let recent = self.files.recent().await;
-        drop(turn);
-        let recent = match recent {
-            Ok(recent) => recent,
+    };
+    let (disk, handles) = (layers.files().disk(), layers.handles());
+    let known: BTreeMap<LayerId, &Arc<LayerHandle>> =
+        handles.iter().map(|handle| (handle.desc.id, handle)).collect();
+    let mut warmed = 0;
+    for (age, handle) in (1..).zip(recent.iter().filter_map(|id| known.get(id))) {
+        handle.was_read_before(disk.tick().saturating_sub(age));
+        if handle.is_local() || !disk.has_room(handle.desc.bytes) {
+            continue;
+        }
+        let miss = Miss::before_it_is_missed(handle);
+        match miss.cure(Urgency::WarmUp, Instant::now() + PATIENCE).await {
+            Ok(_) => warmed += 1,
+            // Whoever needs it will say so louder.
             Err(error) => {
-                tracing::debug!(%error, "no list of recently read layers");
-                return 0;
-            }
-        };
-        let (disk, handles) = (self.files.disk(), self.handles());
-        let known: BTreeMap<LayerId, &Arc<LayerHandle>> =
-            handles.iter().map(|handle| (handle.desc.id, handle)).collect();
-        let mut warmed = 0;
-        for (age, handle) in (1..).zip(recent.iter().filter_map(|id| known.get(id))) {
-            handle.was_read_before(disk.tick().saturating_sub(age));
-            if handle.is_local() || !disk.has_room(handle.desc.bytes) {
-                continue;
-            }
-            let miss = Miss::before_it_is_missed(handle);
-            match miss.cure(Urgency::WarmUp, Instant::now() + PATIENCE).await {
-                Ok(_) => warmed += 1,
-                // Whoever needs it will say so louder.
-                Err(error) => {
-                    tracing::info!(%error, "warming up ends");
-                    return warmed;
-                }
-            }
-        }
-        warmed
-    }
-
-    /// Stores which layers were read lately, unless that is about what `stored` says, which the call before gave.
-    pub async fn remember_recent(&self, stored: Vec<LayerId>) -> Vec<LayerId> {
-        let mut read: Vec<(u64, LayerId)> = self
-            .handles()
-            .iter()
-            .map(|handle| (handle.last_read(), handle.desc.id))
-            .filter(|(tick, _)| *tick > 0)
-            .collect();
-        read.sort_by(|a, b| b.cmp(a));
-        read.truncate(MOST);
-        let recent: Vec<LayerId> = read.iter().map(|(_, id)| *id).collect();
-        // As it is in steps of this long: it changes when what is read does, and not with each read.
-        read.iter_mut().for_each(|(tick, _)| *tick /= REMEMBER.as_secs());
-        read.sort_by(|a, b| b.cmp(a));
-        let coarse: Vec<LayerId> = read.into_iter().map(|(_, id)| id).collect();
-        if coarse == stored || coarse.is_empty() {
-            return stored;
-        }
-        let _turn = self.files.disk().background_turn().await;
-        // Held meanwhile, so that nothing is stored any more once the timeline has ended.
-        let commits = self.commits.lock().await;
-        if commits.deleted {
-            return recent;
-        }
-        match self.files.set_recent(&recent).await {
-            Ok(()) => coarse,
-            Err(error) => {
-                tracing::info!(%error, "could not save the list of recently read layers");
-                stored
+                tracing::info!(%error, "warming up ends");
+                return warmed;
             }
         }
     }
+    warmed
+}
 
-    /// Which of its layers are local.
-    pub fn local_layers(&self) -> BTreeSet<LayerId> {
-        let handles = self.handles();
-        let local = handles.iter().filter(|handle| handle.is_local());
-        local.map(|handle| handle.desc.id).collect()
+pub(super) async fn remember_recent(layers: &LayerSet, stored: Vec<LayerId>) -> Vec<LayerId> {
+    let mut read: Vec<(u64, LayerId)> = layers
+        .handles()
+        .iter()
+        .map(|handle| (handle.last_read(), handle.desc.id))
+        .filter(|(tick, _)| *tick > 0)
+        .collect();
+    read.sort_by(|a, b| b.cmp(a));
+    read.truncate(MOST);
+    let recent: Vec<LayerId> = read.iter().map(|(_, id)| *id).collect();
+    // As it is in steps of this long: it changes when what is read does, and not with each read.
+    read.iter_mut().for_each(|(tick, _)| *tick /= REMEMBER.as_secs());
+    read.sort_by(|a, b| b.cmp(a));
+    let coarse: Vec<LayerId> = read.into_iter().map(|(_, id)| id).collect();
+    if coarse == stored || coarse.is_empty() {
+        return stored;
+    }
+    let _turn = layers.files().disk().background_turn().await;
+    // Held meanwhile, so that nothing is stored any more once the timeline has ended.
+    let manifests = layers.lock().await;
+    if matches!(manifests.check_owner(), Err(TimelineError::Deleted(_))) {
+        return recent;
+    }
+    match layers.files().set_recent(&recent).await {
+        Ok(()) => coarse,
+        Err(error) => {
+            tracing::info!(%error, "could not save the list of recently read layers");
+            stored
+        }
     }
 }

@@ -27,7 +27,7 @@ pub(super) async fn run(node: Arc<Node>, timeline: Arc<Timeline>, now: Arc<Notif
             () = stop.cancelled() => return,
             () = sleep_until(due) => {}
             () = now.notified() => {}
-            () = timeline.file_changed() => {
+            () = timeline.auxiliary_files().changed() => {
                 due.get_or_insert_with(later);
                 continue;
             }

@@ -1,0 +1,263 @@
+//! Files that no WAL carries: a branch's Postgres configuration, and
+//! the facts that decide whether its computes are isolated.
+//!
+//! ```text
+//! .lakebed/term/TIMELINE          term of the latest compute
+//! .lakebed/first-start/TIMELINE   the inherited replication slots that the first compute dropped, one a line
+//! .lakebed/activation/TIMELINE    the branch name under which it was activated; empty if it was isolated again
+//! ```
+//!
+//! A branch inherits these files like any others, so each is named after the timeline that it describes.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lakebed_pgconf::{Configuration, Files};
+use lakebed_proto::v1;
+use lakebed_types::{Lsn, Term, TimelineId};
+use tokio::sync::Notify;
+
+use super::history::Retention;
+use super::writer::Writer;
+use super::{Common, NotTaken, OWN_FILES, State};
+use crate::catalogue::below::Shared;
+use crate::catalogue::{Catalogue, Entry};
+
+/// The files of a timeline at an LSN.
+struct StoredFiles<'a>(&'a Catalogue, Lsn);
+
+impl Files for StoredFiles<'_> {
+    fn read(&self, path: &Path) -> Option<Vec<u8>> {
+        self.0.file(path.to_str()?, self.1).map(Vec::from)
+    }
+
+    fn list(&self, directory: &Path) -> Option<Vec<String>> {
+        let below = self
+            .0
+            .files_below(directory.to_str()?, self.1)
+            .map(|(path, _)| Path::new(path));
+        let inside = below.filter(|path| path.parent() == Some(directory));
+        inside
+            .map(|path| Some(path.file_name()?.to_str()?.to_owned()))
+            .collect()
+    }
+}
+
+/// Reads and writes auxiliary files as of the last record. A change is durable after the next flush.
+#[derive(Debug)]
+pub(crate) struct AuxiliaryFiles {
+    common: Arc<Common>,
+    writer: Arc<Writer>,
+    retention: Arc<Retention>,
+    changed: Notify,
+}
+
+impl AuxiliaryFiles {
+    pub(super) fn new(common: &Arc<Common>, writer: &Arc<Writer>, retention: &Arc<Retention>) -> Self {
+        AuxiliaryFiles {
+            common: common.clone(),
+            writer: writer.clone(),
+            retention: retention.clone(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Returns when a file has changed since the last call. That does not move the last record, but needs a flush.
+    pub async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    pub fn put_file(&self, path: String, content: Option<Bytes>) -> Result<(), NotTaken> {
+        self.common
+            .write(|state| self.put_latest_file(state, path, content))
+    }
+
+    fn put_latest_file(
+        &self,
+        state: &mut State,
+        path: String,
+        content: Option<Bytes>,
+    ) -> Result<(), NotTaken> {
+        let last = self.writer.last_record();
+        // A compute repeats its request for as long as object storage is unavailable.
+        let known = self
+            .common
+            .catalogue
+            .ask(|catalogue| catalogue.file(&path, last) == content);
+        if known {
+            // A retired shard refuses even that.
+            return state.memtables.pending_entries().map(drop);
+        }
+        let branches = self.retention.read().branches_at(last);
+        for (path, content) in self
+            .common
+            .catalogue
+            .ask(|catalogue| catalogue.to_keep(&path, last, &branches))
+        {
+            self.append(state, path, Some(content))?;
+        }
+        self.append(state, path, content)
+    }
+
+    /// Deletes the files that were retained for a deleted or detached branch. A crash may harmlessly bring them back.
+    pub fn forget_files_of(&self, branch: TimelineId) {
+        let forgotten = self.common.write(|state| {
+            let kept = self.common.catalogue.ask(|catalogue| catalogue.kept_for(branch));
+            let mut paths = kept.into_iter().map(|(path, ..)| path);
+            paths.try_for_each(|path| self.append(state, path, None))
+        });
+        if let Err(error) = forgotten {
+            tracing::debug!(%branch, %error, "could not delete files retained for a branch");
+        }
+    }
+
+    fn append(&self, state: &mut State, path: String, content: Option<Bytes>) -> Result<(), NotTaken> {
+        self.put_entry(state, self.writer.last_record(), &Entry::File(path, content))
+    }
+
+    fn put_entry(&self, state: &mut State, lsn: Lsn, entry: &Entry) -> Result<(), NotTaken> {
+        state.memtables.pending_entries()?.add(lsn, entry);
+        self.common
+            .catalogue
+            .change(|catalogue| catalogue.add(lsn, entry));
+        self.changed.notify_one();
+        Ok(())
+    }
+
+    pub fn compute_term(&self, term: Term) -> Result<(), NotTaken> {
+        self.common.write(|state| {
+            let known = Term(self.latest_term());
+            if term < known {
+                return Err(NotTaken::Superseded(known));
+            }
+            if term > known {
+                if known.0 == 0 {
+                    self.note_first_compute(state)?;
+                }
+                let content = Bytes::copy_from_slice(&term.0.to_le_bytes());
+                return self.append(state, self.own_path("term"), Some(content));
+            }
+            Ok(())
+        })
+    }
+
+    pub fn adopt(&self, former: &Shared, upto: Lsn) -> Result<usize, NotTaken> {
+        self.common.write(|state| {
+            let bounds = (self.common.identity.start, upto);
+            let missing =
+                former.ask(|former| self.common.catalogue.ask(|own| own.missing_files(former, bounds)));
+            for (lsn, entry) in &missing {
+                self.put_entry(state, *lsn, entry)?;
+            }
+            Ok(missing.len())
+        })
+    }
+
+    fn own_path(&self, kind: &str) -> String {
+        format!("{OWN_FILES}{kind}/{}", self.common.identity.timeline)
+    }
+
+    fn latest_file(&self, path: &str) -> Option<Bytes> {
+        self.common
+            .catalogue
+            .ask(|catalogue| catalogue.file(path, self.writer.last_record()))
+    }
+
+    fn paths_below(&self, directory: &str) -> Vec<String> {
+        self.common.catalogue.ask(|catalogue| {
+            let files = catalogue.files_below(directory, self.writer.last_record());
+            files.map(|(path, _)| path.to_owned()).collect()
+        })
+    }
+
+    fn latest_term(&self) -> u64 {
+        let stored = self.latest_file(&self.own_path("term"));
+        stored
+            .and_then(|bytes| bytes[..].try_into().ok())
+            .map_or(0, u64::from_le_bytes)
+    }
+
+    /// A detached branch has no parent, but still has its ancestors' terms.
+    fn is_branched(&self, state: &State) -> bool {
+        let terms = self.paths_below(&format!("{OWN_FILES}term/"));
+        state.committed.parent().is_some() || terms.iter().any(|path| *path != self.own_path("term"))
+    }
+
+    /// Drops inherited replication slots, whose consumers follow the parent. This runs under the lock that stores the
+    /// timeline's first term, so both become durable together, and never after a slot of the branch's own.
+    fn note_first_compute(&self, state: &mut State) -> Result<(), NotTaken> {
+        let mut dropped = String::new();
+        if self.is_branched(state) {
+            for path in self.paths_below("pg_replslot/") {
+                if let [_, slot, "state"] = path.split('/').collect::<Vec<_>>()[..] {
+                    dropped.extend([slot, "\n"]);
+                }
+                self.append(state, path, None)?;
+            }
+        }
+        self.append(state, self.own_path("first-start"), Some(dropped.into()))
+    }
+
+    /// The configuration as of the last record.
+    pub fn configuration(&self, with_files: bool) -> v1::BranchConfiguration {
+        let text =
+            |kind| Some(String::from_utf8_lossy(&self.latest_file(&self.own_path(kind))?).into_owned());
+        self.common.read(|state| {
+            let (term, first_start) = (self.latest_term(), text("first-start"));
+            v1::BranchConfiguration {
+                term,
+                branched: self.is_branched(state),
+                predates_isolation: term != 0 && first_start.is_none(),
+                activated_as: text("activation"),
+                dropped_slots: first_start
+                    .unwrap_or_default()
+                    .lines()
+                    .map(str::to_owned)
+                    .collect(),
+                files: if with_files {
+                    self.configuration_files()
+                } else {
+                    Vec::new()
+                },
+            }
+        })
+    }
+
+    fn configuration_files(&self) -> Vec<v1::ConfigurationFile> {
+        let lsn = self.writer.last_record();
+        let mut paths = self
+            .common
+            .catalogue
+            .ask(|catalogue| Configuration::of_data_directory(&StoredFiles(catalogue, lsn)).files);
+        paths.extend(["pg_hba.conf".into(), "pg_ident.conf".into()]);
+        let file = |path: &str| {
+            Some(v1::ConfigurationFile {
+                path: path.to_owned(),
+                content: self.latest_file(path)?,
+            })
+        };
+        paths.iter().filter_map(|path| file(path.to_str()?)).collect()
+    }
+
+    /// Applies the whole change, or returns false if a compute has started or a file has changed since it was read.
+    /// Durable after the next flush.
+    pub fn change_configuration(&self, change: v1::ChangeConfigurationRequest) -> Result<bool, NotTaken> {
+        self.common.write(|state| {
+            // The new content is accepted too, so that a request can be retried.
+            let is_current = |edit: &v1::ConfigurationEdit| {
+                [&edit.before, &edit.after].contains(&&self.latest_file(&edit.path).unwrap_or_default())
+            };
+            if change.term != self.latest_term() || !change.edits.iter().all(is_current) {
+                return Ok(false);
+            }
+            for edit in change.edits {
+                self.put_latest_file(state, edit.path, Some(edit.after))?;
+            }
+            if let Some(name) = change.activated_as {
+                self.append(state, self.own_path("activation"), Some(name.into()))?;
+            }
+            Ok(true)
+        })
+    }
+}

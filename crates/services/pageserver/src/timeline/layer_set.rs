@@ -1,0 +1,387 @@
+//! A timeline's layers, and the commits that change them.
+//!
+//! A commit follows [`durable_steps`]: it uploads the new layers, stores a manifest that names them, and only then shows
+//! them to reads. An obsolete layer's object stays until every manifest that names it is deleted ([`LayerSet::sweep`]).
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use lakebed_layer::format::{Codec, LayerWriter};
+use lakebed_layer::{
+    Base, Durable, Edit, LayerDesc, LayerId, LayerKind, LayerMap, ReadPoints, durable_steps,
+};
+use lakebed_types::{Lsn, PageKey, TimelineId};
+use tokio::sync::{Mutex, Notify, OwnedMutexGuard, watch};
+
+use super::history::Retention;
+use super::manifests::{Header, ManifestWriter};
+use super::{Common, Layers, Link, State, Storage, TimelineError};
+use crate::catalogue::{Catalogue, Encoded};
+use crate::clock::unix_micros;
+use crate::storage::layer_handle::LayerHandle;
+use crate::storage::layer_store::{LayerSink, LayerStore, LayerStoreError};
+
+/// The sources of a read after the memtables. A detach replaces the parent by layers, so both change together.
+#[derive(Debug)]
+pub(super) struct Committed {
+    layers: Arc<Layers>,
+    parent: Option<Arc<Link>>,
+}
+
+impl Committed {
+    pub fn new(parent: Option<Link>) -> Committed {
+        Committed {
+            layers: Arc::default(),
+            parent: parent.map(Arc::new),
+        }
+    }
+
+    pub fn layers(&self) -> Arc<Layers> {
+        self.layers.clone()
+    }
+
+    pub fn parent(&self) -> Option<Arc<Link>> {
+        self.parent.clone()
+    }
+}
+
+/// Writes, commits and deletes layers.
+#[derive(Debug)]
+pub(crate) struct LayerSet {
+    common: Arc<Common>,
+    retention: Arc<Retention>,
+    files: Arc<LayerStore>,
+    /// Held throughout a commit, so that there is one at a time.
+    manifests: Arc<Mutex<ManifestWriter>>,
+    disk_consistent: watch::Sender<Lsn>,
+    /// Notified when a manifest has superseded another.
+    sweep_due: Notify,
+}
+
+impl LayerSet {
+    pub(super) fn new(
+        common: &Arc<Common>,
+        retention: &Arc<Retention>,
+        manifests: ManifestWriter,
+        storage: Storage,
+    ) -> Arc<Self> {
+        let (local, remote) = ((storage.directory, storage.disk), manifests.place().directory());
+        let numbers = (common.identity.generation, manifests.first_layer_number());
+        Arc::new(LayerSet {
+            common: common.clone(),
+            retention: retention.clone(),
+            files: Arc::new(LayerStore::new(local, storage.store, remote, numbers)),
+            disk_consistent: watch::Sender::new(manifests.header().disk_consistent),
+            manifests: Arc::new(Mutex::new(manifests)),
+            sweep_due: Notify::new(),
+        })
+    }
+
+    /// Installs the layers of a claimed manifest, and loads the catalogue from them.
+    pub async fn load(&self, map: Arc<LayerMap>) -> Result<(), TimelineError> {
+        self.files.remove_strangers(&map);
+        let handle = |desc: &LayerDesc| (desc.id, LayerHandle::of_stored(desc, &self.files));
+        let open = map.layers().map(handle).collect();
+        let layers = Arc::new(Layers { map, open });
+        // A shard that was split off shard 0 has layers with the whole catalogue.
+        let whole = self.common.identity.shard.keeps_catalogue();
+        for id in layers.map.catalogue() {
+            let sections = self.common.fetcher.obtaining(|| layers.sections(*id)).await?;
+            let load = |own: &mut Catalogue| own.load(sections, |entry| whole || entry.is_of_lives());
+            self.common.catalogue.change(load)?;
+        }
+        self.common.write(|state| state.committed.layers = layers);
+        self.sweep_due.notify_one();
+        Ok(())
+    }
+
+    pub fn files(&self) -> &LayerStore {
+        &self.files
+    }
+
+    pub fn map(&self) -> Arc<LayerMap> {
+        self.common.read(|state| state.committed.layers.map.clone())
+    }
+
+    pub fn handles(&self) -> Vec<Arc<LayerHandle>> {
+        self.common.layers().open.values().cloned().collect()
+    }
+
+    pub fn disk_consistent(&self) -> Lsn {
+        *self.disk_consistent.borrow()
+    }
+
+    pub fn watch_disk_consistent(&self) -> watch::Receiver<Lsn> {
+        self.disk_consistent.subscribe()
+    }
+
+    /// Excludes other commits, sweeps and the timeline's deletion.
+    pub(super) async fn lock(&self) -> OwnedMutexGuard<ManifestWriter> {
+        self.manifests.clone().lock_owned().await
+    }
+
+    /// Starts a layer on local disk.
+    pub fn begin_layer(&self, kind: LayerKind) -> Result<LayerWriter<LayerSink>, TimelineError> {
+        let (id, sink) = self.files.begin().map_err(LayerStoreError::Create)?;
+        Ok(LayerWriter::new(sink, id, kind, Codec::of(kind))?)
+    }
+
+    /// Completes a layer on local disk.
+    pub fn finish_layer(
+        &self,
+        writer: LayerWriter<LayerSink>,
+        lsns: RangeInclusive<Lsn>,
+        sections: &[Bytes],
+    ) -> Result<LayerDesc, TimelineError> {
+        let (sink, desc) = writer.finish(*lsns.start(), *lsns.end(), sections)?;
+        self.files.seal(desc.id, sink)?;
+        Ok(desc)
+    }
+
+    /// Writes a catalogue layer to local disk.
+    pub fn write_catalogue(
+        &self,
+        entries: &Encoded,
+        lsns: RangeInclusive<Lsn>,
+    ) -> Result<LayerDesc, TimelineError> {
+        let writer = self.begin_layer(LayerKind::Catalogue)?;
+        self.finish_layer(writer, lsns, &entries.to_sections())
+    }
+
+    /// Deletes the files of layers that were not committed.
+    pub fn discard(&self, new: &[LayerDesc]) {
+        let ids: Vec<LayerId> = new.iter().map(|desc| desc.id).collect();
+        self.files.remove_local(&ids);
+    }
+
+    /// Uploads layers of an import and adds them without a manifest. The caller holds [`LayerSet::lock`].
+    pub async fn add_imported(&self, new: &[LayerDesc]) -> Result<(), TimelineError> {
+        let mut layers = Layers::clone(&self.common.layers());
+        layers.map = Arc::new(layers.map.apply(&Edit::Flush(new.to_vec()))?.0);
+        for desc in new {
+            layers.open.insert(desc.id, self.upload(desc).await?);
+        }
+        let layers = Arc::new(layers);
+        self.common.write(|state| state.committed.layers = layers);
+        Ok(())
+    }
+
+    async fn upload(&self, desc: &LayerDesc) -> Result<Arc<LayerHandle>, TimelineError> {
+        self.files.upload(desc).await?;
+        Ok(LayerHandle::of_new(desc, &self.files)?)
+    }
+
+    /// Replaces the frozen memtable, which ends at `last`, by the `new` layers.
+    pub(super) async fn commit_flush(
+        &self,
+        manifests: &mut ManifestWriter,
+        new: &[LayerDesc],
+        last: Lsn,
+    ) -> Result<(), TimelineError> {
+        let mut header = manifests.header().clone();
+        header.disk_consistent = last;
+        let drop_frozen = |state: &mut State| state.memtables.drop_frozen();
+        if new.is_empty() {
+            self.store(manifests, header, &self.map(), &[]).await?;
+            self.common.write(drop_frozen);
+        } else {
+            let edit = Edit::Flush(new.to_vec());
+            let done = self.commit(manifests, header, edit, new, drop_frozen).await;
+            done.inspect_err(|_| self.discard(new))?;
+        }
+        self.disk_consistent.send_replace(last);
+        Ok(())
+    }
+
+    /// Replaces a compaction's input by the `new` layers.
+    pub async fn commit_compaction(&self, edit: Edit, new: &[LayerDesc]) -> Result<(), TimelineError> {
+        let mut manifests = self.lock().await;
+        let header = manifests.header().clone();
+        let done = self.commit(&mut manifests, header, edit, new, |_| {}).await;
+        done.inspect_err(|_| self.discard(new))
+    }
+
+    /// Commits the base of the pages before `next`. The last range has no `next`: it also unlinks the parent, and passes
+    /// the link to `detached` under the state lock.
+    pub async fn commit_base(
+        &self,
+        base: Base,
+        next: Option<PageKey>,
+        detached: impl FnOnce(Option<Arc<Link>>),
+    ) -> Result<(), TimelineError> {
+        let new: Vec<LayerDesc> = base.pages.into_iter().chain(base.catalogue).collect();
+        let mut manifests = self.lock().await;
+        let mut header = manifests.header().clone();
+        (header.based, header.parent) = (next, next.and(header.parent));
+        let unlink = |state: &mut State| {
+            if next.is_none() {
+                detached(state.committed.parent.take());
+            }
+        };
+        let done = self.commit(&mut manifests, header, Edit::Base(base), &new, unlink);
+        done.await.inspect_err(|_| self.discard(&new))
+    }
+
+    /// Uploads the `new` layers and stores a manifest. Reads then see the edit and the effect of `and` together.
+    /// The caller may be cancelled at any await, so nothing changes in memory before the manifest is stored.
+    async fn commit(
+        &self,
+        manifests: &mut ManifestWriter,
+        header: Header,
+        edit: Edit,
+        new: &[LayerDesc],
+        and: impl FnOnce(&mut State),
+    ) -> Result<(), TimelineError> {
+        // Before anything is uploaded.
+        manifests.check_owner()?;
+        let layers = self.common.layers();
+        let steps = durable_steps(&layers.map, &edit, new)?;
+        let removed = steps.iter().filter_map(|step| match step {
+            Durable::Remove(id) => Some(*id),
+            _ => None,
+        });
+        let removed: Vec<LayerId> = removed.collect();
+        let (mut open, mut and) = (layers.open.clone(), Some(and));
+        for step in steps {
+            match step {
+                Durable::Store(id) => {
+                    for desc in new.iter().filter(|desc| desc.id == id) {
+                        open.insert(id, self.upload(desc).await?);
+                    }
+                }
+                Durable::Commit(map) => {
+                    let map = Arc::from(map);
+                    self.store(manifests, header.clone(), &map, &removed).await?;
+                    // Nothing may fail from here on: what the manifest calls gone must not be named again.
+                    open.retain(|id, _| map.get(*id).is_some());
+                    let layers = Layers {
+                        map,
+                        open: std::mem::take(&mut open),
+                    };
+                    self.common.write(|state| {
+                        state.committed.layers = Arc::new(layers);
+                        and.take().into_iter().for_each(|and| and(state));
+                    });
+                    // Only now are the new layers among the timeline's handles.
+                    self.files.note_opened();
+                }
+                // Its object stays until no manifest names it.
+                Durable::Remove(id) => layers.open.get(&id).into_iter().for_each(|old| old.retire()),
+            }
+        }
+        Ok(())
+    }
+
+    async fn store(
+        &self,
+        manifests: &mut ManifestWriter,
+        header: Header,
+        map: &Arc<LayerMap>,
+        removed: &[LayerId],
+    ) -> Result<(), TimelineError> {
+        manifests.check_owner()?;
+        if manifests.has_written() {
+            self.sweep_due.notify_one();
+        }
+        let leases = self.retention.read().leases_below(header.horizon);
+        manifests.store(header, map, removed, leases).await
+    }
+
+    pub async fn add_branch(&self, branch: TimelineId, lsn: Lsn) -> Result<(), TimelineError> {
+        let mut manifests = self.lock().await;
+        if manifests.header().branches.get(&branch) == Some(&lsn) {
+            return Ok(());
+        }
+        self.retention.check_kept(lsn)?;
+        let mut header = manifests.header().clone();
+        header.branches.insert(branch, lsn);
+        self.store_branches(&mut manifests, header).await
+    }
+
+    /// Calls `removed` if the branch existed, before any other commit.
+    pub async fn remove_branch(
+        &self,
+        branch: TimelineId,
+        removed: impl FnOnce(),
+    ) -> Result<(), TimelineError> {
+        let mut manifests = self.lock().await;
+        self.retention.write().abort_branch(branch);
+        let mut header = manifests.header().clone();
+        if header.branches.remove(&branch).is_some() {
+            self.store_branches(&mut manifests, header).await?;
+            removed();
+            self.common.compaction_due.notify_one();
+        }
+        Ok(())
+    }
+
+    async fn store_branches(
+        &self,
+        manifests: &mut ManifestWriter,
+        header: Header,
+    ) -> Result<(), TimelineError> {
+        self.store(manifests, header.clone(), &self.map(), &[]).await?;
+        self.retention.write().set_branches(header.branches);
+        Ok(())
+    }
+
+    pub async fn advance_history(&self) -> Result<(), TimelineError> {
+        let mut manifests = self.lock().await;
+        let horizon = self.retention.advance(self.disk_consistent());
+        if horizon <= manifests.header().horizon || manifests.flushed().is_none() {
+            return Ok(());
+        }
+        let mut header = manifests.header().clone();
+        header.horizon = horizon;
+        self.store(&mut manifests, header, &self.map(), &[]).await
+    }
+
+    /// The LSNs that compaction must keep readable. The lock excludes a branch that is half added.
+    pub async fn read_points(&self) -> ReadPoints {
+        let manifests = self.lock().await;
+        self.retention.read_points(manifests.header().horizon)
+    }
+
+    /// Replaces a plaintext object by its encrypted copy.
+    pub async fn encrypt_object(&self, id: LayerId, bytes: u64) -> Result<(), TimelineError> {
+        let copy = self.files.encrypted_copy(id, bytes).await?;
+        // Sweeps and deletions take the lock too, so the upload cannot bring back an object that they removed.
+        let manifests = self.lock().await;
+        manifests.check_owner()?;
+        manifests.place().current(self.common.identity.generation).await?;
+        Ok(self.files.replace_object((id, bytes), &copy).await?)
+    }
+
+    /// Returns when a manifest has superseded another since the last call, so that a sweep may find work.
+    pub async fn manifest_superseded(&self) {
+        self.sweep_due.notified().await;
+    }
+
+    /// After how long a sweep can delete the layers that only old manifests name; `None` if there are none.
+    pub async fn obsolete_layers_expire(&self) -> Option<Duration> {
+        let waiting = self.lock().await.has_obsolete_layers();
+        // Ages are compared in whole seconds.
+        waiting.then(|| Duration::from_secs(self.common.thresholds.rewind_seconds.saturating_add(2)))
+    }
+
+    pub async fn sweep(&self) -> Result<usize, TimelineError> {
+        let mut manifests = self.lock().await;
+        let (mut listed, map) = (manifests.list().await?, self.map());
+        let Some((_, newest)) = listed.last() else {
+            return Ok(0);
+        };
+        let keep = i64::try_from(self.common.thresholds.rewind_seconds).unwrap_or(i64::MAX);
+        // This node's clock decides when a manifest is stored, never what is deleted.
+        let age = (unix_micros() / 1_000_000).saturating_sub(newest.written_unix_s);
+        if manifests.has_obsolete_layers() && age > keep {
+            // Ages are measured from the newest manifest, and an idle timeline stores none. A full one needs no older one.
+            manifests.end_differences();
+            let header = manifests.header().clone();
+            self.store(&mut manifests, header, &map, &[]).await?;
+            listed = manifests.place().list_with_fences().await?;
+        }
+        manifests.delete_expired(&listed, keep, &map, &self.files).await
+    }
+}

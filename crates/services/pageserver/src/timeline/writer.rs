@@ -1,0 +1,212 @@
+//! Ingest's side of a timeline: changes enter the active memtable, which is frozen for a flush.
+
+use std::sync::Arc;
+
+use lakebed_layer::{Memtable, SpareMemory};
+use lakebed_redo::PageBytes;
+use lakebed_types::{Lsn, PageKey};
+use tokio::sync::watch;
+
+use super::image::Added;
+use super::{Changes, Common, NotTaken, TimelineError, empty_table};
+use crate::catalogue::Encoded;
+
+/// The changes that are in no layer yet.
+#[derive(Debug)]
+pub(super) struct Memtables {
+    active: Memtable,
+    /// Values that are not in the active table are at or before this LSN.
+    begin: Lsn,
+    /// Catalogue entries that belong with the active table.
+    pending: Encoded,
+    frozen: Option<Frozen>,
+    /// A batch was applied in part, so nothing more may be stored.
+    broken: bool,
+    /// Another shard is about to take over, so auxiliary files are refused.
+    retired: bool,
+    /// Why ingest stopped.
+    stopped: Option<String>,
+}
+
+/// The input of one flush. After a failure, the next flush stores it again.
+#[derive(Clone, Debug)]
+pub(super) struct Frozen {
+    pub table: Arc<Memtable>,
+    pub entries: Arc<Encoded>,
+    pub last: Lsn,
+}
+
+impl Memtables {
+    pub fn new(begin: Lsn) -> Memtables {
+        Memtables {
+            active: empty_table(),
+            begin,
+            pending: Encoded::default(),
+            frozen: None,
+            broken: false,
+            retired: false,
+            stopped: None,
+        }
+    }
+
+    pub fn active(&self) -> &Memtable {
+        &self.active
+    }
+
+    pub fn frozen(&self) -> Option<&Memtable> {
+        self.frozen.as_ref().map(|frozen| &*frozen.table)
+    }
+
+    /// Drops the frozen table, whose values are in committed layers now.
+    pub fn drop_frozen(&mut self) {
+        self.frozen = None;
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.active.bytes() + self.active.spare_bytes() + self.frozen().map_or(0, Memtable::bytes)
+    }
+
+    pub fn retire(&mut self) {
+        self.retired = true;
+    }
+
+    /// The entries of the next flush, for adding one that no WAL carries.
+    pub fn pending_entries(&mut self) -> Result<&mut Encoded, NotTaken> {
+        (!self.retired)
+            .then_some(&mut self.pending)
+            .ok_or(NotTaken::Retired)
+    }
+}
+
+/// Fills and freezes the memtables.
+#[derive(Debug)]
+pub(super) struct Writer {
+    common: Arc<Common>,
+    last_record: watch::Sender<Lsn>,
+}
+
+impl Writer {
+    pub fn new(common: &Arc<Common>, last_record: Lsn) -> Arc<Self> {
+        Arc::new(Writer {
+            common: common.clone(),
+            last_record: watch::Sender::new(last_record),
+        })
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Memtables) -> T) -> T {
+        self.common.write(|state| change(&mut state.memtables))
+    }
+
+    pub fn last_record(&self) -> Lsn {
+        *self.last_record.borrow()
+    }
+
+    pub fn watch_last_record(&self) -> watch::Receiver<Lsn> {
+        self.last_record.subscribe()
+    }
+
+    pub fn stopped(&self) -> Option<String> {
+        self.common.read(|state| state.memtables.stopped.clone())
+    }
+
+    pub fn stop(&self, reason: String) {
+        self.change(|tables| tables.stopped.get_or_insert(reason).clone());
+    }
+
+    pub fn publish_first(&self, images: Memtable, mut changes: Changes, end: Lsn) {
+        self.change(|tables| {
+            debug_assert!(tables.active.is_empty(), "a timeline begins once");
+            tables.active = images;
+        });
+        self.publish(&mut changes, end);
+    }
+
+    /// Makes `changes` visible and advances the last record to `end`. Empties `changes` and keeps their memory.
+    pub fn publish(&self, changes: &mut Changes, end: Lsn) {
+        self.change(|tables| {
+            if let Err(error) = changes.store(&mut tables.active) {
+                // A bug. What was taken of the batch is not seen, and must not be stored.
+                tables.broken = true;
+                tables.stopped.get_or_insert(error.to_string());
+            }
+            if tables.broken {
+                return;
+            }
+            if !changes.entries.is_empty() {
+                self.common
+                    .catalogue
+                    .change(|catalogue| catalogue.add_all(&changes.entries));
+                for (lsn, entry) in &changes.entries {
+                    tables.pending.add(*lsn, entry);
+                }
+            }
+            // Inside the lock, so that a flush sees values and position together.
+            self.last_record.send_replace(end);
+        });
+        changes.clear();
+    }
+
+    /// Freezes the active table, unless a failed flush left a frozen one. `flushed` is `None` before the first manifest.
+    pub fn freeze(&self, flushed: Option<Lsn>) -> Result<Frozen, TimelineError> {
+        self.change(|tables| {
+            if tables.broken {
+                let reason = tables.stopped.clone().unwrap_or_default();
+                return Err(TimelineError::Internal(reason));
+            }
+            let frozen = tables.frozen.take().unwrap_or_else(|| {
+                // When no record came, what may be in memory are images, and a layer of nothing else has no LSNs of its own.
+                let only_images = flushed == Some(self.last_record());
+                let mut table = empty_table();
+                if !only_images {
+                    // Memory that is left of earlier tables is for the one that is filled from now on.
+                    table.replace_spare(tables.active.replace_spare(SpareMemory::default()));
+                    std::mem::swap(&mut table, &mut tables.active);
+                }
+                Frozen {
+                    table: Arc::new(table),
+                    entries: Arc::new(std::mem::take(&mut tables.pending)),
+                    last: self.last_record(),
+                }
+            });
+            tables.begin = frozen.last;
+            tables.frozen = Some(frozen.clone());
+            Ok(frozen)
+        })
+    }
+
+    /// Keeps memory of a table that was flushed because it was full, for the next one: it is probably full soon. Any other
+    /// flush lets go what was kept, and there is one now and then, so a timeline at rest keeps nothing.
+    pub fn keep_memory(&self, flushed: Option<Memtable>) {
+        let most = self.common.thresholds.flush_bytes;
+        let spare = match flushed {
+            Some(table) if table.bytes() >= most => table.into_spare(most),
+            _ => SpareMemory::default(),
+        };
+        // Given back to the system outside of the lock.
+        let before = self.change(|tables| tables.active.replace_spare(spare));
+        drop(before);
+    }
+
+    /// Adds an image that was built at `newest`, of a page whose last change is at `changed`. See [`super::image`].
+    pub fn insert_image(
+        &self,
+        key: &PageKey,
+        page: &PageBytes,
+        changed: Lsn,
+        newest: Lsn,
+    ) -> Result<Added, TimelineError> {
+        self.change(|tables| {
+            if tables.begin > newest || tables.broken {
+                return Ok(Added::Late);
+            }
+            if tables.active.bytes() >= self.common.thresholds.flush_bytes {
+                return Ok(Added::NoRoom);
+            }
+            let added = tables
+                .active
+                .insert_image(key, changed.max(tables.begin), &page[..]);
+            added.map_err(|error| TimelineError::Internal(error.to_string()))?;
+            Ok(Added::Yes)
+        })
+    }
+}
