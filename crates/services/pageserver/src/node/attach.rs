@@ -1,5 +1,6 @@
 //! A node takes over shards, and opens or creates their timelines.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +10,12 @@ use lakebed_types::{Epoch, Generation, TimelineId};
 use tokio::sync::{SemaphorePermit, watch};
 
 use super::open_queue::OpenQueue;
-use super::{Attachment, Node, NodeError, Running, Shard, ShardKey, TimelineSpec, owned, wait_for};
+use super::pending::Expected;
+use super::table::Running;
+use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, wait_for};
 use crate::maintenance::compaction;
-use crate::storage::manifest::{self, Parent, Place};
+use crate::storage::manifest;
+use crate::storage::manifest::{Parent, Place};
 use crate::timeline::{Identity, Timeline, TimelineError, warm_up};
 use crate::write::feed;
 
@@ -50,39 +54,64 @@ impl Node {
         attachment: Attachment,
         admit: impl FnOnce() -> Result<(), E>,
     ) -> Result<Result<(), NodeError>, E> {
-        let _one = self.change((attachment.tenant, attachment.shard)).await;
+        let _one = self.table.turn((attachment.tenant, attachment.shard)).await;
         admit()?;
         let _expected = self.expect_new(&attachment);
         Ok(self.attach_now(attachment, Begin::Branches).await)
     }
 
-    /// [`Node::attach`] for who has the shard's turn.
+    /// Has readers wait for the timelines that a shard is about to get: if it begins anew here, or an attach that was
+    /// interrupted is repeated.
+    fn expect_new(&self, attachment: &Attachment) -> Option<Expected<'_>> {
+        let key = (attachment.tenant, attachment.shard);
+        let mut expected = attachment.clone();
+        match self.table.generation(key).cmp(&Some(attachment.generation)) {
+            Ordering::Less => {}
+            // A single timeline is a new branch, and no complete list.
+            Ordering::Equal if attachment.timelines.len() > 1 && self.table.held_at(key).is_some() => {
+                expected
+                    .timelines
+                    .retain(|spec| self.timeline(key.0, key.1, spec.timeline).is_err());
+            }
+            Ordering::Equal | Ordering::Greater => return None,
+        }
+        self.table.pending().insert(expected);
+        Some(self.table.pending().remove_on_drop(key, &self.shutdown))
+    }
+
+    /// [`Node::attach`] for a caller that has the shard's turn.
     pub(super) async fn attach_now(
         self: &Arc<Self>,
         attachment: Attachment,
         begin: Begin,
     ) -> Result<(), NodeError> {
         let (key, generation) = ((attachment.tenant, attachment.shard), attachment.generation);
-        let is_new = self.claim(key, generation).await?;
+        let is_new = self.claim(key, generation)?;
         if attachment.retired {
-            self.with_shards(|shards| owned(shards, key, generation).map(|shard| shard.retired = true))?;
+            self.table.retire(key, generation)?;
         }
         let timelines = attachment.timelines;
-        self.list_unopened(key, &timelines);
+        self.table.list_unopened(key, &timelines);
         // A client waits for a new branch.
         let urgent = !is_new && timelines.len() == 1;
         let new = timelines.into_iter().filter(|spec| match begin {
-            Begin::Branches => !self.update(key, spec),
+            Begin::Branches => !self
+                .table
+                .update(key, spec, self.storage.image_policy(spec.images)),
             // What runs was told of since the list was written.
             Begin::WhatIsStored => self.timeline(key.0, key.1, spec.timeline).is_err(),
         });
-        let not_opened = self
-            .open_all((key, generation), OpenQueue::new(new), begin, urgent)
-            .await?;
+        let opener = Opener {
+            node: self,
+            key,
+            generation,
+            begin,
+        };
+        let not_opened = opener.open_all(OpenQueue::new(new), urgent).await?;
         match is_new || attachment.retired {
-            true => self.remember().await?,
+            true => self.attachments.save().await?,
             // Whoever waits for a branch need not wait for this.
-            false => self.remember_soon(),
+            false => self.attachments.save_soon(&self.tasks, self.shutdown.clone()),
         }
         match not_opened.is_empty() {
             true => Ok(()),
@@ -90,19 +119,41 @@ impl Node {
         }
     }
 
+    /// Makes this node the owner at `generation`, and stops the timelines of a lower one. Returns whether it is new.
+    pub(super) fn claim(&self, key: ShardKey, generation: Generation) -> Result<bool, NodeError> {
+        let closed = self.table.claim(key, generation)?;
+        self.secondaries.forget_copies(key);
+        for running in closed.iter().flatten() {
+            running.stop.cancel();
+            let before = &running.timeline.identity;
+            // A recovery may have given the same LSNs other pages.
+            if Epoch::of(before.generation) != Epoch::of(generation) {
+                self.pages.forget(before.timeline);
+            }
+        }
+        Ok(closed.is_some())
+    }
+}
+
+/// Opens the timelines of one attachment and starts their tasks.
+struct Opener<'a> {
+    node: &'a Arc<Node>,
+    key: ShardKey,
+    generation: Generation,
+    begin: Begin,
+}
+
+impl Opener<'_> {
     /// Opens timelines, first those that requests wait for. Unless they are `urgent`, the others share the node's turns for
     /// background requests. Returns those that failed; the rest do not wait for them.
     async fn open_all(
-        self: &Arc<Self>,
-        (key, generation): (ShardKey, Generation),
+        &self,
         mut queue: OpenQueue,
-        begin: Begin,
         urgent: bool,
     ) -> Result<Vec<(TimelineId, NodeError)>, NodeError> {
-        let open = |spec: TimelineSpec, turn| async move {
-            (spec.timeline, self.open(key, generation, spec, begin, turn).await)
-        };
-        let (mut opening, mut awaited) = (FuturesUnordered::new(), self.awaited.subscribe());
+        let (node, key) = (self.node, self.key);
+        let open = |spec: TimelineSpec, turn| async move { (spec.timeline, self.open(spec, turn).await) };
+        let (mut opening, mut awaited) = (FuturesUnordered::new(), node.table.pending().watch_awaited());
         let (mut not_opened, mut in_a_row) = (Vec::new(), 0);
         if urgent {
             opening.extend(queue.take().map(|spec| open(spec, None)));
@@ -116,7 +167,7 @@ impl Node {
             let may_begin = opening.len() < OPENED_AT_ONCE && queue.may_take();
             let (timeline, opened) = tokio::select! {
                 Some(opened) = opening.next() => opened,
-                turn = self.disk.background_turn(), if may_begin => {
+                turn = node.disk.background_turn(), if may_begin => {
                     opening.extend(queue.take().map(|spec| open(spec, turn)));
                     continue;
                 }
@@ -124,7 +175,7 @@ impl Node {
             };
             queue.finish(timeline);
             let Err(error) = opened else {
-                self.with_shards(|shards| shards.get_mut(&key).map(|shard| shard.unopened.remove(&timeline)));
+                node.table.unlist_unopened(key, timeline);
                 in_a_row = 0;
                 continue;
             };
@@ -138,87 +189,14 @@ impl Node {
         Ok(not_opened)
     }
 
-    /// Notes what is about to be opened. It stays in the list on local disk, whether it can be opened or not.
-    fn list_unopened(&self, key: ShardKey, specs: &[TimelineSpec]) {
-        self.with_shards(|shards| {
-            if let Some(shard) = shards.get_mut(&key) {
-                let new = specs.iter().map(|spec| (spec.timeline, spec.clone()));
-                let new = new.filter(|(timeline, _)| !shard.timelines.contains_key(timeline));
-                shard.unopened.extend(new);
-            }
-        });
-    }
-
-    /// Tells a running timeline who its safekeepers are, what it may give up and when pages get images; false if it does not run.
-    fn update(&self, key: ShardKey, spec: &TimelineSpec) -> bool {
-        self.with_shards(|shards| {
-            let timelines = shards.get_mut(&key).map(|shard| &mut shard.timelines);
-            let Some(running) = timelines.and_then(|timelines| timelines.get_mut(&spec.timeline)) else {
-                return false;
-            };
-            running.spec.parent = spec.parent;
-            if running.spec.kept != spec.kept {
-                running.spec.kept = spec.kept.clone();
-                running.timeline.allow(spec.kept.clone());
-            }
-            if running.spec.images != spec.images {
-                running.spec.images = spec.images;
-                running.timeline.set_image_policy(self.image_policy(spec.images));
-            }
-            if running.spec.safekeepers != spec.safekeepers {
-                running.spec.safekeepers.clone_from(&spec.safekeepers);
-                running.safekeepers.send_replace(spec.safekeepers.clone());
-            }
-            true
-        })
-    }
-
-    /// Makes this node the owner at `generation`; a higher one than known closes what runs under the old one. Whether it was not yet.
-    pub(super) async fn claim(&self, key: ShardKey, generation: Generation) -> Result<bool, NodeError> {
+    async fn open(&self, spec: TimelineSpec, mut turn: Option<SemaphorePermit<'_>>) -> Result<(), NodeError> {
+        let (node, key, generation) = (self.node, self.key, self.generation);
         let (tenant, shard) = key;
-        let mut is_new = false;
-        let closed = self.with_shards(|shards| match shards.get(&key).map(|found| found.generation) {
-            Some(known) if known > generation => Err(NodeError::StaleGeneration {
-                tenant,
-                shard,
-                known,
-                asked: generation,
-            }),
-            Some(known) if known == generation => match shards.get(&key).is_some_and(|shard| shard.dropped) {
-                true => Err(NodeError::NotAttached { tenant, shard }),
-                false => Ok(None),
-            },
-            _ => {
-                is_new = true;
-                Ok(shards.insert(key, Shard::new(generation, false)))
-            }
-        })?;
-        self.forget_copies(key);
-        for running in closed.into_iter().flat_map(|shard| shard.timelines.into_values()) {
-            running.stop.cancel();
-            let before = &running.timeline.identity;
-            // A recovery may have given the same LSNs other pages.
-            if Epoch::of(before.generation) != Epoch::of(generation) {
-                self.pages.forget(before.timeline);
-            }
-        }
-        Ok(is_new)
-    }
-
-    async fn open(
-        self: &Arc<Self>,
-        key: ShardKey,
-        generation: Generation,
-        spec: TimelineSpec,
-        begin: Begin,
-        mut turn: Option<SemaphorePermit<'_>>,
-    ) -> Result<(), NodeError> {
-        let (tenant, shard) = key;
-        self.keyring().check(tenant)?;
-        let place = Place::new(&self.store(generation), tenant, shard, spec.timeline);
+        node.keyring().check(tenant)?;
+        let place = Place::new(&node.storage.store(generation), tenant, shard, spec.timeline);
         let current = manifest::claim(&place, generation).await;
         let current = current.map_err(TimelineError::from)?;
-        if current.is_none() && begin == Begin::WhatIsStored {
+        if current.is_none() && self.begin == Begin::WhatIsStored {
             return Ok(());
         }
         let hangs_on = match &current {
@@ -226,20 +204,17 @@ impl Node {
             None => spec.parent,
         };
         let parent = match (hangs_on, spec.parent) {
-            (Some(Parent { timeline, lsn }), Some(_)) => Some((self.timeline(tenant, shard, timeline)?, lsn)),
+            (Some(Parent { timeline, lsn }), Some(_)) => Some((node.timeline(tenant, shard, timeline)?, lsn)),
             (Some(Parent { timeline, .. }), None) => {
                 let (timeline, parent) = (spec.timeline, timeline);
                 return Err(NodeError::StillHangs { timeline, parent });
             }
             // Detached, and whoever did it may not have lived to have the parent forget it.
             (None, Some(Parent { timeline, .. })) => {
-                let is_to_open = |shard: &Shard| shard.unopened.contains_key(&timeline);
-                match self.timeline(tenant, shard, timeline) {
+                match node.timeline(tenant, shard, timeline) {
                     Ok(former) => former.remove_branch(spec.timeline).await?,
-                    // Later nobody would.
-                    Err(error) if self.with_shards(|shards| shards.get(&key).is_some_and(is_to_open)) => {
-                        return Err(error);
-                    }
+                    // Nothing would remove the branch point once the parent has opened.
+                    Err(error) if node.table.is_unopened(key, timeline) => return Err(error),
                     Err(_) => {}
                 }
                 None
@@ -273,7 +248,7 @@ impl Node {
             start,
             consistent: consistent.max(start),
         };
-        let storage = self.storage(key, generation, spec.timeline);
+        let storage = node.storage.of_timeline(key, generation, spec.timeline);
         let (timeline, pause) = match (current, parent) {
             (Some(current), parent) => {
                 let opened = Timeline::open(identity, parent, storage, current).await?;
@@ -290,46 +265,39 @@ impl Node {
             }
             (None, None) => return Err(NodeError::NeverStored(spec.timeline)),
         };
-        self.start(key, timeline, spec, pause);
+        self.start(timeline, spec, pause);
         Ok(())
     }
 
     /// Runs a timeline: feed, flush and compaction, after a pause.
-    fn start(self: &Arc<Self>, key: ShardKey, timeline: Arc<Timeline>, spec: TimelineSpec, pause: Duration) {
-        let stop = self.shutdown.child_token();
+    fn start(&self, timeline: Arc<Timeline>, spec: TimelineSpec, pause: Duration) {
+        let node = self.node;
+        let stop = node.shutdown.child_token();
         let (tell, safekeepers) = watch::channel(spec.safekeepers.clone());
         timeline.allow(spec.kept.clone());
-        timeline.set_image_policy(self.image_policy(spec.images));
+        timeline.set_image_policy(node.storage.image_policy(spec.images));
         let running = Running {
             timeline: timeline.clone(),
             spec,
             safekeepers: tell,
             stop: stop.clone(),
         };
-        self.with_shards(|shards| {
-            if let Some(shard) = shards.get_mut(&key) {
-                if shard.retired {
-                    timeline.retire();
-                }
-                shard.timelines.insert(timeline.identity.timeline, running);
-            }
-            self.tell_open(key, timeline.identity.timeline);
-        });
+        node.table.insert(self.key, running);
         self.spawn_after(
             pause,
-            compaction::run(self.clone(), timeline.clone(), stop.clone()),
+            compaction::run(node.clone(), timeline.clone(), stop.clone()),
         );
         self.spawn_after(
             pause,
-            warm_up::run(timeline.clone(), self.config.idle(), stop.clone()),
+            warm_up::run(timeline.clone(), node.config.idle(), stop.clone()),
         );
-        self.spawn_after(pause, feed::run(self.clone(), timeline, safekeepers, stop));
+        self.spawn_after(pause, feed::run(node.clone(), timeline, safekeepers, stop));
     }
 
     fn spawn_after(&self, pause: Duration, work: impl Future<Output = ()> + Send + 'static) {
         // Boxed, because an `async` block would reserve room for it twice.
         let work = Box::pin(work);
-        self.tasks.spawn(async move {
+        self.node.tasks.spawn(async move {
             tokio::time::sleep(pause).await;
             work.await;
         });

@@ -3,16 +3,19 @@
 //! With the list a node that restarts while the controllers are down goes on.
 
 use std::collections::HashSet;
-use std::path::PathBuf;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use lakebed_fs::atomic;
 use lakebed_types::{Generation, ImageBounds, ShardIdentity, TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
-use super::{Node, NodeError, Shard, ShardKey, blocking};
+use super::table::ShardTable;
+use super::{NodeError, blocking};
 use crate::storage::manifest::{Cluster, Parent};
 use crate::timeline::history::Kept;
 
@@ -56,73 +59,63 @@ pub struct TimelineSpec {
     pub images: ImageBounds,
 }
 
-impl Node {
-    fn attachments_file(&self) -> PathBuf {
-        self.config.data_dir.join(ATTACHMENTS)
+/// The shard table's copy on local disk.
+pub(super) struct AttachmentFile {
+    path: PathBuf,
+    table: Arc<ShardTable>,
+    /// A delayed save is scheduled.
+    scheduled: AtomicBool,
+    /// Held from the snapshot to the rename, so that an older snapshot cannot replace a newer one.
+    writing: Mutex<()>,
+}
+
+impl AttachmentFile {
+    pub fn new(data_dir: &Path, table: &Arc<ShardTable>) -> Arc<Self> {
+        Arc::new(AttachmentFile {
+            path: data_dir.join(ATTACHMENTS),
+            table: table.clone(),
+            scheduled: AtomicBool::new(false),
+            writing: Mutex::default(),
+        })
     }
 
-    /// As [`Node::remember`], a moment later. A node that ends before that has what is missing from the controller.
-    pub(super) fn remember_soon(self: &Arc<Self>) {
-        if self.to_remember.swap(true, Ordering::Relaxed) {
+    /// Saves the list a moment later. After a crash before that, the controller attaches the missing timelines.
+    pub fn save_soon(self: &Arc<Self>, tasks: &TaskTracker, shutdown: CancellationToken) {
+        if self.scheduled.swap(true, Ordering::Relaxed) {
             return;
         }
-        let node = self.clone();
-        self.tasks.spawn(async move {
-            node.shutdown.run_until_cancelled(tokio::time::sleep(SOON)).await;
-            if let Err(error) = node.remember().await {
+        let file = self.clone();
+        tasks.spawn(async move {
+            shutdown.run_until_cancelled(tokio::time::sleep(SOON)).await;
+            if let Err(error) = file.save().await {
                 tracing::warn!(%error, "could not save the list of attachments; after a restart the controller reattaches missing shards");
             }
         });
     }
 
     /// Writes the list of attachments to local disk, in whatever order. It is durable when this returns.
-    pub(super) async fn remember(self: &Arc<Self>) -> Result<(), NodeError> {
-        let node = self.clone();
-        blocking(move || node.write_attachments()).await?
+    pub async fn save(self: &Arc<Self>) -> Result<(), NodeError> {
+        let file = self.clone();
+        blocking(move || file.write()).await?
     }
 
-    fn write_attachments(&self) -> Result<(), NodeError> {
-        let _one = self.remembering.lock().unwrap_or_else(PoisonError::into_inner);
-        self.to_remember.store(false, Ordering::Relaxed);
-        let attachments = self.with_shards(|shards| {
-            // What is not open yet stays listed: this process may end before it is.
-            let mut resuming = self.resuming.borrow().clone();
-            let attachment = |((tenant, shard), found): (&ShardKey, &Shard)| {
-                let running = found.timelines.values().map(|running| running.spec.clone());
-                let mut left = found.unopened.clone();
-                let expected = resuming.remove(&(*tenant, *shard));
-                let expected = expected.into_iter().flat_map(|expected| expected.timelines);
-                left.extend(expected.map(|spec| (spec.timeline, spec)));
-                // One that is about to be opened anew may still run.
-                left.retain(|timeline, _| !found.timelines.contains_key(timeline));
-                Attachment {
-                    tenant: *tenant,
-                    shard: *shard,
-                    generation: found.generation,
-                    retired: found.retired,
-                    timelines: running.chain(left.into_values()).collect(),
-                }
-            };
-            let kept = shards.iter().filter(|(_, shard)| !shard.dropped);
-            let mut attachments: Vec<_> = kept.map(attachment).collect();
-            attachments.extend(resuming.into_values());
-            attachments
-        });
-        let path = self.attachments_file();
+    fn write(&self) -> Result<(), NodeError> {
+        let _one = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        self.scheduled.store(false, Ordering::Relaxed);
+        let attachments = self.table.attachments();
+        let path = &self.path;
         let failed = |source| NodeError::Local {
             path: path.clone(),
             source,
         };
         let json = serde_json::to_vec_pretty(&attachments).map_err(|error| failed(error.into()))?;
-        atomic::replace(&self.config.data_dir.join(ATTACHMENTS), &json)
-            .map(drop)
-            .map_err(failed)
+        atomic::replace(path, &json).map(drop).map_err(failed)
     }
 
     /// The list that a former process left, if any.
-    pub(super) fn attached_before(&self) -> Vec<Attachment> {
-        let path = self.attachments_file();
-        let Ok(bytes) = std::fs::read(&path) else {
+    pub fn load(&self) -> Vec<Attachment> {
+        let path = &self.path;
+        let Ok(bytes) = std::fs::read(path) else {
             return Vec::new();
         };
         serde_json::from_slice(&bytes).unwrap_or_else(|error| {

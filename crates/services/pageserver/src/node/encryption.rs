@@ -4,19 +4,22 @@
 //! go on. Once a tenant requires encryption, only local files are looked at: a plaintext object is refused, not adopted.
 
 use std::collections::{HashMap, HashSet};
-use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use lakebed_crypto::{Access, KeyError, Keyring};
 use lakebed_types::{TenantId, TimelineId};
 use tokio::time::Instant;
 
-use super::secondary::parse_key;
-use super::{Node, NodeError, ShardKey, blocking};
+use super::secondary::Secondaries;
+use super::storage::{NodeStorage, parse_key};
+use super::table::ShardTable;
+use super::{NodeError, ShardKey, blocking};
 use crate::clock::sleep_until;
+use crate::read::page_cache::PageCache;
 use crate::storage::layer_store::is_plaintext;
 use crate::timeline::{Timeline, TimelineError};
 
@@ -32,28 +35,30 @@ struct Plaintext {
     path: PathBuf,
 }
 
-impl Node {
-    /// The keys of this node's tenants.
-    pub fn keyring(&self) -> &Keyring {
-        self.disk.keyring()
+/// Brings the tenants' data on this node in line with the keyring.
+pub(super) struct TenantEncryptor<'a> {
+    table: &'a ShardTable,
+    storage: &'a NodeStorage,
+    secondaries: &'a Secondaries,
+}
+
+impl<'a> TenantEncryptor<'a> {
+    pub fn new(table: &'a ShardTable, storage: &'a NodeStorage, secondaries: &'a Secondaries) -> Self {
+        TenantEncryptor {
+            table,
+            storage,
+            secondaries,
+        }
     }
 
-    /// Starts the tasks that follow the keyring.
-    pub fn keep_encrypted(self: &Arc<Self>) {
-        let (node, stop) = (self.clone(), self.shutdown.clone());
-        let follow = async move { tokio::join!(node.encrypt_tenants(), node.forget_without_key()) };
-        self.tasks.spawn(stop.run_until_cancelled_owned(Box::pin(follow)));
+    fn keyring(&self) -> &Keyring {
+        self.storage.disk().keyring()
     }
 
-    /// How many of a tenant's local files and stored layers are still plaintext. A timeline that is not open, or whose
-    /// objects have not been listed yet, counts as one. Once encryption is required, only local files count.
-    ///
-    /// # Errors
-    /// The keyring has no key for the tenant, or the data directory cannot be read.
     pub async fn plaintext_remaining(&self, tenant: TenantId) -> Result<u64, NodeError> {
         let objects = match self.keyring().get(tenant)? {
             Access::Encrypted { required: true, .. } => 0,
-            Access::Encrypted { required: false, .. } => self.plaintext_objects(tenant),
+            Access::Encrypted { required: false, .. } => self.table.plaintext_objects(tenant),
             Access::Plain => {
                 return Err(
                     KeyError::Unavailable("this pageserver has not received it yet".to_owned()).into(),
@@ -63,43 +68,19 @@ impl Node {
         Ok(objects + self.plaintext_files(tenant).await?.len() as u64)
     }
 
-    /// Whether a shard of the tenant is attached or has files here. It reads the data directory.
     pub fn holds(&self, tenant: TenantId) -> bool {
         let is_its = |(name, _): &(String, PathBuf)| parse_key(name).is_some_and(|key| key.0 == tenant);
-        self.with_shards(|shards| {
-            shards
-                .iter()
-                .any(|(key, shard)| key.0 == tenant && !shard.dropped)
-        }) || self.resuming.borrow().keys().any(|key| key.0 == tenant)
-            || entries(&self.config.data_dir.join("shards")).map_or(true, |found| found.iter().any(is_its))
-    }
-
-    fn plaintext_objects(&self, tenant: TenantId) -> u64 {
-        self.with_shards(|shards| {
-            let resuming = self.resuming.borrow();
-            let resuming = resuming.iter().filter(|(key, _)| key.0 == tenant);
-            let resuming = resuming.map(|(_, attachment)| attachment.timelines.len() as u64);
-            let held = shards
-                .iter()
-                .filter(|(key, shard)| key.0 == tenant && !shard.dropped);
-            let held = held.map(|(_, shard)| {
-                let open = shard
-                    .timelines
-                    .values()
-                    .map(|running| running.timeline.encryptor().plaintext_objects());
-                open.sum::<u64>() + shard.unopened.len() as u64
-            });
-            resuming.chain(held).sum()
-        })
+        self.table.holds(tenant)
+            || entries(&self.storage.shards_directory()).map_or(true, |found| found.iter().any(is_its))
     }
 
     fn timelines_of(&self, tenant: TenantId) -> Vec<Arc<Timeline>> {
-        let mut timelines = self.timelines();
+        let mut timelines = self.table.timelines();
         timelines.retain(|timeline| timeline.identity.tenant == tenant);
         timelines
     }
 
-    async fn encrypt_tenants(&self) {
+    pub async fn encrypt_tenants(&self) {
         let mut changes = self.keyring().changes();
         // When each tenant's next pass is due; never, once it is finished.
         let mut due: HashMap<TenantId, Option<Instant>> = HashMap::new();
@@ -141,7 +122,7 @@ impl Node {
         let files = self.plaintext_files(tenant).await?;
         let places: HashSet<_> = files.iter().map(|file| (file.shard, file.timeline)).collect();
         for (shard, id) in &places {
-            let timeline = self.timeline(tenant, shard.1, *id);
+            let timeline = self.table.timeline(tenant, shard.1, *id);
             for handle in timeline.map(|timeline| timeline.handles()).unwrap_or_default() {
                 outcome = outcome.and(
                     handle
@@ -152,7 +133,7 @@ impl Node {
             }
         }
         for shard in places.iter().map(|(shard, _)| *shard).collect::<HashSet<_>>() {
-            for handle in self.copied_handles(shard) {
+            for handle in self.secondaries.copied_handles(shard) {
                 if handle.replace_plaintext().await.is_err() {
                     handle.evict();
                 }
@@ -168,13 +149,15 @@ impl Node {
     /// Deletes a cached file that is still plaintext, unless its timeline is open or about to be.
     async fn remove_unused(&self, file: &Plaintext) -> Result<(), NodeError> {
         let in_use = || {
-            self.timeline(file.shard.0, file.shard.1, file.timeline).is_ok()
-                || self.resuming.borrow().contains_key(&file.shard)
+            self.table
+                .timeline(file.shard.0, file.shard.1, file.timeline)
+                .is_ok()
+                || self.table.pending().shards().contains_key(&file.shard)
         };
         if in_use() {
             return Ok(());
         }
-        let _turn = self.change(file.shard).await;
+        let _turn = self.table.turn(file.shard).await;
         let removed = match is_plaintext(&file.path) {
             Ok(true) if !in_use() => fs::remove_file(&file.path),
             other => other.map(drop),
@@ -186,13 +169,13 @@ impl Node {
     }
 
     async fn plaintext_files(&self, tenant: TenantId) -> Result<Vec<Plaintext>, NodeError> {
-        let path = self.config.data_dir.join("shards");
+        let path = self.storage.shards_directory();
         blocking(move || find_plaintext(&path, tenant).map_err(|source| NodeError::Local { path, source }))
             .await?
     }
 
     /// Drops the data keys and cached pages of tenants whose key cannot be used.
-    async fn forget_without_key(&self) {
+    pub async fn forget_without_key(&self, pages: &PageCache) {
         let mut changes = self.keyring().changes();
         let mut forgotten = HashSet::new();
         loop {
@@ -206,7 +189,7 @@ impl Node {
                 let mut closed = true;
                 for timeline in self.timelines_of(tenant) {
                     closed &= timeline.forget_data_keys();
-                    self.pages.forget(timeline.identity.timeline);
+                    pages.forget(timeline.identity.timeline);
                     tokio::task::yield_now().await;
                 }
                 if closed {

@@ -14,12 +14,15 @@ use std::time::Duration;
 
 use lakebed_blobstore::{BlobError, BlobStore, PAGE_OBJECTS, paths};
 use lakebed_layer::LayerId;
-use lakebed_types::{Generation, ShardCount, ShardIdentity, TenantId, TimelineId};
+use lakebed_types::{Generation, TenantId, TimelineId};
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{Node, ShardKey};
+use super::ShardKey;
+use super::storage::{NodeStorage, parse_key};
+use super::table::ShardTable;
+use crate::metrics::Metrics;
 use crate::storage::layer_disk::Urgency;
 use crate::storage::layer_handle::{LayerHandle, Miss};
 use crate::storage::layer_store::LayerStore;
@@ -35,8 +38,9 @@ const GRACE_ROUNDS: u32 = 4;
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A node's secondaries.
-#[derive(Debug, Default)]
 pub(super) struct Secondaries {
+    table: Arc<ShardTable>,
+    storage: Arc<NodeStorage>,
     /// `None` until the controller has sent the set.
     wanted: watch::Sender<Option<HashSet<ShardKey>>>,
     /// Changed only during a shard's turn, and never for a shard that is held.
@@ -98,21 +102,27 @@ async fn newest_epoch_of(root: &BlobStore, (tenant, shard): ShardKey) -> Result<
     Ok(root.clone())
 }
 
-impl Node {
-    /// Replaces the set of shards for which this node is a secondary.
-    pub fn set_secondaries(&self, shards: HashSet<ShardKey>) {
-        self.metrics.secondary_shards.set(shards.len() as i64);
+impl Secondaries {
+    pub fn new(table: &Arc<ShardTable>, storage: &Arc<NodeStorage>) -> Self {
+        Secondaries {
+            table: table.clone(),
+            storage: storage.clone(),
+            wanted: watch::Sender::default(),
+            copies: Mutex::default(),
+        }
+    }
+
+    pub fn set(&self, shards: HashSet<ShardKey>) {
         let shards = Some(shards);
-        self.secondaries.wanted.send_if_modified(|wanted| {
+        self.wanted.send_if_modified(|wanted| {
             let changed = *wanted != shards;
             *wanted = shards;
             changed
         });
     }
 
-    /// The secondaries and their local copies.
-    pub fn secondaries(&self) -> Vec<SecondaryStatus> {
-        let wanted = self.secondaries.wanted.borrow().clone().unwrap_or_default();
+    pub fn status(&self) -> Vec<SecondaryStatus> {
+        let wanted = self.wanted.borrow().clone().unwrap_or_default();
         let status = |key: ShardKey| {
             let handles = self.copied_handles(key);
             let local = || handles.iter().filter(|handle| handle.is_local());
@@ -129,38 +139,30 @@ impl Node {
         all
     }
 
-    /// Starts the task that follows the owners of the secondaries.
-    pub fn keep_secondaries_warm(self: &Arc<Self>) {
-        let (node, stop) = (self.clone(), self.shutdown.clone());
-        let follow = async move { node.follow_owners().await };
-        self.tasks.spawn(stop.run_until_cancelled_owned(follow));
-    }
-
-    pub(super) fn is_secondary(&self, key: ShardKey) -> bool {
-        let wanted = self.secondaries.wanted.borrow();
+    pub fn contains(&self, key: ShardKey) -> bool {
+        let wanted = self.wanted.borrow();
         wanted.as_ref().is_some_and(|wanted| wanted.contains(&key))
     }
 
     /// Stops accounting for a shard's copies. Their files stay.
-    pub(super) fn forget_copies(&self, key: ShardKey) {
+    pub fn forget_copies(&self, key: ShardKey) {
         self.copies().remove(&key);
     }
 
     fn copies(&self) -> MutexGuard<'_, HashMap<ShardKey, BTreeMap<TimelineId, HotLayers>>> {
-        let copies = self.secondaries.copies.lock();
+        let copies = self.copies.lock();
         copies.unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn copied_handles(&self, key: ShardKey) -> Vec<Arc<LayerHandle>> {
+    pub fn copied_handles(&self, key: ShardKey) -> Vec<Arc<LayerHandle>> {
         let copies = self.copies();
         let timelines = copies.get(&key).into_iter().flat_map(BTreeMap::values);
         timelines.flat_map(|hot| &hot.handles).cloned().collect()
     }
 
-    async fn follow_owners(&self) {
-        let mut changes = self.secondaries.wanted.subscribe();
+    pub async fn follow_owners(&self, interval: Duration, metrics: &Metrics) {
+        let mut changes = self.wanted.subscribe();
         let mut polls: HashMap<ShardKey, Poll> = HashMap::new();
-        let interval = self.config.idle();
         loop {
             let wanted = changes.borrow_and_update().clone();
             let rounds = async {
@@ -173,8 +175,8 @@ impl Node {
                     for key in &wanted {
                         self.warm(*key, polls.entry(*key).or_default()).await;
                     }
-                    let bytes = self.secondaries().into_iter().map(|shard| shard.local_bytes);
-                    self.metrics.secondary_bytes.set(bytes.sum::<u64>() as i64);
+                    let bytes = self.status().into_iter().map(|shard| shard.local_bytes);
+                    metrics.secondary_bytes.set(bytes.sum::<u64>() as i64);
                     if wanted.is_empty() && round >= GRACE_ROUNDS {
                         return;
                     }
@@ -194,7 +196,7 @@ impl Node {
 
     /// One round for one shard.
     async fn warm(&self, key: ShardKey, poll: &mut Poll) {
-        if self.held_at(key).is_some() {
+        if self.table.held_at(key).is_some() {
             *poll = Poll::default();
             return;
         }
@@ -211,8 +213,9 @@ impl Node {
                 handle.close();
                 continue;
             }
-            let no_key = self.keyring().check(key.0).is_err();
-            if self.held_at(key).is_some() || no_key || !self.disk.has_room(handle.desc.bytes) {
+            let no_key = self.storage.disk().keyring().check(key.0).is_err();
+            if self.table.held_at(key).is_some() || no_key || !self.storage.disk().has_room(handle.desc.bytes)
+            {
                 return;
             }
             let (miss, deadline) = (
@@ -248,7 +251,7 @@ impl Node {
             Some(store) => store.clone(),
             None => poll
                 .store
-                .insert(newest_epoch_of(&self.root_store, key).await?)
+                .insert(newest_epoch_of(self.storage.root_store(), key).await?)
                 .clone(),
         };
         let mut listing = store.listing(&paths::shard(key.0, key.1), &poll.after, PAGE_OBJECTS);
@@ -314,7 +317,7 @@ impl Node {
         timeline: TimelineId,
     ) -> Result<bool, TimelineError> {
         let place = Place::new(store, key.0, key.1, timeline);
-        let local = (self.directory(key, timeline), self.disk.clone());
+        let local = (self.storage.directory(key, timeline), self.storage.disk().clone());
         // It creates no layers, so it needs no generation.
         let files = LayerStore::new(local, store.clone(), place.directory(), (Generation(0), 0));
         let files = Arc::new(files);
@@ -328,8 +331,8 @@ impl Node {
         let Some(manifest) = place.latest(Generation(u64::MAX)).await? else {
             return Ok(false);
         };
-        let _turn = self.change(key).await;
-        if self.held_at(key).is_some() {
+        let _turn = self.table.turn(key).await;
+        if self.table.held_at(key).is_some() {
             return Ok(false);
         }
         let descs: Vec<_> = order.iter().filter_map(|id| manifest.map.get(*id)).collect();
@@ -343,35 +346,42 @@ impl Node {
 
     /// Deletes the copies of timelines that no longer exist or have no hot layers.
     async fn remove_timelines_except(&self, key: ShardKey, kept: &HashSet<TimelineId>) {
-        let _turn = self.change(key).await;
-        if self.held_at(key).is_some() {
+        let _turn = self.table.turn(key).await;
+        if self.table.held_at(key).is_some() {
             return;
         }
         if let Some(copies) = self.copies().get_mut(&key) {
             copies.retain(|timeline, _| kept.contains(timeline));
         }
-        let local = names_in(&self.shard_directory(key)).into_iter();
+        let local = names_in(&self.storage.shard_directory(key)).into_iter();
         for timeline in local.filter_map(|name| name.parse().ok()) {
             if !kept.contains(&timeline) {
-                let _ = std::fs::remove_dir_all(self.directory(key, timeline));
+                let _ = std::fs::remove_dir_all(self.storage.directory(key, timeline));
             }
         }
     }
 
     /// Deletes the files of shards that are neither held nor secondaries, including those from before a restart.
     async fn remove_unwanted_files(&self) {
-        let local = names_in(&self.config.data_dir.join("shards"));
+        let local = names_in(&self.storage.shards_directory());
         let mut keys: HashSet<ShardKey> = local.iter().filter_map(|name| parse_key(name)).collect();
         keys.extend(self.copies().keys());
-        let unwanted = |key| self.held_at(key).is_none() && !self.is_secondary(key);
+        let unwanted = |key| self.table.held_at(key).is_none() && !self.contains(key);
         for key in keys {
             if unwanted(key) {
-                let _turn = self.change(key).await;
+                let _turn = self.table.turn(key).await;
                 if unwanted(key) {
                     self.remove_files(key).await;
                 }
             }
         }
+    }
+
+    /// Deletes the cached layers of a shard that is not held. The caller has the shard's turn.
+    pub async fn remove_files(&self, key: ShardKey) {
+        debug_assert!(self.table.held_at(key).is_none());
+        self.forget_copies(key);
+        self.storage.discard(key).await;
     }
 }
 
@@ -379,12 +389,4 @@ fn names_in(directory: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(directory).into_iter().flatten();
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     names.collect()
-}
-
-/// The inverse of the name in [`Node::shard_directory`].
-pub(super) fn parse_key(name: &str) -> Option<ShardKey> {
-    let (tenant, shard) = name.rsplit_once('-')?;
-    let (index, count) = shard.split_once("of")?;
-    let shard = ShardIdentity::new(index.parse().ok()?, ShardCount::new(count.parse().ok()?)?)?;
-    Some((tenant.parse().ok()?, shard))
 }

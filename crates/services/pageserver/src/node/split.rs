@@ -10,24 +10,23 @@
 //! new shards ingest side by side and share nothing; what a shard 0 has and no WAL carries, configuration files and the like,
 //! is what [`Node::retire_shard`] and [`Node::take_over`] are for.
 
-use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt};
-use lakebed_blobstore::paths;
 use lakebed_types::{Generation, TimelineId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::attachments::parents_first;
-use super::{Node, NodeError, Running, Shard, ShardKey, owned, wait_for};
-use crate::split::fill::{self, FillError, Progress};
+use super::table::Running;
+use super::{Node, NodeError, ShardKey, wait_for};
+use crate::split::fill;
+use crate::split::fill::{FillError, Progress};
 use crate::split::former_files::{FormerFiles, Stored};
-use crate::storage::deletion;
 use crate::storage::manifest::Place;
-use crate::timeline::TimelineError;
 
 /// How long a new shard may take to catch up, before the controllers ask again.
 const CATCH_UP: Duration = Duration::from_secs(30);
@@ -38,7 +37,7 @@ const STORED_AT_ONCE: usize = 16;
 
 /// A shard that is being filled. The task ends with the node, or when it is cancelled.
 #[derive(Debug)]
-pub(super) struct Filling {
+struct Filling {
     generation: Generation,
     progress: Arc<Progress>,
     /// What came of it.
@@ -57,6 +56,26 @@ pub struct Filled {
     pub layers_known: u64,
 }
 
+/// The tasks that fill new shards. Callers have the shard's turn.
+#[derive(Default)]
+pub(super) struct Fills(Mutex<HashMap<ShardKey, Filling>>);
+
+impl Fills {
+    fn lock(&self) -> MutexGuard<'_, HashMap<ShardKey, Filling>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Cancels a shard's task, and waits for its end.
+    pub async fn cancel(&self, key: ShardKey) {
+        let filling = self.lock().remove(&key);
+        if let Some(mut filling) = filling {
+            filling.stop.cancel();
+            // The channel closes when the task has ended.
+            while filling.outcome.changed().await.is_ok() {}
+        }
+    }
+}
+
 impl Node {
     /// Has a new shard filled with copies of timelines of the one that it is a part of, parents first, in the background; tells
     /// how far that is. After a failure the next call begins again.
@@ -70,9 +89,9 @@ impl Node {
         from: ShardKey,
         timelines: Vec<TimelineId>,
     ) -> Result<Filled, NodeError> {
-        let _one = self.change(key).await;
-        self.claim(key, generation).await?;
-        let mut filling = self.filling.lock().await;
+        let _one = self.table.turn(key).await;
+        self.claim(key, generation)?;
+        let mut filling = self.fills.lock();
         if let Some(running) = filling.get(&key)
             && running.generation == generation
         {
@@ -95,7 +114,7 @@ impl Node {
             ..Progress::default()
         });
         let stop = self.shutdown.child_token();
-        let (store, counts, ended) = (self.store(generation), progress.clone(), stop.clone());
+        let (store, counts, ended) = (self.storage.store(generation), progress.clone(), stop.clone());
         self.tasks.spawn(async move {
             let fill = async {
                 for timeline in timelines {
@@ -137,22 +156,12 @@ impl Node {
         key: ShardKey,
         generation: Generation,
     ) -> Result<(), NodeError> {
-        let _one = self.change(key).await;
-        let timelines = self.with_shards(|shards| {
-            let shard = owned(shards, key, generation)?;
-            shard.retired = true;
-            let timelines = shard.timelines.values();
-            Ok::<_, NodeError>(
-                timelines
-                    .map(|running| running.timeline.clone())
-                    .collect::<Vec<_>>(),
-            )
-        })?;
-        for timeline in timelines {
+        let _one = self.table.turn(key).await;
+        for timeline in self.table.retire(key, generation)? {
             timeline.retire();
             timeline.flush().await?;
         }
-        self.remember().await
+        self.attachments.save().await
     }
 
     /// A new shard has ingested everything that the one it is a part of has stored, and, if it is shard 0, takes over what
@@ -166,19 +175,13 @@ impl Node {
         generation: Generation,
         from: ShardKey,
     ) -> Result<(), NodeError> {
-        let (timelines, before) = self.with_shards(|shards| {
-            let shard = owned(shards, key, generation)?;
-            let running = shard.timelines.values();
-            let running = running.map(|running| (running.timeline.clone(), running.spec.clone()));
-            Ok::<_, NodeError>((running.collect::<Vec<_>>(), shard.took_over))
-        })?;
-        // What is taken over twice would overwrite what came since.
-        if before {
+        // A second takeover would overwrite newer files.
+        let Some(timelines) = self.table.begin_takeover(key, generation)? else {
             return Ok(());
-        }
+        };
         let (has_files, access) = (key.1.keeps_catalogue(), self.keyring().get(key.0)?);
-        let store = self.store(generation);
-        let read = timelines.iter().map(async |(timeline, spec)| {
+        let store = self.storage.store(generation);
+        let read = timelines.iter().map(async |Running { timeline, spec, .. }| {
             let place = Place::new(&store, from.0, from.1, spec.timeline);
             let named = (spec.timeline, spec.parent);
             let stored = Stored::decrypt(&store, &access, &place, named, has_files).await?;
@@ -189,7 +192,7 @@ impl Node {
         let mut read: HashMap<_, _> = read.try_collect().await?;
 
         let (mut all, mut take_over) = (FormerFiles::default(), Vec::new());
-        let specs = timelines.iter().map(|(_, spec)| spec.clone()).collect();
+        let specs = timelines.iter().map(|running| running.spec.clone()).collect();
         for spec in parents_first(specs).into_iter().flatten() {
             let Some((timeline, stored)) = read.remove(&spec.timeline) else {
                 continue;
@@ -209,96 +212,6 @@ impl Node {
         }
         let take_over = futures::stream::iter(take_over).buffer_unordered(STORED_AT_ONCE);
         take_over.try_collect::<()>().await?;
-        self.with_shards(|shards| owned(shards, key, generation).map(|shard| shard.took_over = true))
-    }
-
-    /// Gives a shard up for ever, with everything that object storage has of it: others have taken its place, or it was not to
-    /// be. Repeating it is harmless, and needed after an error.
-    ///
-    /// # Errors
-    /// The shard is owned at a higher generation, or object storage fails.
-    pub async fn drop_shard(
-        self: &Arc<Self>,
-        key: ShardKey,
-        generation: Generation,
-    ) -> Result<(), NodeError> {
-        let node = self.clone();
-        self.to_the_end(key, async move { node.drop_now(key, generation).await })
-            .await
-    }
-
-    /// Ends the work on a shard whose timelines were taken out of the table. Nothing is stored after this returns.
-    pub(super) async fn end_work(&self, key: ShardKey, running: HashMap<TimelineId, Running>) {
-        let filling = self.filling.lock().await.remove(&key);
-        if let Some(filling) = filling {
-            filling.stop.cancel();
-            // The channel closes when the task has ended.
-            let mut outcome = filling.outcome;
-            while outcome.changed().await.is_ok() {}
-        }
-        for Running { timeline, stop, .. } in running.values() {
-            // Writes in flight finish first: one that is cancelled may still take effect later.
-            timeline.end().await;
-            stop.cancel();
-            self.pages.forget(timeline.identity.timeline);
-        }
-        self.tell_kept();
-    }
-
-    async fn drop_now(self: &Arc<Self>, key: ShardKey, generation: Generation) -> Result<(), NodeError> {
-        let running = self.with_shards(|shards| {
-            let found = shards
-                .get_mut(&key)
-                .filter(|shard| shard.generation <= generation);
-            found.map_or_else(HashMap::new, |shard| {
-                (shard.dropped, shard.released) = (false, false);
-                std::mem::take(&mut shard.timelines)
-            })
-        });
-        self.claim(key, generation).await?;
-        self.end_work(key, running).await;
-        let (tenant, shard) = key;
-        let store = self.store(generation);
-        let listed = store.list(&paths::shard(tenant, shard)).await;
-        let listed = listed.map_err(TimelineError::from)?;
-        let mut left: BTreeSet<TimelineId> = listed
-            .iter()
-            .filter_map(|path| paths::timeline_in(path))
-            .collect();
-        // Branches before what they hang on.
-        while !left.is_empty() {
-            let before = left.len();
-            let mut held_up = None;
-            for timeline in left.clone() {
-                let place = Place::new(&store, tenant, shard, timeline);
-                match deletion::delete(&store, &place, key, generation).await {
-                    Ok(()) => {
-                        left.remove(&timeline);
-                    }
-                    Err(error @ NodeError::HasBranch { .. }) => held_up = Some(error),
-                    Err(error) => return Err(error),
-                }
-            }
-            if let (Some(error), true) = (held_up, left.len() == before) {
-                return Err(error);
-            }
-        }
-        self.with_shards(|shards| owned(shards, key, generation).map(|shard| shard.dropped = true))?;
-        let _ = std::fs::remove_dir_all(self.shard_directory(key));
-        self.remember().await
-    }
-}
-
-impl Shard {
-    pub(super) fn new(generation: Generation, retired: bool) -> Shard {
-        Shard {
-            generation,
-            timelines: Default::default(),
-            retired,
-            unopened: Default::default(),
-            took_over: false,
-            dropped: false,
-            released: false,
-        }
+        self.table.finish_takeover(key, generation)
     }
 }
