@@ -22,6 +22,12 @@
 //!
 //! One task ingests; any number read. A record that cannot be ingested stops ingest, and reads continue.
 //!
+//! # Order of LSNs
+//!
+//! `start, horizon <= disk_consistent <= end of the frozen memtable <= last_record`, and none of them decreases.
+//! `disk_consistent` advances when a manifest is stored, so it is also the remote consistent LSN. Every freeze and
+//! manifest asserts this order. A stored manifest or a published batch that breaks it is an error.
+//!
 //! # Lock order
 //!
 //! 1. `LayerSet::manifests`, the only lock that is held across I/O;

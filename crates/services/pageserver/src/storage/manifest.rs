@@ -118,7 +118,7 @@ impl Place {
         &self.directory
     }
 
-    fn path(&self, (generation, sequence): Version) -> String {
+    pub(crate) fn path(&self, (generation, sequence): Version) -> String {
         let name = paths::manifest_name(generation, sequence);
         format!("{}/{}/{name}", self.directory, paths::MANIFESTS)
     }

@@ -69,6 +69,14 @@ impl ManifestWriter {
         manifest: &Manifest,
         sequence: u64,
     ) -> Result<Self, ManifestError> {
+        let (start, horizon, end) = (identity.start, manifest.horizon, manifest.disk_consistent);
+        let new = Self::new(identity, store, None);
+        if end < start.max(horizon) {
+            return Err(ManifestError::Damaged {
+                path: new.place.path((identity.generation, sequence)),
+                reason: format!("its layers end at {end}, before its start {start} or horizon {horizon}"),
+            });
+        }
         Ok(ManifestWriter {
             sequence,
             log: Some(Log::claimed((identity.generation, sequence), manifest)?),
@@ -80,7 +88,7 @@ impl ManifestWriter {
                 based: manifest.based,
                 branches: manifest.branches.clone(),
             },
-            ..Self::new(identity, store, None)
+            ..new
         })
     }
 
@@ -150,7 +158,12 @@ impl ManifestWriter {
         removed: &[LayerId],
         leases: Vec<KeptLease>,
     ) -> Result<(), TimelineError> {
-        let identity = &self.identity;
+        let (identity, before) = (&self.identity, &self.header);
+        assert!(
+            [before.horizon, header.horizon, header.disk_consistent].is_sorted()
+                && [identity.start, before.disk_consistent, header.disk_consistent].is_sorted(),
+            "a manifest's LSNs are out of order: {header:?} after {before:?}"
+        );
         self.sequence += 1;
         let version: Version = (identity.generation, self.sequence);
         let newly = removed.iter().map(|layer| Gone {

@@ -124,10 +124,17 @@ impl Writer {
     /// Makes `changes` visible and advances the last record to `end`. Empties `changes` and keeps their memory.
     pub fn publish(&self, changes: &mut Changes, end: Lsn) {
         self.change(|tables| {
-            if let Err(error) = changes.store(&mut tables.active) {
-                // A bug. What was taken of the batch is not seen, and must not be stored.
+            let last = self.last_record();
+            let stored = match end >= last {
+                true => changes
+                    .store(&mut tables.active)
+                    .map_err(|error| error.to_string()),
+                false => Err(format!("changes end at {end}, before the last record at {last}")),
+            };
+            if let Err(reason) = stored {
+                // A part of the batch may be in the table. Reads do not see it, and it must not be stored.
                 tables.broken = true;
-                tables.stopped.get_or_insert(error.to_string());
+                tables.stopped.get_or_insert(reason);
             }
             if tables.broken {
                 return;
@@ -168,6 +175,13 @@ impl Writer {
                     last: self.last_record(),
                 }
             });
+            let lsns = [
+                flushed.unwrap_or_default(),
+                tables.begin,
+                frozen.last,
+                self.last_record(),
+            ];
+            assert!(lsns.is_sorted(), "a flush's LSNs are out of order: {lsns:?}");
             tables.begin = frozen.last;
             tables.frozen = Some(frozen.clone());
             Ok(frozen)

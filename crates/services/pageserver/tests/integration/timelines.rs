@@ -8,6 +8,7 @@ mod custom_manager;
 mod dropped;
 mod flush;
 mod history;
+mod lsn_order;
 mod model;
 mod objects;
 mod read_images;

@@ -16,7 +16,7 @@ use crate::timelines::toy::{imported_pages, managers};
 
 const FILE: &str = "postgresql.auto.conf";
 
-fn storage(directory: &Path, store: &BlobStore) -> Storage {
+pub fn storage(directory: &Path, store: &BlobStore) -> Storage {
     Storage {
         directory: directory.to_owned(),
         disk: Arc::default(),
