@@ -18,7 +18,7 @@
 //!
 //! # Lock order
 //!
-//! 1. a shard's turn (`ShardTable::turn`), the only lock that is held across an await;
+//! 1. a shard's turn (`ShardTable::turn`), the only lock of the node that is held across an await;
 //! 2. the attachment file;
 //! 3. the shard table;
 //! 4. the pending opens;
@@ -38,8 +38,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::PageserverConfig;
-use crate::maintenance::image_queue;
-use crate::maintenance::image_queue::ImageQueue;
+use crate::maintenance::image_queue::{self, ImageQueue};
 use crate::metrics::Metrics;
 use crate::read::hot::HotPages;
 use crate::read::page_cache::PageCache;

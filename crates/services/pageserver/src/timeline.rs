@@ -199,7 +199,7 @@ pub struct Link {
     pub lsn: Lsn,
 }
 
-/// Layers as of one change, each of them wherever it is.
+/// The layers as of one commit, local or not.
 #[derive(Clone, Debug, Default)]
 struct Layers {
     map: Arc<LayerMap>,
@@ -295,9 +295,8 @@ impl Timeline {
         let manifests = ManifestWriter::claimed(&identity, &storage.store, &manifest, sequence)?;
         // Holders of the previous owner's leases get time to renew them.
         let quiet_until = Instant::now() + storage.thresholds.lease;
-        let horizon = Some(manifest.horizon)
-            .filter(|horizon| *horizon > identity.start)
-            .unwrap_or_default();
+        let has_expired = manifest.horizon > identity.start;
+        let horizon = if has_expired { manifest.horizon } else { Lsn(0) };
         let history = History::restored(horizon, manifest.branches, manifest.leases, quiet_until);
         let timeline = Self::assemble(identity, parent, storage, manifests, history);
         timeline.layers.load(manifest.map).await?;
@@ -354,12 +353,12 @@ impl Timeline {
     }
 }
 
-/// Its bound is [`Thresholds::flush_bytes`] and who publishes: a table cannot end in the middle of a batch.
+/// A memtable without a limit of its own, because it cannot end in the middle of a batch. Ingest limits its size.
 pub(crate) fn empty_table() -> Memtable {
     Memtable::new(usize::MAX)
 }
 
-/// Runs what nobody waits for, below reads in priority.
+/// Runs background work at a lower priority than reads.
 async fn in_background<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> Result<T, TimelineError> + Send + 'static,
@@ -369,7 +368,7 @@ async fn in_background<T: Send + 'static>(
         .map_err(TimelineError::Internal)?
 }
 
-/// Runs what reads and writes files where it may take its time.
+/// Runs file I/O on a thread that may block.
 async fn blocking<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> Result<T, TimelineError> + Send + 'static,

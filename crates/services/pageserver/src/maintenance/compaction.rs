@@ -79,7 +79,7 @@ async fn work(node: &Node, timeline: &Arc<Timeline>) {
             tokio::select! {
                 // First: on a busy timeline the others are always ready.
                 biased;
-                () = timeline.layer_set().manifest_superseded() => {
+                () = timeline.manifest_superseded() => {
                     let soon = Instant::now() + delay;
                     sweep_due = Some(sweep_due.map_or(soon, |due| due.min(soon)));
                 }
@@ -97,7 +97,7 @@ async fn sweep(node: &Node, timeline: &Timeline) -> Result<Option<Duration>, Tim
     node.metrics
         .objects_removed
         .inc_by(timeline.sweep().await? as u64);
-    Ok(timeline.layer_set().obsolete_layers_expire().await)
+    Ok(timeline.obsolete_layers_expire().await)
 }
 
 /// Does everything that is to be done now.

@@ -14,8 +14,7 @@ use super::pending::Expected;
 use super::table::Running;
 use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, wait_for};
 use crate::maintenance::compaction;
-use crate::storage::manifest;
-use crate::storage::manifest::{Parent, Place};
+use crate::storage::manifest::{self, Parent, Place};
 use crate::timeline::{Identity, Timeline, TimelineError, warm_up};
 use crate::write::feed;
 

@@ -23,8 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::attachments::parents_first;
 use super::table::Running;
 use super::{Node, NodeError, ShardKey, wait_for};
-use crate::split::fill;
-use crate::split::fill::{FillError, Progress};
+use crate::split::fill::{self, FillError, Progress};
 use crate::split::former_files::{FormerFiles, Stored};
 use crate::storage::manifest::Place;
 

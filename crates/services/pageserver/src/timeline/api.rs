@@ -21,7 +21,6 @@ use super::encryption::Encryptor;
 use super::explain::{Explained, explain};
 use super::history::{Kept, KeptHistory};
 use super::image::{Added, add_image};
-use super::layer_set::LayerSet;
 use super::obtain::MayMiss;
 use super::read::Cost;
 use super::warm_up::{remember_recent, warm_up};
@@ -231,10 +230,6 @@ impl Timeline {
 
 /// Layers.
 impl Timeline {
-    pub(crate) fn layer_set(&self) -> &LayerSet {
-        &self.layers
-    }
-
     /// Everything up to here is in object storage.
     pub fn disk_consistent(&self) -> Lsn {
         self.layers.disk_consistent()
@@ -282,6 +277,16 @@ impl Timeline {
     /// Deletes expired manifests, then the layers that only they named. Returns the number of those layers.
     pub async fn sweep(&self) -> Result<usize, TimelineError> {
         self.layers.sweep().await
+    }
+
+    /// Returns when a manifest has superseded another since the last call, so that a sweep may find work.
+    pub(crate) async fn manifest_superseded(&self) {
+        self.layers.manifest_superseded().await;
+    }
+
+    /// After how long a sweep can delete the layers that only old manifests name; `None` if there are none.
+    pub(crate) async fn obsolete_layers_expire(&self) -> Option<Duration> {
+        self.layers.obsolete_layers_expire().await
     }
 
     /// Downloads recently read layers into free disk space. Returns their number.

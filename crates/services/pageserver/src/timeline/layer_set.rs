@@ -49,7 +49,7 @@ impl Committed {
 
 /// Writes, commits and deletes layers.
 #[derive(Debug)]
-pub(crate) struct LayerSet {
+pub(super) struct LayerSet {
     common: Arc<Common>,
     retention: Arc<Retention>,
     files: Arc<LayerStore>,
@@ -61,7 +61,7 @@ pub(crate) struct LayerSet {
 }
 
 impl LayerSet {
-    pub(super) fn new(
+    pub fn new(
         common: &Arc<Common>,
         retention: &Arc<Retention>,
         manifests: ManifestWriter,
@@ -118,7 +118,7 @@ impl LayerSet {
     }
 
     /// Excludes other commits, sweeps and the timeline's deletion.
-    pub(super) async fn lock(&self) -> OwnedMutexGuard<ManifestWriter> {
+    pub async fn lock(&self) -> OwnedMutexGuard<ManifestWriter> {
         self.manifests.clone().lock_owned().await
     }
 
@@ -174,7 +174,7 @@ impl LayerSet {
     }
 
     /// Replaces the frozen memtable, which ends at `last`, by the `new` layers.
-    pub(super) async fn commit_flush(
+    pub async fn commit_flush(
         &self,
         manifests: &mut ManifestWriter,
         new: &[LayerDesc],
@@ -354,12 +354,10 @@ impl LayerSet {
         Ok(self.files.replace_object((id, bytes), &copy).await?)
     }
 
-    /// Returns when a manifest has superseded another since the last call, so that a sweep may find work.
     pub async fn manifest_superseded(&self) {
         self.sweep_due.notified().await;
     }
 
-    /// After how long a sweep can delete the layers that only old manifests name; `None` if there are none.
     pub async fn obsolete_layers_expire(&self) -> Option<Duration> {
         let waiting = self.lock().await.has_obsolete_layers();
         // Ages are compared in whole seconds.

@@ -67,7 +67,7 @@ impl View {
         }
     }
 
-    /// The reads through it are done; this page stands for all of them.
+    /// Attributes the replayed deltas to `key`, and returns the parent.
     fn end(self, reader: &Reader, key: &PageKey) -> Option<Arc<Link>> {
         let policy = &reader.common.thresholds.plan;
         if reader.replays.count(&self.layers.map, key, self.replayed, policy) {

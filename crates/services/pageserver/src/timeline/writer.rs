@@ -20,7 +20,7 @@ pub(super) struct Memtables {
     /// Catalogue entries that belong with the active table.
     pending: Encoded,
     frozen: Option<Frozen>,
-    /// A batch was applied in part, so nothing more may be stored.
+    /// A batch was refused or applied in part, so nothing more may be stored.
     broken: bool,
     /// Another shard is about to take over, so auxiliary files are refused.
     retired: bool,
@@ -147,7 +147,7 @@ impl Writer {
                     tables.pending.add(*lsn, entry);
                 }
             }
-            // Inside the lock, so that a flush sees values and position together.
+            // Inside the lock, so that a flush sees values and LSN together.
             self.last_record.send_replace(end);
         });
         changes.clear();
@@ -161,11 +161,11 @@ impl Writer {
                 return Err(TimelineError::Internal(reason));
             }
             let frozen = tables.frozen.take().unwrap_or_else(|| {
-                // When no record came, what may be in memory are images, and a layer of nothing else has no LSNs of its own.
+                // Without a new record the table holds only images, and their layer would have no LSN range.
                 let only_images = flushed == Some(self.last_record());
                 let mut table = empty_table();
                 if !only_images {
-                    // Memory that is left of earlier tables is for the one that is filled from now on.
+                    // Spare memory stays with the active table.
                     table.replace_spare(tables.active.replace_spare(SpareMemory::default()));
                     std::mem::swap(&mut table, &mut tables.active);
                 }
@@ -188,8 +188,8 @@ impl Writer {
         })
     }
 
-    /// Keeps memory of a table that was flushed because it was full, for the next one: it is probably full soon. Any other
-    /// flush lets go what was kept, and there is one now and then, so a timeline at rest keeps nothing.
+    /// Keeps a full table's memory for the next one, which will probably fill too. Any other flush frees it, so an idle
+    /// timeline keeps none.
     pub fn keep_memory(&self, flushed: Option<Memtable>) {
         let most = self.common.thresholds.flush_bytes;
         let spare = match flushed {
