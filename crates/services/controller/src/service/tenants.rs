@@ -127,11 +127,11 @@ impl Service {
             Ok(wire::tenant(state, &request.tenant)?.0)
         });
         let (tenant, raft) = (tenant.await?, self.0.raft_status());
-        for id in [raft.voters, raft.learners].concat() {
-            if id != self.0.config.node_id {
-                check_reads_updates(id, self.0.peers.format(id))?;
-            }
-        }
+        let format = |id: &u64| match *id == self.0.config.node_id {
+            true => Some(TENANT_UPDATE_FORMAT),
+            false => self.0.peers.format(*id),
+        };
+        check_reads_updates(&raft.voters, &raft.learners, format)?;
         tracing::info!(%tenant, ?update, "changing tenant settings");
         let updated = self.0.raft.update_tenant(tenant, update, PROPOSE_TIMEOUT).await;
         drop(membership);
@@ -236,16 +236,24 @@ impl Service {
     }
 }
 
-/// A controller stops at a log entry that it cannot read.
-fn check_reads_updates(id: u64, format: Option<u32>) -> Result<(), Status> {
-    let problem = match format {
-        Some(TENANT_UPDATE_FORMAT..) => return Ok(()),
-        Some(_) => "runs an older release; upgrade it",
-        None => "has not reported its release to the leader; start or remove it",
-    };
-    Err(Status::failed_precondition(format!(
-        "cannot change several settings at once: controller {id} {problem}, or change one setting at a time"
-    )))
+/// A controller stops at a log entry that it cannot read. That is risked only for a minority that is down anyway.
+fn check_reads_updates(
+    voters: &[u64],
+    learners: &[u64],
+    format: impl Fn(&u64) -> Option<u32>,
+) -> Result<(), Status> {
+    let is_older = |id: &&u64| format(id).is_some_and(|format| format < TENANT_UPDATE_FORMAT);
+    if let Some(id) = voters.iter().chain(learners).find(is_older) {
+        return Err(Status::failed_precondition(format!(
+            "cannot change several settings at once: controller {id} runs an older release; upgrade it, or change one setting at a time"
+        )));
+    }
+    if 2 * voters.iter().filter_map(&format).count() <= voters.len() {
+        return Err(Status::unavailable(
+            "too few controllers have reported their release to the leader; try again",
+        ));
+    }
+    Ok(())
 }
 
 /// Whether a request is the one that created the tenant, as far as it says.
@@ -304,9 +312,13 @@ fn answer(state: &State, tenant: (TenantId, &Tenant), existed: bool) -> v1::Crea
 #[cfg(test)]
 mod tests {
     #[test]
-    fn an_older_or_unknown_controller_blocks_updates() {
-        let allowed = [None, Some(4), Some(5), Some(6), Some(7)]
-            .map(|format| super::check_reads_updates(2, format).is_ok());
-        assert_eq!(allowed, [false, false, false, true, true]);
+    fn an_older_controller_or_an_unknown_majority_blocks_updates() {
+        let allows = |formats: [Option<u32>; 4]| {
+            super::check_reads_updates(&[0, 1, 2], &[3], |id| formats[*id as usize]).is_ok()
+        };
+        assert!(allows([Some(6), Some(7), None, None]));
+        assert!(!allows([Some(6), None, None, Some(6)]));
+        assert!(!allows([Some(6), Some(6), Some(5), None]));
+        assert!(!allows([Some(6), Some(6), Some(6), Some(4)]));
     }
 }
