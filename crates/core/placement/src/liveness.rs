@@ -179,11 +179,6 @@ impl<K: Ord + Clone> Table<K> {
     pub fn forget(&mut self, node: &K) {
         self.nodes.remove(node);
     }
-
-    /// Whether running processes may have yet to send their first heartbeat.
-    pub fn is_new(&self, now: Duration) -> bool {
-        now.saturating_sub(self.listening_since) < self.timeouts.down / 2
-    }
 }
 
 impl Liveness {

@@ -233,6 +233,7 @@ fn place(
 pub struct MembershipSearch {
     newest: SafekeeperSet,
     candidates: BTreeSet<NodeId>,
+    created_on: BTreeSet<NodeId>,
     asked: BTreeSet<NodeId>,
     answered: BTreeSet<NodeId>,
 }
@@ -243,6 +244,7 @@ impl MembershipSearch {
         MembershipSearch {
             newest: known.safekeepers.clone(),
             candidates: known.keepers(),
+            created_on: &known.created_on - &known.leaving,
             asked: BTreeSet::new(),
             answered: BTreeSet::new(),
         }
@@ -257,7 +259,10 @@ impl MembershipSearch {
 
     /// Takes an answer, which has no membership if the node lacks the timeline.
     pub fn answer(&mut self, node: NodeId, membership: Option<SafekeeperSet>) {
-        self.answered.insert(node);
+        // A node that has lost the timeline has forgotten what it knew.
+        if membership.is_some() || !self.created_on.contains(&node) {
+            self.answered.insert(node);
+        }
         if let Some(newer) = membership.filter(|found| found.generation > self.newest.generation) {
             self.candidates.extend(newer.members());
             self.newest = newer;
@@ -421,6 +426,10 @@ mod tests {
             }
             search.finish()
         };
+        let mut wiped = MembershipSearch::new(main(&active()));
+        wiped.answer(NodeId(1), None);
+        wiped.answer(NodeId(2), Some(set(1, [1, 2, 3])));
+        assert!(wiped.finish().is_err());
         assert_eq!(search(6), Ok(set(5, [5, 6, 7])));
         assert_eq!(search(5), Err([6, 7].map(NodeId).into()));
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use lakebed_placement::recovery::MembershipSearch;
 use lakebed_placement::{SafekeeperSet, State, TimelineState};
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
@@ -21,6 +21,8 @@ pub enum Untrusted {
         "none of its safekeepers answered that it has the branch; run this command where it can reach them, and check that their disks are no old copies"
     )]
     Silent,
+    #[error("too few of its safekeepers answered to tell which are its members; start {0}")]
+    TooFew(String),
     #[error(
         "object storage reaches {stored}, but the safekeepers, or most of them, only {held}. If their disks are old copies, such as snapshots, move their data directories aside and restart them empty; otherwise start the other safekeepers"
     )]
@@ -72,7 +74,8 @@ pub async fn held(state: &State, name: Name, stored: Lsn) -> anyhow::Result<Held
         let ask = async |node| Some((node, ask(state.address(node)?, name).await?));
         let round = futures::future::join_all(round.into_iter().map(ask)).await;
         for (node, status) in round.into_iter().flatten() {
-            search.answer(node, status.as_ref().and_then(membership_of));
+            let members = |status| membership_of(status).unwrap_or_else(|| known.safekeepers.clone());
+            search.answer(node, status.as_ref().map(members));
             answers.extend(status.map(|status| (node, status)));
         }
     }
@@ -82,10 +85,7 @@ pub async fn held(state: &State, name: Name, stored: Lsn) -> anyhow::Result<Held
     );
     let membership = search.finish().map_err(|silent| {
         let ids: Vec<String> = silent.iter().map(NodeId::to_string).collect();
-        anyhow!(
-            "too few of its safekeepers answered to tell which are its members; start {}",
-            ids.join(", ")
-        )
+        Untrusted::TooFew(ids.join(", "))
     })?;
     // A timeline that is not loaded, as for lack of its key, reports no end.
     let loaded = || answers.iter().filter(|(_, status)| status.flush_lsn > 0);

@@ -79,7 +79,7 @@ impl Agents {
         let (info, mut claims) = (request.agent.unwrap_or_default(), BTreeMap::new());
         match self.peers.get(name) {
             Some(known) if known.process == request.process => claims.clone_from(&known.claims),
-            Some(known) if known.info.address != info.address && self.peers.condition(name).is_up() => {
+            Some(known) if known.info.address != info.address && self.peers.is_fresh(name) => {
                 return Err(Status::already_exists(format!(
                     "an agent named {name} is already running at {}; give each agent its own `name`",
                     known.info.address
@@ -162,7 +162,10 @@ impl Agents {
             .iter()
             .filter_map(|name| Some(&self.peers.get(name)?.info.zone))
             .collect();
-        let usable = self.peers.up().filter(|(_, agent)| agent.has_room());
+        let usable = self
+            .peers
+            .iter()
+            .filter(|(name, agent)| self.peers.is_fresh(name) && agent.has_room());
         let best = usable.min_by_key(|(name, agent)| {
             let load = agent.active.len() * 1_000_000 / agent.info.max_computes as usize;
             (siblings.contains(name), zones.contains(&&agent.info.zone), load)
@@ -269,6 +272,10 @@ mod tests {
         agents.peers.advance(Duration::from_secs(60));
         assert!(agents.orphans().is_empty());
         assert_eq!(agents.address(&name("a")), Some("a:1"));
+        assert!(
+            agents.is_new() && agents.choose(&[]).is_none(),
+            "it may have died meanwhile"
+        );
     }
 
     #[test]

@@ -37,7 +37,13 @@ impl Index {
                     .iter()
                     .flat_map(|found| &found.endpoints)
                 {
-                    index.branches.insert(name.clone(), (*id, branch.clone()));
+                    // An earlier release could repeat a name. Commands take the first by ID.
+                    if index
+                        .get(state, name)
+                        .is_none_or(|other| (other.tenant.0, other.timeline.0) > (*id, *timeline))
+                    {
+                        index.branches.insert(name.clone(), (*id, branch.clone()));
+                    }
                     index
                         .always_on
                         .extend(endpoint.is_always_on().then(|| name.to_string()));

@@ -58,6 +58,12 @@ impl Leader {
         }
     }
 
+    /// Call it when the standing becomes active. Until then, only nodes could be heard.
+    pub fn activate(&mut self) {
+        self.agents.peers.listen_again();
+        self.workers.peers.listen_again();
+    }
+
     /// Sets the time since the election. Call it before each use, and several times a second: a longer gap is taken for a stall
     /// of the leader, which is not held against its peers.
     pub fn advance(&mut self, now: Duration) {

@@ -171,7 +171,11 @@ impl Nodes {
 
     /// The last heartbeats of the nodes that are up.
     pub fn running(&self) -> Vec<RegisterNodeRequest> {
-        self.peers.up().map(|(_, report)| report.clone()).collect()
+        let up = self
+            .peers
+            .iter()
+            .filter(|(node, _)| self.condition(**node).is_up());
+        up.map(|(_, report)| report.clone()).collect()
     }
 
     /// The store that the nodes use. The recorded one stays until every pageserver names another.

@@ -14,7 +14,11 @@ const STALL: Duration = Duration::from_secs(1);
 
 pub struct Peers<K, V> {
     liveness: Table<K>,
-    reports: BTreeMap<K, V>,
+    /// With their times of arrival, which no stall excuses.
+    reports: BTreeMap<K, (Duration, V)>,
+    timeouts: Timeouts,
+    /// When the leader last started to listen.
+    resumed: Duration,
     now: Duration,
 }
 
@@ -23,6 +27,8 @@ impl<K: Ord + Clone, V> Peers<K, V> {
         Peers {
             liveness: Table::new(timeouts, Duration::ZERO),
             reports: BTreeMap::new(),
+            timeouts,
+            resumed: Duration::ZERO,
             now: Duration::ZERO,
         }
     }
@@ -30,8 +36,17 @@ impl<K: Ord + Clone, V> Peers<K, V> {
     pub fn advance(&mut self, now: Duration) {
         if now.saturating_sub(self.now) > STALL {
             self.liveness.excuse_stall(self.now, now);
+            self.resumed = now;
         }
         self.now = self.now.max(now);
+    }
+
+    /// Gives every process a full timeout, after heartbeats have been refused.
+    pub fn listen_again(&mut self) {
+        (self.liveness, self.resumed) = (Table::new(self.timeouts, self.now), self.now);
+        for key in self.reports.keys() {
+            self.liveness.heard(key.clone(), Heartbeat::default(), self.now);
+        }
     }
 
     pub fn now(&self) -> Duration {
@@ -50,7 +65,7 @@ impl<K: Ord + Clone, V> Peers<K, V> {
 
     pub fn record(&mut self, key: K, report: V, heartbeat: Heartbeat) {
         self.liveness.heard(key.clone(), heartbeat, self.now);
-        self.reports.insert(key, report);
+        self.reports.insert(key, (self.now, report));
     }
 
     pub fn remove(&mut self, key: &K) {
@@ -77,11 +92,11 @@ impl<K: Ord + Clone, V> Peers<K, V> {
     }
 
     pub fn get(&self, key: &K) -> Option<&V> {
-        self.reports.get(key)
+        Some(&self.reports.get(key)?.1)
     }
 
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        self.reports.get_mut(key)
+        Some(&mut self.reports.get_mut(key)?.1)
     }
 
     /// The report of a process that has not timed out, and so keeps its work.
@@ -95,17 +110,19 @@ impl<K: Ord + Clone, V> Peers<K, V> {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.reports.iter()
+        self.reports.iter().map(|(key, (_, report))| (key, report))
     }
 
-    /// Those that were heard so recently that they may get new work.
-    pub fn up(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.iter().filter(|(key, _)| self.condition(key).is_up())
+    /// Whether a process was heard so recently that it may get new work.
+    pub fn is_fresh(&self, key: &K) -> bool {
+        self.reports
+            .get(key)
+            .is_some_and(|(at, _)| self.now - *at < self.timeouts.down / 2)
     }
 
     /// Whether processes may exist that have yet to reach this leader.
     pub fn is_new(&self) -> bool {
-        self.liveness.is_new(self.now)
+        self.now - self.resumed < self.timeouts.down / 2
     }
 }
 

@@ -151,9 +151,9 @@ impl Workers {
         }
         let mut moves = Vec::new();
         for (claim, is_surplus) in homeless {
-            let usable = loads.iter_mut().filter(|(name, (load, worker))| {
-                *load < worker.info.max_jobs && self.peers.condition(name).is_up()
-            });
+            let usable = loads
+                .iter_mut()
+                .filter(|(name, (load, worker))| *load < worker.info.max_jobs && self.peers.is_fresh(name));
             let share =
                 |load: u32, worker: &Worker| u64::from(load) * 1_000_000 / u64::from(worker.info.max_jobs);
             match usable.min_by_key(|(_, (load, worker))| share(*load, worker)) {

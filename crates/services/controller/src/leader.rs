@@ -97,6 +97,7 @@ async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
             stop(controller, work).await;
             running = wanted;
             if wanted.is_some() {
+                controller.core().activate();
                 work.spawn(reconciler::run(controller.clone()));
                 work.spawn(repair::run(controller.clone()));
                 work.spawn(residents::run(controller.clone()));

@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 
 use crate::Mutant;
-use crate::leader::Leader;
+use crate::leader::{Leader, TIMEOUTS};
 use crate::log::Log;
 use crate::network::{Link, Message, Network};
 
@@ -183,6 +183,11 @@ impl Agents {
             endpoints::place(&mut leader.core.agents, found),
             self.owner(found),
         ) {
+            (Ok(Step::Assign(_)), Some(_)) if log.now < leader.active_since + TIMEOUTS.down => {
+                return Err(format!(
+                    "endpoint {wanted} is taken from an agent that could not be heard yet"
+                ));
+            }
             (Ok(Step::Assign(change)), _) => network.deliver(Message::Request((*change).into()), log.now),
             (Ok(Step::Done), Some(process)) => ask(process, Exchange::Claim(wanted.clone()), log, network),
             _ => {}
@@ -294,7 +299,12 @@ impl Agents {
                         claim => matches!(claim, Ok(Claim::Granted)),
                     };
                 let fences = is_granted && compute.writes && self.by_hand == Some(compute.timeline);
-                if fences && found.endpoint.taken_over_unix_micros.is_none() {
+                if fences
+                    && found
+                        .endpoint
+                        .taken_over_unix_micros
+                        .is_none_or(|at| log.unix_micros() - at > 60_000_000)
+                {
                     return Err(format!(
                         "endpoint {name} fences a compute that was started by hand"
                     ));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_controller_core::standing::Standing;
 use lakebed_placement::plan::{Action, PlacedShard, TimelineSpec};
-use lakebed_placement::{Call, Intent, Observed, State, TimelineState, plan};
+use lakebed_placement::{Call, Intent, Observed, State, Tenant, TimelineState, plan};
 use lakebed_types::{NodeId, ShardIdentity, TenantId, TimelineId};
 
 use crate::nodes::Nodes;
@@ -69,6 +69,27 @@ pub fn standing(standing: &Standing, is_outdated: bool) -> Result<(), String> {
         (Standing::NeedsRecovery(reason), false) => Err(format!("a needless recovery: {reason}")),
         _ => Ok(()),
     }
+}
+
+/// A recovery fences every owner, including those that its backup missed.
+pub fn recovery(lost: &State, recovered: &State) -> Result<(), &'static str> {
+    let generations = |tenant: &Tenant| {
+        tenant
+            .all_shards()
+            .map(|(_, owner)| owner.generation)
+            .collect::<BTreeSet<_>>()
+    };
+    let is_fenced = |(id, new)| {
+        lost.tenants
+            .get(id)
+            .is_none_or(|old| generations(old).last() < generations(new).first())
+    };
+    recovered
+        .tenants
+        .iter()
+        .all(is_fenced)
+        .then_some(())
+        .ok_or("a recovery raises every generation")
 }
 
 /// Only a former owner releases a shard.

@@ -36,6 +36,7 @@ pub struct Leader {
     pub core: Core,
     pub standing: Standing,
     elected: Duration,
+    pub active_since: Duration,
     /// Once the backup has been compared with the state: its objection.
     checked: Option<Option<String>>,
     conditions: Conditions,
@@ -55,6 +56,7 @@ impl Leader {
             core: Core::new(TIMEOUTS),
             standing: Standing::Checking,
             elected: now,
+            active_since: now,
             checked: None,
             conditions: Conditions::default(),
             scheduler: Scheduler::default(),
@@ -83,12 +85,19 @@ impl Leader {
             .objection()
             .filter(|_| log.mutant != Some(Mutant::IgnoresObjections));
         let is_checked = self.checked.is_some() || log.now >= self.elected + CHECK_TIMEOUT;
+        let was_active = self.is_active(log);
         self.standing = Standing::of(
             &log.state,
             self.checked.clone().flatten().or(of_nodes),
             None,
             is_checked,
         );
+        if self.is_active(log) && !was_active {
+            self.active_since = log.now;
+            if log.mutant != Some(Mutant::RefusalIsSilence) {
+                self.core.activate();
+            }
+        }
     }
 
     pub fn recovered(&mut self) {

@@ -50,6 +50,8 @@ pub enum Mutant {
     IgnoresObjections,
     /// A recovery takes the safekeepers of a timeline from the backup.
     RecoveryTrustsBackup,
+    /// Agents count as silent while the leader refuses their heartbeats.
+    RefusalIsSilence,
 }
 
 /// Runs one seed, and returns the kinds of commands and calls that took effect, in order.
@@ -111,6 +113,7 @@ mod tests {
             (DeletesBeforeBackup, "unreadable"),
             (IgnoresObjections, "outdated"),
             (RecoveryTrustsBackup, "commit"),
+            (RefusalIsSilence, "heard yet"),
         ] {
             let is_caught =
                 |seed: &u64| run(*seed, Some(mutant), false).is_err_and(|violation| violation.contains(rule));

@@ -86,8 +86,8 @@ impl Log {
             Command::Change(change) => self.record(change, &"log"),
             command => self.record(command, &"log"),
         }
-        let transition = match self.lost {
-            Some(_) => Ok(()),
+        let transition = match &self.lost {
+            Some(lost) => crate::checks::recovery(lost, &self.state),
             None => invariants::check_transition(&before, &self.state),
         };
         invariants::check(&self.state)

@@ -3,6 +3,7 @@
 //! Every commit would pay for a wake-up between the two. So the thread with new WAL locks the executor and writes to the
 //! sockets itself, and wakes the task only to set a timer or to end the term.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use lakebed_types::Lsn;
@@ -47,7 +48,11 @@ impl Shared {
         let next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
         let state = self.state.lock();
         drop(next);
-        state.ok().map(|mut state| body(&mut state))
+        // A failed assertion must end the term visibly, and not just one thread. Unwinding poisons the lock.
+        catch_unwind(AssertUnwindSafe(move || {
+            state.ok().map(|mut state| body(&mut state))
+        }))
+        .ok()?
     }
 }
 
@@ -111,6 +116,13 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
+
+    #[test]
+    fn a_panic_under_the_lock_closes_it() {
+        let (_written, taken) = written();
+        assert_eq!(taken.0.with(|_| panic!("an assertion")), None::<()>);
+        assert!(taken.is_closed());
+    }
 
     #[test]
     fn who_always_has_wal_lets_the_driver_in() {
