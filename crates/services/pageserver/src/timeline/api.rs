@@ -259,10 +259,12 @@ impl Timeline {
 
     /// Bytes in memory and in layers.
     pub fn sizes(&self) -> Sizes {
-        let map = self.layer_map();
+        let (map, memory_bytes) = self
+            .common
+            .read(|state| (state.committed.layers().map.clone(), state.memtables.bytes()));
         let of_kind = |kind| map.layers().filter(move |desc| desc.kind == kind);
         Sizes {
-            memory_bytes: self.memory_bytes(),
+            memory_bytes,
             layers: map.layers().count(),
             layer_bytes: map.layers().map(|desc| desc.bytes).sum(),
             level0: of_kind(LayerKind::Level0).count(),

@@ -297,6 +297,7 @@ impl Retention {
         }
         if history.allowed != kept {
             history.allowed = kept;
+            drop(history);
             self.common.compaction_due.notify_one();
         }
     }
@@ -310,6 +311,7 @@ impl Retention {
             NoLease::NotKept => history.not_kept(lsn),
             NoLease::TooMany => TimelineError::TooManyLeases(MAX_LEASES),
         })?;
+        drop(history);
         // Compaction sets its timer for the lease's end.
         self.common.compaction_due.notify_one();
         Ok(time)

@@ -155,7 +155,7 @@ impl Writer {
 
     /// Freezes the active table, unless a failed flush left a frozen one. `flushed` is `None` before the first manifest.
     pub fn freeze(&self, flushed: Option<Lsn>) -> Result<Frozen, TimelineError> {
-        self.change(|tables| {
+        let (frozen, lsns) = self.change(|tables| {
             if tables.broken {
                 let reason = tables.stopped.clone().unwrap_or_default();
                 return Err(TimelineError::Internal(reason));
@@ -181,11 +181,13 @@ impl Writer {
                 frozen.last,
                 self.last_record(),
             ];
-            assert!(lsns.is_sorted(), "a flush's LSNs are out of order: {lsns:?}");
             tables.begin = frozen.last;
             tables.frozen = Some(frozen.clone());
-            Ok(frozen)
-        })
+            Ok((frozen, lsns))
+        })?;
+        // Outside the lock, whose poisoning would spread to other tenants.
+        assert!(lsns.is_sorted(), "a flush's LSNs are out of order: {lsns:?}");
+        Ok(frozen)
     }
 
     /// Keeps a full table's memory for the next one, which will probably fill too. Any other flush frees it, so an idle
