@@ -24,6 +24,15 @@ fn replace(cluster: &mut Deployment, name: &str, release: Option<&PathBuf>) {
     });
 }
 
+/// Works in a mixed cluster too, and leaves the way back open.
+fn change_two_settings(cluster: &Deployment) {
+    let tenant = &cluster.json(&["tenant", "set", "acme", "--window=30d", "--image-deltas=9"])[0];
+    assert!(
+        tenant["window"] == "30d" && tenant["image_deltas"] == 9,
+        "{tenant}"
+    );
+}
+
 #[test]
 #[ignore = "compiles the first release: run ./test --full"]
 fn the_first_release_is_upgraded_node_by_node_under_load() {
@@ -67,6 +76,7 @@ fn the_first_release_is_upgraded_node_by_node_under_load() {
         "needs every node to run the new release",
     );
     assert!(cluster.run(&["status"]).contains("the upgrade is incomplete"));
+    change_two_settings(&cluster);
     restart(&mut cluster, "c1", Some(&released));
     assert!(
         cluster
@@ -129,6 +139,9 @@ fn the_second_release_is_upgraded_node_by_node_under_load() {
     // Each role can go back while a node of the old release remains.
     for name in ["c1", "c2", "c3", "s1", "p101"] {
         restart(&mut cluster, name, None);
+        if name == "c1" {
+            change_two_settings(&cluster.0);
+        }
     }
     let before_branch = recorder.acknowledged();
     cluster.run(&["branch", "create", "acme/mixed"]);

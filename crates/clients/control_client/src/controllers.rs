@@ -152,7 +152,12 @@ impl Controllers {
         };
         match first_success(&order, attempt, |(_, status)| is_final(status)).await {
             Some(Ok((address, response))) => {
-                lock(&self.pool).preferred.clone_from(&address);
+                let mut pool = lock(&self.pool);
+                // Those that were asked before it may hang.
+                for passed in order.iter().take_while(|other| **other != address) {
+                    pool.connections.remove(passed);
+                }
+                pool.preferred.clone_from(&address);
                 (address, Ok(response))
             }
             Some(Err((address, status))) => (address, Err(status)),

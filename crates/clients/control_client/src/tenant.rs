@@ -40,3 +40,16 @@ pub async fn update(channel: Channel, request: v1::UpdateTenantRequest) -> Resul
     };
     Ok(response?.into_inner())
 }
+
+/// A request for each of the settings, for a cluster that cannot change them at once.
+pub fn singly(request: v1::UpdateTenantRequest) -> Vec<v1::UpdateTenantRequest> {
+    let empty = v1::UpdateTenantRequest {
+        tenant: request.tenant,
+        ..Default::default()
+    };
+    let mut parts = vec![empty.clone(); 4];
+    (parts[0].images, parts[1].retention) = (request.images, request.retention);
+    (parts[2].protected, parts[3].secondaries) = (request.protected, request.secondaries);
+    parts.retain(|part| *part != empty);
+    parts
+}

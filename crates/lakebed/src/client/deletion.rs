@@ -10,14 +10,6 @@ use serde_json::json;
 use super::{Tier, controller, lake, tier_of, told};
 use crate::cli::{ClientArgs, DeleteArgs};
 
-/// The state of a tenant or branch in a word, from the name of its constant.
-pub fn state(constant: &str, purge_unix_micros: i64) -> String {
-    match purge_unix_micros {
-        0 => constant.rsplit('_').next().unwrap_or_default().to_lowercase(),
-        _ => "deleted".to_owned(),
-    }
-}
-
 /// The end of a grace period, if there is one.
 pub fn until(purge_unix_micros: i64) -> Option<String> {
     (purge_unix_micros != 0).then(|| rfc3339::format(purge_unix_micros))

@@ -112,8 +112,19 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
                 secondaries,
             };
             let channel = lakebed_transport::connect_lazy(&address)?;
-            let info = tenant::update(channel, request).await.map_err(told)?;
-            show(&[info], as_json);
+            let mut result = tenant::update(channel.clone(), request.clone()).await;
+            let parts = tenant::singly(request);
+            if parts.len() > 1
+                && matches!(&result, Err(status) if status.code() == tonic::Code::FailedPrecondition)
+            {
+                eprintln!(
+                    "warning: the cluster cannot change these settings at once; changing them one by one"
+                );
+                for part in parts {
+                    result = Ok(tenant::update(channel.clone(), part).await.map_err(told)?);
+                }
+            }
+            show(&[result.map_err(told)?], as_json);
         }
         TenantCommand::Encrypt {
             name,

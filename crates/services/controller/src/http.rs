@@ -127,6 +127,21 @@ fn api() -> (OpenApiRouter<Api>, Rules) {
 pub fn openapi() -> serde_json::Value {
     let mut document = serde_json::json!(api().0.into_openapi());
     problem::document(&mut document);
+    // It has a flattened field, but clients were generated from a single object.
+    let endpoint = &mut document["components"]["schemas"]["Endpoint"];
+    if let Some(serde_json::Value::Array(parts)) =
+        endpoint.as_object_mut().and_then(|schema| schema.remove("allOf"))
+    {
+        let properties = parts
+            .iter()
+            .filter_map(|part| part["properties"].as_object().cloned());
+        let required = parts
+            .iter()
+            .filter_map(|part| part["required"].as_array().cloned());
+        endpoint["properties"] = properties.flatten().collect();
+        endpoint["required"] = required.flatten().collect();
+        endpoint["type"] = "object".into();
+    }
     document["components"]["securitySchemes"] = serde_json::json!({
         "token": { "type": "http", "scheme": "bearer", "bearerFormat": "JWT" },
         "certificate": { "type": "mutualTLS" },

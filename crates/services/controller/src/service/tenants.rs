@@ -248,9 +248,11 @@ fn check_reads_updates(
             "cannot change several settings at once: controller {id} runs an older release; upgrade it, or change one setting at a time"
         )));
     }
-    if 2 * voters.iter().filter_map(&format).count() <= voters.len() {
+    if 2 * voters.iter().filter_map(&format).count() <= voters.len()
+        || learners.iter().any(|id| format(id).is_none())
+    {
         return Err(Status::unavailable(
-            "too few controllers have reported their release to the leader; try again",
+            "some controllers have yet to report their release to the leader; try again, or change one setting at a time",
         ));
     }
     Ok(())
@@ -316,7 +318,8 @@ mod tests {
         let allows = |formats: [Option<u32>; 4]| {
             super::check_reads_updates(&[0, 1, 2], &[3], |id| formats[*id as usize]).is_ok()
         };
-        assert!(allows([Some(6), Some(7), None, None]));
+        assert!(allows([Some(6), Some(7), None, Some(6)]));
+        assert!(!allows([Some(6), Some(6), Some(6), None]));
         assert!(!allows([Some(6), None, None, Some(6)]));
         assert!(!allows([Some(6), Some(6), Some(5), None]));
         assert!(!allows([Some(6), Some(6), Some(6), Some(4)]));
