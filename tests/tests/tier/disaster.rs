@@ -198,7 +198,14 @@ fn everything_comes_back_from_the_bucket_alone() {
     }
     wait_until_it_refuses(&cluster);
     cluster.refuses(&["tenant", "create", "acme"], "lakebed recover");
-    cluster.refuses(&["recover", "--from", &store, "--wait=3"], "--lost 3");
+    wait_until("only safekeeper 3 to be missed", || {
+        let refusal = cluster
+            .command(&["recover", "--from", &store, "--wait=3"])
+            .output()
+            .unwrap();
+        assert!(!refusal.status.success());
+        String::from_utf8_lossy(&refusal.stderr).contains("--lost 3")
+    });
     cluster.refuses(
         &["recover", "--from", &S3Server::store(&s3.address, "mistyped")],
         "has no backup",
@@ -332,7 +339,11 @@ fn layers_and_branches_beyond_the_uploaded_wal_are_given_up_and_reported() {
             .join("wal"),
         cluster.path("wal"),
     );
+    // An uploader may still be deleting superseded objects.
+    let safekeepers = cluster.names("s");
+    safekeepers.iter().for_each(|name| cluster.process(name).pause());
     copy(&wal, &saved);
+    safekeepers.iter().for_each(|name| cluster.process(name).resume());
     let compute = cluster.compute("acme/main");
     insert(&compute, 2000, 60_000);
     cluster.run(&["branch", "create", "acme/late"]);

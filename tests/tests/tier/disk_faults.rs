@@ -114,8 +114,10 @@ fn full_disks_are_waited_for_and_nothing_is_lost() {
     });
     let (full, why) = full.expect("a full disk");
     assert!(why.contains("the disk is full"), "{why}");
-    let (code, text) = tier.health(full);
-    assert!(code == 503 && text.contains("the disk is full"), "{code} {text}");
+    wait_until("its health to say so", || {
+        let (code, text) = tier.health(full);
+        code == 503 && text.contains("the disk is full")
+    });
     for name in &names {
         tier.disk(name).make_room();
     }

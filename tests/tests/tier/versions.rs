@@ -180,7 +180,7 @@ fn postgres_17() {
 #[test]
 #[ignore = "18 without its default checksums: run ./test --full"]
 fn postgres_18() {
-    serves(&Installation::newest(), None, &["--set=file_copy_method=clone"]);
+    serves(&Installation::newest(), None, &[]);
 }
 
 /// What `initdb` of 18 makes by default, and reads and writes by processes of their own.
@@ -199,7 +199,11 @@ fn postgres_18_with_data_checksums() {
     serves(
         &postgres,
         Some(&cluster),
-        &["--set=io_method=worker", "--set=io_workers=4"],
+        &[
+            "--set=io_method=worker",
+            "--set=io_workers=4",
+            "--set=file_copy_method=clone",
+        ],
     );
 }
 

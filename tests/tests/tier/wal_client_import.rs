@@ -1,5 +1,7 @@
 //! `lakebed wal-client` with promoted servers, configuration outside the data directory and cancelled backups.
 
+use std::time::Duration;
+
 use lakebed_pgtest::{Cluster, Stop, free_port, wait_until};
 use lakebed_tests::{Process, Tier};
 use lakebed_types::Lsn;
@@ -75,6 +77,16 @@ fn a_promoted_server_is_imported_and_followed_through_another_promotion() {
 
 #[test]
 fn a_cancelled_base_backup_leaves_nothing() {
+    cancel_base_backup_after(Duration::ZERO);
+}
+
+#[test]
+#[ignore = "outwaits the timeout of other commands, which a unit test does on a paused clock: run ./test --full"]
+fn a_base_backup_waits_for_its_checkpoint() {
+    cancel_base_backup_after(Duration::from_secs(65));
+}
+
+fn cancel_base_backup_after(wait: Duration) {
     let (mut server, port) = (Cluster::init(), free_port());
     server.start_on(port, &[]);
     let tier = empty_tier(server.installation());
@@ -85,6 +97,8 @@ fn a_cancelled_base_backup_leaves_nothing() {
     wait_until("the backup to begin", || {
         client.status()["phase"] == "base_backup"
     });
+    std::thread::sleep(wait);
+    assert_eq!(client.status()["restarts"], 0);
     assert!(client.stop().success());
     kill_process(checkpointer, Signal::CONT).unwrap();
     assert_eq!(server.sql("select count(*) from pg_replication_slots"), "0");

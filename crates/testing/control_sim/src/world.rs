@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lakebed_controller_core::standing::Standing;
-use lakebed_placement::{Command, State, plan};
+use lakebed_placement::{Command, State, TimelineState, plan};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -180,7 +180,17 @@ impl World {
         let is_witness = |node: &_| {
             let knows_better = match copy {
                 Some(_) => copy < self.nodes.seen.get(node),
-                None => self.nodes.heartbeat(*node).timelines > 0,
+                None => self
+                    .log
+                    .state
+                    .tenants
+                    .values()
+                    .flat_map(|tenant| tenant.timelines.values())
+                    .any(|found| {
+                        found.state == TimelineState::Active
+                            && found.created_on.contains(node)
+                            && !found.leaving.contains(node)
+                    }),
             };
             knows_better && self.network.is_up(Link::From(*node), self.log.now)
         };

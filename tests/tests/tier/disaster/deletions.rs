@@ -26,12 +26,18 @@ fn nothing_expires_during_the_hold() {
         .map(|list| cluster.json(list).len())
     };
     // The leader's pulse is ten seconds apart, which is time enough for both.
-    let pulse = files(&cluster.path("objects/control"))
-        .into_iter()
-        .find(|path| path.ends_with("pulse"));
-    let pulse = || fs::read(pulse.as_ref()?).ok();
-    let first = pulse();
-    wait_until("the leader's next pulse", || pulse() != first);
+    let pulse = || {
+        fs::read(
+            files(&cluster.path("objects/control"))
+                .iter()
+                .find(|path| path.ends_with("pulse"))?,
+        )
+        .ok()
+    };
+    for _ in 0..2 {
+        let last = pulse();
+        wait_until("the leader's next pulse", || pulse() != last);
+    }
     assert_eq!(counts(), [2, 1]);
     recover(&cluster, &["--end-hold"]);
     wait_until("the expiry and the purge", || counts() == [1, 0]);
@@ -44,7 +50,9 @@ fn a_purge_waits_until_a_backup_has_it() {
         tenant_directory(&cluster, "acme"),
         cluster.path("objects/control"),
     );
-    let before = files(&objects.join("shards"));
+    let mut before = files(&objects.join("shards"));
+    // Uploads in progress.
+    before.retain(|path| !path.to_string_lossy().contains('#'));
     fs::rename(&control, cluster.path("control")).unwrap();
     // The leader may create the directory again in between.
     while fs::write(&control, "").is_err() {

@@ -35,7 +35,12 @@ impl History {
     pub fn of_everything() -> History {
         History::of(&Installation::default_15(), |primary, tablespace| {
             primary.sql(workloads::DDL);
-            primary.sql(&format!("{ONLY_INDEX_IMAGES}{}", workloads::INDEXES));
+            let images = if lakebed_pgtest::is_full_run() {
+                ""
+            } else {
+                ONLY_INDEX_IMAGES
+            };
+            primary.sql(&format!("{images}{}", workloads::INDEXES));
             primary.sql(&format!("{WITHOUT_GIST_IMAGES}{}", workloads::GIST_DEAD));
             primary.sql(MULTIXACTS);
             primary.sql(&format!(
