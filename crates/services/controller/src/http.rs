@@ -142,6 +142,8 @@ pub fn openapi() -> serde_json::Value {
         endpoint["required"] = required.flatten().collect();
         endpoint["type"] = "object".into();
     }
+    let endpoint = endpoint.clone();
+    document["components"]["schemas"]["Page_Endpoint"]["properties"]["items"]["items"] = endpoint;
     document["components"]["securitySchemes"] = serde_json::json!({
         "token": { "type": "http", "scheme": "bearer", "bearerFormat": "JWT" },
         "certificate": { "type": "mutualTLS" },
