@@ -394,11 +394,14 @@ mod tests {
         let error = take(3, 2).unwrap_err().to_string();
         assert!(error.contains("already running"), "{error}");
         let layout = first.layout.clone();
-        drop(first);
+        // Only the lock is released: another test could take a port.
+        drop(first._lock);
         let again = take(1, 4).unwrap();
         assert_eq!((again.fresh, &again.layout), (false, &layout));
         drop(again);
-        let more = take(5, 4).unwrap().layout.clone();
+        let grown = take(5, 4).unwrap();
+        drop(grown._lock);
+        let more = grown.layout;
         assert_eq!(more, take(3, 2).unwrap().layout);
         assert_eq!(more.safekeeper_ports.len(), 5);
         assert_eq!(more.safekeeper_ports[..3], layout.safekeeper_ports);
