@@ -105,6 +105,26 @@ tests:
       - eval_time: 30m
         alertname: LakebedNodeDown
         exp_alerts: []
+  - name: LakebedNodeUnhealthy fires
+    interval: 1m
+    input_series:
+      - {series: 'lakebed_node_unhealthy{job="lakebed",instance="n",node="agent-a",resource="disk",action="failover"}', values: '1+0x60'}
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: LakebedNodeUnhealthy
+        exp_alerts:
+          - exp_labels: {job: lakebed, node: agent-a, resource: disk, action: failover, severity: warning}
+            exp_annotations:
+              summary: "agent-a fails its disk check (action: failover)"
+              runbook_url: file:///usr/share/doc/lakebed/docs/runbook.md#lakebednodeunhealthy
+  - name: LakebedNodeUnhealthy stays quiet
+    interval: 1m
+    input_series:
+      - {series: 'lakebed_node_unhealthy{job="lakebed",instance="n",node="agent-a",resource="disk",action="failover"}', values: '_x29 1 stale'}
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: LakebedNodeUnhealthy
+        exp_alerts: []
   - name: LakebedNoGateway fires
     interval: 1m
     input_series:

@@ -40,6 +40,13 @@ groups:
         annotations:
           summary: "{{ $labels.node }} is down"
           runbook_url: file:///usr/share/doc/lakebed/docs/runbook.md#lakebednodedown
+      - alert: LakebedNodeUnhealthy
+        expr: max by (job, node, resource, action) (max_over_time(lakebed_node_unhealthy[1m]))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} fails its {{ $labels.resource }} check (action: {{ $labels.action }})"
+          runbook_url: file:///usr/share/doc/lakebed/docs/runbook.md#lakebednodeunhealthy
       - alert: LakebedNoGateway
         expr: |
           count by (job) (max_over_time(lakebed_node_up{node_role="gateway"}[1d]))

@@ -136,7 +136,10 @@ static int sync_file(long call, int fd) {
     settle(fd, fail);
     pthread_mutex_unlock(&lock);
     if (fail) {
-        __atomic_fetch_add(&commands->failed, 1, __ATOMIC_SEQ_CST);
+        /* The file of a health check has no name. */
+        struct stat stat;
+        if (fstat(fd, &stat) != 0 || stat.st_nlink > 0)
+            __atomic_fetch_add(&commands->failed, 1, __ATOMIC_SEQ_CST);
         errno = EIO;
         return -1;
     }

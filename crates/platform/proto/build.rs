@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "pageserver",
         "endpoint",
         "feedback",
+        "health",
         "keys",
         "lake",
         "passwords",

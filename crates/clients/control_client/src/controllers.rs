@@ -11,11 +11,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use lakebed_proto::v1;
-use lakebed_transport::with_causes;
+use lakebed_transport::{connect, with_causes};
 use tokio::sync::OnceCell;
+use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-use crate::controller::{Client, connect, told};
+use crate::controller::{Client, told};
 use crate::hedge::first_success;
 
 /// How long a controller may take to report its leader.
@@ -32,7 +33,7 @@ pub struct Controllers {
 #[derive(Default)]
 struct Pool {
     /// By address. Concurrent calls share one attempt to connect.
-    connections: HashMap<String, Arc<OnceCell<Client>>>,
+    connections: HashMap<String, Arc<OnceCell<Channel>>>,
     /// The controller that succeeded last is tried first.
     preferred: String,
 }
@@ -55,7 +56,8 @@ impl Controllers {
         // After a partition, an old connection can hang although a new one works.
         *lock(&self.pool) = Pool::default();
         let leaderless = &OnceLock::new();
-        let probe = |address: String, mut client: Client| async move {
+        let probe = |address: String, channel| async move {
+            let mut client = Client::new(channel);
             match client.get_member(v1::GetMemberRequest {}).await {
                 Ok(member) if member.get_ref().leader_id != 0 => Ok(client),
                 // An older release, or not a controller: the request itself will tell.
@@ -118,14 +120,16 @@ impl Controllers {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let (address, result) = self.hedge(timeout, |_, client| request(client), is_final).await;
+        let (address, result) = self
+            .hedge(timeout, |_, channel| request(Client::new(channel)), is_final)
+            .await;
         (address, result.map(Response::into_inner))
     }
 
-    async fn hedge<T, F>(
+    pub(crate) async fn hedge<T, F>(
         &self,
         timeout: Duration,
-        request: impl Fn(String, Client) -> F,
+        request: impl Fn(String, Channel) -> F,
         is_final: fn(&Status) -> bool,
     ) -> (String, Result<T, Status>)
     where
@@ -168,7 +172,7 @@ impl Controllers {
         }
     }
 
-    async fn connection(&self, address: &str) -> Result<Client, Status> {
+    async fn connection(&self, address: &str) -> Result<Channel, Status> {
         let cell = Arc::clone(
             lock(&self.pool)
                 .connections

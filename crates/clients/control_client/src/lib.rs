@@ -7,7 +7,7 @@
 //! * [`named`], [`branch`]: a branch by name, and what its proposers and readers need to know about it.
 //! * [`endpoint`]: connection strings and passwords.
 //! * [`tenant`]: atomic changes of a tenant's settings.
-//! * [`registration`]: how a safekeeper or pageserver announces itself.
+//! * [`registration`]: how a safekeeper or pageserver announces itself. [`health`]: the checks that nodes report.
 //! * [`trust`]: how a node learns the keys that verify tokens.
 //! * [`bootstrap`]: imports a Postgres cluster as a tenant.
 #![forbid(unsafe_code)]
@@ -18,6 +18,7 @@ pub mod branch;
 pub mod controller;
 pub mod controllers;
 pub mod endpoint;
+pub mod health;
 pub mod hedge;
 pub mod listing;
 pub mod named;

@@ -28,6 +28,7 @@ pub async fn run(args: RoleArgs) -> anyhow::Result<()> {
     let shutdown = shutdown_on_signals()?;
     let controllers = Arc::new(Controllers::new(&node.controllers)?);
     node.follow_trust(None);
+    let addresses = node.controllers.clone();
     let node = Node {
         zone: node.zone()?,
         advertise: node.advertise,
@@ -39,10 +40,11 @@ pub async fn run(args: RoleArgs) -> anyhow::Result<()> {
     };
     let (admin, mut registry) = (config.admin_listen, Registry::default());
     let gateway = Gateway::start(config, node, controllers, &mut registry, shutdown.clone()).await?;
-    let (health, status) = (gateway.monitor(), gateway.monitor());
+    tokio::spawn(gateway.monitor().report_health(addresses));
+    let (health, status, ready) = (gateway.monitor(), gateway.monitor(), gateway.monitor());
     // It stays ready without controllers: a load balancer must not drop every gateway during their outage.
-    let source =
-        (move || Health::from(health.problem()), move || status.status()).with_readiness(|| Health::Ok);
+    let source = (move || Health::from(health.problem()), move || status.status())
+        .with_readiness(move || Health::from(ready.unready()));
     let server = AdminServer::new(source, registry).with_process(process);
     let admin = serve_admin(admin, server, shutdown).await?;
     say_ready(gateway.address(), admin);

@@ -13,6 +13,7 @@ use lakebed_admin::vitals::{self, Process};
 use lakebed_admin::{AdminServer, Health, StatusSource, telemetry};
 use lakebed_auth::Role;
 use lakebed_blobstore::BlobStore;
+use lakebed_control_client::health::Checks;
 use lakebed_control_client::registration::{Registration, Report, fresh_incarnation, keep_reporting};
 use lakebed_fs::permissions::make_private;
 use lakebed_keys::{NodeKeys, Providers};
@@ -106,6 +107,9 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
             ..constant.clone()
         }
     };
+    let checks = Checks::default()
+        .with_disk(&config.data_dir)
+        .with_store(server.node().root_store().clone());
     let address = server.address()?;
     let mut serving = tokio::spawn(server.serve_with(key_routes));
     say_ready(address, admin);
@@ -115,6 +119,12 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
         );
         return serving.await.context("serving")?;
     }
+    tokio::spawn(checks.report(
+        node.controllers.clone(),
+        "pageserver",
+        node_id.to_string(),
+        |_| {},
+    ));
     let registration = Registration {
         controllers: node.controllers,
         node_id,

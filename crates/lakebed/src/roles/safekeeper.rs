@@ -10,6 +10,7 @@ use lakebed_admin::vitals::{self, Process};
 use lakebed_admin::{AdminServer, Health, StatusSource, telemetry};
 use lakebed_auth::Role;
 use lakebed_blobstore::{BlobStore, paths};
+use lakebed_control_client::health::Checks;
 use lakebed_control_client::registration::{Registration, Report, keep_negotiating, stored_incarnation};
 use lakebed_fs::permissions::make_private;
 use lakebed_keys::{NodeKeys, Providers};
@@ -124,6 +125,13 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
     }
     let (controllers, stop) = (node.controllers.clone(), shutdown.clone());
     tokio::spawn(async move { peers.follow(controllers, stop).await });
+    let checks = Checks::default().with_disk(&config.data_dir);
+    tokio::spawn(checks.report(
+        node.controllers.clone(),
+        "safekeeper",
+        config.node_id.to_string(),
+        |_| {},
+    ));
     let registration = Registration {
         controllers: node.controllers,
         node_id: config.node_id,

@@ -413,6 +413,7 @@ impl BlobStore {
             return Attempt::Silent;
         };
         let begin = Instant::now();
+        self.outage.waiting().get_or_insert(begin.into_std());
         let until = deadline.min(begin + self.limits.attempt);
         let done = tokio::time::timeout_at(until, attempt).await;
         self.metrics.attempt(operation, begin.elapsed());

@@ -1,7 +1,7 @@
 //! Whether a store's requests keep failing. Each kind of request is judged alone: reads may work while writes are refused.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A shorter run of failures is left to retries.
@@ -18,12 +18,21 @@ struct Run {
 
 /// The unbroken runs of failures, by operation.
 #[derive(Debug, Default)]
-pub(crate) struct Outage(Mutex<BTreeMap<&'static str, Run>>);
+pub(crate) struct Outage {
+    runs: Mutex<BTreeMap<&'static str, Run>>,
+    /// When the first request since the last success was sent.
+    waiting: Mutex<Option<Instant>>,
+}
 
 impl Outage {
+    pub fn waiting(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Records a request that took from `began` to `now`, and why it failed if it did.
     pub fn record(&self, operation: &'static str, (began, now): (Instant, Instant), failure: Option<String>) {
-        let mut runs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        self.waiting().take_if(|_| failure.is_none());
+        let mut runs = self.runs.lock().unwrap_or_else(PoisonError::into_inner);
         let run = runs
             .remove(operation)
             .filter(|run| now.duration_since(run.last) < MEMORY);
@@ -41,7 +50,7 @@ impl Outage {
     }
 
     pub fn describe(&self, now: Instant) -> Option<String> {
-        let runs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let runs = self.runs.lock().unwrap_or_else(PoisonError::into_inner);
         let is_current =
             |run: &Run| now.duration_since(run.first) >= SHORTEST && now.duration_since(run.last) < MEMORY;
         let (operation, run) = runs.iter().find(|(_, run)| is_current(run))?;

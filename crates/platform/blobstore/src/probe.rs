@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::{BlobError, BlobStore, cause};
+use crate::{BlobError, BlobStore, cause, is_fault};
 
 /// Set to 1 to use a store without probing it.
 pub(crate) const SKIP_VARIABLE: &str = "LAKEBED_SKIP_STORE_PROBE";
@@ -130,6 +130,34 @@ impl BlobStore {
         match &*self.check() {
             Check::Failing(problem) => Some(problem.clone()),
             Check::Pending | Check::Passed => None,
+        }
+    }
+
+    /// Whether a request was sent at least this long ago, and none has succeeded since.
+    pub fn is_silent(&self, time: Duration) -> bool {
+        self.outage.waiting().is_some_and(|since| since.elapsed() >= time)
+    }
+
+    /// Sends one read, which does not wait for the other requests.
+    ///
+    /// # Errors
+    /// The cause of its failure.
+    pub async fn ping(&self) -> Result<(), String> {
+        let path = probe_path().into();
+        match tokio::time::timeout(
+            self.limits.attempt,
+            self.store.get_opts(&path, Default::default()),
+        )
+        .await
+        {
+            Ok(Err(error)) if is_fault(&error) => {
+                Err(cause::advice(&error).map_or_else(|| error.to_string(), str::to_owned))
+            }
+            Ok(_) => {
+                *self.outage.waiting() = None;
+                Ok(())
+            }
+            Err(_) => Err(NO_RESPONSE.to_owned()),
         }
     }
 

@@ -15,6 +15,8 @@ const MAX_AGENTS: usize = 10_000;
 const CLAIM_TIME: Duration = Duration::from_secs(3);
 /// How long an endpoint whose agent was lost waits to be started elsewhere. After that, a connection starts it.
 const RESTART_TIME: Duration = Duration::from_secs(300);
+/// How long an agent is avoided for an endpoint that its host could not start.
+const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 
 pub(crate) struct Agent {
     info: v1::AgentInfo,
@@ -32,11 +34,17 @@ impl Agent {
     }
 }
 
+fn is_host_failure(status: &v1::EndpointStatus) -> bool {
+    status.state() == EndpointState::Failed && lakebed_proto::health::is_host_failure(&status.message)
+}
+
 /// The agents by name.
 pub struct Agents {
     pub(crate) peers: Peers<Name, Agent>,
     /// Endpoints that were running when their agent was lost, and since when.
     orphans: BTreeMap<String, Duration>,
+    /// By endpoint: the agents whose hosts could not start it, and when each last said so.
+    pub(crate) host_failures: BTreeMap<String, BTreeMap<Name, Duration>>,
     /// What each agent is told to start.
     pub(crate) due: BTreeMap<Name, Vec<String>>,
 }
@@ -46,6 +54,7 @@ impl Agents {
         Agents {
             peers: Peers::new(timeouts),
             orphans: BTreeMap::new(),
+            host_failures: BTreeMap::new(),
             due: BTreeMap::new(),
         }
     }
@@ -61,6 +70,10 @@ impl Agents {
         self.peers.forget_silent(MEMORY);
         self.orphans
             .retain(|_, since| self.peers.now() - *since < RESTART_TIME);
+        self.host_failures.retain(|_, agents| {
+            agents.retain(|_, at| self.peers.now() - *at < FAILURE_MEMORY);
+            !agents.is_empty()
+        });
         self.orphans.keys().cloned().collect()
     }
 
@@ -95,9 +108,16 @@ impl Agents {
             active: claims.keys().cloned().collect(),
             claims,
         };
+        let own = name;
         for v1::EndpointReport { name, status } in request.endpoints {
             let status = status.unwrap_or_default();
             self.orphans.remove(&name);
+            if is_host_failure(&status) {
+                self.host_failures
+                    .entry(name.clone())
+                    .or_default()
+                    .insert(own.clone(), self.peers.now());
+            }
             match status.state() {
                 EndpointState::Failed => agent.active.remove(&name),
                 _ => agent.active.insert(name.clone()),
@@ -110,6 +130,34 @@ impl Agents {
             self.peers.remove(name);
         }
         Ok(())
+    }
+
+    /// The endpoints that an agent runs or is about to.
+    pub(crate) fn active(&self, agent: &Name) -> impl Iterator<Item = &String> {
+        self.peers.get(agent).into_iter().flat_map(|agent| &agent.active)
+    }
+
+    /// Whether the agent's last heartbeat blames its host for the endpoint's failure, and it has not tried again since.
+    pub(crate) fn cannot_start(&self, agent: &Name, endpoint: &str) -> bool {
+        let agent = self
+            .peers
+            .get(agent)
+            .filter(|agent| !agent.active.contains(endpoint));
+        agent
+            .and_then(|agent| agent.reports.get(endpoint))
+            .is_some_and(is_host_failure)
+    }
+
+    /// Has the new agent of an endpoint start it, if it was moved while this one was running or starting it.
+    pub(crate) fn moved_from(&mut self, agent: &Name, endpoint: &str) {
+        if self
+            .peers
+            .get(agent)
+            .is_some_and(|known| known.active.contains(endpoint))
+            || self.cannot_start(agent, endpoint)
+        {
+            self.orphans.insert(endpoint.to_owned(), self.peers.now());
+        }
     }
 
     /// Counts an endpoint as running on an agent that is about to start it.
@@ -156,8 +204,8 @@ impl Agents {
             .is_some_and(|known| known.has_room() || self.may_run(agent, endpoint))
     }
 
-    /// The least loaded agent with room, if possible none of `siblings` and outside their zones.
-    pub(crate) fn choose(&self, siblings: &[&Name]) -> Option<Name> {
+    /// The least loaded of the agents with room that have the lowest `rank`, if possible none of `siblings` and outside their zones.
+    pub(crate) fn choose<R: Ord>(&self, siblings: &[&Name], rank: impl Fn(&Name) -> R) -> Option<Name> {
         let zones: Vec<&String> = siblings
             .iter()
             .filter_map(|name| Some(&self.peers.get(name)?.info.zone))
@@ -168,7 +216,12 @@ impl Agents {
             .filter(|(name, agent)| self.peers.is_fresh(name) && agent.has_room());
         let best = usable.min_by_key(|(name, agent)| {
             let load = agent.active.len() * 1_000_000 / agent.info.max_computes as usize;
-            (siblings.contains(name), zones.contains(&&agent.info.zone), load)
+            (
+                rank(name),
+                siblings.contains(name),
+                zones.contains(&&agent.info.zone),
+                load,
+            )
         });
         best.map(|(name, _)| name.clone())
     }
@@ -262,7 +315,7 @@ mod tests {
         assert_eq!(agents.address(&name("a")), None);
         assert!(agents.may_run(&name("a"), "main") && !agents.may_run(&name("a"), "idle"));
         assert!(agents.may_run(&name("never-heard"), "idle"));
-        assert_eq!(agents.choose(&[]), None);
+        assert_eq!(agents.choose(&[], |_| ()), None);
     }
 
     #[test]
@@ -273,7 +326,7 @@ mod tests {
         assert!(agents.orphans().is_empty());
         assert_eq!(agents.address(&name("a")), Some("a:1"));
         assert!(
-            agents.is_new() && agents.choose(&[]).is_none(),
+            agents.is_new() && agents.choose(&[], |_| ()).is_none(),
             "it may have died meanwhile"
         );
     }
@@ -294,7 +347,7 @@ mod tests {
         for (agent, running) in [("a", &["1", "2"][..]), ("b", &["3"]), ("c", &[])] {
             beat(&mut agents, agent, 1, running).unwrap();
         }
-        assert_eq!(agents.choose(&[]), Some(name("c")));
-        assert_eq!(agents.choose(&[&name("c")]), Some(name("b")));
+        assert_eq!(agents.choose(&[], |_| ()), Some(name("c")));
+        assert_eq!(agents.choose(&[&name("c")], |_| ()), Some(name("b")));
     }
 }

@@ -1,6 +1,9 @@
 //! Which agent runs an endpoint, and when it may start the compute.
 //!
-//! An endpoint gets an agent on demand, and at once if it is always on or has lost its agent while running.
+//! An endpoint gets an agent on demand, and at once if it is always on or has lost its agent while running. It leaves an agent
+//! that cannot run it for one that can.
+
+use std::collections::BTreeSet;
 
 use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
 use lakebed_placement::{Name, State, TimelineState};
@@ -10,9 +13,12 @@ use tonic::Status;
 use crate::Leader;
 use crate::agents::Agents;
 use crate::handover::{self, Handover};
+use crate::health::{Fitness, Process};
 
 /// For this long after a takeover, a start fences any other writer of the branch.
 const FENCE_MICROS: i64 = 60_000_000;
+/// A start that has failed on this many hosts is tried on no other.
+const MAX_HOSTS: usize = 3;
 
 /// The next step towards a usable agent.
 #[derive(Debug)]
@@ -27,18 +33,22 @@ pub enum Step {
 }
 
 /// Decides where an endpoint runs.
-pub fn place(agents: &mut Agents, found: Located<'_>) -> Result<Step, Status> {
+pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
     let (name, owner) = (found.name.as_str(), found.endpoint.agent.as_ref());
-    match owner {
-        Some(agent) if agents.can_serve(agent, name) => return Ok(Step::Done),
-        Some(agent) if agents.peers.is_awaited(agent) => return Ok(Step::Wait),
-        _ => {}
-    }
+    let chosen = match owner {
+        Some(agent) if core.agents.can_serve(agent, name) => match replacement(core, found, agent) {
+            None => return Ok(Step::Done),
+            other => other,
+        },
+        Some(agent) if core.agents.peers.is_awaited(agent) => return Ok(Step::Wait),
+        // An agent that has just started is as good as a proven one: it is usually the emptiest.
+        _ => core.agents.choose(&siblings(found), |agent| {
+            fitness(core, agent, found).max(Fitness::Unknown)
+        }),
+    };
+    let agents = &mut core.agents;
     let take_over = owner.is_some_and(|agent| agents.may_run(agent, name));
-    let endpoints = found.timeline.1.endpoints.iter();
-    let others = endpoints.filter(|(other, _)| *other != found.name);
-    let siblings: Vec<&Name> = others.filter_map(|(_, other)| other.agent.as_ref()).collect();
-    match agents.choose(&siblings) {
+    match chosen {
         Some(agent) => {
             agents.expect(&agent, name);
             let (name, generation) = (found.name.clone(), found.endpoint.generation);
@@ -59,8 +69,63 @@ pub fn place(agents: &mut Agents, found: Located<'_>) -> Result<Step, Status> {
     }
 }
 
-/// Plans the starts that wait for no client, and returns the assignments that they need. To be called several times a second.
-pub fn plan(Leader { agents, index, .. }: &mut Leader, state: &State) -> Vec<EndpointChange> {
+/// The agents of the branch's other endpoints.
+fn siblings(found: Located<'_>) -> Vec<&Name> {
+    let others = found
+        .timeline
+        .1
+        .endpoints
+        .iter()
+        .filter(|(other, _)| *other != found.name);
+    others.filter_map(|(_, other)| other.agent.as_ref()).collect()
+}
+
+fn fitness(core: &Leader, agent: &Name, found: Located<'_>) -> Fitness {
+    let (fitness, failed) = (
+        core.health.fitness(agent, found),
+        core.agents.host_failures.get(found.name.as_str()),
+    );
+    match failed.is_some_and(|failed| failed.contains_key(agent)) {
+        true => fitness.max(Fitness::Doubtful),
+        false => fitness,
+    }
+}
+
+/// The agent that should take an endpoint from one that is alive.
+fn replacement(core: &mut Leader, found: Located<'_>, owner: &Name) -> Option<Name> {
+    let name = found.name.as_str();
+    let is_unfit = core.health.fitness(owner, found) == Fitness::Unfit;
+    let tried = core
+        .agents
+        .host_failures
+        .get(name)
+        .map_or(0, |failed| failed.len());
+    let worst = match () {
+        () if !core.health.allows_leaving(owner) => return None,
+        // No session is at stake, so an attempt needs no proof.
+        () if core.agents.cannot_start(owner, name) && tried < MAX_HOSTS => Fitness::Unknown,
+        () if is_unfit => Fitness::Proven,
+        () => return None,
+    };
+    let rank = |agent: &Name| fitness(core, agent, found);
+    let other = core
+        .agents
+        .choose(&siblings(found), rank)
+        .filter(|agent| rank(agent) <= worst)?;
+    if is_unfit {
+        core.health.hold(owner);
+    }
+    Some(other)
+}
+
+/// Plans the starts and moves that wait for no client, and returns the assignments that they need. To be called several times a second.
+pub fn plan(core: &mut Leader, state: &State) -> Vec<EndpointChange> {
+    let Leader {
+        agents,
+        index,
+        health,
+        ..
+    } = core;
     let (mut wanted, mut changes) = (agents.orphans(), Vec::new());
     let is_always_on = |name: &&String| {
         index
@@ -69,12 +134,31 @@ pub fn plan(Leader { agents, index, .. }: &mut Leader, state: &State) -> Vec<End
     };
     wanted.extend(index.always_on.iter().filter(is_always_on).cloned());
     agents.due.clear();
-    for name in wanted {
-        let Ok(found) = index.find(state, &name) else {
+    let mut troubled = BTreeSet::new();
+    for finding in health.findings() {
+        if let Process::Agent(agent) = &finding.process {
+            troubled.extend(agents.active(agent).cloned());
+        }
+    }
+    for (name, failed) in &agents.host_failures {
+        troubled.extend(
+            failed
+                .keys()
+                .any(|agent| agents.cannot_start(agent, name))
+                .then(|| name.clone()),
+        );
+    }
+    for name in wanted.union(&troubled) {
+        let Ok(found) = core.index.find(state, name) else {
             continue;
         };
-        match (place(agents, found), &found.endpoint.agent) {
-            (Ok(Step::Done), Some(agent)) => agents.due.entry(agent.clone()).or_default().push(name),
+        match (place(core, found), &found.endpoint.agent) {
+            (Ok(Step::Done), Some(agent)) if wanted.contains(name) => core
+                .agents
+                .due
+                .entry(agent.clone())
+                .or_default()
+                .push(name.clone()),
             (Ok(Step::Assign(change)), _) => changes.push(*change),
             _ => {}
         }
@@ -102,6 +186,9 @@ pub fn heartbeat<'a>(
     request.endpoints.retain(|report| {
         let found = index.find(state, &report.name).ok();
         let own = found.filter(|found| found.endpoint.agent.as_ref() == Some(agent));
+        if own.is_none() && found.is_some_and(|found| found.endpoint.agent.is_some()) {
+            agents.moved_from(agent, &report.name);
+        }
         keep.extend(own);
         own.is_some()
     });

@@ -10,6 +10,7 @@ pub mod endpoints;
 pub mod expiry;
 pub mod gateways;
 pub mod handover;
+pub mod health;
 pub mod horizons;
 pub mod index;
 pub mod nodes;
@@ -23,7 +24,11 @@ pub mod writers;
 
 use std::time::Duration;
 
+use lakebed_placement::State;
 use lakebed_placement::liveness::Timeouts;
+use lakebed_proto::v1;
+
+use health::Process;
 
 /// What one leader knows beyond the replicated state. Each election starts a new one.
 #[non_exhaustive]
@@ -34,6 +39,8 @@ pub struct Leader {
     pub agents: agents::Agents,
     /// Gateways.
     pub gateways: gateways::Gateways,
+    /// The processes that are alive but cannot work.
+    pub health: health::Health,
     /// Lake workers and their jobs.
     pub workers: workers::Workers,
     /// The vitals of all processes.
@@ -51,6 +58,7 @@ impl Leader {
             nodes: nodes::Nodes::new(timeouts),
             agents: agents::Agents::new(timeouts),
             gateways: gateways::Gateways::new(timeouts),
+            health: health::Health::new(timeouts),
             workers: workers::Workers::new(timeouts),
             roster: Default::default(),
             writers: Default::default(),
@@ -71,6 +79,48 @@ impl Leader {
         self.agents.peers.advance(now);
         self.gateways.peers.advance(now);
         self.workers.peers.advance(now);
-        (self.roster.now, self.writers.now) = (now, now);
+        (self.roster.now, self.writers.now, self.health.now) = (now, now, now);
+    }
+
+    /// Judges the health reports. Call it at least once a second. Unless `is_automatic`, no work is moved.
+    pub fn assess_health(&mut self, state: &State, is_automatic: bool) {
+        let nodes = || {
+            state
+                .nodes
+                .iter()
+                .map(|(id, node)| (*id, health::node_process(*id, node.role)))
+        };
+        let alive = nodes().filter(|(id, _)| self.nodes.peers.alive(id).is_some());
+        let running = alive
+            .filter_map(|(id, process)| Some((process, state.address(id)?)))
+            .chain(
+                self.agents
+                    .peers
+                    .iter()
+                    .filter_map(|(name, _)| Some((Process::Agent(name.clone()), self.agents.address(name)?))),
+            )
+            .chain(
+                self.gateways
+                    .list()
+                    .map(|info| (Process::Gateway(info.address.clone()), &*info.address)),
+            )
+            .map(|(process, address)| (process, address.to_owned()));
+        self.health.assess(running.collect(), state, is_automatic);
+        self.nodes.ceilings = nodes()
+            .map(|(id, process)| (id, self.health.ceiling(&process)))
+            .collect();
+    }
+
+    /// The gateway to name in connection strings.
+    pub fn gateway(&self) -> Option<&v1::GatewayInfo> {
+        let is_healthy = |info: &&v1::GatewayInfo| {
+            self.health
+                .finding(&Process::Gateway(info.address.clone()))
+                .is_none()
+        };
+        self.gateways
+            .list()
+            .find(is_healthy)
+            .or_else(|| self.gateways.list().next())
     }
 }

@@ -20,6 +20,8 @@ const MAX_TAKEOVERS: usize = 8;
 /// The nodes by ID, registered or not.
 pub struct Nodes {
     pub(crate) peers: Peers<NodeId, RegisterNodeRequest>,
+    /// The best condition that each can have, by its health.
+    pub(crate) ceilings: BTreeMap<NodeId, Condition>,
     timeout: Duration,
     /// Nodes whose last heartbeat showed that the state is outdated, and how.
     objections: BTreeMap<NodeId, String>,
@@ -42,6 +44,7 @@ impl Nodes {
     pub(crate) fn new(timeouts: Timeouts) -> Nodes {
         Nodes {
             peers: Peers::new(timeouts),
+            ceilings: BTreeMap::new(),
             timeout: timeouts.down,
             objections: BTreeMap::new(),
             duplicates: BTreeMap::new(),
@@ -145,7 +148,8 @@ impl Nodes {
 
     /// The condition of a node.
     pub fn condition(&self, node: NodeId) -> Condition {
-        self.peers.condition(&node)
+        let ceiling = self.ceilings.get(&node).unwrap_or(&Condition::Steady);
+        self.peers.condition(&node).max(*ceiling)
     }
 
     /// The conditions of the registered nodes.

@@ -12,6 +12,7 @@ pub mod differences;
 pub mod epoch;
 pub mod fed;
 pub mod fence;
+pub mod health;
 pub mod outbound;
 pub mod quorum;
 pub mod stream;

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use lakebed_fs::owner::{Owner, owner_of};
 use lakebed_page_client::key_watch::KEY_REVOKED;
+use lakebed_proto::health::is_host_failure;
 use lakebed_proto::v1::{self, ComputeState, EndpointState};
 use lakebed_transport::Backoff;
 use prometheus_client::metrics::counter::Counter;
@@ -50,6 +51,8 @@ const STEADY: Duration = Duration::from_secs(60);
 const MAX_QUICK_FAILURES: u32 = 3;
 /// Pause before an endpoint that is always on is started again after a failure.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+/// One heartbeat reports a failed start, and a later one learns that the endpoint has moved.
+const MOVE_TIME: Duration = Duration::from_millis(3500);
 /// A suspended endpoint is forgotten after this long, and a failed one is no longer reported as failed.
 const SLOT_MEMORY: Duration = Duration::from_secs(7 * 86_400);
 
@@ -81,6 +84,21 @@ impl Slot {
             .run
             .clone()
             .filter(|run| !run.process.ended.is_cancelled())
+    }
+
+    /// After a failed start: waits for the controllers to try another agent, so that clients need not see the error.
+    async fn is_moved(&self) -> bool {
+        let moved = async {
+            while lock(&self.state).failure.is_some() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        let is_moved = tokio::time::timeout(MOVE_TIME, moved).await.is_ok();
+        // The wakes that have arrived meanwhile share this failure.
+        if let Some((at, _)) = &mut lock(&self.state).failure {
+            *at = Instant::now();
+        }
+        is_moved
     }
 
     fn status(&self) -> v1::EndpointStatus {
@@ -266,6 +284,7 @@ impl Agent {
             return Ok(run);
         }
         self.stop_run(slot).await;
+        let may_move = by_hand.is_none();
         let started = async {
             let endpoint = self.claim(name).await?;
             self.write_credentials(&endpoint.name).await?;
@@ -279,8 +298,7 @@ impl Agent {
             Ok::<_, Status>(self.watch(slot, endpoint, process).await)
         };
         let started = started.await;
-        let mut state = lock(&slot.state);
-        state.starting = false;
+        lock(&slot.state).starting = false;
         if let Some(status) = started
             .as_ref()
             .err()
@@ -292,9 +310,20 @@ impl Agent {
                 "cannot start the endpoint"
             );
             self.metrics.failures.inc();
+            let mut state = lock(&slot.state);
             (state.failure, state.changed) = (Some((Instant::now(), status.clone())), Some(Instant::now()));
         }
-        started
+        match started {
+            Err(status)
+                if status.code() == Code::Aborted
+                    && is_host_failure(status.message())
+                    && may_move
+                    && slot.is_moved().await =>
+            {
+                Err(Status::failed_precondition(status.message()))
+            }
+            started => started,
+        }
     }
 
     async fn claim(&self, name: &str) -> Result<v1::EndpointInfo, Status> {

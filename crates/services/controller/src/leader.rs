@@ -6,6 +6,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod endpoints;
+mod health;
 mod history;
 pub(crate) mod keys;
 mod lake;
@@ -100,6 +101,8 @@ async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
                 controller.core().activate();
                 work.spawn(reconciler::run(controller.clone()));
                 work.spawn(repair::run(controller.clone()));
+                work.spawn(health::probe(controller.clone()));
+                work.spawn(health::assess(controller.clone()));
                 work.spawn(residents::run(controller.clone()));
                 work.spawn(maintenance::run(controller.clone()));
                 work.spawn(endpoints::index(controller.clone()));

@@ -11,6 +11,7 @@ use lakebed_admin::error::ErrorCode;
 use lakebed_admin::metrics::{OTHER_TENANTS, Samples, largest_tenants};
 use lakebed_control_client::controller::Client;
 use lakebed_controller_core::progress::progress;
+use lakebed_controller_core::roster;
 use lakebed_lake_spec::{Spec, State as JobState, SyncMode};
 use lakebed_proto::v1;
 use serde_json::{Value, json};
@@ -41,6 +42,15 @@ pub fn sample(controller: &Arc<Controller>, samples: &mut Samples) {
                 offset as f64 / 1e6,
             );
         }
+    }
+    for finding in controller.core().health.findings() {
+        let node = roster::name(finding.process.role(), finding.process.id());
+        let labels = [
+            ("node", &*node),
+            ("resource", finding.resource()),
+            ("action", finding.action()),
+        ];
+        samples.add("lakebed_node_unhealthy", &labels, 1.0);
     }
     samples.add("lakebed_cluster_problems", &[], status.problems.len() as f64);
     if let Some(age_ms) = inventory.backup_age_ms {

@@ -36,6 +36,8 @@ pub struct Environment {
     pub stopping: CancellationToken,
     pub waking: Semaphore,
     pub wakes: Mutex<Bucket>,
+    /// The addresses of the agents that only other gateways reach.
+    pub avoided: Mutex<Vec<String>>,
     agents: Mutex<HashMap<String, Channel>>,
 }
 
@@ -54,12 +56,18 @@ impl Environment {
             stopping,
             waking: Semaphore::new(config.max_waking as usize),
             wakes: Mutex::new(Bucket::new(config.wakes_per_second, SECOND)),
+            avoided: Mutex::default(),
             agents: Mutex::default(),
             config,
         }
     }
 
     pub fn agent(&self, address: &str) -> Result<AgentClient<Channel>, Failure> {
+        // With this SQLSTATE, libpq goes on to the next host of its connection string.
+        if lock(&self.avoided).iter().any(|avoided| avoided == address) {
+            let refusal = Reason::Unavailable.because("this gateway cannot reach the endpoint's agent");
+            return Err(refusal.hint("Connect through another gateway.").into());
+        }
         let mut agents = lock(&self.agents);
         if !agents.contains_key(address) {
             let channel = lakebed_transport::connect_lazy(address)

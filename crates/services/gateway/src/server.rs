@@ -10,6 +10,7 @@ use anyhow::Context;
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use lakebed_control_client::health::Checks;
 use lakebed_pgwire::pooled;
 use lakebed_pgwire::route::{self, Route, RouteError};
 use lakebed_pgwire::startup::Startup;
@@ -416,6 +417,22 @@ impl Monitor {
     pub fn problem(&self) -> Option<String> {
         let registration = lock(&self.0.registration_problem).clone();
         registration.or_else(|| self.0.tls.as_ref()?.problem())
+    }
+
+    /// Why other gateways should get the clients.
+    pub fn unready(&self) -> Option<String> {
+        let address = lock(&self.0.environment.avoided).first()?.clone();
+        Some(format!(
+            "it cannot reach the agent at {address}, which other gateways can"
+        ))
+    }
+
+    /// Probes agents and reports to the controllers, until it is dropped.
+    pub async fn report_health(self, controllers: Vec<String>) {
+        let avoid = |orders: &v1::HealthOrders| lock(&self.0.environment.avoided).clone_from(&orders.avoid);
+        Checks::default()
+            .report(controllers, "gateway", self.0.info.address.clone(), avoid)
+            .await;
     }
 
     /// For `/v1/status`.

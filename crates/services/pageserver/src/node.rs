@@ -281,6 +281,11 @@ impl Node {
         self.storage.root_store().failing()
     }
 
+    /// Its object storage.
+    pub fn root_store(&self) -> &lakebed_blobstore::BlobStore {
+        self.storage.root_store()
+    }
+
     /// Has the gauges of what is kept brought up to date within a few seconds.
     pub fn tell_kept(&self) {
         self.kept_news.notify_one();

@@ -60,12 +60,12 @@ pub struct Agents {
     /// A timeline with a compute that no agent started.
     pub by_hand: Option<TimelineId>,
     /// The endpoint for which a client is waiting.
-    waking: Option<String>,
+    pub waking: Option<String>,
     /// Including those of deleted endpoints.
     names: BTreeSet<String>,
 }
 
-fn name(agent: NodeId) -> Name {
+pub fn name(agent: NodeId) -> Name {
     format!("a{agent}").parse().expect("a name")
 }
 
@@ -179,10 +179,7 @@ impl Agents {
             self.waking = None;
             return Ok(());
         };
-        match (
-            endpoints::place(&mut leader.core.agents, found),
-            self.owner(found),
-        ) {
+        match (endpoints::place(&mut leader.core, found), self.owner(found)) {
             (Ok(Step::Assign(_)), Some(_)) if log.now < leader.active_since + TIMEOUTS.down => {
                 return Err(format!(
                     "endpoint {wanted} is taken from an agent that could not be heard yet"
@@ -195,12 +192,12 @@ impl Agents {
         Ok(())
     }
 
-    fn owner(&self, found: Located<'_>) -> Option<Process> {
+    pub fn owner(&self, found: Located<'_>) -> Option<Process> {
         let mut processes = self.running.keys().copied();
         processes.find(|process| found.endpoint.agent == Some(name(process.0)))
     }
 
-    fn runs(&self, found: Located<'_>) -> bool {
+    pub fn runs(&self, found: Located<'_>) -> bool {
         self.owner(found)
             .is_some_and(|process| self.running[&process].contains(&Compute::of(found)))
     }
@@ -261,6 +258,7 @@ impl Agents {
                 stopping,
             } => {
                 let mut request = heartbeat(process.1, running.iter().map(|compute| compute.name.clone()));
+                request.agent.get_or_insert_default().address = process.0.to_string();
                 request.stopping = stopping;
                 let orders = endpoints::heartbeat(core, state, &agent, request)
                     .map_err(|refusal| refusal.to_string())?;

@@ -287,7 +287,7 @@ impl Clients {
     }
 }
 
-fn import(tenant: TenantId, found: &Tenant, store: &mut Store) -> Command {
+pub fn import(tenant: TenantId, found: &Tenant, store: &mut Store) -> Command {
     for (shard, owner) in found.shards_in_force() {
         let manifest = Manifest {
             generation: owner.generation,

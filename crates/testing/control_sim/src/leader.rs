@@ -127,8 +127,10 @@ impl Leader {
         if log.now.as_secs().is_multiple_of(4) {
             self.core.index = Index::of(state);
         }
+        self.core.assess_health(state, true);
         self.conditions = self.core.nodes.conditions(state);
-        commands.extend(repair(state, &self.observed, &self.conditions, true));
+        let conditions = self.core.health.for_repair(self.conditions.clone(), state);
+        commands.extend(repair(state, &self.observed, &conditions, true));
         commands.extend(endpoints::plan(&mut self.core, state).into_iter().map(Into::into));
         commands.extend(
             expiry::due(state, log.unix_micros())

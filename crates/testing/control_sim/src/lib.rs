@@ -2,7 +2,7 @@
 //!
 //! The state machine, the planners, the leader's core and the fences are the real ones. Nodes, agents, object storage, proposers and
 //! the Raft log are models. Clients change the cluster while calls are lost, repeated or delayed, processes restart, links fail in
-//! either direction, leaders freeze and are replaced, and the log is lost. Safety is checked after every event, and the cluster must
+//! either direction, nodes fall sick, leaders freeze and are replaced, and the log is lost. Safety is checked after every event, and the cluster must
 //! settle once the faults end.
 #![forbid(unsafe_code)]
 
@@ -18,6 +18,7 @@ mod proposers;
 mod recovery;
 mod safekeeper;
 pub mod scale;
+mod sickness;
 mod world;
 
 /// A rule that is left out, to show that the simulation notices.

@@ -83,7 +83,7 @@ impl Network {
     pub fn send(&mut self, link: Link, message: Message, now: Duration) {
         if self.is_up(link, now) && !self.random.random_bool(self.trouble) {
             self.deliver(message, now);
-        } else if self.random.random_bool(0.7) {
+        } else if self.down.get(&link) != Some(&Duration::MAX) && self.random.random_bool(0.7) {
             let delay = Duration::from_millis(self.random.random_range(0..60_000));
             self.schedule(message, now + delay);
         }

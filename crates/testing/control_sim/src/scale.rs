@@ -78,7 +78,7 @@ fn beat(core: &mut Leader, state: &State, agent: u32) {
 
 fn wake(core: &mut Leader, state: &mut State, name: &str) {
     let found = core.index.find(state, name).expect("an endpoint");
-    if let Step::Assign(change) = endpoints::place(&mut core.agents, found).expect("an agent") {
+    if let Step::Assign(change) = endpoints::place(core, found).expect("an agent") {
         state
             .apply(&Stamped {
                 at_unix_micros: 0,

@@ -16,6 +16,7 @@ use crate::log::Log;
 use crate::network::{Link, Message, Network};
 use crate::nodes::{self, Nodes};
 use crate::proposers::{self, Commits};
+use crate::sickness::Sickness;
 use crate::{Mutant, checks, recovery};
 
 const TICKS_PER_SECOND: u32 = 4;
@@ -30,6 +31,7 @@ pub struct World {
     network: Network,
     nodes: Nodes,
     agents: Agents,
+    sickness: Sickness,
     /// A copy of the controllers' directories.
     snapshot: State,
     /// A recovery has lost changes, so nodes may keep what the state does not know.
@@ -58,6 +60,7 @@ impl World {
             nodes: Nodes::default(),
             clients: Clients::new(StdRng::from_rng(&mut random)),
             agents: Agents::new(),
+            sickness: Sickness::default(),
             snapshot: State::default(),
             has_leftovers: false,
             commits: Commits::new(),
@@ -67,7 +70,7 @@ impl World {
         }
     }
 
-    pub fn run(mut self) -> Result<Vec<String>, String> {
+    fn form(&mut self) -> Result<(), String> {
         self.log.apply(Command::Initialize {
             cluster: "simulated".to_owned(),
         })?;
@@ -76,10 +79,18 @@ impl World {
             self.log.apply(self.nodes.registration(node))?;
         }
         self.log.backup = self.log.state.clone();
+        Ok(())
+    }
+
+    pub fn run(mut self) -> Result<Vec<String>, String> {
+        self.form()?;
         let fault_rate = self.random.random_range(0.0..0.3);
         for _ in 0..FAULT_SECONDS {
             if self.random.random_bool(fault_rate) {
                 self.inject_fault()?;
+            }
+            if self.random.random_bool(fault_rate / 3.0) {
+                self.sickness.inject(&mut self.random, self.log.now);
             }
             self.agents.use_endpoint(&self.log.state, &mut self.random);
             if self.log.lost.is_none()
@@ -91,6 +102,7 @@ impl World {
         }
         self.network.trouble = 0.0;
         self.network.down.clear();
+        self.sickness.faults.clear();
         self.agents.by_hand = None;
         let mut planned = Vec::new();
         for second in 0..SETTLE_SECONDS {
@@ -231,6 +243,10 @@ impl World {
             self.tick()?;
         }
         let leader = current(&mut self.leaders);
+        if leader.is_active(&self.log) {
+            self.sickness
+                .second(&mut leader.core, &self.network, self.log.now);
+        }
         if leader.frozen_until <= self.log.now {
             leader.second(&self.log, &mut self.nodes, &mut self.network);
         }
@@ -349,3 +365,6 @@ impl World {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod sick_nodes;

@@ -144,7 +144,7 @@ impl Victim {
     fn nodes(service: &str) -> &'static [&'static str] {
         match service {
             // One of them forwards to the leader.
-            "Controller" | "TenantSettings" => &["c1", "c2"],
+            "Controller" | "NodeHealth" | "TenantSettings" => &["c1", "c2"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],
             "Pageserver" | "StandbyFeedback" => &["p101"],
@@ -393,7 +393,7 @@ fn nothing_opens_without_the_right_credential() {
             "a gateway",
             &cluster.credentials("gateway", "g1"),
             &["GetMember GetTrust GetVerifier TUNNEL"],
-            "RegisterGateway ResolveEndpoint Attach",
+            "RegisterGateway ReportHealth ResolveEndpoint Attach",
         ),
         case(
             "a lake worker",

@@ -149,6 +149,12 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
             { Once, CONTROLLERS, After, |r| cluster(), node_id, address }
         RecordAudit(AuditRecord) -> RecordAuditResponse { Resend, CONTROLLERS }
     }
+    NodeHealth {
+        ReportHealth(HealthReport) -> HealthOrders
+            { Resend, &[Safekeeper, Pageserver, Agent, Gateway], Never, |r| cluster()
+              .only_if(r.role == "safekeeper", &[Safekeeper]).only_if(r.role == "pageserver", &[Pageserver])
+              .only_if(r.role == "agent", &[Agent]).only_if(r.role == "gateway", &[Gateway]) }
+    }
     TenantSettings {
         UpdateTenant(UpdateTenantRequest) -> TenantInfo
             { Once, MANAGERS, Before, |r| named(&r.tenant, "")

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use lakebed_control_client::health::Checks;
 use lakebed_proto::access::protect;
 use lakebed_proto::v1::agent_server::AgentServer;
 use lakebed_proto::v1::control_request::Action;
@@ -52,11 +53,15 @@ impl Agent {
         if by_hand {
             routes = routes.add_service(SupervisorServer::new(Service(self.clone())));
         }
+        let common = &self.computes.common;
+        let controllers = common.controller.split(',').map(str::to_owned).collect();
+        let checks = Checks::default().with_disk(&common.directory);
         tokio::select! {
             biased;
             () = self.stopped.cancelled() => Ok(()),
             served = GrpcServer::with_connections(connections).serve(protect(routes, MAX_REQUEST_BYTES)) => Ok(served?),
             () = self.clone().send_heartbeats() => Ok(()),
+            () = checks.report(controllers, "agent", self.info.name.clone(), |_| {}) => Ok(()),
             () = self.renew_credentials() => Ok(()),
         }
     }

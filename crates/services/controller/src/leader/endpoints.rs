@@ -79,7 +79,7 @@ impl Controller {
         v1::EndpointInfo {
             agent_address: address.unwrap_or_default().to_owned(),
             status: Some(core.agents.status(agent, found.name.as_str())),
-            gateway: core.gateways.list().next().cloned(),
+            gateway: core.gateway().cloned(),
             ..wire::info(found, core.index.branch(found))
         }
     }
@@ -90,7 +90,7 @@ impl Controller {
             let step = {
                 let state = self.raft.state();
                 let found = self.find_endpoint(&state, name)?;
-                let step = endpoints::place(&mut self.core().agents, found)?;
+                let step = endpoints::place(&mut self.core(), found)?;
                 match step {
                     Step::Done => return Ok(self.describe(found)),
                     step => step,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lakebed_placement::repair::repair;
 use lakebed_placement::{Change, Command, Outcome};
+use lakebed_proto::health::ROUND;
 
 use crate::server::{Controller, PROPOSE_TIMEOUT};
 
@@ -21,6 +22,7 @@ pub(super) async fn run(controller: Arc<Controller>) {
         applied.mark_unchanged();
         let commands = {
             let (known, state) = (conditions.borrow_and_update().clone(), controller.raft.state());
+            let known = controller.core().health.for_repair(known, &state);
             repair(
                 &state,
                 &observed.borrow_and_update(),
@@ -38,9 +40,12 @@ pub(super) async fn run(controller: Arc<Controller>) {
         }
         tokio::time::sleep(PAUSE).await;
         if is_idle {
+            // A spare can appear without a change of any condition.
+            let has_findings = controller.core().health.findings().next().is_some();
             tokio::select! {
                 Ok(()) = applied.changed() => {}
                 Ok(()) = observed.changed() => {}
+                () = tokio::time::sleep(ROUND), if has_findings => {}
                 _ = conditions.changed() => {}
             }
         }

@@ -10,6 +10,7 @@ use lakebed_pghost::installed;
 use lakebed_pghost::programs::version_of;
 use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
 use lakebed_placement::{Rejection, State, TimelineState};
+use lakebed_proto::health::is_host_failure;
 use lakebed_proto::v1::agent_client::AgentClient;
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::create_endpoint_request::At as WireAt;
@@ -289,7 +290,19 @@ impl Service {
                 status => Err(Status::unavailable(status.message)),
             };
         }
-        info.status = Some(self.tell_agent(&info, action, CONTROL_TIMEOUT).await?);
+        let mut result = self.tell_agent(&info, action.clone(), CONTROL_TIMEOUT).await;
+        // The core limits how many hosts are tried.
+        while result
+            .as_ref()
+            .is_err_and(|status| is_host_failure(status.message()))
+        {
+            match self.endpoint_info(&request.endpoint).await {
+                Ok(moved) if moved.agent != info.agent && has_agent(&moved) => info = moved,
+                _ => break,
+            }
+            result = self.tell_agent(&info, action.clone(), CONTROL_TIMEOUT).await;
+        }
+        info.status = Some(result?);
         Ok(info)
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use lakebed_proto::v1;
 use lakebed_proto::v1::controller_server::ControllerServer;
+use lakebed_proto::v1::node_health_server::NodeHealthServer;
 use lakebed_proto::v1::tenant_settings_server::TenantSettingsServer;
 use tonic::service::Routes;
 use tonic::{Request, Response};
@@ -17,6 +18,9 @@ impl Service {
     pub(crate) fn into_routes(self) -> Routes {
         let service = Arc::new(self);
         Routes::new(ControllerServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(
+                NodeHealthServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
+            )
             .add_service(TenantSettingsServer::from_arc(service).max_decoding_message_size(MAX_REQUEST_BYTES))
     }
 }

@@ -2,6 +2,7 @@
 
 use lakebed_blobstore::address::is_same_store;
 use lakebed_control_client::controller::{version_from_wire, version_to_wire};
+use lakebed_controller_core::health::Process;
 use lakebed_controller_core::nodes::protocol_in_use;
 use lakebed_controller_core::roster;
 use lakebed_controller_core::standing::Standing;
@@ -109,6 +110,14 @@ impl Service {
             protocol: protocol_in_use(&state),
             state: state.version().map(version_to_wire),
         })
+    }
+
+    pub(super) async fn report_health(&self, report: v1::HealthReport) -> Result<v1::HealthOrders, Status> {
+        let process = Process::parse(&report.role, &report.id);
+        let process =
+            process.ok_or_else(|| Status::invalid_argument("the report has no valid role and ID"))?;
+        self.0.active().await?;
+        Ok(self.0.core().health.report(&process, report))
     }
 
     pub(super) async fn drain_safekeeper(

@@ -1,5 +1,6 @@
 //! More shards for a tenant, and other owners for the ones that it has.
 
+use lakebed_controller_core::health::{Finding, Process};
 use lakebed_placement::{Command, Condition, Outcome, choose};
 use lakebed_proto::v1;
 use lakebed_types::{NodeId, ShardCount, TenantId};
@@ -57,9 +58,12 @@ impl Service {
         let to = NodeId(request.node_id);
         let report = self.0.core().nodes.report(to).cloned();
         if let (Condition::Impaired, Some(report)) = (self.0.condition(to), report) {
+            let core = self.0.core();
             return Err(Status::failed_precondition(format!(
                 "pageserver {to} cannot take a shard: {}",
-                report.problem
+                core.health
+                    .finding(&Process::Pageserver(to))
+                    .map_or(&*report.problem, Finding::detail)
             )));
         }
         if self.commit(Command::MoveShard { tenant, shard, to }).await? == Outcome::Applied {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lakebed_auth::Principal;
 use lakebed_control_client::controller::version_to_wire;
+use lakebed_controller_core::health::Finding;
 use lakebed_controller_core::nodes::protocol_in_use;
 use lakebed_controller_core::standing::Standing;
 use lakebed_placement::recovery::aftermath;
@@ -160,6 +161,12 @@ impl Service {
                 let core = controller.core();
                 (status.agents, status.gateways) =
                     (core.agents.list(), core.gateways.list().cloned().collect());
+                problems.extend(
+                    core.health
+                        .findings()
+                        .take(MAX_PROBLEMS / 2)
+                        .map(Finding::problem),
+                );
                 if core.gateways.are_lost() {
                     problems.push(problem(
                         "no gateway is running, so applications cannot connect to endpoints",

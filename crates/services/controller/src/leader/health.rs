@@ -1,0 +1,47 @@
+//! Runs the core's [assessment of health](lakebed_controller_core::health), and the leader's own probes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lakebed_control_client::health::Checks;
+use lakebed_controller_core::health::{Finding, Process};
+use lakebed_proto::v1;
+
+use crate::server::Controller;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) async fn probe(controller: Arc<Controller>) {
+    let (mut checks, mut orders) = (Checks::default(), v1::HealthOrders::default());
+    loop {
+        let report = checks.round(&orders).await;
+        orders = controller
+            .core()
+            .health
+            .report(&Process::Controller(controller.config.node_id), report);
+    }
+}
+
+pub(super) async fn assess(controller: Arc<Controller>) {
+    let mut known = BTreeMap::new();
+    loop {
+        let findings: Vec<Finding> = controller.decide(|core, state| {
+            core.assess_health(state, controller.config.auto_repair);
+            core.health.findings().cloned().collect()
+        });
+        let mut before = std::mem::take(&mut known);
+        for finding in findings {
+            let summary = (finding.resource(), finding.action());
+            if before.remove(&finding.process) != Some(summary) {
+                let v1::Problem { what, action } = finding.problem();
+                tracing::warn!("{what}; {action}");
+            }
+            known.insert(finding.process, summary);
+        }
+        for process in before.keys() {
+            tracing::info!("{process} is no longer reported as unhealthy");
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
