@@ -7,6 +7,8 @@
 
 mod defaults;
 mod literals;
+#[path = "../../crates/core/pgwire/src/markers.rs"]
+mod markers;
 mod placeholders;
 mod pool;
 mod server;

@@ -14,7 +14,12 @@ fn main() {
 
 /// Stable Cargo cannot depend on another package's shared library, so a second Cargo builds it below `OUT_DIR`.
 fn build_shim() -> PathBuf {
-    for source in ["compute_shim", "crates/platform/shim_abi", "Cargo.toml"] {
+    for source in [
+        "compute_shim",
+        "crates/core/pgwire/src/markers.rs",
+        "crates/platform/shim_abi",
+        "Cargo.toml",
+    ] {
         println!("cargo:rerun-if-changed=../../{source}");
     }
     let variable = |name: &str| env::var(name).unwrap_or_else(|error| panic!("{name}: {error}"));

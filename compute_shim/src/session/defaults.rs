@@ -12,6 +12,7 @@ use std::time::UNIX_EPOCH;
 
 use libc::c_char;
 
+use super::markers::DIRECT;
 use super::server::{self, Context, Text};
 use super::startup;
 
@@ -108,7 +109,7 @@ fn stamp() -> &'static [u8] {
 
 extern "C" fn show() -> Text {
     match server::has_login_triggers() {
-        true => c"direct".as_ptr(),
+        true => DIRECT.as_ptr(),
         false => stamp().as_ptr().cast(),
     }
 }

@@ -12,10 +12,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use libc::{c_char, c_int};
 
+use super::markers::STAND_IN;
 use super::server::{self, Context, Opaque, Text, server};
 
-/// What the gateway prepares in place of a statement that has changed its meaning. Binding it divides by zero.
-const STAND_IN: &[u8] = b"SELECT pg_catalog.int4div(1, 0) /* lakebed: outdated statement */";
 /// Drivers recognize the code and the routine, and prepare the statement again.
 const OUTDATED: &[u8] = b"SERROR\0VERROR\0C0A000\0Mcached plan must not change result type\0\
 DThe session has moved to another backend, where the statement has another result type or a literal has another value.\0\

@@ -10,13 +10,11 @@ use core::ffi::CStr;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
+use super::markers::{LIST_PARAMETER, MAX_LIST_BYTES};
 use super::server::{self, Setting};
 
-/// The name in a ParameterStatus whose value continues the list.
-const PARAMETER: &[u8] = b"lakebed.custom";
 /// Keeps the message within the 64 bytes that PgBouncer can always see in one piece.
 const PIECE_BYTES: usize = 40;
-const MAX_LIST_BYTES: usize = 16 << 10;
 /// A client's first use of a hidden name creates a second placeholder. A backend with this many is replaced.
 const MAX_HIDDEN: usize = 512;
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
@@ -56,7 +54,7 @@ pub(super) fn report() {
             .for_each(|(to, from)| *to = from);
         known().extend_from_slice(entry);
         for piece in entry.chunks(PIECE_BYTES) {
-            super::send_parameter(PARAMETER, piece);
+            super::send_parameter(LIST_PARAMETER, piece);
         }
     }
 }

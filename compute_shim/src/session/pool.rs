@@ -14,6 +14,7 @@ use std::sync::OnceLock;
 
 use libc::{c_char, c_int};
 
+use super::markers::{GRANTED, MASK, PINNED, STALE_BACKEND, STALE_SESSION};
 use super::server::{self, Context, Opaque, Text, UtilityHook, server};
 use super::{IS_NAMED, defaults, is_listed, placeholders, startup, state};
 
@@ -22,8 +23,6 @@ const RESET_QUERY: &[u8] = b"DISCARD ALL /* pool */";
 /// First words of the utility commands that leave at most settings. Commands that they run are seen separately.
 const HARMLESS: &[u8] =
     b"BEGIN START COMMIT ROLLBACK SAVEPOINT RELEASE SET RESET SHOW DISCARD CALL DO COPY LOCK NOTIFY TRUNCATE";
-/// Set in the first byte of a ParameterStatus, and cleared by the gateway.
-const MASK: u8 = 0x80;
 
 struct Member {
     has_login_state: bool,
@@ -88,7 +87,7 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
         return body;
     }
     match (kind, body) {
-        (b'Z', b"I") if stays_pinned() => return b"P",
+        (b'Z', b"I") if stays_pinned() => return &[PINNED],
         (b'Z', b"I") => IS_USED.store(false, Relaxed),
         (b'C', b"SET\0") => {}
         (b'C', _) if is_resetting() && !is_reusable() => retire(),
@@ -239,14 +238,14 @@ fn claim(text: &[u8]) {
             }
             placeholders::adopt(names);
             IS_CLAIMED.store(true, Relaxed);
-            c"granted"
+            GRANTED
         }
         Ordering::Less => {
             IS_STALE.store(true, Relaxed);
             IS_REFUSED.store(true, Relaxed);
-            c"stale backend"
+            STALE_BACKEND
         }
-        Ordering::Greater => c"stale session",
+        Ordering::Greater => STALE_SESSION,
     };
     VERDICT.store(verdict.as_ptr().cast_mut(), Relaxed);
 }

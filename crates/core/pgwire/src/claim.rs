@@ -1,13 +1,13 @@
 //! Claims a pooled backend that has a session's defaults, before the session's request is sent to it.
 
+use crate::markers::{DIRECT, GRANTED, LIST_PARAMETER, MAX_LIST_BYTES, STALE_BACKEND, STALE_SESSION};
 use crate::pooled::CARRIED;
 use crate::probe::Script;
 use crate::raw::RawMessage;
 use crate::tracker::Tracker;
 
-/// The limits of the shim, which keeps a backend pinned instead of reporting more.
+/// The shim reports its list in shorter messages.
 const MAX_REPORT_BYTES: usize = 64;
-const MAX_LIST_BYTES: usize = 16 << 10;
 
 /// The custom settings that a pooled session has defined. Backends report the list in pieces, and claims return it.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ impl Placeholders {
         }
         self.report.extend_from_slice(part);
         if self.report.len() >= length
-            && let Some(piece) = std::mem::take(&mut self.report).strip_prefix(b"lakebed.custom\0")
+            && let Some([0, piece @ ..]) = std::mem::take(&mut self.report).strip_prefix(LIST_PARAMETER)
             && self.list.len() < MAX_LIST_BYTES
         {
             let text = piece
@@ -62,9 +62,9 @@ impl Verdict {
     /// Reads the result of [`Defaults::claim`].
     pub fn of(claim: &Script) -> Verdict {
         match claim.value() {
-            b"granted" => Verdict::Granted,
-            b"stale backend" => Verdict::StaleBackend,
-            b"stale session" => Verdict::StaleSession,
+            value if value == GRANTED.to_bytes() => Verdict::Granted,
+            value if value == STALE_BACKEND.to_bytes() => Verdict::StaleBackend,
+            value if value == STALE_SESSION.to_bytes() => Verdict::StaleSession,
             _ => Verdict::Unsupported,
         }
     }
@@ -90,7 +90,7 @@ impl Defaults {
 
     /// Whether the login has run a trigger, which must not run again in another backend.
     pub fn has_login_trigger(&self) -> bool {
-        self.stamp == "direct"
+        self.stamp.as_bytes() == DIRECT.to_bytes()
     }
 
     /// The assignments have PgBouncer's form, so the backend makes them its defaults.

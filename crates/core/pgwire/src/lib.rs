@@ -22,6 +22,7 @@ pub mod channel_binding;
 pub mod claim;
 mod conninfo;
 pub mod frontend;
+mod markers;
 pub mod mentions;
 pub mod message;
 pub mod passfile;

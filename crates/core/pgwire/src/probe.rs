@@ -9,6 +9,7 @@ use std::hash::{DefaultHasher, Hasher};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::frontend::{self, message, text};
+use crate::markers::STAND_IN;
 use crate::raw::RawMessage;
 use crate::{Backend, ServerError};
 
@@ -67,8 +68,6 @@ pg_catalog.set_config('statement_timeout', '0', true)";
 const SET: &[u8] = b"SELECT pg_catalog.set_config($1, $2, false) IS NULL";
 /// The shim's hash of the literals in the statement named `$1`. No other query of a script has two columns.
 const LITERALS: &[u8] = b"SELECT 'literals', pg_catalog.set_config('lakebed.literals', $1, true)";
-/// The shim recognizes this text, and replaces its error with `0A000`.
-const STAND_IN: &[u8] = b"SELECT pg_catalog.int4div(1, 0) /* lakebed: outdated statement */";
 
 /// Hashes of what Postgres fixed when it parsed a statement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -6,14 +6,10 @@
 use bytes::BytesMut;
 
 use crate::claim::Placeholders;
+use crate::markers::{MASK, PINNED};
 use crate::mentions::Mentions;
 use crate::pooled::resembles_assignment;
 use crate::raw::RawMessage;
-
-/// The status in ReadyForQuery of a pooled backend that is idle and may hold its client's state.
-const PINNED: u8 = b'P';
-/// Set in the first byte of a ParameterStatus that a pooled backend hides from PgBouncer.
-const MASK: u8 = 0x80;
 
 /// An unnamed Parse with a longer body is not recorded.
 pub const MAX_UNNAMED_BYTES: usize = 8 << 10;
