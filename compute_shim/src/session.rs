@@ -9,6 +9,7 @@ mod defaults;
 mod literals;
 #[path = "../../crates/core/pgwire/src/markers.rs"]
 mod markers;
+mod outdated;
 mod placeholders;
 mod pool;
 mod server;
@@ -84,7 +85,8 @@ unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int
         } else {
             slice::from_raw_parts(body, len)
         };
-        send(kind, pool::outgoing(kind, literals::outgoing(kind, body)))
+        literals::outgoing(kind, body);
+        send(kind, pool::outgoing(kind, outdated::outgoing(kind, body)))
     }
 }
 

@@ -12,13 +12,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use libc::{c_char, c_int};
 
-use super::markers::STAND_IN;
 use super::server::{self, Context, Opaque, Text, server};
 
-/// Drivers recognize the code and the routine, and prepare the statement again.
-const OUTDATED: &[u8] = b"SERROR\0VERROR\0C0A000\0Mcached plan must not change result type\0\
-DThe session has moved to another backend, where the statement has another result type or a literal has another value.\0\
-HPrepare the statement again.\0RRevalidateCachedQuery\0\0";
 /// `CachedPlanSource` has its memory context within this many words, and is longer.
 const MAX_CONTEXT_OFFSET: usize = 16;
 
@@ -97,10 +92,10 @@ pub(super) unsafe fn note_analysis(parser: Opaque, query: Opaque, is_named: bool
     }
 }
 
-/// Notes a message to the client, and returns the body to send.
-pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
+/// Notes a message to the client.
+pub(super) fn outgoing(kind: u8, body: &[u8]) {
     match (kind, body) {
-        (b'N', _) => return body,
+        (b'N', _) => return,
         (b'1', _) => {
             UNNAMED.store(PENDING.load(Relaxed), Relaxed);
             if server::current_query().contains(&b'\\') {
@@ -111,10 +106,6 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
         _ => {}
     }
     PENDING.store(0, Relaxed);
-    let is_outdated = kind == b'E'
-        && server::current_query() == STAND_IN
-        && body.split(|&byte| byte == 0).any(|field| field == b"C22012");
-    if is_outdated { OUTDATED } else { body }
 }
 
 /// Whether the lexer would now read a string differently. Most utility commands have no constants to show that.

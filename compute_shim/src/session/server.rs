@@ -13,6 +13,7 @@ use crate::output::Methods;
 use crate::real::symbol;
 
 const DEBUG5: c_int = 10;
+const ERROR: c_int = 21;
 const GUC_NO_SHOW_ALL: c_int = 4;
 /// Values of `GucSource`.
 const PGC_S_DEFAULT: c_int = 0;
@@ -178,6 +179,9 @@ symbols! {
     list_settings = c"get_guc_variables": unsafe extern "C" fn(*mut c_int) -> *const &'static Setting;
     library_bytes = c"EstimateLibraryStateSpace": unsafe extern "C" fn() -> usize;
     list_libraries = c"SerializeLibraryState": unsafe extern "C" fn(usize, *mut u8);
+    begin_error = c"errstart": unsafe extern "C" fn(c_int, Text) -> bool;
+    error_message = c"errmsg_internal": unsafe extern "C" fn(Text, ...) -> c_int;
+    finish_error = c"errfinish": unsafe extern "C" fn(Text, c_int, Text) -> !;
     replication_origin = c"replorigin_session_origin": *const u16;
     backup_status = c"get_backup_status": unsafe extern "C" fn() -> c_int;
 }
@@ -216,6 +220,21 @@ pub(super) unsafe fn context_of(chunk: Opaque) -> Opaque {
 pub(super) unsafe fn command_name(statement: Opaque) -> &'static [u8] {
     // SAFETY: a statement has a tag, whose name is a static C string.
     unsafe { CStr::from_ptr((server().command_name)((server().command_tag)(statement))) }.to_bytes()
+}
+
+/// Aborts the current request.
+pub(super) fn raise(message: &CStr) -> ! {
+    // SAFETY: the steps of `ereport`, which does not return at this level.
+    unsafe {
+        (server().begin_error)(ERROR, ptr::null());
+        (server().error_message)(c"%s".as_ptr(), message.as_ptr());
+        (server().finish_error)(ptr::null(), 0, ptr::null())
+    }
+}
+
+pub(super) fn has_statement(name: &CStr) -> bool {
+    // SAFETY: a C string. With `false`, an unknown name is no error.
+    !unsafe { (server().find_statement)(name.as_ptr(), false) }.is_null()
 }
 
 /// When the configuration was last read. A backend inherits the postmaster's value.

@@ -22,4 +22,6 @@ pub(crate) const STALE_SESSION: &CStr = c"stale session";
 pub(crate) const DIRECT: &CStr = c"direct";
 
 /// Replaces a statement whose meaning has changed. Binding it divides by zero, which the shim reports as `0A000`.
-pub(crate) const STAND_IN: &[u8] = b"SELECT pg_catalog.int4div(1, 0) /* lakebed: outdated statement */";
+pub(crate) const STAND_IN: &[u8] = br#"SELECT pg_catalog.int4div(1, 0) AS "lakebed: outdated statement""#;
+/// The name of a statement that exists only while the gateway runs a script.
+pub(crate) const SCRIPT_STATEMENT: &CStr = c"lakebed gateway";

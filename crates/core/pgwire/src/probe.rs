@@ -9,11 +9,11 @@ use std::hash::{DefaultHasher, Hasher};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::frontend::{self, message, text};
-use crate::markers::STAND_IN;
+use crate::markers::{SCRIPT_STATEMENT, STAND_IN};
 use crate::raw::RawMessage;
 use crate::{Backend, ServerError};
 
-const STATEMENT: &[u8] = b"lakebed gateway";
+const STATEMENT: &[u8] = SCRIPT_STATEMENT.to_bytes();
 /// The name under which a client's statement is parsed for comparison.
 const COPY: &[u8] = b"lakebed gateway copy";
 /// The most settings and statement text that are kept for one session.

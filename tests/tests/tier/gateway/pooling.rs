@@ -259,6 +259,12 @@ fn a_moved_session_continues_or_gets_an_error() {
             typed.execute("s"),
             "[0A000 cached plan must not change result type] Z"
         );
+        typed.send(b'D', b"Ss\0");
+        typed.send(b'S', &[]);
+        assert_eq!(
+            typed.responses(),
+            "t [0A000 cached plan must not change result type] Z"
+        );
         other.query("select");
     }
 
