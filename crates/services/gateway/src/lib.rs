@@ -22,6 +22,7 @@ mod limit;
 mod link;
 mod login;
 mod metrics;
+mod networks;
 mod pin;
 mod refusal;
 mod relay;

@@ -12,7 +12,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use ipnet::IpNet;
 use lakebed_pgwire::claim::Defaults;
 use lakebed_pgwire::message::Authentication;
 use lakebed_pgwire::raw::RawMessage;
@@ -29,6 +28,7 @@ use crate::endpoint::{Endpoint, Retry};
 use crate::handshake::Client;
 use crate::limit::source;
 use crate::link::{Link, Member};
+use crate::networks::is_allowed;
 use crate::refusal::{Failure, Reason, Refusal};
 use crate::server::Shared;
 use crate::wire::BackendWire;
@@ -116,6 +116,8 @@ pub struct Login<'a> {
     deadline: Instant,
     /// The link on which the client's key was checked against a live verifier.
     confirmed: Option<Arc<Link>>,
+    /// For PgBouncer, once the database is known to have no login trigger that PgBouncer's own login would fire.
+    withheld_key: Option<ClientKey>,
 }
 
 impl Login<'_> {
@@ -133,6 +135,7 @@ impl Login<'_> {
             is_resuming,
             deadline: retry.deadline,
             confirmed: None,
+            withheld_key: None,
         };
         while let Err(failure) = login.before_wake().await {
             retry.after(&endpoint, failure).await?;
@@ -214,7 +217,7 @@ impl Login<'_> {
         })
     }
 
-    /// Wakes the compute, and returns a connection on which Postgres has sent AuthenticationOk.
+    /// Wakes the compute, and returns a connection that is authenticated or awaits `withheld_key`.
     async fn attempt(&mut self) -> Result<(BackendWire, Member), Failure> {
         let member = self.account.endpoint.join(self.deadline).await?;
         let link = &member.link;
@@ -251,7 +254,7 @@ impl Login<'_> {
         {
             self.prove(verifier).await?;
         }
-        self.answer(link, wire, request).await
+        self.answer_or_withhold(link, wire, request).await
     }
 
     async fn guard_backend(&mut self, link: &Arc<Link>) -> Result<BackendWire, Failure> {
@@ -270,7 +273,7 @@ impl Login<'_> {
             }
         }
         let (wire, request) = self.dial(link, Startup::encode).await?;
-        self.answer(link, wire, request).await
+        self.answer_or_withhold(link, wire, request).await
     }
 
     /// For a client that the gateway cannot verify. `lacks_verifier`: the role is known to have none, or not to exist.
@@ -464,6 +467,26 @@ impl Login<'_> {
         }
     }
 
+    /// Whether the session goes through PgBouncer and shares its backends.
+    fn is_shared(&self, link: &Link) -> bool {
+        let awake = link.awake();
+        self.account.pooler && awake.pooler_port != awake.port && !self.account.startup.is_replication()
+    }
+
+    async fn answer_or_withhold(
+        &mut self,
+        link: &Link,
+        wire: BackendWire,
+        request: Request,
+    ) -> Result<BackendWire, Failure> {
+        let can_wait = self.is_shared(link) && matches!(request.kind, Authentication::Sasl(_));
+        self.withheld_key = self.account.key.clone().filter(|_| can_wait);
+        match self.withheld_key {
+            Some(_) => Ok(wire),
+            None => self.answer(link, wire, request).await,
+        }
+    }
+
     /// Takes the backend from its first request to AuthenticationOk.
     async fn answer(
         &mut self,
@@ -539,9 +562,8 @@ impl Login<'_> {
     }
 
     async fn greet(&mut self, mut wire: BackendWire, member: Member) -> Result<Backend, Failure> {
-        let (link, awake) = (&member.link, member.link.awake());
-        let is_shared =
-            self.account.pooler && awake.pooler_port != awake.port && !self.account.startup.is_replication();
+        let link = &member.link;
+        let is_shared = self.is_shared(link);
         let mut defaults = None;
         if is_shared {
             match Box::pin(self.admit(link)).await? {
@@ -558,6 +580,9 @@ impl Login<'_> {
             }
         } else if !self.is_resuming {
             reply::authentication_ok(&mut self.client.wire.output);
+        }
+        if let Some(key) = self.withheld_key.take() {
+            self.log_in_with(&key, link, &mut wire).await?;
         }
         // PgBouncer reports the parameters of its first backend, which may be outdated.
         let key = self.until_ready(link, &mut wire, |_| !is_shared).await?;
@@ -649,38 +674,5 @@ fn final_failure(failure: Failure) -> Failure {
             .because(format!("the endpoint failed during the login: {problem}"))
             .into(),
         other => other,
-    }
-}
-
-/// An entry that does not parse allows nothing.
-fn is_allowed(networks: &[String], address: IpAddr) -> bool {
-    let contains = |network: &String| match network.parse::<IpNet>() {
-        Ok(network) => network.contains(&address),
-        Err(_) => network.parse() == Ok(address),
-    };
-    networks.is_empty() || networks.iter().any(contains)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_address_must_be_in_a_listed_network() {
-        for (networks, address, expected) in [
-            ("", "192.0.2.1", true),
-            ("10.0.0.0/8 192.0.2.0/24", "192.0.2.1", true),
-            ("192.0.2.1", "192.0.2.1", true),
-            ("2001:db8::/32", "2001:db8::1", true),
-            ("0.0.0.0/0", "2001:db8::1", false),
-            ("10.0.0.0/8 nonsense", "127.0.0.1", false),
-        ] {
-            let list: Vec<String> = networks.split_whitespace().map(str::to_owned).collect();
-            assert_eq!(
-                is_allowed(&list, address.parse().unwrap()),
-                expected,
-                "{address} in {networks}"
-            );
-        }
     }
 }

@@ -437,8 +437,7 @@ fn every_client_gets_the_effects_of_a_login_trigger() {
         assert_eq!(client.query("show app.tenant"), "T (own) C Z");
         client.query("discard all");
     }
-    // The first login is PgBouncer's own.
-    assert_eq!(cluster.sql(DIRECT, "select last_value from logins"), "4");
+    assert_eq!(cluster.sql(DIRECT, "select last_value from logins"), "3");
     cluster.sql(DIRECT, "create database listening");
     log_in(port(&cluster), "listening").query(
         "create function enter() returns event_trigger language plpgsql as $$ begin listen news; end $$;
