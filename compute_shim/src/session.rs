@@ -9,6 +9,7 @@ mod defaults;
 mod literals;
 #[path = "../../crates/core/pgwire/src/markers.rs"]
 mod markers;
+mod modules;
 mod outdated;
 mod placeholders;
 mod pool;
@@ -71,6 +72,7 @@ fn begin() {
     defaults::begin();
     literals::begin();
     state::begin();
+    modules::begin();
     pool::begin();
 }
 

@@ -4,13 +4,15 @@
 //! The backend reports each new name to the gateway, which lists them all in its claims. Postgres cannot remove a
 //! placeholder, so those of other clients are *hidden*: a space replaces the first dot of the name. Nothing is freed.
 //!
-//! In a list, each name is in hexadecimal, which no client encoding changes, and ends with a comma.
+//! In a list, each name is in hexadecimal, which no client encoding changes, and ends with a comma. A name that begins with
+//! a slash is the file of one of the [`modules`].
 
 use core::ffi::CStr;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use super::markers::{LIST_PARAMETER, MAX_LIST_BYTES};
+use super::modules;
 use super::server::{self, Setting};
 
 /// Keeps the message within the 64 bytes that PgBouncer can always see in one piece.
@@ -39,8 +41,14 @@ pub(super) fn is_cluttered() -> bool {
 
 /// Sends the names that the gateway does not have yet.
 pub(super) fn report() {
-    for setting in server::settings().iter().filter(|setting| is_visible(setting)) {
-        let name = setting.name();
+    let files = modules::loaded().map(|file| {
+        let name = server::allocate(file.len() + 1);
+        name[0] = b'/';
+        name[1..].copy_from_slice(file);
+        &*name
+    });
+    let visible = server::settings().iter().filter(|setting| is_visible(setting));
+    for name in visible.map(|setting| setting.name()).chain(files) {
         if is_full() || contains(&known(), name) {
             continue;
         }
@@ -97,7 +105,11 @@ pub(super) fn adopt(list: &[u8]) {
                 (high << 4) | position(DIGITS, digit).unwrap_or(0) as u8
             });
         }
-        define(CStr::from_bytes_until_nul(name).expect("the last byte is zero"));
+        let name = CStr::from_bytes_until_nul(name).expect("the last byte is zero");
+        match name.to_bytes() {
+            [b'/', file @ ..] => modules::load(file),
+            _ => define(name),
+        }
     }
     let hidden = server::settings()
         .iter()

@@ -179,6 +179,7 @@ symbols! {
     list_settings = c"get_guc_variables": unsafe extern "C" fn(*mut c_int) -> *const &'static Setting;
     library_bytes = c"EstimateLibraryStateSpace": unsafe extern "C" fn() -> usize;
     list_libraries = c"SerializeLibraryState": unsafe extern "C" fn(usize, *mut u8);
+    load_library = c"load_file": unsafe extern "C" fn(Text, bool);
     begin_error = c"errstart": unsafe extern "C" fn(c_int, Text) -> bool;
     error_message = c"errmsg_internal": unsafe extern "C" fn(Text, ...) -> c_int;
     finish_error = c"errfinish": unsafe extern "C" fn(Text, c_int, Text) -> !;
@@ -380,8 +381,8 @@ pub(super) fn current_query<'a>() -> &'a [u8] {
     }
 }
 
-/// The libraries in the order of their loading, without directory, version and extension.
-pub(super) fn libraries<'a>() -> impl Iterator<Item = &'a [u8]> {
+/// The file names of the libraries, in the order of their loading.
+pub(super) fn library_files<'a>() -> impl Iterator<Item = &'a [u8]> + Clone {
     // SAFETY: the buffer has the size that Postgres asks for.
     let paths: &[u8] = unsafe {
         let buffer = allocate((server().library_bytes)());
@@ -391,10 +392,20 @@ pub(super) fn libraries<'a>() -> impl Iterator<Item = &'a [u8]> {
     paths
         .split(|&byte| byte == 0)
         .filter(|path| !path.is_empty())
-        .filter_map(|path| {
-            let file = path.rsplit(|&byte| byte == b'/').next()?;
-            file.split(|byte| b".-".contains(byte)).next()
-        })
+        .filter_map(|path| path.rsplit(|&byte| byte == b'/').next())
+}
+
+/// A file's name without version and extension.
+pub(super) fn library_name(file: &[u8]) -> &[u8] {
+    file.split(|byte| b".-".contains(byte)).next().unwrap_or_default()
+}
+
+/// Invalidates the result of [`settings`].
+pub(super) fn load_library(file: &[u8]) {
+    let text = allocate(file.len() + 1);
+    text[..file.len()].copy_from_slice(file);
+    // SAFETY: a C string.
+    unsafe { (server().load_library)(text.as_ptr().cast(), false) }
 }
 
 /// Defines a text setting that `pg_settings` does not list.

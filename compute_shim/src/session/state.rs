@@ -10,7 +10,7 @@ use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering::Relaxed};
 use libc::{c_char, c_int};
 
 use super::server::{self, Context, Opaque, Setting, Text, server};
-use super::{is_listed, literals, placeholders, pool};
+use super::{is_listed, literals, modules, placeholders, pool};
 
 /// Libraries that keep only caches and settings between transactions.
 const STATELESS: &[u8] = b"_int amcheck autoinc bloom btree_gin btree_gist citext cube dict_int dict_snowball dict_xsyn \
@@ -22,7 +22,8 @@ unaccent uuid vector";
 const STATEFUL: &[u8] = b"dblink pg_variables plperl plpython3 pltcl plv8";
 /// Settings that describe one transaction, or are commands.
 const TRANSIENT: &[u8] =
-    b"transaction_isolation transaction_read_only transaction_deferrable seed lakebed.pool lakebed.literals";
+    b"transaction_isolation transaction_read_only transaction_deferrable seed lakebed.pool lakebed.literals \
+lakebed.libraries";
 
 static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 static PRELOADED_LIBRARIES: AtomicUsize = AtomicUsize::new(0);
@@ -36,7 +37,7 @@ pub(super) fn begin() {
     {
         note_seed();
     }
-    PRELOADED_LIBRARIES.store(server::libraries().count(), Relaxed);
+    PRELOADED_LIBRARIES.store(server::library_files().count(), Relaxed);
     server::define(
         c"lakebed.session_settings",
         &UNUSED[0],
@@ -58,6 +59,11 @@ pub(super) fn begin() {
         None,
         None,
     );
+}
+
+/// The number of libraries that the session began with.
+pub(super) fn preloaded_libraries() -> usize {
+    PRELOADED_LIBRARIES.load(Relaxed)
 }
 
 pub(super) fn note_seed() {
@@ -104,14 +110,17 @@ pub(super) fn held<'a>() -> Option<[&'a [u8]; 2]> {
 fn stateful_library<'a>() -> Option<&'a [u8]> {
     // SAFETY: `begin` defined the setting, so it is a C string.
     let declared = unsafe { CStr::from_ptr(DECLARED_STATELESS.load(Relaxed)) }.to_bytes();
-    server::libraries().enumerate().find_map(|(index, name)| {
-        let converts_encodings = name.windows(5).any(|part| part == b"_and_");
-        let is_stateful = match index < PRELOADED_LIBRARIES.load(Relaxed) {
-            true => is_listed(name, STATEFUL),
-            false => !converts_encodings && !is_listed(name, STATELESS),
-        };
-        (is_stateful && !is_listed(name, declared)).then_some(name)
-    })
+    server::library_files()
+        .map(server::library_name)
+        .enumerate()
+        .find_map(|(index, name)| {
+            let converts_encodings = name.windows(5).any(|part| part == b"_and_");
+            let is_stateful = match index < preloaded_libraries() {
+                true => is_listed(name, STATEFUL),
+                false => !converts_encodings && !is_listed(name, STATELESS),
+            };
+            (is_stateful && !is_listed(name, declared)).then_some(name)
+        })
 }
 
 extern "C" fn show_settings() -> Text {
@@ -128,6 +137,10 @@ extern "C" fn show_settings() -> Text {
         _ => 0,
     };
     let ordered = (0..3).flat_map(|turn| names.clone().filter(move |name| rank(name) == turn));
+    // First, so that the libraries check the values of their settings.
+    let libraries =
+        (!pool::is_member() && modules::loaded().next().is_some()).then_some(modules::SETTING.to_bytes());
+    let ordered = libraries.into_iter().chain(ordered);
     concatenate(ordered.flat_map(|name| [&b","[..], name]).skip(1))
 }
 
@@ -135,7 +148,7 @@ extern "C" fn show_held() -> Text {
     concatenate(held().into_iter().flatten())
 }
 
-fn concatenate<'a>(parts: impl Iterator<Item = &'a [u8]> + Clone) -> Text {
+pub(super) fn concatenate<'a>(parts: impl Iterator<Item = &'a [u8]> + Clone) -> Text {
     let text = server::allocate(parts.clone().map(<[u8]>::len).sum::<usize>() + 1);
     text.iter_mut()
         .zip(parts.flatten())

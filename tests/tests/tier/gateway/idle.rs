@@ -406,6 +406,21 @@ fn a_login_trigger_does_not_change_a_parked_session() {
 }
 
 #[test]
+fn a_parked_session_keeps_the_settings_of_its_libraries() {
+    let rig = Rig::start_with(&Installation::newest(), TRUST);
+    let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
+    script.configure(|options| options.set_idle_policy(IdlePolicy::Park));
+    let [mut loaded, mut other] = [(); 2].map(|()| Raw::log_in(&gateway, "app"));
+    loaded.query("do $$ begin end $$; set plpgsql.extra_errors = 'all'");
+    let read = "select current_setting('plpgsql.check_asserts', true), current_setting('plpgsql.extra_errors', true)";
+    for _ in 0..2 {
+        script.suspend();
+        assert_eq!(loaded.query(read), "T (on,all) C Z");
+        assert_eq!(other.query(read), "T () C Z");
+    }
+}
+
+#[test]
 fn sessions_on_a_hot_standby_are_examined_and_parked() {
     let mut rig = Rig::start();
     rig.cluster.stop(Stop::Clean);

@@ -268,6 +268,21 @@ fn a_moved_session_continues_or_gets_an_error() {
         other.query("select");
     }
 
+    // The settings of a library remain when a reload has replaced the backend that loaded it.
+    other.query("do $$ begin end $$");
+    let backend = other.query("select pg_backend_pid()");
+    cluster.sql(DIRECT, "select pg_reload_conf()");
+    wait_until("another backend", || {
+        other.query("select pg_backend_pid()") != backend
+    });
+    assert_eq!(other.query("show plpgsql.check_asserts"), "T (on) C Z");
+    for file in ["dblink.so", "plpgsql.d/../dblink.so"] {
+        assert_has(
+            &other.query(&format!("set lakebed.libraries = '{file}'")),
+            "does not restore",
+        );
+    }
+
     // Parsing this again takes longer than a session's turn.
     slow.query("set app.tenant = 1");
     slow.prepare("", "select '{1}'::slow[]");
