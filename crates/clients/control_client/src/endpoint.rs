@@ -14,8 +14,19 @@ pub const NOTICE_HEADER: &str = "lakebed-notice-bin";
 pub const PASSWORDS_FROM: &str = "lakebed.passwords_from";
 /// A compute's option that isolates it even if its branch is active.
 pub const FORCE_ISOLATION: &str = "lakebed.force_isolation";
+/// A compute's option. Postgres shows it with the first transaction ID after the branch point, if that is still retained.
+pub const FIRST_XID: &str = "lakebed.first_xid";
 /// How the controllers' temporary refusal of a claim ends. Released controllers use the same words.
 pub const BRANCH_NOT_READY: &str = "is being created or restored";
+
+/// An SQL condition: the row was committed on the timeline that began with the transaction ID `first`.
+pub fn is_written_since(first: u64) -> String {
+    // `xmin` lacks the epoch.
+    format!(
+        "((xmin::text::int8 - {first}) & {}) < pg_snapshot_xmax(pg_current_snapshot())::text::int8 - {first}",
+        u32::MAX
+    )
+}
 
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lakebed_control_client::endpoint::PASSWORDS_FROM;
+use lakebed_control_client::endpoint::{FIRST_XID, PASSWORDS_FROM};
 use lakebed_pghost::programs::version_of;
 use lakebed_pghost::{ADMIN_ROLE_VARIABLE, installed};
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
@@ -438,11 +438,15 @@ impl Computes {
         let logical = endpoint
             .and_then(|endpoint| endpoint.lake_slots.as_ref())
             .map(|_| "wal_level=logical".to_owned());
+        let first_xid = endpoint
+            .and_then(|endpoint| endpoint.options.as_ref()?.settings.get(PASSWORDS_FROM))
+            .map(|_| format!("{FIRST_XID}=on"));
         let settings = common
             .settings
             .iter()
             .cloned()
             .chain(logical)
+            .chain(first_xid)
             .chain(own)
             .chain(read_only);
         arguments.extend(settings.map(|setting| format!("--set={setting}")));

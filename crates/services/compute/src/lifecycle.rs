@@ -1,5 +1,6 @@
 //! Starting and stopping Postgres.
 
+pub(crate) mod branch_point;
 pub(crate) mod clean_stop;
 pub(crate) mod cron_jobs;
 pub mod data_dir;

@@ -190,6 +190,33 @@ fn an_interrupted_reset_is_finished_before_clients_are_admitted() {
 }
 
 #[test]
+fn a_late_copy_keeps_a_password_that_was_set_on_a_direct_port() {
+    let mut cluster = Hosted::start(&["a1"]);
+    cluster.sql("acme-main", "create role app login; create role other login");
+    cluster.run(&["branch", "create", "acme/dev"]);
+    issue(&cluster, "acme-dev", "app");
+    let of_other = issue(&cluster, "acme-dev", "other");
+    for endpoint in ["acme-main", "acme-dev"] {
+        cluster.run(&["endpoint", "suspend", endpoint, "--force"]);
+    }
+    interrupt(&mut cluster, &["branch", "reset", "acme/dev"], "dev-before");
+    wait_until("the new timeline", || {
+        cluster.try_run(&["branch", "isolate", "acme/dev"]).is_ok()
+    });
+    let compute = cluster.compute("acme/dev");
+    compute.sql(&["alter role app password 'direct'"]);
+    compute.stop();
+    cluster.0.up("a1");
+    wait_until("the endpoint", || admits(&cluster, "other", &of_other));
+    assert!(admits(&cluster, "app", "direct"));
+    let notices = cluster.show("acme-dev")["notices"].to_string();
+    assert!(notices.contains(r#"an inherited one: \"app\"""#), "{notices}");
+
+    cluster.run(&["branch", "reset", "acme/dev"]);
+    assert!(admits(&cluster, "app", "direct"));
+}
+
+#[test]
 fn a_reset_that_cannot_keep_passwords_succeeds_and_says_so() {
     let mut cluster = Hosted::start(&["a1"]);
     let api = Api(cluster.process("c1").admin.clone());

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow, ensure};
+use lakebed_control_client::endpoint::{FIRST_XID, is_written_since};
 use lakebed_fs::owner::Owner;
 use lakebed_proto::v1;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
@@ -308,7 +309,7 @@ impl Monitor {
     ) -> anyhow::Result<()> {
         let verifiers = Verifiers::from([(of.to_owned(), Some(verifier.to_owned()))]);
         self.request(role, WRITE_TIMEOUT, async |client| {
-            issue(client, endpoint, timeline, &verifiers).await
+            issue(client, endpoint, timeline, &verifiers, &[]).await
         })
         .await
     }
@@ -340,28 +341,63 @@ impl Monitor {
         .await
     }
 
-    /// Skips the roles that were given a password on this timeline, so that a late or repeated copy undoes no change.
+    /// Skips the roles that have changed on this timeline, so that a late or repeated copy undoes no change. Returns those
+    /// that were altered by SQL, which a client can do on the compute's own port or under an agent of an earlier release.
     pub async fn carry_passwords(
-        &self,
+        self,
         role: &str,
         endpoint: u64,
         timeline: &str,
         verifiers: &Verifiers,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Vec<String>> {
         let mark = format!("{ISSUED_ON}={timeline}");
         self.request(role, WRITE_TIMEOUT, async |client| {
+            // No role can change between the check and the copy. After a failure, the end of the session releases the lock.
+            client
+                .batch_execute("begin; lock pg_authid in share row exclusive mode")
+                .await?;
             let mut due = verifiers.clone();
             for row in client.query_typed(MARKED, &[(&mark, Type::TEXT)]).await? {
                 due.remove(row.try_get::<_, &str>(0)?);
             }
-            issue(client, endpoint, timeline, &due).await
+            let mut altered = Vec::new();
+            if !due.is_empty() {
+                altered = altered_roles(client).await?;
+                altered.retain(|role| due.remove(role).is_some());
+            }
+            issue(client, endpoint, timeline, &due, &altered).await?;
+            client.batch_execute("commit").await?;
+            Ok(altered)
         })
         .await
     }
 }
 
-/// Sets passwords, [`ISSUER`] and [`ISSUED_ON`] in one transaction.
-async fn issue(client: &Client, endpoint: u64, timeline: &str, verifiers: &Verifiers) -> anyhow::Result<()> {
+/// The roles that were created or altered on the compute's own timeline.
+async fn altered_roles(client: &Client) -> anyhow::Result<Vec<String>> {
+    let rows = client
+        .query_typed("select current_setting($1, true)", &[(&FIRST_XID, Type::TEXT)])
+        .await?;
+    let first = rows
+        .first()
+        .and_then(|row| row.try_get::<_, &str>(0).ok()?.parse().ok());
+    let first = first.context("cannot tell which roles have changed since the reset or restore")?;
+    let query = format!(
+        "select rolname::text from pg_authid where {} order by 1",
+        is_written_since(first)
+    );
+    let rows = client.query_typed(&query, &[]).await?;
+    rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
+}
+
+/// Sets passwords, [`ISSUER`] and [`ISSUED_ON`] in one transaction. The `adopted` roles get only [`ISSUER`].
+async fn issue(
+    client: &Client,
+    endpoint: u64,
+    timeline: &str,
+    verifiers: &Verifiers,
+    adopted: &[String],
+) -> anyhow::Result<()> {
     // No session or dump sees a setting for template0.
     let template = client
         .query_typed("select from pg_database where datname = 'template0'", &[])
@@ -376,10 +412,12 @@ async fn issue(client: &Client, endpoint: u64, timeline: &str, verifiers: &Verif
     for (role, verifier) in verifiers {
         let role = escape_identifier(role);
         let password = verifier.as_deref().map_or("null".to_owned(), escape_literal);
-        statements += &format!(
-            "alter role {role} password {password}; alter role {role} {scope} set {ISSUER} = '{endpoint}';"
-        );
+        statements += &format!("alter role {role} password {password};");
         statements += &format!("alter role {role} {scope} set {ISSUED_ON} = {timeline};");
+    }
+    for role in verifiers.keys().chain(adopted) {
+        let role = escape_identifier(role);
+        statements += &format!("alter role {role} {scope} set {ISSUER} = '{endpoint}';");
     }
     // The source of a copy is deleted next, so the commit must be durable.
     statements += "set local synchronous_commit = local";

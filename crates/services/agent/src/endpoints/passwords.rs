@@ -54,23 +54,36 @@ fn failed(error: impl std::fmt::Display) -> Status {
 }
 
 /// A password from an agent that did not mark it cannot be told from one set by SQL, so every change is reported.
-fn notice(before: &Passwords, after: &Passwords) -> Option<String> {
+fn notice(before: &Passwords, after: &Passwords, altered: &[String]) -> Option<String> {
     let changed = before
         .others
         .iter()
         .filter(|(role, verifier)| verifier.is_some() && after.of(role).is_some_and(|now| now != *verifier));
-    let mut roles: Vec<String> = changed.map(|(role, _)| format!("{role:?}")).collect();
+    let changed = list(changed.map(|(role, _)| role)).map(|roles| {
+        format!(
+            "the reset or restore changed the passwords of these roles, which were inherited or were set by SQL or an \
+             earlier release; `lakebed endpoint password` sets one that stays: {roles}"
+        )
+    });
+    let altered = list(altered.iter()).map(|roles| {
+        format!(
+            "these roles were altered by SQL after the reset or restore, so their earlier passwords were not copied; \
+             unless that set a password, they have an inherited one: {roles}"
+        )
+    });
+    changed
+        .into_iter()
+        .chain(altered)
+        .reduce(|first, second| format!("{first}; {second}"))
+}
+
+fn list<'a>(roles: impl Iterator<Item = &'a String>) -> Option<String> {
+    let mut roles: Vec<String> = roles.map(|role| format!("{role:?}")).collect();
     if roles.len() > MAX_NAMED {
         let more = roles.split_off(MAX_NAMED).len();
         roles.push(format!("and {more} more"));
     }
-    (!roles.is_empty()).then(|| {
-        format!(
-            "the reset or restore changed the passwords of these roles, which were inherited or were set by SQL or an \
-             earlier release; `lakebed endpoint password` sets one that stays: {}",
-            roles.join(", ")
-        )
-    })
+    (!roles.is_empty()).then(|| roles.join(", "))
 }
 
 impl Agent {
@@ -169,13 +182,14 @@ impl Agent {
         let after = monitor.passwords(&role, endpoint.id).await.map_err(failed)?;
         let mut kept = before.issued.clone();
         kept.retain(|role, _| after.of(role).is_some());
+        let mut altered = Vec::new();
         if !kept.is_empty() {
-            monitor
+            altered = monitor
                 .carry_passwords(&role, endpoint.id, &timeline, &kept)
                 .await
                 .map_err(failed)?;
         }
-        lock(&slot.state).passwords.notice = notice(before, &after);
+        lock(&slot.state).passwords.notice = notice(before, &after, &altered);
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use lakebed_control_client::endpoint::FORCE_ISOLATION;
+use lakebed_control_client::endpoint::{FIRST_XID, FORCE_ISOLATION};
 use lakebed_pgconf::managed::{self, MANAGED, Rule};
 use lakebed_pgconf::{AUTO_FILE, Configuration, MAIN_FILE, Setting, canonical, quote};
 use lakebed_types::PgVersion;
@@ -72,6 +72,7 @@ impl Settings {
         let major = u32::from(version);
         let mut options = options(&config.settings)?;
         options.remove(FORCE_ISOLATION);
+        options.remove(FIRST_XID);
         let main_file = options
             .remove("config_file")
             .map_or(MAIN_FILE.into(), |file| config.dir.join(file));

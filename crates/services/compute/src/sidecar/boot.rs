@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use anyhow::{Context, anyhow};
 use lakebed_control_client::branch::Branch;
-use lakebed_control_client::endpoint::FORCE_ISOLATION;
+use lakebed_control_client::endpoint::{FIRST_XID, FORCE_ISOLATION};
 use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_page_client::history_lease::HistoryLease;
 use lakebed_page_client::pages::Placement;
@@ -30,7 +30,7 @@ use crate::lifecycle::directory::Directory;
 use crate::lifecycle::failed_start::FailedStart;
 use crate::lifecycle::instance::{BootPoint, HANDSHAKE_TIMEOUT, Instance};
 use crate::lifecycle::running::Running;
-use crate::lifecycle::{cron_jobs, data_dir, unused};
+use crate::lifecycle::{branch_point, cron_jobs, data_dir, unused};
 use crate::local_cache::PageWriter;
 use crate::metrics::Metrics;
 use crate::old_wal::OldWal;
@@ -67,6 +67,11 @@ pub(super) async fn boot(
     let (isolation, branched) = isolation_of(&instance, &backup.catalogue, &mut notices).await?;
     notices.iter().for_each(|notice| tracing::warn!("{notice}"));
     let mut settings = Settings::new(&config, branch.version, isolation)?;
+    if config.settings.contains(&format!("{FIRST_XID}=on"))
+        && let Some(xid) = branch_point::first_xid(&instance).await
+    {
+        settings.pin(FIRST_XID, &xid.to_string(), "the agent reads it");
+    }
     let old_wal = old_wal.boot(&data.join("pg_wal"), won, &commit.standing).await?;
     let storage = instance.serve_files(backup, old_wal, StartKind::take(&data, at.lsn)?)?;
     let (set_page_images, page_images) = watch::channel(None);
