@@ -252,6 +252,52 @@ fn cron_jobs_with_the_address_of_the_parent_stay_on_the_branch() {
     cluster.run(&["branch", "activate", "acme/dev"]);
     let ran_here = "select count(*) from ticks where port = inet_server_port()";
     wait_until("the job", || cluster.sql("acme-dev", ran_here) == "1");
+
+    // A local worker must not run a job that is meant for another server.
+    cluster.sql(
+        "acme-dev",
+        &format!("insert into cron.job (schedule, command, nodename, nodeport) values ('0 0 31 2 *', 'select', '127.0.0.2', {port})"),
+    );
+    cluster.run(&["endpoint", "restart", "acme-dev"]);
+    assert_eq!(cluster.sql("acme-dev", "show cron.use_background_workers"), "off");
+    let is_stopped = "select current_setting('max_worker_processes') = '0' or current_setting('cron.launch_active_jobs', true) = 'off'";
+    assert_eq!(cluster.sql("acme-dev", is_stopped), "t");
+    let notices = cluster.show("acme-dev")["notices"].to_string();
+    assert!(notices.contains("no job runs"), "{notices}");
+}
+
+#[test]
+fn inherited_cron_jobs_for_other_hosts_are_deactivated_after_a_first_start_without_pg_cron() {
+    const PRELOAD: &str = "--set=shared_preload_libraries=pg_cron";
+    const UNMARK: &str = "alter database template0 reset all";
+    let cluster = Hosted::start(&["a1"]);
+    cluster.update("acme-main", &[PRELOAD]);
+    cluster.run(&["endpoint", "restart", "acme-main"]);
+    cluster.sql(
+        "acme-main",
+        &format!(
+            "create extension pg_cron; select cron.schedule('0 0 31 2 *', 'select');
+             update cron.job set nodename = '127.0.0.2'; insert into cron.job_run_details (jobid) values (1); {UNMARK}"
+        ),
+    );
+    cluster.update("acme-main", &["--unset=shared_preload_libraries"]);
+    // The second branch is like one whose scheduler ran under an earlier release.
+    for (branch, sql, is_active) in [
+        ("new", "create table t ()", "f"),
+        (
+            "upgraded",
+            "insert into cron.job_run_details (jobid) values (1)",
+            "t",
+        ),
+    ] {
+        let (endpoint, branch) = (format!("acme-{branch}"), format!("acme/{branch}"));
+        cluster.run(&["branch", "create", &branch]);
+        cluster.sql(&endpoint, sql);
+        cluster.run(&["branch", "activate", &branch]);
+        cluster.update(&endpoint, &[PRELOAD]);
+        cluster.run(&["endpoint", "restart", &endpoint]);
+        assert_eq!(cluster.sql(&endpoint, "select active from cron.job"), is_active);
+    }
 }
 
 #[test]

@@ -12,11 +12,13 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::Context;
+use lakebed_control_client::endpoint::is_written_since;
 use lakebed_types::Lsn;
 use postgres_protocol::escape::escape_literal;
 
-use crate::configuration::isolation::short_name;
+use crate::configuration::isolation::{has_old_cron, short_name};
 use crate::configuration::settings::Settings;
+use crate::lifecycle::branch_point::first_xid;
 use crate::lifecycle::instance::Instance;
 use crate::lifecycle::postgres::Postgres;
 
@@ -24,10 +26,12 @@ use crate::lifecycle::postgres::Postgres;
 const MARK: &str = "lakebed.cron_timeline";
 /// In the compute's directory: the IDs of the jobs for other hosts, and whether each is active.
 const REPORT: &str = "cron-jobs";
+/// In the compute's directory: not empty if an active job is for another server. It is written before anything can fail.
+const FOREIGN: &str = "cron-foreign";
 /// The most jobs that a notice names.
 const MAX_NAMED: u64 = 50;
 
-/// Updates the jobs if the scheduler will run. If Postgres refuses that, has it ignore their addresses. Returns a notice.
+/// Updates the jobs if the scheduler will run. If Postgres refuses that, [falls back](fall_back). Returns a notice.
 /// `branched` means that the timeline was created from another.
 pub(crate) async fn readdress(
     instance: &Instance,
@@ -54,34 +58,45 @@ pub(crate) async fn readdress(
     let own = escape_literal(&format!("{timeline}/{name}"));
     let path = escape_literal(&report.to_string_lossy());
     let remote = "nodename !~ '^/' and nodename not in ('localhost', '127.0.0.1', '::1')";
-    // Without a mark, the jobs may have run on this branch under an earlier release, and an upgrade must not stop them.
+    let foreign = config.dir.join(FOREIGN);
+    let foreign_path = escape_literal(&foreign.to_string_lossy());
+    let is_untried = match branched && !is_new {
+        true => untried(instance, settings).await,
+        false => branched.to_string(),
+    };
     // No session or dump sees a setting for template0.
     let block = format!(
         "declare \
            home name := coalesce((select datname from pg_database where datname = 'template0'), current_database()); \
            mark text := (select split_part(item, '=', 2) from pg_db_role_setting, unnest(setconfig) item, pg_database d \
              where d.oid = setdatabase and datname = home and setrole = 0 and starts_with(item, '{MARK}=')); \
+           has_cron bool := exists (select from pg_extension where extname = 'pg_cron'); \
          begin \
          if not {runs} then \
            execute format('alter database %I set {MARK} = inherited', home); \
            return; \
          end if; \
+         if has_cron then \
+           copy (select 1 from cron.job where active and {remote} and nodename not in ('', {host}) limit 1) to {foreign_path}; \
+         end if; \
          if mark is distinct from {own} then \
            execute format('alter database %I set {MARK} = %L', home, {own}); \
          end if; \
-         if exists (select from pg_extension where extname = 'pg_cron') then \
+         if has_cron then \
+           update cron.job set active = false \
+           where active and {remote} and nodename <> '' and coalesce(mark <> {own}, {is_untried}); \
            update cron.job set nodename = {sockets} where nodename ~ '^(/|$)' and nodename <> {sockets}; \
            update cron.job set nodeport = {port} \
            where nodeport <> {port} and nodename in ('localhost', '127.0.0.1', '::1', {host}, {sockets}); \
-           update cron.job set active = false where active and {remote} and coalesce(mark <> {own}, {branched} and {is_new}); \
            copy (select jobid, active from cron.job where {remote} and ({branched} or not active) \
              order by 1 limit {MAX_NAMED}) to {path}; \
          end if; end"
     );
     let statement = format!("do {}", escape_literal(&block));
     let succeeded = Postgres::run_single_user(config, settings, shm, owner, &database, &statement).await;
+    let has_foreign = !take(&foreign)?.is_empty();
     if succeeded.context("updating the addresses of pg_cron's jobs")? {
-        return take_report(&report).with_context(|| format!("reading {}", report.display()));
+        return Ok(notice(&take(&report)?));
     }
     if !runs {
         return Ok(Some(format!(
@@ -90,39 +105,71 @@ pub(crate) async fn readdress(
             config.log_path().display()
         )));
     }
-    settings.pin(
-        "cron.use_background_workers",
-        "on",
-        "the jobs may have another compute's address",
-    );
     Ok(Some(format!(
-        "could not update the addresses of pg_cron's jobs in database {database}, so until a restart they all run in \
-         local background workers; see {}",
+        "could not update the addresses of pg_cron's jobs in database {database}, so until a restart {}; see {}",
+        fall_back(settings, &config.pg_bin, has_foreign),
         config.log_path().display()
     )))
 }
 
-/// The notice about a branch's jobs for other hosts.
-fn take_report(path: &Path) -> std::io::Result<Option<String>> {
-    if !path.is_file() {
-        return Ok(None);
+/// An SQL condition for a branch whose first start left no mark: the job is inherited, and the scheduler has yet to run here.
+/// It is false if that cannot be known, because an upgrade must not stop jobs that an earlier release was running.
+async fn untried(instance: &Instance, settings: &Settings) -> String {
+    if (!settings.is_set("cron.log_run") || settings.is_on("cron.log_run"))
+        && let Some(is_own) = first_xid(instance).await.map(is_written_since)
+    {
+        return format!("not {is_own} and not exists (select from cron.job_run_details where {is_own})");
     }
-    let mut report = String::new();
-    File::open(path)?
-        .take(MAX_NAMED * 32)
-        .read_to_string(&mut report)?;
-    fs::remove_file(path)?;
+    false.to_string()
+}
+
+/// Keeps the scheduler from using the stored addresses, and says how. A background worker would run another server's job here.
+fn fall_back(settings: &mut Settings, pg_bin: &Path, has_foreign: bool) -> &'static str {
+    let preloaded = settings
+        .configured("shared_preload_libraries")
+        .unwrap_or_default();
+    let (name, value, effect) = match (has_foreign, has_old_cron(&preloaded, pg_bin)) {
+        (false, _) => (
+            "cron.use_background_workers",
+            "on",
+            "they all run in local background workers",
+        ),
+        (true, false) => ("cron.launch_active_jobs", "off", "no job runs"),
+        (true, true) => (
+            "max_worker_processes",
+            "0",
+            "no job runs, nor any background worker",
+        ),
+    };
+    settings.pin(name, value, "the jobs may have another compute's address");
+    effect
+}
+
+/// Reads and removes a file that Postgres may have written.
+fn take(path: &Path) -> anyhow::Result<String> {
+    let mut text = String::new();
+    if path.is_file() {
+        File::open(path)
+            .and_then(|file| file.take(MAX_NAMED * 32).read_to_string(&mut text))
+            .and_then(|_| fs::remove_file(path))
+            .with_context(|| format!("reading {}", path.display()))?;
+    }
+    Ok(text)
+}
+
+/// The notice about a branch's jobs for other hosts.
+fn notice(report: &str) -> Option<String> {
     let describe = |line: &str| {
         let (id, active) = line.split_once('\t')?;
         let state = if active == "t" { "active" } else { "inactive" };
         Some(format!("{} ({state})", id.parse::<i64>().ok()?))
     };
     let jobs: Vec<String> = report.lines().filter_map(describe).collect();
-    Ok((!jobs.is_empty()).then(|| {
+    (!jobs.is_empty()).then(|| {
         format!(
             "these pg_cron jobs name a host that may be this branch's successor or parent: {}; such jobs are deactivated on a new \
              or renamed branch, so check `nodename` and `nodeport` in cron.job, then set `active`",
             jobs.join(", ")
         )
-    }))
+    })
 }
