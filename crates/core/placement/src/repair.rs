@@ -9,11 +9,15 @@
 mod safekeepers;
 mod shards;
 
+use std::collections::BTreeSet;
+
+use lakebed_types::NodeId;
+
 use crate::change::{Change, ShardMove};
 use crate::command::Command;
 use crate::liveness::{Condition, Conditions};
 use crate::plan::Observed;
-use crate::state::{Evacuation, State};
+use crate::state::{Evacuation, NodeRole, State};
 
 /// The most moves in one command.
 pub const MAX_MOVES: usize = 1000;
@@ -33,6 +37,37 @@ pub fn repair(state: &State, observed: &Observed, conditions: &Conditions, autom
         if stopped && !known.lost && loads.get(&node) == Some(&0) {
             commands.push(Change::RemoveNode { node }.into());
         }
+    }
+    commands
+}
+
+/// The commands that empty `sick` nodes, which are up but cannot work, onto `spares`.
+pub fn relieve(
+    state: &State,
+    conditions: &Conditions,
+    sick: &BTreeSet<NodeId>,
+    spares: &BTreeSet<NodeId>,
+) -> Vec<Command> {
+    if sick.is_empty() || state.cluster.is_none() || is_suspended(state, conditions) {
+        return Vec::new();
+    }
+    let mut conditions = conditions.clone();
+    for (node, condition) in &mut conditions.0 {
+        // The nodes that are down are left to `repair`.
+        *condition = match (sick.contains(node), spares.contains(node)) {
+            (true, _) => Condition::Gone,
+            (_, true) => (*condition).min(Condition::Unknown),
+            _ => (*condition).clamp(Condition::Impaired, Condition::Unknown),
+        };
+    }
+    let mut commands = Vec::from_iter(shards::fail_over(state, &conditions));
+    if sick.iter().any(|node| {
+        state
+            .nodes
+            .get(node)
+            .is_some_and(|node| node.role == NodeRole::Safekeeper)
+    }) {
+        commands.extend(safekeepers::plan(state, &conditions, true));
     }
     commands
 }

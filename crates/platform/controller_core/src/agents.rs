@@ -70,10 +70,9 @@ impl Agents {
         self.peers.forget_silent(MEMORY);
         self.orphans
             .retain(|_, since| self.peers.now() - *since < RESTART_TIME);
-        self.host_failures.retain(|_, agents| {
-            agents.retain(|_, at| self.peers.now() - *at < FAILURE_MEMORY);
-            !agents.is_empty()
-        });
+        // All together, or a failure that every host shares would move the endpoint whenever one is forgotten.
+        self.host_failures
+            .retain(|_, agents| agents.values().any(|at| self.peers.now() - *at < FAILURE_MEMORY));
         self.orphans.keys().cloned().collect()
     }
 

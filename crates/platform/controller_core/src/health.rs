@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use lakebed_placement::endpoint::{Located, Mode};
 use lakebed_placement::liveness::Timeouts;
-use lakebed_placement::{Condition, Conditions, Name, NodeRole, State};
+use lakebed_placement::repair::relieve;
+use lakebed_placement::{Command, Condition, Conditions, Name, NodeRole, State};
 use lakebed_proto::health::{MAX_PROBES, ROUND};
 use lakebed_proto::v1;
 use lakebed_types::NodeId;
@@ -131,7 +132,10 @@ impl Health {
                     .get(process)
                     .is_some_and(|own| !own.failures.is_empty())
         });
-        let Diagnosis { faults, accused } = diagnose(&self.evidence, &self.directory.by_role, state);
+        let Diagnosis { faults, accused } =
+            diagnose(&self.evidence, &self.directory.by_role, state, |process| {
+                self.is_unfit(process)
+            });
         self.accused = accused;
         self.hold_down.forget_old(self.now);
         let total = faults.iter().filter(|(_, fault)| fault.is_total);
@@ -153,6 +157,11 @@ impl Health {
             });
             let action = match (&process, ages.get(&process)) {
                 (Process::Controller(_) | Process::Pageserver(_), None) => Action::None,
+                (Process::Safekeeper(id), _)
+                    if of_role == Action::Failover && !self.is_replaceable(*id, state) =>
+                {
+                    Action::NoSpare
+                }
                 (Process::Safekeeper(_), Some(age))
                     if of_role == Action::Failover && *age < self.replace_after =>
                 {
@@ -201,8 +210,7 @@ impl Health {
     }
 
     fn is_spare(&self, process: &Process, state: &State) -> bool {
-        let is_draining =
-            matches!(process, Process::Safekeeper(id) | Process::Pageserver(id) if state.is_draining(*id));
+        let is_draining = process.node().is_some_and(|id| state.is_draining(id));
         let is_connected =
             |own: &Evidence| own.is_established() && own.unreached().all(|(peer, _)| !self.is_sound(peer));
         !is_draining && self.is_sound(process) && self.evidence.get(process).is_some_and(is_connected)
@@ -213,37 +221,46 @@ impl Health {
         match () {
             () if self.is_unfit(process) => Condition::Impaired,
             // Moves that only improve the spread must not strand any compute.
-            () if !self.is_sound(process) || self.suspects.contains(process) => Condition::Up,
+            () if !self.is_sound(process)
+                || self.suspects.contains(process)
+                || self.findings.contains_key(process) =>
+            {
+                Condition::Up
+            }
             () => Condition::Steady,
         }
     }
 
-    /// The conditions for the repair planner: a node that must give up its data counts as gone, and only spares can take it.
-    pub fn for_repair(&self, mut conditions: Conditions, state: &State) -> Conditions {
-        let mut loads = None;
-        let mut leaving = BTreeMap::new();
-        for finding in self
+    /// The commands that take shards and timelines from unhealthy nodes.
+    pub fn relieve(&self, state: &State, conditions: &Conditions) -> Vec<Command> {
+        let failovers = self
             .findings()
-            .filter(|finding| finding.action == Action::Failover)
-        {
-            if let Process::Safekeeper(id) | Process::Pageserver(id) = finding.process
-                && loads.get_or_insert_with(|| state.loads()).get(&id) > Some(&0)
-            {
-                leaving.insert(id, finding.process.role());
-            }
-        }
-        let roles: BTreeSet<&str> = leaving.values().copied().collect();
-        for (id, node) in &state.nodes {
-            let process = node_process(*id, node.role);
-            if leaving.contains_key(id) {
-                conditions.0.insert(*id, Condition::Gone);
-            } else if roles.contains(process.role()) && !self.is_spare(&process, state) {
-                conditions
-                    .0
-                    .insert(*id, conditions.of(*id).max(Condition::Impaired));
-            }
-        }
-        conditions
+            .filter(|finding| finding.action == Action::Failover);
+        let sick = failovers.filter_map(|finding| finding.process.node()).collect();
+        relieve(
+            state,
+            conditions,
+            &sick,
+            &self.spare_nodes(&["safekeeper", "pageserver"], state),
+        )
+    }
+
+    fn spare_nodes(&self, roles: &[&str], state: &State) -> BTreeSet<NodeId> {
+        let all = roles.iter().flat_map(|role| self.directory.of_role(role));
+        all.filter(|process| self.is_spare(process, state))
+            .filter_map(Process::node)
+            .collect()
+    }
+
+    /// Whether each timeline of a safekeeper has a spare that is not a member already.
+    fn is_replaceable(&self, safekeeper: NodeId, state: &State) -> bool {
+        let spares = self.spare_nodes(&["safekeeper"], state);
+        let timelines = state
+            .tenants
+            .values()
+            .flat_map(|tenant| tenant.timelines.values());
+        let mut sets = timelines.map(|timeline| &timeline.safekeepers.current);
+        !sets.any(|members| members.contains(&safekeeper) && spares.is_subset(members))
     }
 
     pub(crate) fn fitness(&self, agent: &Name, found: Located<'_>) -> Fitness {

@@ -129,8 +129,8 @@ impl Leader {
         }
         self.core.assess_health(state, true);
         self.conditions = self.core.nodes.conditions(state);
-        let conditions = self.core.health.for_repair(self.conditions.clone(), state);
-        commands.extend(repair(state, &self.observed, &conditions, true));
+        commands.extend(repair(state, &self.observed, &self.conditions, true));
+        commands.extend(self.core.health.relieve(state, &self.conditions));
         commands.extend(endpoints::plan(&mut self.core, state).into_iter().map(Into::into));
         commands.extend(
             expiry::due(state, log.unix_micros())

@@ -49,6 +49,8 @@ pub fn process(node: NodeId) -> Process {
 pub struct Sickness {
     /// Until when.
     pub faults: BTreeMap<Fault, Duration>,
+    /// Processes of a release without health checks.
+    pub old: Vec<NodeId>,
     pub orders: BTreeMap<NodeId, v1::HealthOrders>,
 }
 
@@ -85,7 +87,9 @@ impl Sickness {
     pub fn second(&mut self, core: &mut Leader, network: &Network, now: Duration) {
         self.faults.retain(|_, until| *until > now);
         let is_due = |node: &NodeId| (node.0 + now.as_secs()).is_multiple_of(ROUND.as_secs());
-        for node in all().filter(|node| is_due(node) && network.is_up(Link::From(*node), now)) {
+        for node in all()
+            .filter(|node| is_due(node) && !self.old.contains(node) && network.is_up(Link::From(*node), now))
+        {
             if GATEWAYS.contains(&node) {
                 let info = v1::GatewayInfo {
                     address: node.to_string(),

@@ -66,6 +66,13 @@ pub(super) fn plan(
     commands
 }
 
+/// Only the moves off nodes that are down.
+pub(super) fn fail_over(state: &State, conditions: &Conditions) -> Option<Command> {
+    let mut mover = Mover::new(state, conditions);
+    mover.evacuate(|node| conditions.of(node).is_down());
+    (!mover.moves.is_empty()).then(|| Change::MoveShards { moves: mover.moves }.into())
+}
+
 pub(super) fn preview(state: &State, conditions: &Conditions) -> Vec<ShardMove> {
     let mut mover = Mover::new(state, conditions);
     // A rebalance begins by unpinning all tenants.

@@ -51,9 +51,21 @@ pub(super) fn diagnose(
     evidence: &BTreeMap<Process, Evidence>,
     running: &BTreeMap<&str, Vec<Process>>,
     state: &State,
+    was_unfit: impl Fn(&Process) -> bool,
 ) -> Diagnosis {
     let (mut faults, mut accused) = (BTreeMap::new(), BTreeSet::new());
-    for ((peer, _), votes) in votes(evidence, running) {
+    // Those of an earlier release make no reports, and may be using the peer.
+    let silent: BTreeMap<&str, usize> = running
+        .iter()
+        .map(|(role, all)| {
+            (
+                *role,
+                all.iter().filter(|one| !evidence.contains_key(one)).count(),
+            )
+        })
+        .collect();
+    for ((peer, role), mut votes) in votes(evidence, running) {
+        votes.reached += silent.get(role).unwrap_or(&0);
         // The only node of a role is not to blame while anybody reaches it.
         let is_alone = running[peer.role()].len() == 1;
         if votes.failed > votes.reached && !(is_alone && votes.reached > 0) {
@@ -104,9 +116,18 @@ pub(super) fn diagnose(
                 && members()
                     .all(|member| cut.contains_key(&member) || unusable.contains(&member) || is_down(&member))
         };
+        // Losing its shards is no cure, and one that reaches no safekeeper can serve no tenant.
+        let is_isolated = was_unfit(process) || own.reached.is_empty();
         let mut timelines = state
             .tenants
             .values()
+            .filter(|tenant| {
+                is_isolated
+                    || tenant
+                        .shards
+                        .iter()
+                        .any(|shard| Some(shard.node) == process.node())
+            })
             .flat_map(|tenant| tenant.timelines.values());
         let fault = Fault {
             resource: "outgoing",

@@ -61,6 +61,13 @@ impl Process {
         }
     }
 
+    pub(super) fn node(&self) -> Option<NodeId> {
+        match self {
+            Process::Safekeeper(id) | Process::Pageserver(id) => Some(*id),
+            _ => None,
+        }
+    }
+
     /// The roles that it connects to.
     pub(super) fn uses(&self) -> &'static [&'static str] {
         match self {

@@ -58,7 +58,7 @@ impl Finding {
         let (role, id) = (self.process.role(), self.process.id());
         let taken = match (self.action, &self.process) {
             (Action::Failover, Process::Safekeeper(_)) => {
-                "it is replaced on each branch that has a quorum and a spare safekeeper".to_owned()
+                "it is replaced on each branch that has a quorum".to_owned()
             }
             (Action::Failover, Process::Pageserver(_)) => {
                 "healthy pageservers take over its shards".to_owned()
@@ -69,11 +69,11 @@ impl Finding {
             (Action::Failover, _) => {
                 "it reports itself as not ready and leaves those clients to other gateways".to_owned()
             }
-            (Action::Waiting(seconds), _) => format!(
-                "given a spare safekeeper, it is replaced in {seconds} s, or at once by `lakebed node drain {id}`"
-            ),
+            (Action::Waiting(seconds), _) => {
+                format!("it is replaced in {seconds} s, or at once by `lakebed node drain {id}`")
+            }
             (Action::NoSpare, _) => {
-                format!("its work stays until another {role} has been healthy for long enough")
+                format!("its work stays until a spare {role} has been healthy for long enough")
             }
             (Action::Shared, _) => format!("nothing moves, because most {role}s are unhealthy"),
             (Action::Disabled, _) => "nothing moves, because `auto_repair` is off".to_owned(),

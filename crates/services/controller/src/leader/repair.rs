@@ -22,13 +22,14 @@ pub(super) async fn run(controller: Arc<Controller>) {
         applied.mark_unchanged();
         let commands = {
             let (known, state) = (conditions.borrow_and_update().clone(), controller.raft.state());
-            let known = controller.core().health.for_repair(known, &state);
-            repair(
+            let mut commands = repair(
                 &state,
                 &observed.borrow_and_update(),
                 &known,
                 controller.config.auto_repair,
-            )
+            );
+            commands.extend(controller.core().health.relieve(&state, &known));
+            commands
         };
         let is_idle = commands.is_empty();
         for command in commands {

@@ -316,22 +316,20 @@ fn a_start_is_tried_elsewhere_only_if_the_host_is_to_blame() {
         ),
     ] {
         let mut cluster = Cluster::start(0);
-        for _ in 0..10 {
+        let began = cluster.0.log.now;
+        for second in 0..1300 {
             let (core, state) = (&mut current(&mut cluster.0.leaders).core, &cluster.0.log.state);
-            let agent = state
-                .find_endpoint("t0-main")
-                .unwrap()
-                .endpoint
-                .agent
-                .as_ref()
-                .unwrap();
-            let mut request = agents::heartbeat(0, ["t0-main".to_owned()].into_iter());
-            request.endpoints[0].status = Some(v1::EndpointStatus {
-                state: v1::EndpointState::Failed.into(),
-                message: message.to_owned(),
-                ..Default::default()
-            });
-            endpoints::heartbeat(core, state, agent, request).unwrap();
+            core.advance(began + Duration::from_secs(second));
+            // Only the report of the endpoint's own agent counts.
+            for agent in AGENTS.map(agents::name) {
+                let mut request = agents::heartbeat(0, ["t0-main".to_owned()].into_iter());
+                request.endpoints[0].status = Some(v1::EndpointStatus {
+                    state: v1::EndpointState::Failed.into(),
+                    message: message.to_owned(),
+                    ..Default::default()
+                });
+                endpoints::heartbeat(core, state, &agent, request).unwrap();
+            }
             core.assess_health(state, is_automatic);
             endpoints::plan(core, state)
                 .into_iter()
@@ -339,4 +337,33 @@ fn a_start_is_tried_elsewhere_only_if_the_host_is_to_blame() {
         }
         assert_eq!(cluster.moves(), [0, moves, 0], "{message}");
     }
+}
+
+#[test]
+fn a_sick_node_does_not_suspend_the_failover_of_dead_ones() {
+    let mut cluster = Cluster::start(0);
+    cluster.suffer([Disk(PAGESERVER)], 6);
+    cluster
+        .0
+        .network
+        .down
+        .extend([SAFEKEEPERS[0], PAGESERVERS[1]].map(|node| (Link::From(node), FOREVER)));
+    cluster.wait(20);
+    assert_eq!(cluster.0.log.state.loads()[&PAGESERVERS[2]], 2);
+}
+
+#[test]
+fn the_first_upgraded_agent_is_no_majority() {
+    let mut cluster = Cluster::start(0);
+    cluster.0.sickness.old = AGENTS[..2].into();
+    cluster.suffer([Between(AGENTS[2], PAGESERVER)], 60);
+    assert_eq!(cluster.moves(), [0; 3]);
+}
+
+#[test]
+fn the_other_members_are_no_spare_safekeepers() {
+    let mut cluster = Cluster::start(0);
+    cluster.0.network.down.insert(Link::From(SAFEKEEPERS[3]), FOREVER);
+    cluster.suffer([Disk(SAFEKEEPERS[0])], 20);
+    assert_eq!(cluster.findings(), ["safekeeper 1 disk no_spare"]);
 }
