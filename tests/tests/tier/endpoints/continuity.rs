@@ -213,7 +213,7 @@ fn a_late_copy_keeps_a_password_that_was_set_on_a_direct_port() {
     assert!(notices.contains(r#"an inherited one: \"app\"""#), "{notices}");
 
     cluster.run(&["branch", "reset", "acme/dev"]);
-    assert!(admits(&cluster, "app", "direct"));
+    assert!(admits(&cluster, "other", &of_other) && !admits(&cluster, "app", "direct"));
 }
 
 #[test]

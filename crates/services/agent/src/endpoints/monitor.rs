@@ -309,7 +309,7 @@ impl Monitor {
     ) -> anyhow::Result<()> {
         let verifiers = Verifiers::from([(of.to_owned(), Some(verifier.to_owned()))]);
         self.request(role, WRITE_TIMEOUT, async |client| {
-            issue(client, endpoint, timeline, &verifiers, &[]).await
+            issue(client, endpoint, timeline, &verifiers).await
         })
         .await
     }
@@ -365,7 +365,7 @@ impl Monitor {
                 altered = altered_roles(client).await?;
                 altered.retain(|role| due.remove(role).is_some());
             }
-            issue(client, endpoint, timeline, &due, &altered).await?;
+            issue(client, endpoint, timeline, &due).await?;
             client.batch_execute("commit").await?;
             Ok(altered)
         })
@@ -373,7 +373,7 @@ impl Monitor {
     }
 }
 
-/// The roles that were created or altered on the compute's own timeline.
+/// The roles that were created or altered on the compute's own timeline; all, if its branch point has expired.
 async fn altered_roles(client: &Client) -> anyhow::Result<Vec<String>> {
     let rows = client
         .query_typed("select current_setting($1, true)", &[(&FIRST_XID, Type::TEXT)])
@@ -381,23 +381,16 @@ async fn altered_roles(client: &Client) -> anyhow::Result<Vec<String>> {
     let first = rows
         .first()
         .and_then(|row| row.try_get::<_, &str>(0).ok()?.parse().ok());
-    let first = first.context("cannot tell which roles have changed since the reset or restore")?;
     let query = format!(
         "select rolname::text from pg_authid where {} order by 1",
-        is_written_since(first)
+        first.map_or("true".to_owned(), is_written_since)
     );
     let rows = client.query_typed(&query, &[]).await?;
     rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
 }
 
-/// Sets passwords, [`ISSUER`] and [`ISSUED_ON`] in one transaction. The `adopted` roles get only [`ISSUER`].
-async fn issue(
-    client: &Client,
-    endpoint: u64,
-    timeline: &str,
-    verifiers: &Verifiers,
-    adopted: &[String],
-) -> anyhow::Result<()> {
+/// Sets passwords, [`ISSUER`] and [`ISSUED_ON`] in one transaction.
+async fn issue(client: &Client, endpoint: u64, timeline: &str, verifiers: &Verifiers) -> anyhow::Result<()> {
     // No session or dump sees a setting for template0.
     let template = client
         .query_typed("select from pg_database where datname = 'template0'", &[])
@@ -414,9 +407,6 @@ async fn issue(
         let password = verifier.as_deref().map_or("null".to_owned(), escape_literal);
         statements += &format!("alter role {role} password {password};");
         statements += &format!("alter role {role} {scope} set {ISSUED_ON} = {timeline};");
-    }
-    for role in verifiers.keys().chain(adopted) {
-        let role = escape_identifier(role);
         statements += &format!("alter role {role} {scope} set {ISSUER} = '{endpoint}';");
     }
     // The source of a copy is deleted next, so the commit must be durable.

@@ -67,7 +67,7 @@ fn notice(before: &Passwords, after: &Passwords, altered: &[String]) -> Option<S
     });
     let altered = list(altered.iter()).map(|roles| {
         format!(
-            "these roles were altered by SQL after the reset or restore, so their earlier passwords were not copied; \
+            "these roles may have been altered by SQL after the reset or restore, so their earlier passwords were not copied; \
              unless that set a password, they have an inherited one: {roles}"
         )
     });

@@ -26,7 +26,7 @@ use crate::lifecycle::postgres::Postgres;
 const MARK: &str = "lakebed.cron_timeline";
 /// In the compute's directory: the IDs of the jobs for other hosts, and whether each is active.
 const REPORT: &str = "cron-jobs";
-/// In the compute's directory: not empty if an active job is for another server. It is written before anything can fail.
+/// In the compute's directory: not empty if an active job is for another server. If it is missing, any job may be.
 const FOREIGN: &str = "cron-foreign";
 /// The most jobs that a notice names.
 const MAX_NAMED: u64 = 50;
@@ -94,7 +94,7 @@ pub(crate) async fn readdress(
     );
     let statement = format!("do {}", escape_literal(&block));
     let succeeded = Postgres::run_single_user(config, settings, shm, owner, &database, &statement).await;
-    let has_foreign = !take(&foreign)?.is_empty();
+    let has_foreign = !foreign.is_file() || !take(&foreign)?.is_empty();
     if succeeded.context("updating the addresses of pg_cron's jobs")? {
         return Ok(notice(&take(&report)?));
     }
