@@ -13,7 +13,7 @@ use lakebed_types::{Lsn, TenantId, TimelineId};
 use lakebed_walframe::Object;
 
 use super::BackupError;
-use super::objects::{WalObject, chain, directory};
+use super::objects::{WalObject, chain, directory, last_run_start};
 use crate::storage::control_file::{self, ControlFileError};
 use crate::storage::timeline_keys::TimelineKeys;
 
@@ -22,6 +22,8 @@ use crate::storage::timeline_keys::TimelineKeys;
 const LOOK_BACK_BYTES: [u64; 3] = [48 << 20, 384 << 20, 3 << 30];
 /// Page size of listings that need only a few segments and their parts.
 const SHORT_PAGE_OBJECTS: usize = 100;
+/// Limit on the listings of [`Archive::list_confirmed`].
+const MAX_LISTINGS: usize = 8;
 
 /// See the module header.
 #[derive(Clone, Debug)]
@@ -106,6 +108,14 @@ impl Archive {
     pub async fn list(&self) -> Result<Vec<(WalObject, i64)>, BackupError> {
         let listed = self.store.list_objects(&self.directory).await?;
         Ok(parse(&listed).collect())
+    }
+
+    /// All objects, for a caller that concludes from them where the WAL begins and ends, while an uploader may be running.
+    ///
+    /// # Errors
+    /// Object storage, or [`BackupError::Gap`] if no two listings in a row agree.
+    pub async fn list_confirmed(&self) -> Result<Vec<WalObject>, BackupError> {
+        confirmed(|| async { Ok(self.list().await?.into_iter().map(|(object, _)| object).collect()) }).await
     }
 
     /// The first page of [`Archive::list`].
@@ -283,6 +293,25 @@ impl Reader {
     }
 }
 
+/// A listing is not atomic: it misses both some parts and their replacement if that is stored under a name that it has passed.
+/// That looks like a gap or an earlier end. The next listing has the replacement, so it cannot miss the same WAL.
+async fn confirmed<F>(mut list: impl FnMut() -> F) -> Result<Vec<WalObject>, BackupError>
+where
+    F: Future<Output = Result<Vec<WalObject>, BackupError>>,
+{
+    let end = |objects: &[WalObject]| objects.iter().map(|object| object.end).max();
+    let mut before = list().await?;
+    for _ in 1..MAX_LISTINGS {
+        let now = list().await?;
+        if last_run_start(&now) == last_run_start(&before) && end(&now) >= end(&before) {
+            return Ok(now);
+        }
+        before = now;
+    }
+    let start = last_run_start(&before).unwrap_or(Lsn::INVALID);
+    Err(gap(start, "changed during every listing; retry"))
+}
+
 fn parse(listed: &[Listed]) -> impl Iterator<Item = (WalObject, i64)> {
     listed
         .iter()
@@ -305,5 +334,47 @@ pub(super) fn reach(objects: &[WalObject]) -> String {
     match (begin, end) {
         (Some(begin), Some(end)) => format!("{} objects between {begin} and {end}", objects.len()),
         _ => "no WAL of this timeline".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Ranges = &'static [(u64, u64)];
+
+    /// The store answers with these listings in a cycle.
+    async fn choose(listings: &[Ranges]) -> Option<Vec<(u64, u64)>> {
+        let object = |&(begin, end): &(u64, u64)| WalObject {
+            begin: Lsn(begin),
+            end: Lsn(end),
+            term: Default::default(),
+            node: Default::default(),
+            whole: false,
+        };
+        let mut listings = listings.iter().cycle();
+        let list = || std::future::ready(Ok(listings.next().unwrap().iter().map(object).collect()));
+        let chosen = confirmed(list).await.ok()?;
+        Some(
+            chosen
+                .iter()
+                .map(|object| (object.begin.0, object.end.0))
+                .collect(),
+        )
+    }
+
+    #[tokio::test]
+    async fn a_listing_that_misses_replaced_parts_is_not_used() {
+        let [parts, short, gap, replaced]: [Ranges; 4] =
+            [&[(1, 2), (2, 3)], &[(1, 2)], &[(1, 2), (4, 5)], &[(1, 4), (4, 5)]];
+        for torn in [short, gap] {
+            assert_eq!(choose(&[torn, replaced, replaced]).await.unwrap(), replaced);
+            assert_eq!(
+                choose(&[parts, torn, replaced, replaced]).await.unwrap(),
+                replaced
+            );
+        }
+        assert_eq!(choose(&[gap]).await.unwrap(), gap, "a real gap");
+        assert_eq!(choose(&[gap, replaced]).await, None);
     }
 }

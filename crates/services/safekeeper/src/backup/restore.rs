@@ -50,7 +50,7 @@ pub async fn restore(
     directory: &Path,
     until: Option<Lsn>,
 ) -> Result<Restored, BackupError> {
-    let listed = list(archive).await?;
+    let listed = archive.list_confirmed().await?;
     restore_with(archive, &listed, directory, until, &TimelineKeys::default()).await
 }
 
@@ -63,13 +63,8 @@ pub async fn restore_for_safekeeper(
     directory: &Path,
     until: Option<Lsn>,
 ) -> Result<Restored, BackupError> {
-    let listed = list(archive).await?;
+    let listed = archive.list_confirmed().await?;
     restore_with(archive, &listed, directory, until, archive.keys()).await
-}
-
-async fn list(archive: &Archive) -> Result<Vec<WalObject>, BackupError> {
-    let listed = archive.list().await?;
-    Ok(listed.into_iter().map(|(object, _)| object).collect())
 }
 
 async fn restore_with(
@@ -92,12 +87,12 @@ async fn restore_with(
         let opened = match archive.fetch(&object).await {
             Err(BackupError::Blob(BlobError::NotFound(_))) if relists < MAX_RELISTS => {
                 relists += 1;
-                let listed = list(archive).await?;
+                let listed = archive.list_confirmed().await?;
                 let rest = match &writing {
                     Some(writing) => chain(writing.store.write_lsn(), listed.iter()),
                     None => plan(&listed, target)?,
                 };
-                // A listing may miss both a part and its replacement. That must not shorten the restore.
+                // An object that has no replacement must not shorten the restore.
                 if rest.last().is_some_and(|last| last.end >= required) {
                     remaining = rest.into();
                 } else {
