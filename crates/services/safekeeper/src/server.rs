@@ -453,7 +453,9 @@ impl Safekeeper {
             .await
             .map_err(|error| Status::internal(error.to_string()))?
             .map_err(|error| Status::internal(format!("the timeline could not be created: {error}")))?;
-        Ok(self.start(name, loaded))
+        let timeline = self.start(name, loaded);
+        timeline.rollback.disarm();
+        Ok(timeline)
     }
 
     /// Has a timeline's acceptor adopt these members.

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::activity::{Activities, Activity};
+use crate::backup::rollback::RollbackGuard;
 use crate::backup::uploader::BackupStatus;
 use crate::metrics::Metrics;
 use crate::owner::{
@@ -284,6 +285,7 @@ pub struct Timeline {
     pub name: Name,
     /// The epoch of its archive. It accepts no membership of another.
     pub(crate) epoch: Epoch,
+    pub(crate) rollback: RollbackGuard,
     /// How far its shards are.
     pub shards: Arc<Shards>,
     pub(crate) activity: Arc<Activity>,
@@ -347,6 +349,7 @@ impl Timeline {
             epoch: Epoch::of(state.map(|state| state.membership.generation).unwrap_or_default()),
             shards: activity.shards.clone(),
             activity,
+            rollback: RollbackGuard::default(),
             working: None,
             view,
             end: CancellationToken::new(),

@@ -25,6 +25,7 @@ pub mod pack;
 pub mod peers;
 pub mod plan;
 pub mod restore;
+pub(crate) mod rollback;
 mod schedule;
 pub mod turns;
 pub mod uploader;

@@ -72,6 +72,13 @@ pub(crate) async fn greet(safekeeper: Arc<Safekeeper>, mut socket: Socket) {
     let Some(working) = &timeline.working else {
         return refuse(&mut socket, &stopped_status(&timeline)).await;
     };
+    if let Some(archive) = safekeeper.archive(&timeline) {
+        let commit = timeline.view().borrow().commit;
+        tokio::select! {
+            () = timeline.rollback.arm(&archive, commit) => {}
+            () = safekeeper.ending().cancelled() => return,
+        }
+    }
     let pack = Pack::new(safekeeper.config().node_id, safekeeper.may_fold(), shorten);
     let socket = match socket.detach() {
         Ok(socket) => socket,
@@ -228,6 +235,8 @@ impl RequestReader<'_> {
             self.timeline
                 .check_epoch(lakebed_types::Epoch::of(membership.generation))?;
         }
+        let commit = || self.timeline.view().borrow().commit;
+        self.timeline.rollback.check(&request, commit)?;
         let Ok(reply) = out.clone().reserve_owned().await else {
             return Err(Status::cancelled("the proposer no longer reads"));
         };

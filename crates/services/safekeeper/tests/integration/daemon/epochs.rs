@@ -15,7 +15,7 @@ use crate::daemon::driver::Driver;
 use crate::daemon::feeding::Feed;
 use crate::daemon::node::{Nodes, TENANT, TIMELINE, create_request, eventually, timeline_ref};
 use crate::daemon::sample::{SEGMENT, sample};
-use crate::daemon::stream::{Stream, durable, greeting};
+use crate::daemon::stream::{Stream, append, durable, elected, greeting, vote};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recovered_timeline_has_its_own_archive_and_refuses_the_earlier_site() {
@@ -78,8 +78,8 @@ async fn a_recovered_timeline_has_its_own_archive_and_refuses_the_earlier_site()
     assert!(!reaches(later).await);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_timeline_stops_if_the_archive_has_other_wal_at_its_lsns() {
+/// A safekeeper without WAL, and the path of an object of term 2 with other WAL than the sample's first 4%.
+async fn behind_the_archive() -> (Nodes, String) {
     let mut nodes = Nodes::start_with(1, config(4, 3600)).await;
     nodes.down(1).await;
     let (begin, end) = (sample().start, sample().at_percent(4));
@@ -96,7 +96,7 @@ async fn a_timeline_stops_if_the_archive_has_other_wal_at_its_lsns() {
     let object = WalObject {
         begin,
         end,
-        term: Term(1),
+        term: Term(2),
         node: NodeId(1),
         whole: false,
     };
@@ -105,8 +105,43 @@ async fn a_timeline_stops_if_the_archive_has_other_wal_at_its_lsns() {
     nodes.store().put(&path, bytes.into()).await.unwrap();
 
     nodes.up(1).await;
-    let driver = Driver::start(&nodes.addresses, 1, 0);
-    driver.write(sample().at_percent(8));
+    (nodes, path)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_disk_elects_no_writer_that_would_replace_archived_wal() {
+    let (nodes, _) = behind_the_archive().await;
+    let (begin, end) = (sample().start, sample().at_percent(4));
+    let ask = async |message| Stream::greeted(&nodes, 1, &[1]).await.ask(message).await;
+    let from_start = |term| elected(&[(0, begin), (term, begin)], begin);
+    for message in [vote(1), vote(2), from_start(1), from_start(3)] {
+        assert!(ask(message).await.unwrap_err().message().contains("old copies"));
+    }
+    // As for a member that was only down.
+    for message in [
+        from_start(2),
+        vote(3),
+        elected(&[(0, begin), (2, begin), (3, end)], begin),
+    ] {
+        ask(message).await.unwrap();
+    }
+    assert_eq!(nodes.status(1).await.term, 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_timeline_stops_if_the_archive_has_other_wal_at_its_lsns() {
+    let (nodes, path) = behind_the_archive().await;
+    let (begin, end) = (sample().start, sample().at_percent(1));
+    let mut stream = Stream::greeted(&nodes, 1, &[1]).await;
+    stream
+        .ask(elected(&[(0, begin), (2, begin)], begin))
+        .await
+        .unwrap();
+    stream
+        .ask(append(2, begin, sample().bytes(begin, end), begin))
+        .await
+        .unwrap();
+    stream.send(append(2, end, Default::default(), end)).await;
     eventually("the timeline to stop", async || {
         nodes.status(1).await.stopped_reason.contains("an old copy")
     })
