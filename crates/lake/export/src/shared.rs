@@ -38,7 +38,7 @@ impl Shared {
             memory_bytes: job.memory_bytes,
             retention: Duration::from_secs(spec.retain_snapshots_seconds),
         };
-        let lake = Lake::open(options).await?;
+        let lake = Lake::open_in_epoch(options, job.postgres.recovery_epoch()).await?;
         Ok(Arc::new(Shared {
             job,
             spec,

@@ -76,6 +76,7 @@ impl Table {
             sequence,
             floor,
             owner: place.owner(),
+            epoch: head.epoch,
             identity: head.identity.clone(),
             snapshot: Some(snapshot),
         };

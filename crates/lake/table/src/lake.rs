@@ -45,6 +45,7 @@ pub struct Lake(Arc<Shared>);
 
 struct Shared {
     options: Options,
+    epoch: u64,
     store: Store,
     catalog: OnceCell<RestCatalog>,
     compactions: Semaphore,
@@ -55,7 +56,15 @@ impl Lake {
     ///
     /// # Errors
     /// The store cannot be reached, or ignores conditional writes.
-    pub async fn open(mut options: Options) -> Result<Lake> {
+    pub async fn open(options: Options) -> Result<Lake> {
+        Lake::open_in_epoch(options, 0).await
+    }
+
+    /// As [`Lake::open`], after a disaster recovery. Opening a table permanently fences the job's runs of earlier epochs.
+    ///
+    /// # Errors
+    /// Those of [`Lake::open`].
+    pub async fn open_in_epoch(mut options: Options, epoch: u64) -> Result<Lake> {
         options.formats.sort_unstable();
         options.formats.dedup();
         if options.formats.is_empty() {
@@ -68,6 +77,7 @@ impl Lake {
         store.probe().await?;
         Ok(Lake(Arc::new(Shared {
             options,
+            epoch,
             store,
             catalog: OnceCell::new(),
             compactions: Semaphore::new(1),
@@ -100,6 +110,10 @@ pub(crate) struct Place {
 impl Place {
     pub fn options(&self) -> &Options {
         &self.lake.0.options
+    }
+
+    pub fn epoch(&self) -> u64 {
+        self.lake.0.epoch
     }
 
     pub fn location(&self) -> String {

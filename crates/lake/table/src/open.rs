@@ -10,7 +10,7 @@ use lakebed_lake_spec::{Format, TableName};
 use crate::journal::{self, Journal};
 use crate::lake::Place;
 use crate::names::{Id, Kind};
-use crate::record::{FORMAT, Identity, Record};
+use crate::record::{Identity, Record, format_of};
 use crate::rows::Rows;
 use crate::table::{StatsCache, Table};
 use crate::{Error, Lake, Result, delta, iceberg, tasks};
@@ -35,6 +35,7 @@ impl Table {
         };
         match &stored {
             Some(record) => {
+                check_epoch(record, &place)?;
                 identity.id = record.identity.id;
                 if record.snapshot.is_some() {
                     check_identity(&record.identity, &identity)?;
@@ -42,14 +43,15 @@ impl Table {
             }
             None => check_empty(&place).await?,
         }
-        let needs_fence = stored
-            .as_ref()
-            .is_none_or(|old| old.owner != place.owner() || old.identity != identity);
+        let needs_fence = stored.as_ref().is_none_or(|old| {
+            old.owner != place.owner() || old.epoch != place.epoch() || old.identity != identity
+        });
         let head = Record {
-            format: FORMAT,
+            format: format_of(place.epoch()),
             sequence: stored.as_ref().map_or(0, |record| record.sequence),
             floor: stored.as_ref().map_or(1, |record| record.floor),
             owner: place.owner(),
+            epoch: place.epoch(),
             identity,
             snapshot: stored.and_then(|record| record.snapshot),
         };
@@ -173,6 +175,18 @@ async fn check_empty(place: &Place) -> Result<()> {
         ))),
         None => Ok(()),
     }
+}
+
+/// A run appends only to the record that it has read, so this check cannot be outdated by the time of a commit.
+fn check_epoch(newest: &Record, place: &Place) -> Result<()> {
+    if newest.owner == place.owner() && newest.epoch > place.epoch() {
+        return Err(Error::Foreign(format!(
+            "a disaster recovery has moved the job that writes {} to another site (epoch {}); stop this site's workers",
+            place.location(),
+            newest.epoch
+        )));
+    }
+    Ok(())
 }
 
 fn check_identity(stored: &Identity, wanted: &Identity) -> Result<()> {

@@ -8,7 +8,18 @@ use crate::names::Id;
 use crate::schema::Layout;
 use crate::{Error, Result, Stamp};
 
-pub const FORMAT: u32 = 1;
+const BASE_FORMAT: u32 = 1;
+/// Adds [`Record::epoch`]. Only a recovered job writes it, so that workers that know no epochs refuse its tables.
+const EPOCH_FORMAT: u32 = 2;
+
+/// The format of a record of this epoch.
+pub fn format_of(epoch: u64) -> u32 {
+    if epoch == 0 { BASE_FORMAT } else { EPOCH_FORMAT }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
 
 /// The property of both formats that holds [`Identity::id`].
 pub const TABLE_PROPERTY: &str = "lakebed.table";
@@ -40,6 +51,9 @@ pub struct Record {
     pub floor: u64,
     /// The job that wrote the record.
     pub owner: Owner,
+    /// The last disaster recovery of that job's branch. No run of the job from an earlier epoch appends to this record.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub epoch: u64,
     pub identity: Identity,
     /// A record that only fences other writers repeats that of its predecessor.
     pub snapshot: Option<Snapshot>,
@@ -53,7 +67,7 @@ impl Record {
         }
         let corrupt = || format!("{path} in the table's directory is corrupt");
         let Header { format } = serde_json::from_slice(bytes).with_context(corrupt)?;
-        if format != FORMAT {
+        if !(BASE_FORMAT..=EPOCH_FORMAT).contains(&format) {
             return Err(Error::Foreign(format!(
                 "{path} in the table's directory has format {format}; upgrade this worker"
             )));

@@ -4,11 +4,11 @@ use std::fs;
 use std::time::Duration;
 
 use lakebed_lake_spec::Format;
-use lakebed_lake_table::{Error, Result, Type};
+use lakebed_lake_table::{Error, Mirror, Result, Type};
 use roaring::RoaringTreemap;
 use serde_json::Value;
 
-use crate::support::{BOTH, Content, Site, field, numbers, settle, stamp, table};
+use crate::support::{BOTH, Content, Site, field, numbers, read, settle, stamp, table};
 
 fn write(site: &Site, path: &str, content: impl AsRef<[u8]>) {
     fs::create_dir_all(site.path(path).parent().unwrap()).unwrap();
@@ -60,6 +60,29 @@ async fn a_stale_run_cannot_commit_even_after_expiry() {
         assert!(matches!(stale.commit(stamp(9)).await, Err(Error::Conflict)));
         let mirror = site.open().await;
         assert_eq!((mirror.stamp(), mirror.rows()), (Some(&stamp(4)), 5));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovered_job_fences_its_earlier_site_permanently() {
+    let mut site = Site::new(BOTH);
+    site.options.retention = Duration::ZERO;
+    let mut writing = site.filled(0..5).await;
+    let (mut cleaning, old) = (site.open().await, site.lake().await);
+    assert_eq!(site.record()["format"], 1);
+
+    site.epoch = 1;
+    site.open().await;
+    assert!(matches!(writing.commit(stamp(2)).await, Err(Error::Conflict)));
+    let new = site.filled(10..12).await;
+    assert_eq!(site.record()["format"], 2, "released workers refuse it");
+    settle(&mut cleaning).await;
+    old.release(&table()).await.unwrap();
+    assert_foreign(Mirror::open(&old, &table()).await, "disaster recovery");
+
+    assert_eq!(site.open().await.rows(), 2);
+    for reading in &read(&[site.request(&new)])[0] {
+        Content::numbers(10..12).check(reading, "after the old site's cleanup");
     }
 }
 
@@ -180,9 +203,14 @@ fn shape(value: &Value, path: &str, names: &mut Vec<String>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_golden_record_opens_and_is_what_is_written() {
-    let site = Site::new(&[Format::Delta]);
-    let golden = include_str!("golden/record-1.json")
-        .replace("LOCATION", &format!("{}/public/t", site.options.location));
+    check_golden(include_str!("golden/record-1.json"), 0).await;
+    check_golden(include_str!("golden/record-2.json"), 3).await;
+}
+
+async fn check_golden(golden: &str, epoch: u64) {
+    let mut site = Site::new(&[Format::Delta]);
+    site.epoch = epoch;
+    let golden = golden.replace("LOCATION", &format!("{}/public/t", site.options.location));
     let path = "_lakebed/journal/00000000000000000007.json";
     write(&site, path, &golden);
     write(&site, "_lakebed/owner.json", r#"{"cluster":"test","job":1}"#);
@@ -213,10 +241,11 @@ async fn the_golden_record_opens_and_is_what_is_written() {
         (Some(&stamp((1 << 32) + 42)), Some(&schema), 8)
     );
 
-    write(&site, path, golden.replace("\"format\": 1", "\"format\": 2"));
+    write(&site, path, r#"{"format": 3}"#);
     assert_foreign(site.try_open(&table()).await, "upgrade");
 
-    let site = Site::new(BOTH);
+    let mut site = Site::new(BOTH);
+    site.epoch = epoch;
     let mut mirror = site.filled(0..5).await;
     mirror.delete(numbers([1])).await.unwrap();
     mirror.commit(stamp(2)).await.unwrap();

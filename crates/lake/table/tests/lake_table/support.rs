@@ -19,6 +19,7 @@ pub const BOTH: &[Format] = &[Format::Iceberg, Format::Delta];
 pub struct Site {
     pub home: TempDir,
     pub options: Options,
+    pub epoch: u64,
 }
 
 impl Site {
@@ -40,11 +41,17 @@ impl Site {
             memory_bytes: 64 << 10,
             retention: Duration::from_secs(3600),
         };
-        Site { home, options }
+        Site {
+            home,
+            options,
+            epoch: 0,
+        }
     }
 
     pub async fn lake(&self) -> Lake {
-        Lake::open(self.options.clone()).await.unwrap()
+        Lake::open_in_epoch(self.options.clone(), self.epoch)
+            .await
+            .unwrap()
     }
 
     pub async fn try_open(&self, name: &TableName) -> lakebed_lake_table::Result<Mirror> {
