@@ -54,8 +54,11 @@ impl Endpoint {
 
     /// Has the controllers assign an agent if there is none.
     pub async fn resolve(&self) -> Result<(), Status> {
-        let request = self.request;
-        let call = |mut client: Client| async move { client.resolve_lake_endpoint(request).await };
+        let (request, epoch) = (self.request, lakebed_types::Epoch::new(self.recovery_epoch()));
+        let call = |mut client: Client| async move {
+            let request = lakebed_proto::epoch::request(request, epoch);
+            client.resolve_lake_endpoint(request).await
+        };
         self.update(self.shared.controllers.call(RESOLVE_TIMEOUT, call).await?);
         Ok(())
     }

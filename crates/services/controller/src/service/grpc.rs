@@ -66,6 +66,14 @@ macro_rules! handle {
     ($method:ident, $s:tt, $c:tt, $r:tt) => { $s.$method($r).await? };
 }
 
+/// Checks the metadata of the request `$r`, which its handler does not get.
+macro_rules! check_metadata {
+    (resolve_lake_endpoint, $r:tt) => {
+        super::workers::check_epoch(&$r)?
+    };
+    ($method:ident, $r:tt) => {};
+}
+
 macro_rules! implement {
     ($($service:ident { $($rpc:ident($request:ident) -> $response:ident $rule:tt)* })*) => { pastey::paste! {$(
         impl v1::[<$service:snake _server>]::$service for Service {$(
@@ -73,6 +81,7 @@ macro_rules! implement {
                 // Under the trait's lifetime bounds, the compiler would prove `Send` again for every RPC, which is slow.
                 fn start(service: &Service, request: Request<v1::$request>) -> BoxFuture<'_, Answer<v1::$response>> {
                     Box::pin(async move {
+                        check_metadata!([<$rpc:snake>], request);
                         let (_caller, _request) = (caller(&request)?, request.into_inner());
                         // A handler returns a message or a whole response.
                         #[allow(clippy::useless_conversion)]

@@ -8,7 +8,7 @@ use lakebed_placement::{Command, Name, Outcome, State, TenantState};
 use lakebed_proto::v1;
 use lakebed_proto::v1::advance_lake_copy_request::{Imported, Step};
 use lakebed_transport::Caller;
-use lakebed_types::TenantId;
+use lakebed_types::{Epoch, Generation, TenantId};
 use tonic::{Code, Status};
 
 use super::Service;
@@ -25,6 +25,17 @@ const MAX_REASON_BYTES: usize = 250 << 10;
 
 fn claimed(state: &State, claim: Claim) -> Result<(&Name, &Job), Status> {
     state.claimed_job(claim).map_err(lake::refused)
+}
+
+/// Keeps a worker that knows no epochs from the compute of a recovered job: its export would keep the discarded commits.
+pub(super) fn check_epoch(request: &tonic::Request<v1::ResolveLakeEndpointRequest>) -> Result<(), Status> {
+    let generation = request.get_ref().claim.map_or(0, |claim| claim.generation);
+    if lakebed_proto::epoch::of(request)? < Epoch::of(Generation(generation)) {
+        return Err(Status::failed_precondition(
+            "the job's branch was recovered from object storage, which this lake worker's release cannot handle; upgrade the worker",
+        ));
+    }
+    Ok(())
 }
 
 /// As much of the error of a failed copy as can be stored.
@@ -312,5 +323,22 @@ impl Service {
             Command::from(LakeChange::Copy(claim, CopyStep::Import { finish, admin_role }))
         };
         self.finish_import_as(request, owned).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_released_worker_gets_no_compute_for_a_recovered_job() {
+        let message = |generation| v1::ResolveLakeEndpointRequest {
+            claim: Some(v1::LakeClaim { job: 1, generation }),
+            target: false,
+        };
+        let recovered = message(Epoch::new(2).first_generation().0 + 1);
+        check_epoch(&tonic::Request::new(message(7))).unwrap();
+        check_epoch(&tonic::Request::new(recovered)).unwrap_err();
+        check_epoch(&lakebed_proto::epoch::request(recovered, Epoch::new(2))).unwrap();
     }
 }
