@@ -147,6 +147,7 @@ impl<'a> Recovery<'a> {
                         id,
                         cause: report::Cause::Unusable,
                         reason: format!("{error:#}"),
+                        archived_lsns: Default::default(),
                     }));
             }
         }
@@ -162,11 +163,14 @@ impl<'a> Recovery<'a> {
         // The safekeepers may not have the timelines of an interrupted recovery yet.
         if self.is_offline || args.dry_run && backup.interrupted.is_some() {
             let placement = Placement::offline(&backup.state, &self.without);
-            let attempt = during(
+            let mut attempt = during(
                 SURVEY,
                 Attempt::plan(store, &backup, &placement, &self.accept_loss),
             )
             .await?;
+            attempt
+                .require_consent(&self.accept_loss, args.old_controllers_gone)
+                .await?;
             self.report.extend(attempt.report());
             self.is_needed = true;
             return Ok(());
@@ -191,6 +195,9 @@ impl<'a> Recovery<'a> {
             Attempt::plan(store, &backup, &site.placement, &self.accept_loss),
         )
         .await?;
+        attempt
+            .require_consent(&self.accept_loss, args.old_controllers_gone)
+            .await?;
         let progress = Progress::begin("starting a new epoch");
         let record = match args.dry_run {
             true => None,

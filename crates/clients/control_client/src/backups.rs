@@ -13,6 +13,8 @@ pub const PULSE: Duration = Duration::from_secs(10);
 const PULSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A pulse of this age needs no watching, even if the clocks differ.
 const OLD_PULSE: Duration = Duration::from_secs(300);
+/// Ends the pulse of a leader that deletes nothing without looking for [recoveries](crate::recoveries).
+const FENCED: &str = " fenced\n";
 
 /// Path of the backup of a state.
 pub fn path(version: &StateVersion) -> String {
@@ -84,7 +86,7 @@ pub async fn pulse(store: &BlobStore, cluster: &str) -> Result<(), BlobError> {
     store
         .put(
             &control::pulse_path(cluster),
-            format!("{:016x}\n", rand::random::<u64>()).into(),
+            format!("{:016x}{FENCED}", rand::random::<u64>()).into(),
         )
         .await
 }
@@ -115,4 +117,15 @@ pub async fn has_pulse(store: &BlobStore, cluster: &str, on_wait: impl FnOnce())
         }
     }
     Ok(false)
+}
+
+/// Whether the last leader that used this store ran a release that can still purge data after a recovery.
+///
+/// # Errors
+/// The store fails.
+pub async fn had_unfenced_leader(store: &BlobStore, cluster: &str) -> Result<bool, BlobError> {
+    match store.get(&control::pulse_path(cluster)).await {
+        Err(BlobError::NotFound(_)) => Ok(false),
+        pulse => Ok(!pulse?.ends_with(FENCED.as_bytes())),
+    }
 }

@@ -33,12 +33,7 @@ pub struct ArchivedWal {
 
 impl ArchivedWal {
     pub async fn list(archive: Archive) -> anyhow::Result<ArchivedWal> {
-        let objects: Vec<WalObject> = archive
-            .list()
-            .await?
-            .into_iter()
-            .map(|(object, _)| object)
-            .collect();
+        let objects = archive.list_confirmed().await?;
         Ok(ArchivedWal {
             archive,
             reach: objects
@@ -109,6 +104,14 @@ impl ArchivedWal {
             .filter(is_late)
             .map(|(object, _)| *object)
             .collect()
+    }
+
+    /// Whether a recovery without epochs issued `current`, and the checked WAL that ends at `end` is from the site before it. That
+    /// recovery did not record where it ended the timeline, and only an upload of its own site would show it.
+    pub fn may_end_in_late_upload(&self, end: Lsn, current: Generation) -> bool {
+        let last = self.checked.iter().filter(|(object, _)| object.end == end);
+        let site = last.map(|(_, origin)| site_of(origin.generation)).max();
+        Epoch::of(current) == Epoch::ORIGINAL && site.is_some_and(|site| site < site_of(current))
     }
 
     fn reject(&mut self, object: WalObject, why: String) {

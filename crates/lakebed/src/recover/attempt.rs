@@ -2,23 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use futures::{StreamExt, stream};
 use lakebed_blobstore::{BlobStore, paths};
-use lakebed_control_client::recoveries;
+use lakebed_control_client::{backups, recoveries};
 use lakebed_crypto::Keyring;
 use lakebed_keys::BucketKeys;
 use lakebed_placement::recovery::{self, Obstacle, aftermath, relocation};
 use lakebed_placement::{Node, State, TimelineState};
 use lakebed_storage_format::recovery::{End, Record, Scope};
-use lakebed_types::{Epoch, NodeId, TenantId, TimelineId};
+use lakebed_types::{Epoch, Lsn, NodeId, TenantId, TimelineId};
 
+use super::Name;
 use super::backup::Backup;
 use super::copy::{self, Target};
-use super::report::{Cause, LeftOut, Report, Source};
+use super::omissions::{self, Omissions};
+use super::report::{Branch, Cause, LeftOut, Report, Source};
 use super::safekeepers::Untrusted;
 use super::survey::{Survey, TenantPlan};
-use super::{Name, omissions};
 
 /// Tenants that are surveyed or copied at a time.
 const TENANTS_AT_A_TIME: usize = 4;
@@ -81,7 +82,12 @@ pub struct Attempt<'a> {
     survey: Survey<'a>,
     plans: BTreeMap<TenantId, TenantPlan>,
     left_out: BTreeMap<TenantId, (Cause, String)>,
+    /// Of the tenants that are left out.
+    archived_lsns: BTreeMap<TenantId, BTreeMap<TimelineId, Lsn>>,
+    omissions: Omissions,
     warnings: Vec<String>,
+    /// Controllers that a recovery cannot fence may run again.
+    has_unfenced_rival: bool,
 }
 
 impl<'a> Attempt<'a> {
@@ -97,6 +103,7 @@ impl<'a> Attempt<'a> {
             backup: &backup.state,
             adapted: &placement.state,
             restored: &placement.restored,
+            archived_lsns: &backup.archived_lsns,
             keyring: match placement.restored.is_empty() {
                 true => Keyring::default(),
                 false => BucketKeys::of_state(&placement.state).keyring(None).await,
@@ -135,8 +142,10 @@ impl<'a> Attempt<'a> {
         let is_wanted = |id: &TenantId| {
             plans.contains_key(id) || backup.scope == Scope::Cluster && !left_out.contains_key(id)
         };
-        let mut warnings = Vec::from_iter(omissions::find(store, backup, is_wanted).await?);
+        let omissions = omissions::find(store, backup, is_wanted).await?;
+        let mut warnings: Vec<String> = omissions.keys().cloned().collect();
         for (id, plan) in &plans {
+            warnings.extend(plan.values().filter_map(|branch| branch.warning.clone()));
             for branch in plan
                 .values()
                 .map(|branch| &branch.report)
@@ -159,8 +168,68 @@ impl<'a> Attempt<'a> {
             survey,
             plans,
             left_out,
+            archived_lsns: BTreeMap::new(),
+            omissions,
             warnings,
+            has_unfenced_rival: false,
         })
+    }
+
+    /// Applies the operator's decisions about risks that a recovery has and a drill has not.
+    pub async fn require_consent(
+        &mut self,
+        accept_loss: &BTreeSet<TenantId>,
+        old_controllers_gone: bool,
+    ) -> anyhow::Result<()> {
+        // The layers of an unknown branch stay in the earlier epoch, and are deleted with it.
+        for (what, tenant) in &self.omissions {
+            if let Some(id) = tenant.filter(|id| self.survey.moves(*id) && !accept_loss.contains(id)) {
+                self.left_out
+                    .entry(id)
+                    .or_insert_with(|| (Cause::NeedsConsent, what.clone()));
+            }
+        }
+        self.has_unfenced_rival = self.backup.scope == Scope::Cluster
+            && !old_controllers_gone
+            && backups::had_unfenced_leader(self.survey.store, &self.backup.version.cluster).await?;
+        Ok(())
+    }
+
+    /// Why the recovery must not take effect, if it leaves a tenant where the earlier controllers can purge it.
+    fn exposure(&self) -> Option<String> {
+        let (_, tenant) = self.backup.state.tenants.iter().find(|(id, tenant)| {
+            let is_intact = |branch: Branch| !self.placement.restored.contains(&(**id, branch.timeline));
+            self.has_unfenced_rival
+                && relocation::layer_epoch(tenant) == Epoch::ORIGINAL
+                && (self.left_out.contains_key(id) || Branch::all_of(tenant).any(is_intact))
+        })?;
+        Some(format!(
+            "the earlier controllers ran a release that can still purge what is intact or left out, such as tenant {}. Make sure that they never run again, and confirm it with --old-controllers-gone",
+            tenant.name
+        ))
+    }
+
+    /// Whether it can take effect, as far as the tenants that are left out by now allow.
+    fn may_proceed(&self) -> anyhow::Result<bool> {
+        match self.exposure() {
+            _ if self.is_futile() => Ok(false),
+            Some(exposure) => bail!("{exposure}. Nothing was changed"),
+            None => Ok(true),
+        }
+    }
+
+    /// Notes how much WAL the tenants that are left out have, since no epoch protects it.
+    async fn measure_left_out(&mut self) {
+        for id in self.left_out.keys() {
+            match self.survey.archive_ends(*id).await {
+                Ok(ends) => drop(self.archived_lsns.insert(*id, ends)),
+                // One tenant must not block the others.
+                Err(error) => self.warnings.push(format!(
+                    "cannot list the WAL of tenant {}, so a later run cannot tell whether some was deleted: {error:#}",
+                    self.backup.state.tenants[id].name
+                )),
+            }
+        }
     }
 
     pub fn report(&self) -> Report {
@@ -169,6 +238,7 @@ impl<'a> Attempt<'a> {
             id: *id,
             cause: *cause,
             reason: reason.clone(),
+            archived_lsns: self.archived_lsns.get(id).cloned().unwrap_or_default(),
         });
         Report {
             branches: self
@@ -178,7 +248,7 @@ impl<'a> Attempt<'a> {
                 .map(|(_, branch)| branch.report.clone())
                 .collect(),
             left_out: left_out.collect(),
-            warnings: self.warnings.clone(),
+            warnings: self.warnings.iter().cloned().chain(self.exposure()).collect(),
             hold_until: None,
         }
     }
@@ -224,15 +294,16 @@ impl<'a> Attempt<'a> {
         let (store, backup) = (self.survey.store, self.backup);
         let (cluster, epoch) = (&backup.version.cluster, backup.next_epoch);
         self.plans.retain(|id, _| !self.left_out.contains_key(id));
-        if self.is_futile() {
+        if !self.may_proceed()? {
             return Ok(None);
         }
         let claimed = recoveries::claim(store, cluster, &backup.listing, epoch, backup.scope).await;
         claimed.context("nothing was changed")?;
         self.copy(Target::Epoch(epoch), on_progress).await;
-        if self.is_futile() {
+        if !self.may_proceed()? {
             return Ok(None);
         }
+        self.measure_left_out().await;
         let record = self.record(hold())?;
         recoveries::commit(store, cluster, &record).await?;
         Ok(Some(record))

@@ -1,6 +1,6 @@
 //! Finds the state that a recovery starts from.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -11,9 +11,10 @@ use lakebed_placement::recovery::aftermath;
 use lakebed_placement::{State, StateVersion};
 use lakebed_storage_format::control::BackupError;
 use lakebed_storage_format::recovery::{Record, Scope, claim_path};
-use lakebed_types::{Epoch, TenantId};
+use lakebed_types::{Epoch, Lsn, TenantId, TimelineId};
 
 use super::copy::COPIES_AT_A_TIME;
+use super::report::Report;
 
 /// Opens a store without creating it. One request may copy a whole layer.
 pub fn open(address: &str) -> anyhow::Result<BlobStore> {
@@ -44,6 +45,8 @@ pub struct Backup {
     pub listing: ControlListing,
     /// The tenants that the backups and records of any cluster in the store mention.
     pub known_tenants: BTreeSet<TenantId>,
+    /// Where the archives ended when their tenants were left out.
+    pub archived_lsns: BTreeMap<TimelineId, Lsn>,
     records: Vec<Record>,
 }
 
@@ -164,6 +167,7 @@ impl Backup {
         }
         Ok(Backup {
             known_tenants,
+            archived_lsns: BTreeMap::new(),
             scope: Scope::Cluster,
             state,
             version,
@@ -213,7 +217,12 @@ impl Backup {
             };
             let state = aftermath::leave_out(&mut decode(encoded)?, &wanted);
             if !state.tenants.is_empty() {
+                let left_out = serde_json::from_value::<Report>(record.report.clone())?.left_out;
                 return Ok(Some(Backup {
+                    archived_lsns: left_out
+                        .into_iter()
+                        .flat_map(|tenant| tenant.archived_lsns)
+                        .collect(),
                     scope: Scope::Tenants,
                     state,
                     interrupted: is_addition.then(|| record.clone()),

@@ -158,7 +158,7 @@ impl Drill<'_> {
         if !report.warnings.is_empty() {
             // A running cluster may have created a branch since its backup was read.
             let newer = Backup::find(source, &self.args.from, Some(&backup.version.cluster)).await?;
-            let omitted = omissions::find(source, &newer, is_wanted).await?.into_iter();
+            let omitted = omissions::find(source, &newer, is_wanted).await?.into_keys();
             checked.extend(
                 omitted
                     .filter(|what| report.warnings.contains(what))

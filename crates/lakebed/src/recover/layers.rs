@@ -125,10 +125,13 @@ impl ShardObjects {
         let version = self.candidates[candidate].0;
         let checked = self.resolve(version, has_parent);
         if let Err(error) = &checked {
-            self.candidates.remove(candidate);
-            self.rejected.insert(version, error.to_string());
+            self.reject(candidate, error.to_string());
         }
         checked.ok()
+    }
+
+    pub fn reject(&mut self, candidate: usize, why: String) {
+        self.rejected.insert(self.candidates.remove(candidate).0, why);
     }
 
     /// Why the newest manifest after `version` was rejected.

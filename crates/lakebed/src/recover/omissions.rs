@@ -1,6 +1,6 @@
 //! Data in the store that the controllers' backup does not know, because backups were failing or were copied before the data.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use lakebed_blobstore::{BlobError, BlobStore, paths};
@@ -12,15 +12,18 @@ use lakebed_types::TenantId;
 use super::AT_A_TIME;
 use super::backup::Backup;
 
-/// One sentence for each omission in the tenants that are wanted.
+/// One sentence for each omission, and for a branch its tenant.
+pub type Omissions = BTreeMap<String, Option<TenantId>>;
+
+/// The omissions in the tenants that are wanted.
 pub async fn find(
     store: &BlobStore,
     backup: &Backup,
     is_wanted: impl Fn(&TenantId) -> bool,
-) -> Result<BTreeSet<String>, BlobError> {
+) -> Result<Omissions, BlobError> {
     let tenants = backup.state.tenants.iter().filter(|(id, _)| is_wanted(id));
     let timelines = stream::iter(tenants).map(|(id, tenant)| timelines(store, *id, tenant));
-    let mut found: BTreeSet<String> = timelines.buffer_unordered(AT_A_TIME).try_concat().await?;
+    let mut found: Omissions = timelines.buffer_unordered(AT_A_TIME).try_concat().await?;
     for id in store
         .subdirectories("tenants")
         .await?
@@ -28,22 +31,28 @@ pub async fn find(
         .filter_map(|name| name.parse().ok())
     {
         if is_wanted(&id) && !backup.known_tenants.contains(&id) {
-            found.insert(format!(
-                "no backup of the controllers knows the tenant in tenants/{id}, so it is not recovered"
-            ));
+            found.insert(
+                format!(
+                    "no backup of the controllers knows the tenant in tenants/{id}, so it is not recovered"
+                ),
+                None,
+            );
         }
     }
     if backup.scope == Scope::Cluster && backup.state.version() != Some(&backup.version) {
-        found.insert(format!(
-            "the backup of {} is corrupt, so its changes are not recovered",
-            backup.version
-        ));
+        found.insert(
+            format!(
+                "the backup of {} is corrupt, so its changes are not recovered",
+                backup.version
+            ),
+            None,
+        );
     }
     Ok(found)
 }
 
-async fn timelines(store: &BlobStore, id: TenantId, tenant: &Tenant) -> Result<BTreeSet<String>, BlobError> {
-    let (store, mut found) = (store.in_epoch(layer_epoch(tenant)), BTreeSet::new());
+async fn timelines(store: &BlobStore, id: TenantId, tenant: &Tenant) -> Result<Omissions, BlobError> {
+    let (store, mut found) = (store.in_epoch(layer_epoch(tenant)), Omissions::new());
     for (shard, _) in tenant.shards_in_force().take(1) {
         let listed = store.list(&paths::shard(id, shard)).await?;
         let manifests = listed.iter().filter(|path| path.contains(paths::MANIFESTS));
@@ -53,7 +62,7 @@ async fn timelines(store: &BlobStore, id: TenantId, tenant: &Tenant) -> Result<B
                     "the controllers' backup does not know the branch or restore of tenant {} in {}, so it is not recovered",
                     tenant.name,
                     store.full_path(&paths::timeline(id, shard, timeline))
-                ));
+                ), Some(id));
             }
         }
     }

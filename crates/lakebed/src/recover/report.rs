@@ -1,5 +1,7 @@
 //! What a recovery tells the operator.
 
+use std::collections::BTreeMap;
+
 use lakebed_placement::{Tenant, TimelineState};
 use lakebed_types::{Lsn, TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
@@ -72,6 +74,9 @@ pub struct LeftOut {
     pub id: TenantId,
     pub cause: Cause,
     pub reason: String,
+    /// Where each timeline's archive ended. The run that adds the tenant must find no less.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub archived_lsns: BTreeMap<TimelineId, Lsn>,
 }
 
 impl LeftOut {

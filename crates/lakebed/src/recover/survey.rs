@@ -8,6 +8,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use lakebed_blobstore::{BlobError, BlobStore, paths};
 use lakebed_crypto::Keyring;
 use lakebed_placement::recovery::relocation::layer_epoch;
+use lakebed_placement::recovery::site_of;
 use lakebed_placement::{SafekeeperSet, State, Tenant, Timeline, TimelineState};
 use lakebed_safekeeper::backup::archive::Archive;
 use lakebed_storage_format::wal_objects::covered;
@@ -32,6 +33,8 @@ pub struct BranchPlan {
     pub terms: Vec<(Term, Lsn)>,
     /// If it is intact: the newest membership on its safekeepers.
     pub membership: Option<SafekeeperSet>,
+    /// Unlike a note, it does not mean that the store is defective.
+    pub warning: Option<String>,
 }
 
 impl BranchPlan {
@@ -59,6 +62,8 @@ pub struct Survey<'a> {
     pub adapted: &'a State,
     /// The timelines that have only object storage left.
     pub restored: &'a BTreeSet<Name>,
+    /// What an earlier recovery has seen in the archives.
+    pub archived_lsns: &'a BTreeMap<TimelineId, Lsn>,
     pub keyring: Keyring,
 }
 
@@ -111,6 +116,19 @@ impl Survey<'_> {
         Ok(plan)
     }
 
+    async fn wal(&self, name: Name) -> anyhow::Result<ArchivedWal> {
+        let known = &self.backup.tenants[&name.0].timelines[&name.1];
+        let archive = Archive::new(self.store.in_epoch(Epoch::of(known.safekeepers.generation)), name);
+        ArchivedWal::list(archive.with_keyring(self.keyring.clone())).await
+    }
+
+    /// Where the archive of each branch ends. Needs no key.
+    pub async fn archive_ends(&self, id: TenantId) -> anyhow::Result<BTreeMap<TimelineId, Lsn>> {
+        let ends = stream::iter(Branch::all_of(&self.backup.tenants[&id]))
+            .map(async |branch| anyhow::Ok((branch.timeline, self.wal((id, branch.timeline)).await?.reach)));
+        ends.buffer_unordered(AT_A_TIME).try_collect().await
+    }
+
     async fn branch(&self, id: TenantId, report: Branch) -> anyhow::Result<BranchPlan> {
         let (tenant, name) = (&self.backup.tenants[&id], (id, report.timeline));
         let known = &tenant.timelines[&name.1];
@@ -120,16 +138,22 @@ impl Survey<'_> {
             .map(|(shard, _)| paths::timeline(id, shard, name.1));
         let mut shards =
             try_join_all(directories.map(|directory| ShardObjects::read(&layers, directory))).await?;
-        let archive = Archive::new(self.store.in_epoch(Epoch::of(known.safekeepers.generation)), name);
-        let wal = ArchivedWal::list(archive.with_keyring(self.keyring.clone())).await?;
+        let wal = self.wal(name).await?;
         let mut plan = BranchPlan {
             report,
             manifests: Vec::new(),
             wal: Vec::new(),
             terms: Vec::new(),
             membership: None,
+            warning: None,
         };
         if self.restored.contains(&name) {
+            if let Some(seen) = self.archived_lsns.get(&name.1).filter(|seen| **seen > wal.reach) {
+                plan.report.incomplete = true;
+                plan.report.notes.push(format!(
+                    "its archive reached {seen} when the tenant was left out, but that WAL has been deleted since"
+                ));
+            }
             in_store(known, &mut shards, wal, &mut plan).await?;
             if plan.report.incomplete {
                 try_join_all(shards.iter().map(|shard| shard.check_unchanged(&layers))).await?;
@@ -213,6 +237,11 @@ async fn in_store(
             && wal.check(cut.read_from..cut.wal.end).await?
         {
             plan.manifests = manifests;
+            if wal.may_end_in_late_upload(cut.wal.end, known.safekeepers.generation)
+                && !check_sites(site_of(known.safekeepers.generation), shards, &cut, plan)
+            {
+                continue;
+            }
             break cut;
         }
     };
@@ -261,6 +290,40 @@ async fn in_store(
         }
     }
     Ok(())
+}
+
+/// For WAL that may continue past the LSN at which a recovery without epochs started `site`. Layers of that site may have other
+/// records there, so the WAL must not be replayed onto them. Returns false if it has rejected a manifest.
+fn check_sites(site: u64, shards: &mut [ShardObjects], cut: &cut::Cut, plan: &mut BranchPlan) -> bool {
+    const MIXED: &str = "its layers and its last WAL are from the two sides of a recovery by an earlier release, and may contradict each other";
+    let mut is_mixed = false;
+    for (shard, &at) in shards.iter_mut().zip(&cut.manifests) {
+        let Some(&(_, lsn)) = shard.candidates.get(at) else {
+            continue;
+        };
+        // The first manifest of a site repeats the LSN of the last one before it.
+        let earlier = shard
+            .candidates
+            .iter()
+            .filter(|((generation, _), _)| site_of(*generation) < site);
+        let earlier: Vec<Lsn> = earlier.map(|(_, lsn)| *lsn).collect();
+        if lsn == cut.wal.end || earlier.contains(&lsn) {
+            continue;
+        }
+        if !earlier.is_empty() {
+            shard.reject(at, MIXED.to_owned());
+            return false;
+        }
+        is_mixed = true;
+    }
+    let report = &mut plan.report;
+    report.incomplete |= is_mixed;
+    report.notes.extend(is_mixed.then(|| MIXED.to_owned()));
+    plan.warning = Some(format!(
+        "{}/{}: an earlier release recovered this branch without recording its last LSN, and the store has no WAL from after that recovery. If it reported an LSN before {}, the old site has uploaded late, and the commits that it discarded are back",
+        report.tenant, report.branch, cut.wal.end
+    ));
+    true
 }
 
 fn why_unsound(shards: &[ShardObjects], wal: &ArchivedWal) -> String {

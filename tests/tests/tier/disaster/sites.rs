@@ -151,3 +151,19 @@ fn a_recovery_from_a_copy_neither_contacts_nor_changes_the_original() {
         assert!(listener.accept().is_err(), "{listener:?}");
     }
 }
+
+#[test]
+fn an_intact_tenant_of_released_controllers_is_recovered_only_once_they_are_gone() {
+    let mut cluster = small_cluster();
+    cluster.destroy("c1");
+    let pulse = super::files(&cluster.path("objects/control"))[0].with_file_name("pulse");
+    fs::write(&pulse, "0123456789abcdef\n").unwrap();
+    fs::File::open(pulse)
+        .unwrap()
+        .set_modified(std::time::UNIX_EPOCH)
+        .unwrap();
+    cluster.up("c1");
+    cluster.refuses(&["recover", "--from", &cluster.store()], "--old-controllers-gone");
+    let report = recover(&cluster, &["--old-controllers-gone"]);
+    assert_eq!(report["branches"][0]["wal"], "safekeepers");
+}

@@ -4,11 +4,27 @@ use super::*;
 
 async fn survey(store: &BlobStore) -> Report {
     let backup = Backup::find(store, "the store", None).await.unwrap();
+    let backup = backup.left_out(&BTreeSet::new()).unwrap().unwrap_or(backup);
     let placement = Placement::offline(&backup.state, &BTreeSet::new());
-    Attempt::plan(store, &backup, &placement, &BTreeSet::new())
-        .await
-        .unwrap()
-        .report()
+    let none = BTreeSet::new();
+    let mut attempt = Attempt::plan(store, &backup, &placement, &none).await.unwrap();
+    attempt.require_consent(&none, false).await.unwrap();
+    attempt.report()
+}
+
+/// Recovers onto empty nodes.
+async fn recover_without(
+    store: &BlobStore,
+    without: &[TenantId],
+    old_controllers_gone: bool,
+) -> anyhow::Result<()> {
+    let (backup, none) = (Backup::find(store, "the store", None).await?, BTreeSet::new());
+    let without = without.iter().copied().collect();
+    let placement = Placement::new(&backup, &without, &with_nodes(2)?.nodes, &BTreeSet::new())?;
+    let mut attempt = Attempt::plan(store, &backup, &placement, &none).await?;
+    attempt.require_consent(&none, old_controllers_gone).await?;
+    let record = attempt.execute(|| 0..0, &|_| {}).await?.context("futile")?;
+    complete::run(store, &record, &BTreeMap::new()).await
 }
 
 async fn world() -> World {
@@ -38,7 +54,7 @@ async fn layers_without_any_archive_need_consent() {
 }
 
 #[tokio::test]
-async fn a_branch_that_the_backup_missed_is_named() {
+async fn a_branch_that_the_backup_missed_needs_consent() {
     let World { store, mut sites, .. } = world().await;
     let state = &mut sites[0].state;
     let (tenant, name) = (TENANT, "child".parse().unwrap());
@@ -54,7 +70,7 @@ async fn a_branch_that_the_backup_missed_is_named() {
     backups::write(&store, state.version().unwrap(), &state.encode().unwrap())
         .await
         .unwrap();
-    assert!(survey(&store).await.warnings[0].contains(&CHILD.to_string()));
+    assert!(survey(&store).await.failures(false)[0].contains(&CHILD.to_string()));
 }
 
 #[tokio::test]
@@ -74,9 +90,51 @@ async fn a_corrupt_record_matters_only_without_a_later_backup() {
     assert!(Backup::find(&store, "the store", None).await.is_err());
 }
 
-/// As a release without epochs left it: both sites' WAL is in one directory.
 #[tokio::test]
-async fn a_late_upload_from_before_an_earlier_recovery_is_not_taken() {
+async fn a_tenant_stays_in_reach_of_released_controllers_only_with_consent() {
+    for (is_released, without, is_confirmed, is_refused) in [
+        (true, &[TENANT][..], false, true),
+        (true, &[TENANT], true, false),
+        (true, &[], false, false),
+        (false, &[TENANT], false, false),
+    ] {
+        let World { store, .. } = world().await;
+        match is_released {
+            true => store
+                .put("control/c/pulse", "0123456789abcdef\n".into())
+                .await
+                .unwrap(),
+            false => backups::pulse(&store, "c").await.unwrap(),
+        }
+        let refusal = recover_without(&store, without, is_confirmed).await.err();
+        let names_flag = refusal.map(|error| error.to_string().contains("--old-controllers-gone"));
+        assert_eq!(names_flag, is_refused.then_some(true));
+        assert_eq!(
+            ControlListing::read(&store)
+                .await
+                .unwrap()
+                .attempts("c")
+                .is_empty(),
+            is_refused
+        );
+    }
+}
+
+#[tokio::test]
+async fn wal_that_was_deleted_while_its_tenant_was_left_out_needs_consent() {
+    let World { store, sites, .. } = world().await;
+    sites[0].branches[&MAIN].upload(&store).await.unwrap();
+    recover_without(&store, &[TENANT], false).await.unwrap();
+    assert_eq!(survey(&store).await.failures(false), [""; 0]);
+    store
+        .delete_below(&format!("tenants/{TENANT}/wal"))
+        .await
+        .unwrap();
+    assert!(survey(&store).await.failures(false)[0].contains("has been deleted since"));
+}
+
+/// As a release without epochs left it: the old and the new site share the directories of a branch. Each has committed more.
+async fn recovered_without_epochs() -> (World, Rc<Branch>, Rc<Branch>) {
     let world = world().await;
     let (
         store,
@@ -92,11 +150,41 @@ async fn a_late_upload_from_before_an_earlier_recovery_is_not_taken() {
         .unwrap();
     let new = Branch::new(&state, MAIN, vec![1, 1]);
     new.rows.borrow_mut().push(2);
-    new.upload(&store).await.unwrap();
     branches[&MAIN].rows.borrow_mut().extend([1, 1, 1]);
-    branches[&MAIN].upload(&store).await.unwrap();
+    (world, branches[&MAIN].clone(), new)
+}
+
+#[tokio::test]
+async fn a_possibly_late_upload_is_reported_and_not_replayed_onto_the_next_sites_layers() {
+    let (world, old, new) = recovered_without_epochs().await;
+    let store = &world.store;
+    old.upload(store).await.unwrap();
+    let report = survey(store).await;
+    assert!(report.warnings[0].contains("uploaded late") && report.failures(false).is_empty());
+
+    new.archived.set(new.commit());
+    let mut pageserver = world.process(async move |store| new.serve(&store, 0).await);
+    let (mut was_rebuilt, mut was_refused) = (false, false);
+    // It stores layers, and later deletes the old site's manifest.
+    for _ in 0..60 {
+        pageserver.step();
+        let branch = survey(store).await.branches.remove(0);
+        if branch.notes.concat().contains("may contradict") {
+            was_rebuilt |= !branch.incomplete;
+            was_refused |= branch.incomplete;
+        }
+    }
+    assert_eq!((was_rebuilt, was_refused), (true, true));
+}
+
+#[tokio::test]
+async fn a_late_upload_from_before_an_earlier_recovery_is_not_taken() {
+    let (World { store, .. }, old, new) = recovered_without_epochs().await;
+    new.upload(&store).await.unwrap();
+    old.upload(&store).await.unwrap();
 
     let report = survey(&store).await;
+    assert_eq!(report.warnings, [""; 0]);
     assert_eq!(report.branches[0].last_lsn, Some(new.commit()));
     assert!(
         report.failures(false)[0].contains("an earlier recovery had replaced"),
