@@ -8,12 +8,15 @@
 
 mod client;
 mod configuration;
+mod hosts;
 mod status;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
 
 pub use configuration::Settings;
 use configuration::role_of;
@@ -23,11 +26,17 @@ use tempfile::TempDir;
 use crate::faults::Faults;
 use crate::process::{Process, Starting};
 use crate::programs::{build_dir, is_first_release};
+use crate::sandbox;
+
+/// `RestartSec` of the systemd units.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 struct Node {
     port: u16,
     process: Option<Process>,
+    /// When [`Deployment::restart_exited`] found that the process had exited.
+    exited: Option<Instant>,
     faults: Option<Faults>,
     /// Its data directory, if that is a file system of its own. Dropped after the process.
     disk: Option<SmallDisk>,
@@ -83,7 +92,7 @@ impl Deployment {
         cluster
     }
 
-    /// Gives a new node its port, faults and disk.
+    /// Gives a new node its port, faults, disk and host.
     fn provision(&mut self, name: &str) {
         if self.nodes.contains_key(name) {
             return;
@@ -92,14 +101,25 @@ impl Deployment {
             .settings
             .safekeeper_disk_bytes
             .filter(|_| role_of(name) == "safekeeper");
-        let has_faults = self.settings.faults || disk_bytes.is_some();
+        let has_host = self.settings.hosts;
+        assert!(!has_host || sandbox::is_inside(), "hosts need a sandbox");
+        let disk = if has_host && role_of(name) != "gateway" {
+            Some(SmallDisk::ext4(&self.path(name), hosts::DISK_BYTES))
+        } else {
+            disk_bytes.map(|bytes| SmallDisk::mount(&self.path(name), bytes))
+        };
+        let has_faults = self.settings.faults || has_host || disk_bytes.is_some();
         let node = Node {
             port: free_port(),
             process: None,
+            exited: None,
             faults: has_faults.then(|| Faults::new(&self.path(&format!("{name}.faults")))),
-            disk: disk_bytes.map(|bytes| SmallDisk::mount(&self.path(name), bytes)),
+            disk,
         };
         self.nodes.insert(name.to_owned(), node);
+        if has_host {
+            self.add_host(name);
+        }
     }
 
     /// Makes a node listen at the address of a stopped one from its next start.
@@ -122,7 +142,12 @@ impl Deployment {
 
     /// `host:port` of a node.
     pub fn address(&self, name: &str) -> String {
-        format!("127.0.0.1:{}", self.nodes[name].port)
+        let port = self.nodes[name].port;
+        if self.settings.hosts {
+            format!("{}:{port}", hosts::host_name(name))
+        } else {
+            format!("127.0.0.1:{port}")
+        }
     }
 
     fn addresses(&self) -> Vec<String> {
@@ -177,6 +202,19 @@ impl Deployment {
         self.await_start(name, self.spawn(name));
     }
 
+    /// Restarts nodes that have exited, as a service manager does if this is called regularly. Does not wait until they serve.
+    pub fn restart_exited(&mut self) {
+        for name in self.names("") {
+            let node = self.node(&name);
+            if node.process.as_mut().is_some_and(|process| !process.is_running())
+                && node.exited.get_or_insert_with(Instant::now).elapsed() >= RESTART_DELAY
+            {
+                (node.process, node.exited) = (None, None);
+                self.node(&name).process = Some(self.spawn(&name).without_waiting());
+            }
+        }
+    }
+
     fn spawn(&self, name: &str) -> Starting {
         let (role, node) = (role_of(name), &self.nodes[name]);
         assert!(node.process.is_none(), "{name} runs already");
@@ -184,7 +222,15 @@ impl Deployment {
         arguments.extend((role == "lake").then(|| "serve".to_owned()));
         arguments.push(format!("--config={}", self.configuration_file(name).display()));
         let log = self.path(&format!("{name}.log"));
-        Process::spawn(&self.programs(), name, &arguments, &log, node.faults.as_ref())
+        let program = self.programs().join("lakebed");
+        let command = if self.settings.hosts {
+            let mut launcher = self.launcher(name);
+            launcher.arg(program);
+            launcher
+        } else {
+            Command::new(program)
+        };
+        Process::spawn(command, name, &arguments, &log, node.faults.as_ref())
     }
 
     fn await_start(&mut self, name: &str, process: Starting) {

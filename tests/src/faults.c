@@ -10,6 +10,8 @@
  *  24: u32  nothing leaves any socket
  *  28: u32  nothing arrives at any socket
  *  32: u32  microseconds that each fsync and fdatasync takes longer
+ *  36: u32  reads, writes and flushes wait, on the file system of the directory LAKEBED_FAULTS_DISK
+ * With that variable there are no power cuts: a compute never flushes its cache, so its changes would pile up.
  * A socket that may not be used says EAGAIN, and its owner waits for an event that may never come: as with a real
  * partition the connection has to be given up by keep-alive.
  */
@@ -31,7 +33,7 @@
 struct commands {
     volatile uint32_t fail, lie, cut, failed;
     volatile int64_t clock;
-    volatile uint32_t mute, deaf, slow;
+    volatile uint32_t mute, deaf, slow, hung;
 };
 
 /* What a write replaced. */
@@ -50,6 +52,15 @@ struct change {
 static struct commands none, *commands = &none;
 static struct change *newest;
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+/* The device of LAKEBED_FAULTS_DISK, or 0. */
+static dev_t disk;
+static int can_cut;
+
+static void wait_for_the_disk(int fd) {
+    struct stat stat;
+    while (commands->hung && fstat(fd, &stat) == 0 && stat.st_dev == disk)
+        usleep(100000);
+}
 
 static void put_back(struct change *change) {
     syscall(SYS_pwrite64, change->fd, change->was, change->length, change->at);
@@ -69,7 +80,8 @@ static void *wait_for_the_cut(void *unused) {
 }
 
 __attribute__((constructor)) static void begin(void) {
-    const char *path = getenv("LAKEBED_FAULTS");
+    const char *path = getenv("LAKEBED_FAULTS"), *directory = getenv("LAKEBED_FAULTS_DISK");
+    struct stat found;
     pthread_t thread;
     int fd = path ? open(path, O_RDWR | O_CLOEXEC) : -1;
     if (fd < 0)
@@ -79,16 +91,36 @@ __attribute__((constructor)) static void begin(void) {
     if (mapped == MAP_FAILED)
         abort();
     commands = mapped;
-    pthread_create(&thread, NULL, wait_for_the_cut, NULL);
+    can_cut = !directory;
+    if (can_cut)
+        pthread_create(&thread, NULL, wait_for_the_cut, NULL);
+    else if (stat(directory, &found) == 0)
+        disk = found.st_dev;
+}
+
+ssize_t read(int fd, void *bytes, size_t length) {
+    wait_for_the_disk(fd);
+    return syscall(SYS_read, fd, bytes, length);
+}
+
+ssize_t pread64(int fd, void *bytes, size_t length, off_t at) {
+    wait_for_the_disk(fd);
+    return syscall(SYS_pread64, fd, bytes, length, at);
+}
+
+ssize_t write(int fd, const void *bytes, size_t length) {
+    wait_for_the_disk(fd);
+    return syscall(SYS_write, fd, bytes, length);
 }
 
 ssize_t pwrite64(int fd, const void *bytes, size_t length, off_t at) {
     struct stat stat;
     ssize_t written;
+    wait_for_the_disk(fd);
+    if (!can_cut)
+        return syscall(SYS_pwrite64, fd, bytes, length, at);
     pthread_mutex_lock(&lock);
-    struct change *change = commands != &none && fstat(fd, &stat) == 0 && S_ISREG(stat.st_mode)
-                                ? calloc(1, sizeof *change + length)
-                                : NULL;
+    struct change *change = fstat(fd, &stat) == 0 && S_ISREG(stat.st_mode) ? calloc(1, sizeof *change + length) : NULL;
     if (change)
         syscall(SYS_pread64, fd, change->was, length, at);
     written = syscall(SYS_pwrite64, fd, bytes, length, at);
@@ -125,6 +157,7 @@ static void settle(int fd, int lost) {
 
 static int sync_file(long call, int fd) {
     int result = 0;
+    wait_for_the_disk(fd);
     if (commands->lie)
         return 0;
     if (commands->slow)
@@ -172,6 +205,7 @@ ssize_t send(int fd, const void *bytes, size_t length, int flags) {
 }
 
 ssize_t writev(int fd, const struct iovec *parts, int count) {
+    wait_for_the_disk(fd);
     return held(fd, commands->mute) ? -1 : syscall(SYS_writev, fd, parts, count);
 }
 

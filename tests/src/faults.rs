@@ -18,8 +18,8 @@ use crate::build_dir;
 
 static LIBRARY: LazyLock<PathBuf> = LazyLock::new(|| {
     let library = build_dir().join("liblakebed_faults.so");
-    // Several test processes may build it at a time.
-    let beside = library.with_extension(std::process::id().to_string());
+    // Several test processes may build it at a time, and those in sandboxes have equal process IDs.
+    let beside = library.with_extension(rand::random::<u64>().to_string());
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/faults.c");
     run(Command::new("cc")
         .args([
@@ -84,6 +84,12 @@ impl Faults {
     /// How much longer every fsync takes from now on.
     pub fn slow_fsync(&self, by: Duration) {
         self.set(32, u32::try_from(by.as_micros()).expect("a short time"));
+    }
+
+    /// From now on reads, writes and flushes of files on its host's disk never return. Unlike a frozen file system, this ends
+    /// with the process, and misses calls that bypass libc, as those of `rustix` do.
+    pub fn hang_disk(&self) {
+        self.set(36, 1);
     }
 
     /// Ends the process as a power cut would.

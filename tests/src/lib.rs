@@ -20,6 +20,7 @@ mod process;
 mod programs;
 pub mod recorder;
 pub mod recovery;
+pub mod sandbox;
 mod tier;
 pub mod waldump;
 

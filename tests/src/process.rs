@@ -29,6 +29,11 @@ pub struct Process {
 pub(crate) struct Starting(Process);
 
 impl Starting {
+    /// The process, without its addresses. It may never serve.
+    pub(crate) fn without_waiting(self) -> Process {
+        self.0
+    }
+
     /// Waits until it serves. If it exits instead, returns its status and the end of its log.
     pub(crate) fn ready(self) -> Result<Process, String> {
         let Starting(mut process) = self;
@@ -80,12 +85,19 @@ impl Process {
         log: &Path,
         faults: Option<&Faults>,
     ) -> Result<Process, String> {
-        Process::spawn(programs, name, arguments, log, faults).ready()
+        Process::spawn(
+            Command::new(programs.join("lakebed")),
+            name,
+            arguments,
+            log,
+            faults,
+        )
+        .ready()
     }
 
     /// Starts it without waiting. It is stopped when the calling thread ends, so concurrent starts cannot use threads.
     pub(crate) fn spawn(
-        programs: &Path,
+        mut command: Command,
         name: &str,
         arguments: &[String],
         log: &Path,
@@ -96,7 +108,6 @@ impl Process {
             .append(true)
             .open(log)
             .expect("a log file");
-        let mut command = Command::new(programs.join("lakebed"));
         command.args(arguments).arg("--stop-with-parent");
         command.envs(CREDENTIALS);
         command.envs(faults.into_iter().flat_map(Faults::environment));

@@ -9,7 +9,7 @@ use lakebed_pgtest::Installation;
 use super::Deployment;
 use crate::programs::{build_dir, is_first_release};
 
-const ROLES: [&str; 6] = [
+pub(super) const ROLES: [&str; 6] = [
     "controller",
     "safekeeper",
     "pageserver",
@@ -47,6 +47,8 @@ pub struct Settings {
     pub upload_interval_ms: u64,
     /// Nodes can be cut off from the network.
     pub faults: bool,
+    /// Each node has a host of its own: a network namespace, a name, a disk and faults. Needs a [sandbox](crate::sandbox).
+    pub hosts: bool,
     /// Each new safekeeper gets faults, and a file system of this size.
     pub safekeeper_disk_bytes: Option<u64>,
     /// Nodes whose IDs end in 1, 2 and 3 are in zones a, b and c, and so on in turn.
@@ -75,6 +77,7 @@ impl Default for Settings {
             upload_wal: true,
             upload_interval_ms: 200,
             faults: false,
+            hosts: false,
             safekeeper_disk_bytes: None,
             zones: true,
             postgres: Installation::default_15(),
@@ -126,6 +129,9 @@ impl Deployment {
                 ["a", "b", "c"][(id_of(name) % 100 + 2) % 3]
             ));
         }
+        if self.settings.hosts {
+            lines.push(format!("advertise = '{}'", self.address(name)));
+        }
         if let Some(mode) = self.settings.tls {
             let credentials = self.credentials(role_of(name), name);
             lines.push(format!("tls = '{mode}'"));
@@ -146,7 +152,8 @@ impl Deployment {
             _ => lines.extend([format!("node_id = {}", id_of(name)), data_dir]),
         }
         if role != "lake" {
-            lines.push(format!("listen = '{}'", self.address(name)));
+            let ip = if settings.hosts { "0.0.0.0" } else { "127.0.0.1" };
+            lines.push(format!("listen = '{ip}:{}'", self.nodes[name].port));
         }
         lines.push("admin_listen = '127.0.0.1:0'".to_owned());
         match role {

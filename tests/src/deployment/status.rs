@@ -75,8 +75,8 @@ impl Deployment {
             ("agents", running(&["agent"]).len()),
             ("gateways", running(&["gateway"]).len()),
         ];
-        // The admin page is cheaper to poll than a command, but with TLS it needs credentials.
-        if self.settings.tls.is_some() {
+        // The admin page is cheaper to poll than a command, but with TLS it needs credentials, and on a host it is local.
+        if self.settings.tls.is_some() || self.settings.hosts {
             self.wait_for("all nodes to register", |status| {
                 let known = status["nodes"].as_array().expect("nodes");
                 storage

@@ -61,6 +61,7 @@ mod replica_differential;
 mod scratch;
 mod security;
 mod settings;
+mod sick_nodes;
 mod slot_position;
 mod split;
 mod state;

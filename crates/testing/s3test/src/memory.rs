@@ -40,7 +40,12 @@ pub struct MemoryS3 {
 impl MemoryS3 {
     /// Starts a server with an empty [`BUCKET`].
     pub fn start() -> MemoryS3 {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        MemoryS3::start_at("127.0.0.1:0")
+    }
+
+    /// As [`MemoryS3::start`], listening at this address.
+    pub fn start_at(address: &str) -> MemoryS3 {
+        let listener = std::net::TcpListener::bind(address).expect("a port");
         listener.set_nonblocking(true).expect("a listener");
         let address = listener.local_addr().expect("its address").to_string();
         let runtime = tokio::runtime::Builder::new_multi_thread()
