@@ -4,6 +4,7 @@ mod api;
 mod continuity;
 mod lifecycle;
 mod options;
+mod planned_stops;
 
 use lakebed_pgtest::wait_until;
 use lakebed_tests::deployment::{Deployment, Settings};

@@ -82,7 +82,7 @@ fn no_quorum(standing: &Standing, when: &str) -> anyhow::Error {
         .map(|peer| format!("; {}: {}", peer.address, peer.trouble))
         .collect();
     let error = anyhow!(
-        "no quorum of safekeepers responded {when}{}; check `lakebed safekeeper status`",
+        "no quorum of safekeepers responded {when}{}; check `lakebed status`",
         causes.concat()
     );
     error.context(Unanswered)

@@ -17,6 +17,7 @@
 
 mod election;
 mod invariants;
+mod lease;
 mod peer;
 mod replication;
 
@@ -31,9 +32,6 @@ use invariants::Positions;
 pub use peer::Phase;
 use peer::{Link, Peer};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Silence that is looked into, as a part of the lease: there is time to ask more than once.
-const SILENT_PART_OF_LEASE: u64 = 4;
 
 /// What the proposer is told once.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -482,17 +480,6 @@ impl Proposer {
         (all && self.commit.is_valid()).then_some(self.attempt)
     }
 
-    /// Acceptors that said nothing for a good part of the lease, once the term is won. An acceptor answers on its stream when
-    /// its disk has done what it was told before; a disk that hangs is no reason to stop Postgres. The driver asks them in
-    /// another way, and reports [`Input::Alive`].
-    pub fn silent(&self) -> impl Iterator<Item = NodeId> {
-        let heard = |peer: &Peer| peer.heard_ms.unwrap_or(self.started_ms);
-        let long = self.config.lease_ms / SILENT_PART_OF_LEASE;
-        let silent = move |peer: &Peer| self.won.is_some() && self.now_ms.saturating_sub(heard(peer)) >= long;
-        let peers = self.peers.iter().filter(move |(_, peer)| silent(peer));
-        peers.map(|(id, _)| *id)
-    }
-
     /// The lowest position from which local WAL may still be wanted: local WAL below may be trimmed.
     pub fn needed_from(&self) -> Lsn {
         let counted = self.peers.values().map(|p| p.flush.unwrap_or(Lsn::INVALID));
@@ -517,7 +504,10 @@ impl Proposer {
     }
 
     fn is_quorum(&self, agrees: impl Fn(&Peer) -> bool) -> bool {
-        let agrees = |id| self.peers.get(&id).is_some_and(&agrees);
+        self.is_quorum_of(|id| self.peers.get(&id).is_some_and(&agrees))
+    }
+
+    fn is_quorum_of(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
         let members = &self.config.membership;
         match &members.new {
             Some(new) if self.broken.is(Mutation::NewSetAlone) => {
@@ -571,9 +561,7 @@ impl Proposer {
             let term = self.term.unwrap_or(self.floor);
             return self.stop(Command::ElectionLost(term));
         }
-        let (lease, started) = (self.config.lease_ms, self.started_ms);
-        let fresh = |peer: &Peer| now.saturating_sub(peer.heard_ms.unwrap_or(started)) < lease;
-        if self.won.is_some() && !self.is_quorum(fresh) {
+        if !self.has_lease(|_| false) {
             return self.stop(Command::LeaseExpired);
         }
         let ids: Vec<_> = self.peers.keys().copied().collect();

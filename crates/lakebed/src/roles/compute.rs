@@ -121,16 +121,23 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
         _ => error,
     };
     let still_named = async { named.still_is(&meant).await.map_err(cured) };
-    let followed = tokio::spawn(follower.run(shutdown.clone()));
+    // It outlasts the shutdown request: a clean stop must follow shards that move.
+    let following = CancellationToken::new();
+    let followed = tokio::spawn(follower.run(following.clone()));
+    let _following = following.drop_guard();
     let address = format!("{}:{}", config.pg_listen, config.pg_port);
-    let start = Sidecar::start(config, branch, (placement, members), still_named);
-    let sidecar = tokio::select! {
-        sidecar = unless_revoked(&key, start) => match sidecar {
-            Err(error) if error.is::<KeyRevoked>() => return Err(cured(error)),
-            sidecar => sidecar?,
-        },
-        () = shutdown.cancelled() => return Ok(()),
+    let start = Sidecar::start_until(
+        config,
+        branch,
+        (placement, members),
+        still_named,
+        shutdown.clone(),
+    );
+    let sidecar = match unless_revoked(&key, start).await {
+        Err(error) if error.is::<KeyRevoked>() => return Err(cured(error)),
+        sidecar => sidecar?,
     };
+    let Some(sidecar) = sidecar else { return Ok(()) };
     let inspect = sidecar.inspect();
     let mut registry = Registry::default();
     inspect.register_metrics(&mut registry);
@@ -143,16 +150,7 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
         .with_routes(page_images::routes(inspect.page_images().clone()));
     let admin = serve_admin(admin, server, serving.clone()).await?;
     say_ready_with(address, admin, &inspect.notices());
-    let renamed = {
-        let shutdown = shutdown.clone();
-        async move {
-            // It ends at a shutdown, too, which is another matter.
-            let _ = followed.await;
-            if shutdown.is_cancelled() {
-                std::future::pending::<()>().await;
-            }
-        }
-    };
+    let renamed = async { drop(followed.await) };
     let began = Instant::now();
     let ended = sidecar.run(shutdown, renamed).await;
     serving.cancel();
@@ -196,7 +194,7 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
         Ended::Wal(reason) => bail!("Postgres was stopped: {reason}"),
         Ended::LeaseExpired => anyhow!(
             "Postgres was stopped: no quorum of safekeepers responded before the lease expired; check them \
-             with `lakebed safekeeper status`, then restart the compute"
+             with `lakebed status`, then restart the compute"
         ),
         Ended::Renamed => anyhow!(
             "Postgres was stopped: `{connect}` was restored or re-created while this compute was starting. \

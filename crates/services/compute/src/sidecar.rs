@@ -17,6 +17,7 @@ use crate::configuration::config_files::ConfigFiles;
 use crate::lifecycle::instance::{Instance, KILL_TIMEOUT, STOP_TIMEOUT};
 pub use crate::lifecycle::running::Ended;
 use crate::lifecycle::{clean_stop, data_dir};
+use boot::Interrupt;
 pub use status::Inspect;
 
 /// A primary whose Postgres accepts connections.
@@ -41,7 +42,34 @@ impl Sidecar {
         (placement, members): (Placement, Members),
         still_named: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<Sidecar> {
-        boot::boot(config, branch, placement, members, still_named).await
+        boot::boot(
+            config,
+            branch,
+            placement,
+            members,
+            still_named,
+            &Interrupt::default(),
+        )
+        .await
+    }
+
+    /// As [`Sidecar::start`], but returns `None` at a `shutdown` before the first WAL. After that the start completes, because
+    /// only a clean stop then keeps unlogged tables.
+    ///
+    /// # Errors
+    /// See [`Sidecar::start`].
+    pub async fn start_until(
+        config: ComputeConfig,
+        branch: Branch,
+        (placement, members): (Placement, Members),
+        still_named: impl Future<Output = anyhow::Result<()>>,
+        shutdown: CancellationToken,
+    ) -> anyhow::Result<Option<Sidecar>> {
+        let interrupt = Interrupt::by(shutdown);
+        tokio::select! {
+            booted = boot::boot(config, branch, placement, members, still_named, &interrupt) => booted.map(Some),
+            true = interrupt.abandons_start() => Ok(None),
+        }
     }
 
     /// For status pages and metrics.
@@ -56,7 +84,7 @@ impl Sidecar {
         let commit = &self.inspect.metrics.commit;
         let mut standing = commit.standing.clone();
         let (mut wal_reader, mut config_files) = (self.wal_reader, self.config_files);
-        let ended = tokio::select! {
+        let mut ended = tokio::select! {
             never = config_files.follow() => match never {},
             lost = standing.wait_for(|standing| standing.lost.is_some()) => {
                 match lost.map(|standing| standing.lost.clone()) {
@@ -65,6 +93,7 @@ impl Sidecar {
                     Ok(Some(Lost::Stopped) | None) | Err(_) => Ended::Wal(PROPOSER_STOPPED.to_owned()),
                 }
             }
+            () = commit.acks.winding_down.cancelled() => Ended::LeaseExpired,
             ended = instance.failed(running) => ended,
             reason = wal_reader.failed() => Ended::Wal(reason),
             () = renamed => Ended::Renamed,
@@ -83,6 +112,15 @@ impl Sidecar {
                 running.postgres.stop_now(KILL_TIMEOUT).await;
                 store_last_edits(&mut config_files).await;
                 save.await;
+            }
+            Ended::LeaseExpired if commit.standing.borrow().lost.is_none() => {
+                clean_stop::wind_down(&running.postgres, &commit.standing, &shutdown).await;
+                store_last_edits(&mut config_files).await;
+                save.await;
+                // A fenced compute must not be restarted.
+                if let Some(Lost::Fenced(term)) = commit.standing.borrow().lost {
+                    ended = Ended::Fenced(term.0);
+                }
             }
             Ended::Fenced(_)
             | Ended::LeaseExpired

@@ -218,6 +218,8 @@ impl Executor {
     }
 
     pub(super) fn on_tick(&mut self, now_ms: u64) {
+        self.proposer.clock(now_ms);
+        self.excuse_restarting();
         self.step(Input::Tick { now_ms });
         self.review_spare();
         self.report_reconfiguration();
@@ -226,6 +228,27 @@ impl Executor {
             self.rpcs.request_status(node, &self.links);
         }
         self.publish();
+    }
+
+    /// See [`Committed::wind_down`]. The lease only limits stale reads; a commit still needs a quorum in this term.
+    fn excuse_restarting(&mut self) {
+        if self.proposer.has_lease(|_| false) {
+            return;
+        }
+        let (restarting, won) = (self.links.restarting(), self.context.standing.borrow().won);
+        if let Some(Won { term, .. }) = won
+            && self.proposer.has_lease(|node| restarting.contains(&node))
+            && self.context.acks.wind_down()
+        {
+            let generation = self.proposer.membership().generation;
+            for from in restarting {
+                self.step(Input::Alive {
+                    from,
+                    generation,
+                    term,
+                });
+            }
+        }
     }
 
     fn review_spare(&mut self) {

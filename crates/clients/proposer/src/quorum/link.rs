@@ -48,6 +48,8 @@ pub(super) enum LinkEventKind {
     Received(Box<Response>),
     /// All pageservers that the safekeeper feeds have ingested the WAL below this LSN.
     Ingested(Lsn),
+    /// The safekeeper announced that it is shutting down. `Closed` follows.
+    ShuttingDown,
     Closed(String),
 }
 
@@ -97,6 +99,10 @@ async fn read_stream(
                     if status.code() == tonic::Code::DataLoss {
                         // The safekeeper could not decompress a batch.
                         *wire = WireWal::Plain;
+                    }
+                    if status.code() == tonic::Code::Unavailable && status.message().contains("shutting down")
+                    {
+                        emit(LinkEventKind::ShuttingDown).await?;
                     }
                     bail!("{}", status.message());
                 }

@@ -1,6 +1,7 @@
 //! The connections to all safekeepers. A [`link`] task reconnects and reads each one; the sending halves are here.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use lakebed_control_client::branch::Branch;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
@@ -11,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
+use super::RESTART_TIMEOUT;
 use super::encoder::RequestEncoder;
 use super::link::{self, LinkEvent, LinkEventKind, LinkId};
 use super::outbox::Outbox;
@@ -29,6 +31,8 @@ struct Link {
     last_error: Option<String>,
     /// The commit LSN in its latest acknowledgement.
     reported_commit: Option<Lsn>,
+    /// When it announced a shutdown, unless it has responded since.
+    shut_down: Option<Instant>,
 }
 
 /// The sending half of an open connection. Dropping it makes the task reconnect.
@@ -97,6 +101,7 @@ impl Links {
                     stream: None,
                     last_error: None,
                     reported_commit: None,
+                    shut_down: None,
                 }
             });
         }
@@ -121,7 +126,9 @@ impl Links {
             }
             LinkEventKind::Codec(codec) => link.stream.as_mut()?.encoder.negotiate(codec),
             LinkEventKind::Ingested(lsn) => ingested(from, lsn),
+            LinkEventKind::ShuttingDown => link.shut_down = Some(Instant::now()),
             LinkEventKind::Received(msg) => {
+                link.shut_down = None;
                 let stream = link.stream.as_mut()?;
                 if let Body::Appended { commit, flush } = msg.body {
                     stream.encoder.acknowledged(flush);
@@ -164,6 +171,16 @@ impl Links {
     /// The gRPC client of a connected safekeeper.
     pub(super) fn client(&self, node: NodeId) -> Option<SafekeeperClient<Channel>> {
         Some(self.links.get(&node)?.stream.as_ref()?.client.clone())
+    }
+
+    /// The safekeepers that announced a shutdown and are still expected back.
+    pub(super) fn restarting(&self) -> Vec<NodeId> {
+        let is_expected = |link: &&Link| link.shut_down.is_some_and(|at| at.elapsed() < RESTART_TIMEOUT);
+        self.links
+            .values()
+            .filter(is_expected)
+            .map(|link| link.id.node)
+            .collect()
     }
 
     pub(super) fn reported_commit(&self, node: NodeId) -> Option<Lsn> {

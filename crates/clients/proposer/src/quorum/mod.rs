@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A lost election is retried after a random delay, in a higher term and on new streams. Being fenced and losing the lease
-//! are final: [`Standing`] reports them at once, and the owner of Postgres stops it.
+//! are final: [`Standing`] reports them at once, and the owner of Postgres stops it. See [`Committed::wind_down`] for the exception.
 
 mod encoder;
 mod executor;
@@ -43,6 +43,8 @@ pub(crate) use members::replace;
 pub use members::{Members, Safekeepers};
 use rpcs::{Reply, Rpcs};
 
+/// How long a safekeeper that announced its shutdown is expected back: enough for a reboot.
+pub const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
 /// The core's clock.
 const TICK: Duration = Duration::from_millis(50);
 /// An election without progress for this long is lost.
@@ -124,6 +126,12 @@ pub trait Committed: std::fmt::Debug + Send + Sync {
     /// Of what is committed up to `commit`, the pageservers that this safekeeper feeds have everything below `upto`. Told several
     /// times a second while there is WAL.
     fn ingested(&self, _by: NodeId, _upto: Lsn, _commit: Lsn) {}
+
+    /// The lease has expired, but only because safekeepers were shut down. A writer that returns true must stop serving
+    /// clients now and for good. It keeps its term for up to [`RESTART_TIMEOUT`], to commit its last WAL when they return.
+    fn wind_down(&self) -> bool {
+        false
+    }
 }
 
 /// What the driver works with.

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use lakebed_proposer::quorum::Committed;
 use lakebed_shim_abi::region::Region;
 use lakebed_types::{Lsn, NodeId};
+use tokio_util::sync::CancellationToken;
 
 use crate::commit::pace::Pace;
 use crate::shared_memory::wake;
@@ -16,6 +17,8 @@ pub struct Acks {
     region: Region,
     pace: Arc<Pace>,
     state: Mutex<State>,
+    /// See [`Committed::wind_down`].
+    pub(crate) winding_down: CancellationToken,
 }
 
 #[derive(Debug, Default)]
@@ -31,6 +34,7 @@ impl Acks {
             region,
             pace,
             state: Mutex::default(),
+            winding_down: CancellationToken::new(),
         }
     }
 
@@ -75,6 +79,11 @@ impl Committed for Acks {
         if let Some((sequence, end)) = acked {
             self.release(sequence, end);
         }
+    }
+
+    fn wind_down(&self) -> bool {
+        self.winding_down.cancel();
+        true
     }
 
     fn ingested(&self, by: NodeId, upto: Lsn, commit: Lsn) {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use lakebed_proposer::quorum::Standing;
+use lakebed_proposer::quorum::{RESTART_TIMEOUT, Standing};
 use lakebed_shim_abi::path::WalSegment;
 use lakebed_shim_abi::region::Region;
 use lakebed_shim_abi::ring::WalWrite;
@@ -24,7 +24,10 @@ use lakebed_wal::stream::WalDecoder;
 use lakebed_wal::writer::WalWriter;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
+use super::instance::{KILL_TIMEOUT, STOP_TIMEOUT};
+use super::postgres::Postgres;
 use crate::local_cache::Storage;
 use crate::shared_memory::wake;
 
@@ -65,6 +68,29 @@ impl StartKind {
             last_crash: stop.last_crash,
         })
     }
+}
+
+/// Stops a Postgres whose quorum is being restarted. Its sessions end now, and its shutdown checkpoint waits for the quorum.
+pub(crate) async fn wind_down(
+    postgres: &Postgres,
+    standing: &watch::Receiver<Standing>,
+    shutdown: &CancellationToken,
+) {
+    tracing::warn!(
+        limit = ?RESTART_TIMEOUT,
+        "a safekeeper that the quorum needs was shut down; ending all sessions, and waiting for it to complete a clean stop"
+    );
+    let mut standing = standing.clone();
+    let overdue = async {
+        shutdown.cancelled().await;
+        tokio::time::sleep(STOP_TIMEOUT).await;
+    };
+    tokio::select! {
+        _ = postgres.stop(RESTART_TIMEOUT) => {}
+        _ = standing.wait_for(|standing| standing.lost.is_some()) => {}
+        () = overdue => {}
+    }
+    postgres.stop_now(KILL_TIMEOUT).await;
 }
 
 /// Saves the state of a Postgres that has exited, if its files are those of a clean shutdown. That includes one that

@@ -1,17 +1,20 @@
 //! The stages of a primary's start. Those that a replica shares are methods of [`Instance`].
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context, anyhow};
 use lakebed_control_client::branch::Branch;
 use lakebed_control_client::endpoint::{FIRST_XID, FORCE_ISOLATION};
+use lakebed_control_client::unanswered::Unanswered;
 use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_page_client::history_lease::HistoryLease;
 use lakebed_page_client::pages::Placement;
 use lakebed_proposer::election::{last_record_start, lost, win};
 use lakebed_proposer::quorum::{Members, Won};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::{Inspect, Sidecar};
 use crate::commit::group_commit::GroupCommit;
@@ -35,12 +38,35 @@ use crate::local_cache::PageWriter;
 use crate::metrics::Metrics;
 use crate::old_wal::OldWal;
 
+/// A request to stop, as a start sees it.
+#[derive(Default)]
+pub(super) struct Interrupt {
+    shutdown: CancellationToken,
+    writes_wal: AtomicBool,
+}
+
+impl Interrupt {
+    pub(super) fn by(shutdown: CancellationToken) -> Interrupt {
+        Interrupt {
+            shutdown,
+            ..Interrupt::default()
+        }
+    }
+
+    /// Waits for the request, and returns whether the start can be dropped. Must run in the task of the start.
+    pub(super) async fn abandons_start(&self) -> bool {
+        self.shutdown.cancelled().await;
+        !self.writes_wal.load(Ordering::Relaxed)
+    }
+}
+
 pub(super) async fn boot(
     config: ComputeConfig,
     branch: Branch,
     placement: Placement,
     members: Members,
     still_named: impl Future<Output = anyhow::Result<()>>,
+    interrupt: &Interrupt,
 ) -> anyhow::Result<Sidecar> {
     let began = Instant::now();
     let own_connection = config.own_connection()?;
@@ -75,12 +101,22 @@ pub(super) async fn boot(
     let old_wal = old_wal.boot(&data.join("pg_wal"), won, &commit.standing).await?;
     let storage = instance.serve_files(backup, old_wal, StartKind::take(&data, at.lsn)?)?;
     let (set_page_images, page_images) = watch::channel(None);
+    if commit.acks.winding_down.is_cancelled() {
+        return Err(quorum_shut_down());
+    }
+    interrupt.writes_wal.store(true, Ordering::Relaxed);
     let wal_reader = commit.start_reader(&instance, at, written, set_page_images.clone())?;
     let cron_notice = cron_jobs::readdress(&instance, at.lsn, branched, &mut settings).await?;
     notices.extend(cron_notice.inspect(|notice| tracing::warn!("{notice}")));
 
     let postgres = instance.spawn_postgres(&settings).await?;
-    if let Err(error) = instance.wait_ready(&postgres, data_dir::mark_as_cache).await {
+    let ready = instance.wait_ready(&postgres, data_dir::mark_as_cache);
+    let Some(ready) = commit.acks.winding_down.run_until_cancelled(ready).await else {
+        clean_stop::wind_down(&postgres, &commit.standing, &interrupt.shutdown).await;
+        clean_stop::save(&storage, &data, branch.format(), &commit.standing).await;
+        return Err(quorum_shut_down());
+    };
+    if let Err(error) = ready {
         FailedStart::record(&config, branch.timeline, &config_files);
         if postgres.has_exited().is_some() {
             clean_stop::save(&storage, &data, branch.format(), &commit.standing).await;
@@ -123,6 +159,13 @@ pub(super) async fn boot(
     })
 }
 
+fn quorum_shut_down() -> anyhow::Error {
+    anyhow::anyhow!(
+        "a safekeeper that the quorum needs was shut down during the start; check `lakebed status`"
+    )
+    .context(Unanswered)
+}
+
 /// Finds the record that a new term continues, checks that the branch still has its name, and leases the term's start.
 async fn lease_boot_point(
     instance: &Instance,
@@ -140,6 +183,7 @@ async fn lease_boot_point(
     tokio::select! {
         // A compute that was fenced meanwhile reports that, and not a timeout.
         lost = lost(&mut watched) => Err(lost),
+        () = commit.acks.winding_down.cancelled() => Err(quorum_shut_down()),
         leased = lease => leased,
     }
 }
