@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use lakebed_pgtest::wait_until;
+use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::{Shape, Tier};
 
 use crate::load::{Load, check, prepare};
@@ -83,6 +84,40 @@ fn disks_that_hang_for_longer_than_the_lease_stop_nobody() {
     }
     assert_eq!(compute.sql(&["select pg_postmaster_start_time()"]), since);
     compute.stop();
+}
+
+#[test]
+fn a_pageserver_leaves_a_safekeeper_whose_disk_hangs_although_no_read_waits() {
+    let settings = Settings {
+        controllers: 1,
+        faults: true,
+        // A timeline that becomes dormant would find the WAL too.
+        pageserver: "idle_s = 3600".to_owned(),
+        ..Settings::default()
+    };
+    let cluster = Deployment::start(settings, &["s1", "s2", "s3", "p101"]);
+    cluster.create_tenant("acme", 1);
+    let compute = cluster.compute("acme/main");
+    let write_and_ingest = || {
+        compute.sql(&["select pg_logical_emit_message(true, '', '')"]);
+        let written = compute.position();
+        wait_until("the pageserver to ingest the commit", || {
+            let status = cluster.process("p101").status();
+            let ingested = status["timelines"][0]["last_record_lsn"].as_str().unwrap();
+            ingested.parse::<lakebed_types::Lsn>().unwrap() >= written
+        });
+    };
+    write_and_ingest();
+    let mut source = None;
+    wait_until("a feed", || {
+        let feeds = |name: &String| cluster.process(name).metrics().contains("safekeeper_feeds 1");
+        source = cluster.names("s").into_iter().find(feeds);
+        source.is_some()
+    });
+    cluster
+        .faults(&source.unwrap())
+        .slow_fsync(Duration::from_secs(3600));
+    write_and_ingest();
 }
 
 #[test]

@@ -20,6 +20,8 @@ use tokio::time::Instant;
 
 /// Safekeepers take so long, and some more, to notice that a machine is gone on which a compute ran.
 const STILL_USED: Duration = Duration::from_secs(30);
+/// A live writer reconnects to a safekeeper within a second, so after this long a minority's report is stale.
+const RECONNECTED: Duration = Duration::from_secs(4);
 /// How long it may take until they agree.
 const UNCLEAR: Duration = Duration::from_secs(60);
 /// How long one answer may take.
@@ -42,11 +44,11 @@ pub async fn wait(branch: &Branch) -> anyhow::Result<()> {
         if seen != since.0 {
             since = (seen, Instant::now());
         }
-        let lasts = since.1.elapsed() >= STILL_USED;
+        let lasted = since.1.elapsed();
         match seen {
             Seen::Unused => return Ok(()),
-            Seen::ByFew if lasts => return Ok(()),
-            Seen::Used if lasts => bail!(
+            Seen::ByFew if lasted >= RECONNECTED => return Ok(()),
+            Seen::Used if lasted >= STILL_USED => bail!(
                 "a compute, a wal-client or `lakebed safekeepers finish` runs on branch {}: stop it first, or start this one without `if_unused`",
                 branch.name
             ),

@@ -8,6 +8,7 @@ use anyhow::{Context, anyhow, ensure};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use lakebed_control_client::branch::Branch;
+use lakebed_control_client::hedge;
 use lakebed_control_client::unanswered::Unanswered;
 use lakebed_proposer::quorum::Safekeepers;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
@@ -129,26 +130,31 @@ impl Members {
     }
 
     /// Runs `request` on the safekeepers that know `lsn` as committed, until it succeeds. Another safekeeper may have
-    /// different, uncommitted WAL before `lsn`.
+    /// different, uncommitted WAL before `lsn`. Requests overlap, because a safekeeper whose disk hangs still reports its status.
     pub(super) async fn ask<T, F: Future<Output = anyhow::Result<T>>>(
         &self,
         commits: &Commits,
         lsn: Lsn,
         request: impl Fn(Client) -> F,
     ) -> anyhow::Result<T> {
-        let mut failures = Vec::new();
-        for (_, address) in commits.reported.iter().filter(|(commit, _)| *commit >= lsn) {
-            let response = tokio::time::timeout(READ_TIMEOUT, request(self.client(address)?)).await;
-            match response.context("the request timed out").flatten() {
-                Ok(response) => return Ok(response),
-                Err(error) => failures.push(format!("{address}: {error:#}")),
+        let holders = commits.reported.iter().filter(|(commit, _)| *commit >= lsn);
+        let holders: Vec<String> = holders.map(|(_, address)| address.clone()).collect();
+        let ask = |address: &String| {
+            let (response, address) = (self.client(address).map(&request), address.clone());
+            async move {
+                let response = tokio::time::timeout(READ_TIMEOUT, response?).await;
+                response
+                    .context("the request timed out")
+                    .flatten()
+                    .context(address)
             }
-        }
-        Err(anyhow!(
-            "cannot read the WAL before {lsn} from any safekeeper: {}",
-            failures.join("; ")
-        )
-        .context(Unanswered))
+        };
+        let failure = match hedge::first_success(&holders, ask, |_| false).await {
+            Some(Ok(response)) => return Ok(response),
+            Some(Err(error)) => error,
+            None => anyhow!("none has committed it"),
+        };
+        Err(anyhow!("cannot read the WAL before {lsn} from any safekeeper: {failure:#}").context(Unanswered))
     }
 
     /// Start and end of the last record that ends at or before `lsn`, which is committed.

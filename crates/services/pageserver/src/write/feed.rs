@@ -1,7 +1,8 @@
 //! The feed of one timeline: committed WAL from a safekeeper, ingested in batches.
 //!
 //! Any safekeeper of the timeline will do; when one fails, the next is asked. One that answers and has nothing new fails
-//! too, once a reader complains ([`Timeline::complain`]) or another one has more: it may be cut off from the compute.
+//! too, once a reader complains ([`Timeline::complain`]) or another one has more: it may be cut off from the compute,
+//! or have a full or hanging disk.
 //! Memory is bounded: when it is full, the next batch waits for the flush. A record that cannot be ingested stops the
 //! timeline for good.
 //!
@@ -49,8 +50,10 @@ const LONGEST_SILENCE: Duration = Duration::from_secs(640);
 /// How long a safekeeper may take to send what a reader waits for, before the next one is asked. It doubles with each
 /// one that was given up like this: all of them may be slow.
 const READER_PATIENCE: Duration = Duration::from_secs(1);
-/// When there was nothing new for this long, another safekeeper is asked whether it has more.
-const SECOND_OPINION: Duration = Duration::from_secs(30);
+/// After this long without new WAL, a connected feed also leaves a watch with each safekeeper.
+const QUIET: Duration = Duration::from_secs(1);
+/// Once another safekeeper has more, the source must deliver within the permitted silence divided by this.
+const OVERTAKEN_DIVISOR: u32 = 4;
 /// How long a waking feed waits for its usual safekeeper once another has answered. Shards that use the same one share
 /// its decoding.
 const PREFERENCE: Duration = Duration::from_millis(25);
@@ -208,14 +211,18 @@ impl Feed<'_> {
         loop {
             self.timeline.key_available().await;
             let address = &addresses[self.next % addresses.len()];
-            let other = Some(&addresses[(self.next + 1) % addresses.len()]).filter(|other| *other != address);
             let follower = Follower {
                 node: self.node,
                 timeline: self.timeline,
                 subscription,
                 lag: self.lag.as_ref(),
                 address,
-                other: other.map(String::as_str),
+                rivals: Rivals {
+                    subscription,
+                    source: self.next % addresses.len(),
+                    watched: None,
+                    ahead_since: None,
+                },
                 moved: Instant::now(),
                 last_wal: &mut self.last_wal,
                 patience: &mut self.patience,
@@ -273,8 +280,7 @@ struct Follower<'a> {
     subscription: &'a Subscription,
     lag: Option<&'a Lag<'a>>,
     address: &'a str,
-    /// Who is asked for a second opinion, and who comes next.
-    other: Option<&'a str>,
+    rivals: Rivals<'a>,
     /// When this connection began, or last brought anything.
     moved: Instant,
     /// These three are those of [`Feed`].
@@ -331,13 +337,12 @@ impl Follower<'_> {
                 self.moved = Instant::now();
                 *self.last_wal = self.moved;
                 *self.patience = READER_PATIENCE;
+                self.rivals.reset();
             } else if commit <= before
                 && self.last_wal.elapsed() >= self.node.config.idle()
                 && self.subscription.is_supported()
             {
                 return Err(End::Idle);
-            } else if self.moved.elapsed() >= SECOND_OPINION {
-                self.second_opinion().await?;
             }
             let rest = debt.rest(timeline, self.node.turns.is_paused(), began.elapsed());
             if !rest.is_zero() {
@@ -357,6 +362,11 @@ impl Follower<'_> {
                 }
             }
         };
+        let grace = *self.silence / OVERTAKEN_DIVISOR;
+        let overtaken = async {
+            tokio::time::sleep_until(self.moved + QUIET).await;
+            tokio::time::sleep_until(self.rivals.ahead_since(self.timeline).await + grace).await;
+        };
         tokio::select! {
             biased;
             word = tokio::time::timeout(*self.silence, next) => {
@@ -364,6 +374,13 @@ impl Follower<'_> {
                     *self.silence = (*self.silence * 2).min(LONGEST_SILENCE);
                 }
                 word.context("timed out waiting for the safekeeper")
+            }
+            () = overtaken => {
+                *self.silence = (*self.silence * 2).min(LONGEST_SILENCE);
+                Err(anyhow::anyhow!(
+                    "the feed is stalled at {}, and another safekeeper has more",
+                    self.timeline.last_record()
+                ))
             }
             () = complaint => {
                 *self.patience = (*self.patience * 2).min(SILENCE);
@@ -374,29 +391,43 @@ impl Follower<'_> {
             }
         }
     }
+}
 
-    /// Nothing new for long is how an idle timeline looks, and a safekeeper that the compute does not reach.
-    async fn second_opinion(&mut self) -> anyhow::Result<()> {
-        self.moved = Instant::now();
-        let Some(other) = self.other else { return Ok(()) };
-        let identity = &self.timeline.identity;
-        let name = convert::timeline_ref(identity.tenant, identity.timeline);
-        let ask = async {
-            let mut client = SafekeeperClient::new(connect(other).await?);
-            anyhow::Ok(client.get_timeline_status(name).await?.into_inner().commit_lsn)
-        };
-        // Whoever does not answer has no opinion.
-        let Ok(Ok(theirs)) = tokio::time::timeout(READER_PATIENCE, ask).await else {
-            return Ok(());
-        };
-        let own = self.timeline.last_record();
-        if Lsn(theirs) > own {
-            anyhow::bail!(
-                "the feed is stalled at {own}, and {other} has committed up to {}",
-                Lsn(theirs)
-            );
+/// The safekeepers other than a connection's. Their watches tell a stalled source from an idle timeline.
+struct Rivals<'a> {
+    subscription: &'a Subscription,
+    /// Index of the connection's safekeeper.
+    source: usize,
+    /// The progress in the current watches. Safekeepers rely on a watching shard to report each flush.
+    watched: Option<v1::ShardProgress>,
+    ahead_since: Option<Instant>,
+}
+
+impl Rivals<'_> {
+    /// Waits until one has committed WAL after the last record, and returns when that was first seen. Cancel-safe.
+    async fn ahead_since(&mut self, timeline: &Timeline) -> Instant {
+        let progress = progress(timeline);
+        if self.watched.replace(progress) != Some(progress) {
+            self.subscription.watch(feed_start(timeline), progress);
         }
-        Ok(())
+        let is_ahead = |(index, commit)| index != self.source && commit > timeline.last_record();
+        while !self.subscription.commits().into_iter().enumerate().any(is_ahead) {
+            self.subscription.changed().await;
+        }
+        *self.ahead_since.get_or_insert_with(Instant::now)
+    }
+
+    fn reset(&mut self) {
+        self.ahead_since = None;
+        if self.watched.take().is_some() {
+            self.subscription.cancel();
+        }
+    }
+}
+
+impl Drop for Rivals<'_> {
+    fn drop(&mut self) {
+        self.reset();
     }
 }
 

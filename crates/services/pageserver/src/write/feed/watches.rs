@@ -67,7 +67,7 @@ struct Subscribers {
 #[derive(Debug)]
 struct Subscriber {
     bell: Arc<Notify>,
-    /// Present while the timeline is dormant.
+    /// Present while the timeline is dormant, or its feed is quiet.
     watch: Option<Arc<v1::TimelineWatch>>,
     /// The commit LSN with which the watch fired; invalid before.
     commit: Lsn,
