@@ -2,8 +2,11 @@
 
 use core::fmt::{self, Write};
 
+/// Room for the longest text from the sidecar, and a prefix.
+const LINE_BYTES: usize = 1280;
+
 struct Line {
-    bytes: [u8; 512],
+    bytes: [u8; LINE_BYTES],
     len: usize,
 }
 
@@ -21,7 +24,7 @@ impl Write for Line {
 pub(crate) fn line(message: fmt::Arguments<'_>) {
     let _kept = crate::errno::Kept::now();
     let mut line = Line {
-        bytes: [0; 512],
+        bytes: [0; LINE_BYTES],
         len: 0,
     };
     let pid = std::process::id();

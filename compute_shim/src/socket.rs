@@ -152,7 +152,7 @@ fn ask_once(question: &Question<'_>, call: Option<Call>) -> Result<Option<Reply>
         Ok(Answer::Retry { after_ms }) => Err(after_ms),
         Ok(Answer::Refused { text }) => {
             log::line(format_args!(
-                "the sidecar refused {question:?}: {}",
+                "cause of this process's next file error: {}",
                 log::Text(text)
             ));
             Ok(Some(Reply::Refused))
@@ -238,7 +238,7 @@ fn receive(fd: c_int, mut room: &mut [u8], mut call: Option<Call>) {
                 }
                 if waited_ms >= complained_ms + COMPLAIN_MS {
                     complained_ms = waited_ms;
-                    log::line(format_args!("waiting for the sidecar since {waited_ms} ms"));
+                    log::line(format_args!("waiting for storage for {waited_ms} ms"));
                 }
             }
         }

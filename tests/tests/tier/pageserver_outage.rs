@@ -221,6 +221,11 @@ fn a_compute_stops_while_a_query_waits_for_a_dead_pageserver() {
     tier.kill_role(PAGESERVER);
     let running = spawn(session, "select sum(m) from t0");
     wait_for_stall(&mut monitor, &pid);
+    wait_until("the cause in the log of Postgres", || {
+        let names_cause =
+            |line: &str| line.contains("for shard 0 on pageserver 127.0.0.1:") && line.contains("refused");
+        compute.postgres_log().lines().any(names_cause)
+    });
     compute.stop();
     assert!(running.join().unwrap().1.is_err());
     tier.start_role(PAGESERVER);

@@ -17,6 +17,7 @@ use tokio::sync::{Mutex, Notify, OnceCell, watch};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::delays::Delays;
 use crate::owner::{responded_with, unless_moved};
 use crate::pages::Placement;
 
@@ -80,6 +81,7 @@ struct Connection {
 pub struct CatalogueClient {
     /// Responses that end every request.
     refusals: &'static [Code],
+    delays: Delays,
     branch: Arc<Branch>,
     at: Lsn,
     shards: watch::Receiver<Vec<ShardAddress>>,
@@ -93,6 +95,7 @@ impl CatalogueClient {
     pub fn new(branch: &Branch, at: Lsn, placement: &Placement) -> CatalogueClient {
         CatalogueClient {
             refusals: &[],
+            delays: Delays::new(placement.shards.clone()),
             branch: Arc::new(branch.clone()),
             at,
             shards: placement.shards.clone(),
@@ -100,6 +103,11 @@ impl CatalogueClient {
             connection: Arc::default(),
             known: Arc::default(),
         }
+    }
+
+    /// As [`PageClient::delays`](crate::pages::PageClient::delays).
+    pub fn delays(&self) -> watch::Receiver<String> {
+        self.delays.subscribe()
     }
 
     fn timeline(&self) -> Option<v1::TimelineRef> {
@@ -141,6 +149,16 @@ impl CatalogueClient {
         hopeless: &[Code],
         question: impl Fn(PageserverClient<Channel>) -> F,
     ) -> Result<T, Status> {
+        let request = Box::pin(self.retry(what, hopeless, question));
+        self.delays.explain(what, || 0, request).await
+    }
+
+    async fn retry<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        what: &str,
+        hopeless: &[Code],
+        question: impl Fn(PageserverClient<Channel>) -> F,
+    ) -> Result<T, Status> {
         let began = Instant::now();
         let (mut backoff, mut complained) = (Backoff::new(RETRY, LONGEST_RETRY), false);
         loop {
@@ -164,6 +182,7 @@ impl CatalogueClient {
             if responded_with(&status, hopeless) || responded_with(&status, self.refusals) {
                 return Err(status);
             }
+            self.delays.failed(0, status.message().to_owned());
             if !complained {
                 tracing::warn!(
                     what,

@@ -10,6 +10,7 @@
 
 pub mod catalogue;
 pub mod configuration;
+mod delays;
 pub mod explain;
 pub mod history_lease;
 pub mod key_watch;

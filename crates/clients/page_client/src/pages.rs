@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 pub use lakebed_control_client::branch::Placement;
 use lakebed_control_client::branch::{Branch, ShardAddress};
 
+use crate::delays::Delays;
 use crate::owner::unless_moved;
 
 /// Questions of one shard under way.
@@ -65,6 +66,7 @@ struct Ask {
 /// See the module header; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct PageClient {
+    delays: Delays,
     routes: watch::Receiver<Arc<Routes>>,
     at: ReadPosition,
     counters: Arc<PageCounters>,
@@ -89,6 +91,7 @@ struct Routes {
 
 /// What streams are begun with.
 struct Streams {
+    delays: Delays,
     branch: Branch,
     at: ReadPosition,
     shards: watch::Receiver<Vec<ShardAddress>>,
@@ -107,6 +110,7 @@ impl Streams {
             let (sender, receiver) = mpsc::channel(PENDING);
             asks.push(sender);
             let stream = ShardStream {
+                delays: self.delays.clone(),
                 branch: self.branch.clone(),
                 shard,
                 at: self.at.clone(),
@@ -160,7 +164,9 @@ impl PageClient {
     ) -> Option<PageClient> {
         let counters = Arc::new(PageCounters::default());
         let at = ReadPosition(Arc::new(AtomicU64::new(at.0)));
+        let delays = Delays::new(placement.shards.clone());
         let mut streams = Streams {
+            delays: delays.clone(),
             branch: branch.clone(),
             at: at.clone(),
             shards: placement.shards.clone(),
@@ -170,7 +176,12 @@ impl PageClient {
         };
         let (tell, routes) = watch::channel(streams.begin()?);
         tokio::spawn(stop.clone().run_until_cancelled_owned(streams.follow(tell)));
-        Some(PageClient { routes, at, counters })
+        Some(PageClient {
+            delays,
+            routes,
+            at,
+            counters,
+        })
     }
 
     /// From now on pages are read as of this position, which is kept for this compute and not below the one before.
@@ -183,6 +194,11 @@ impl PageClient {
         self.at.now()
     }
 
+    /// Changes every few seconds while a read waits, to a sentence that names the pageserver and the cause.
+    pub fn delays(&self) -> watch::Receiver<String> {
+        self.delays.subscribe()
+    }
+
     /// What was counted.
     pub fn counters(&self) -> &PageCounters {
         &self.counters
@@ -193,6 +209,15 @@ impl PageClient {
     /// # Errors
     /// See [`PageError`].
     pub async fn get(&self, keys: &[PageKey]) -> Result<Vec<Bytes>, PageError> {
+        let awaited = AtomicU8::new(0);
+        let shard = || awaited.load(Ordering::Relaxed);
+        self.delays
+            .explain("pages", shard, self.fetch(keys, &awaited))
+            .await
+    }
+
+    /// Keeps the index of the shard that it waits for in `awaited`.
+    async fn fetch(&self, keys: &[PageKey], awaited: &AtomicU8) -> Result<Vec<Bytes>, PageError> {
         let mut pages = vec![Bytes::new(); keys.len()];
         let mut wanted: Vec<usize> = (0..keys.len()).collect();
         while !wanted.is_empty() {
@@ -208,19 +233,21 @@ impl PageClient {
             }
             let mut replies = Vec::new();
             for (shard, places) in &by_shard {
+                awaited.store(*shard, Ordering::Relaxed);
                 for places in places.chunks(MAX_KEYS) {
                     let asked = places.iter().filter_map(|place| keys.get(*place).copied());
                     let reply = routes.ask(*shard, asked.collect()).await?;
-                    replies.push((places, reply));
+                    replies.push((*shard, places, reply));
                 }
             }
             drop(routes);
             wanted = Vec::new();
-            for (places, reply) in replies {
+            for (shard, places, reply) in replies {
+                awaited.store(shard, Ordering::Relaxed);
                 let results = reply.await.map_err(|_| PageError::Stopping)?;
                 for (place, result) in places.iter().zip(results) {
                     let left = result.status() == v1::PageStatus::Gone && self.at.now() > at;
-                    if left || take(keys, &mut pages, *place, result)? {
+                    if left || take(keys, &mut pages, *place, result, || self.delays.owner(shard))? {
                         wanted.push(*place);
                     }
                 }
@@ -258,6 +285,7 @@ fn take(
     pages: &mut [Bytes],
     place: usize,
     result: v1::PageResult,
+    owner: impl Fn() -> String,
 ) -> Result<bool, PageError> {
     let (Some(key), Some(page)) = (keys.get(place), pages.get_mut(place)) else {
         return Ok(false);
@@ -271,13 +299,14 @@ fn take(
         v1::PageStatus::Ok | v1::PageStatus::Unspecified | v1::PageStatus::Gone | v1::PageStatus::Damaged => {
             Err(PageError::Damaged {
                 key: *key,
-                message: format!("{:?}: {}", result.status(), result.message),
+                message: format!("{:?}: {} ({})", result.status(), result.message, owner()),
             })
         }
     }
 }
 
 struct ShardStream {
+    delays: Delays,
     branch: Branch,
     shard: ShardIdentity,
     at: ReadPosition,
@@ -305,6 +334,7 @@ impl ShardStream {
                 Ok(true) => return,
                 Ok(false) => complained = false,
                 Err(error) => {
+                    self.delays.failed(self.shard.index(), format!("{error:#}"));
                     if !complained {
                         let error = format!("{error:#}");
                         tracing::warn!(shard = %self.shard, address, error, "pageserver is unavailable; reads of its pages are blocked");
@@ -403,6 +433,13 @@ impl ShardStream {
         let wrong = |page: &v1::PageResult| page.status() == v1::PageStatus::WrongShard;
         if answer.pages.iter().any(wrong) {
             self.stale.notify_one();
+        }
+        let is_put_off = |page: &&v1::PageResult| wrong(page) || page.status() == v1::PageStatus::Retry;
+        if let Some(page) = answer.pages.iter().find(is_put_off) {
+            self.delays.failed(
+                self.shard.index(),
+                format!("{:?}: {}", page.status(), page.message),
+            );
         }
         if answer.pages.len() == ask.keys.len() {
             // Who asked may have gone.

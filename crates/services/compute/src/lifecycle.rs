@@ -4,6 +4,7 @@ pub(crate) mod branch_point;
 pub(crate) mod clean_stop;
 pub(crate) mod cron_jobs;
 pub mod data_dir;
+mod delay_log;
 pub(crate) mod directory;
 pub mod failed_start;
 pub(crate) mod instance;

@@ -139,6 +139,9 @@ impl Instance {
         start: StartKind,
     ) -> anyhow::Result<Storage> {
         let config = &self.config;
+        for delays in [backup.pages.delays(), backup.catalogue.delays()] {
+            self.spawn(super::delay_log::run(delays, config.log_path()));
+        }
         let files = Files::new(
             (config.data_dir(), backup.on_demand, config.has_cache_limit()),
             self.owner(),
