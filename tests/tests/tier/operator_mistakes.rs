@@ -126,3 +126,24 @@ fn a_restore_reports_what_it_rewinds_besides_the_data() {
     );
     assert!(!said.contains("pg_ident.conf"), "{said}");
 }
+
+#[test]
+fn a_controller_that_cannot_listen_founds_no_group() {
+    let (home, taken) = (
+        lakebed_pgtest::temp_dir(),
+        std::net::TcpListener::bind("127.0.0.1:0").unwrap(),
+    );
+    let (file, data) = (home.path().join("controller.toml"), home.path().join("data"));
+    let listen = taken.local_addr().unwrap();
+    std::fs::write(
+        &file,
+        format!(
+            "[controller]\nnode_id = 1\nlisten = '{listen}'\ndata_dir = '{}'\n",
+            data.display()
+        ),
+    )
+    .unwrap();
+    let (started, error) = attempt(&["controller", "--config", file.to_str().unwrap()]);
+    assert!(!started && error.contains("cannot listen"), "{error}");
+    assert!(!data.exists());
+}

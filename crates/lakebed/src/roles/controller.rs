@@ -21,6 +21,19 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
     node.secure(Role::Controller, config.listen)?;
     let shutdown = shutdown_on_signals()?;
     let admin = config.admin_listen.unwrap_or_else(any_local_port);
+    // Without `peers`, opening an empty directory founds a group under this node ID. A refused start must not do that.
+    let no_tls =
+        "table [controller.oidc] needs `credentials` in table [node]: tokens are accepted only over TLS";
+    let oidc = match config.oidc.clone() {
+        Some(oidc) => Some((oidc, Security::installed().context(no_tls)?)),
+        None => None,
+    };
+    if !config.data_dir.join("raft").exists() {
+        for (key, address) in [("listen", config.listen), ("admin_listen", admin)] {
+            std::net::TcpListener::bind(address)
+                .with_context(|| format!("cannot listen on {address}: choose another address for `{key}`"))?;
+        }
+    }
     let controller = Controller::open_as(
         config.clone(),
         Identity {
@@ -29,10 +42,7 @@ pub async fn run(config: &Path) -> anyhow::Result<()> {
         },
     )?;
     make_private(&config.data_dir);
-    if let Some(oidc) = config.oidc.clone() {
-        let security = Security::installed().context(
-            "table [controller.oidc] needs `credentials` in table [node]: tokens are accepted only over TLS",
-        )?;
+    if let Some((oidc, security)) = oidc {
         security
             .authority()
             .set_provider(Oidc::new(oidc, &controller).context("table [controller.oidc]")?);

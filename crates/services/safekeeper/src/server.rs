@@ -108,7 +108,7 @@ impl Safekeeper {
     ) -> BoxFuture<'static, anyhow::Result<Arc<Safekeeper>>> {
         // Boxed here, so that it is compiled with this crate's optimisation level and not with the caller's.
         Box::pin(async move {
-            let data_dir = Arc::new(DataDir::open(&config.data_dir, config.node_id)?);
+            let data_dir = Arc::new(DataDir::adopt(&config.data_dir, config.node_id)?);
             let metrics = Metrics::default();
             let backup = config.backup.clone().map(Backup::open).transpose()?.map(Arc::new);
             let activities = Activities::with_keyring(backup.is_some(), keyring);
@@ -373,6 +373,7 @@ impl Safekeeper {
     }
 
     pub(crate) fn unavailable() -> Status {
+        // Proposers recognise a planned stop by the code and the words "shutting down".
         Status::unavailable("this safekeeper is shutting down: try again later")
     }
 

@@ -41,7 +41,9 @@ pub enum DataDirError {
         found: u32,
     },
     /// It belongs to another node.
-    #[error("{path} belongs to node {found}, the configuration says node_id = {configured}")]
+    #[error(
+        "{path} belongs to node {found}, the configuration says node_id = {configured}: correct it, or choose an empty data_dir"
+    )]
     OtherNode {
         /// The directory.
         path: PathBuf,
@@ -69,6 +71,16 @@ pub struct DataDir {
 impl DataDir {
     /// Opens or creates the directory and locks it until this value is dropped.
     pub fn open(path: &Path, node_id: u64) -> Result<DataDir, DataDirError> {
+        DataDir::lock(path, node_id, false)
+    }
+
+    /// As [`DataDir::open`], but a directory without timelines takes `node_id`. It holds no promise of its former node,
+    /// which may never have got past a refused start.
+    pub(crate) fn adopt(path: &Path, node_id: u64) -> Result<DataDir, DataDirError> {
+        DataDir::lock(path, node_id, true)
+    }
+
+    fn lock(path: &Path, node_id: u64, adopts: bool) -> Result<DataDir, DataDirError> {
         fs::create_dir_all(path).map_err(|error| io_error(path, error))?;
         let lock_path = path.join("lock");
         let lock = File::create(&lock_path).map_err(|error| io_error(&lock_path, error))?;
@@ -78,11 +90,16 @@ impl DataDir {
             Err(TryLockError::Error(error)) => return Err(io_error(&lock_path, error)),
         }
         let format = path.join("format");
+        let timelines = path.join("timelines");
+        let claim = || durable_file::replace(&format, FORMAT_VERSION, &node_id.to_le_bytes());
+        let is_empty = || fs::read_dir(&timelines).is_ok_and(|mut entries| entries.next().is_none());
         match durable_file::read(&format)? {
-            None => durable_file::replace(&format, FORMAT_VERSION, &node_id.to_le_bytes())?,
+            None => claim()?,
             Some((FORMAT_VERSION, payload)) => {
                 let found = payload.first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
-                if found != node_id {
+                if found != node_id && adopts && is_empty() {
+                    claim()?;
+                } else if found != node_id {
                     return Err(DataDirError::OtherNode {
                         path: path.to_owned(),
                         found,
@@ -97,7 +114,6 @@ impl DataDir {
                 });
             }
         }
-        let timelines = path.join("timelines");
         fs::create_dir_all(&timelines).map_err(|error| io_error(&timelines, error))?;
         sync_directory(path)?;
         Ok(DataDir {
@@ -191,6 +207,19 @@ mod tests {
         assert!(matches!(
             DataDir::open(home.path(), 1),
             Err(DataDirError::Newer { found: 2, .. })
+        ));
+    }
+
+    #[test]
+    fn only_a_directory_without_timelines_takes_another_id() {
+        let home = tempfile::tempdir().unwrap();
+        drop(DataDir::adopt(home.path(), 1).unwrap());
+        let dir = DataDir::adopt(home.path(), 4).unwrap();
+        dir.create::<DataDirError>(NAME, |_| Ok(())).unwrap();
+        drop(dir);
+        assert!(matches!(
+            DataDir::adopt(home.path(), 1),
+            Err(DataDirError::OtherNode { found: 4, .. })
         ));
     }
 
