@@ -198,10 +198,10 @@ impl Stored {
             if Instant::now() > deadline {
                 return Err(match all.iter().any(|safekeeper| safekeeper.proposers > 0) {
                     true => Status::failed_precondition(format!(
-                        "a compute is running on branch {name}: use ALTER SYSTEM there, or stop it and retry"
+                        "a compute is running on branch {name}: use ALTER SYSTEM there, or stop it and retry; `lakebed endpoint suspend NAME --force` stops an endpoint's compute"
                     )),
                     false => Status::unavailable(format!(
-                        "too few safekeepers respond to rule out a running compute on branch {name}; check `lakebed safekeeper status`"
+                        "too few safekeepers respond to rule out a running compute on branch {name}; check `lakebed status`"
                     )),
                 });
             }

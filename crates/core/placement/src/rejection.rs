@@ -32,7 +32,7 @@ pub enum Rejection {
     /// Another split is under way.
     #[error(
         "the tenant is being split into {0} shards: wait for the split to finish, or abort it with `lakebed tenant \
-         split --abort`"
+         split NAME --abort`"
     )]
     SplitUnderWay(usize),
     /// Pages of a shard could go to more than the new ones that are a part of it.

@@ -22,8 +22,9 @@ use crate::progress::Progress;
 async fn supervisor(args: &ClientArgs) -> anyhow::Result<SupervisorClient<Channel>> {
     if args.connect.is_some() && args.dir.is_none() {
         bail!(
-            "this command manages the computes of a local `lakebed up`: select it with --dir, or run a \
-             compute on another tier with `lakebed compute --connect`"
+            "this command manages the computes of a local `lakebed up`: select it with --dir. On a cluster, use \
+             `lakebed endpoint list`, `lakebed endpoint start NAME` and `lakebed endpoint suspend NAME --force`, or run a \
+             compute without an agent with `lakebed compute --connect URL`"
         );
     }
     let directory = layout::directory(args.dir.as_deref())?;

@@ -3,6 +3,7 @@
 mod cli;
 mod configuration;
 mod metrics;
+mod quoted;
 
 use std::fs;
 use std::path::Path;

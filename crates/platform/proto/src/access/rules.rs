@@ -155,7 +155,7 @@ fn pageserver_calls(method: &str) -> Option<Rule> {
             &r.shard,
             &r.timeline
         )),
-        // For `lakebed recover` and `lakebed tenant import`.
+        // For `lakebed recover` and `lakebed tenant create`.
         "ListShards" | "ReleaseShard" => rule!(ADMINS),
         // A lake worker imports the new tenant of a masked copy.
         "ImportTimeline" => rule!(&[Admin, Lake]),
