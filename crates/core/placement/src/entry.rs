@@ -25,11 +25,8 @@ pub struct TenantUpdate {
 }
 
 impl TenantUpdate {
-    fn apply(&self, state: &mut State, tenant: TenantId, at_unix_micros: i64) -> Result<Outcome, Rejection> {
-        if state.cluster.is_none() {
-            return Err(Rejection::UpgradeIncomplete);
-        }
-        // All four need a tenant that is not being deleted, and only the first checks anything else.
+    /// A command for each setting. All need a tenant that is not being deleted, and only the first checks its value.
+    pub fn commands(&self, tenant: TenantId) -> Vec<Command> {
         let commands = [
             self.images
                 .map(|images| Command::SetImageBounds { tenant, images }),
@@ -46,8 +43,15 @@ impl TenantUpdate {
             self.secondaries
                 .map(|wanted| Change::SetSecondaries { tenant, wanted }.into()),
         ];
+        commands.into_iter().flatten().collect()
+    }
+
+    fn apply(&self, state: &mut State, tenant: TenantId, at_unix_micros: i64) -> Result<Outcome, Rejection> {
+        if state.cluster.is_none() {
+            return Err(Rejection::UpgradeIncomplete);
+        }
         let mut outcome = Outcome::Unchanged;
-        for command in commands.into_iter().flatten() {
+        for command in self.commands(tenant) {
             let result = state.apply(&Stamped {
                 at_unix_micros,
                 command,

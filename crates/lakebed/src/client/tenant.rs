@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lakebed_control_client::bootstrap::{DataDirectory, ImportNote, NewTenant, Retention};
-use lakebed_control_client::controller::retention_to_wire;
 use lakebed_control_client::{listing, tenant};
 use lakebed_controller::http::Tenant;
 use lakebed_fs::owner::owner_of;
@@ -88,43 +87,20 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
             secondaries,
             client,
         } => {
-            let (address, mut client) = controller(&client).await?;
-            let request = v1::GetTenantRequest { tenant: name.clone() };
-            let info = client.get_tenant(request).await.map_err(told)?.into_inner();
-            let (known, images) = (
-                info.retention.unwrap_or_default(),
-                info.images.unwrap_or_default(),
-            );
-            let known = Retention {
-                seconds: known.window_seconds,
-                bytes: known.window_bytes,
-            };
-            let images = v1::ImageBounds {
-                deltas: image_deltas.map_or(images.deltas, Bound::some),
-                bytes: image_bytes.map_or(images.bytes, |bound| bound.some().map(|Bytes(bytes)| bytes)),
-            };
+            let (address, _) = controller(&client).await?;
+            let limit = |value| v1::NewLimit { value };
+            let bytes = |bound: Bound<Bytes>| limit(bound.some().map(|Bytes(bytes)| bytes));
             let request = v1::UpdateTenantRequest {
                 tenant: name,
-                retention: (window.is_some() || window_bytes.is_some())
-                    .then(|| retention_to_wire(retention(known, window, window_bytes))),
-                images: (image_deltas.is_some() || image_bytes.is_some()).then_some(images),
+                window_seconds: window.map(|bound| limit(bound.some().map(|Seconds(seconds)| seconds))),
+                window_bytes: window_bytes.map(bytes),
+                image_deltas: image_deltas.map(|bound| limit(bound.some().map(u64::from))),
+                image_bytes: image_bytes.map(bytes),
                 protected: None,
                 secondaries,
             };
             let channel = lakebed_transport::connect_lazy(&address)?;
-            let mut result = tenant::update(channel.clone(), request.clone()).await;
-            let parts = tenant::singly(request);
-            if parts.len() > 1
-                && matches!(&result, Err(status) if status.code() == tonic::Code::FailedPrecondition)
-            {
-                eprintln!(
-                    "warning: the cluster cannot change these settings at once; changing them one by one"
-                );
-                for part in parts {
-                    result = Ok(tenant::update(channel.clone(), part).await.map_err(told)?);
-                }
-            }
-            show(&[result.map_err(told)?], as_json);
+            show(&[tenant::update(channel, request).await.map_err(told)?], as_json);
         }
         TenantCommand::Encrypt {
             name,

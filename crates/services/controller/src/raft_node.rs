@@ -181,6 +181,28 @@ impl RaftNode {
 
     /// Proposes a command and waits until it is applied.
     pub async fn propose(&self, command: Command, timeout: Duration) -> Result<Outcome, ProposeError> {
+        self.propose_in(None, command, timeout).await
+    }
+
+    /// Waits until every earlier proposal is applied or lost, even one whose proposer has stopped waiting. Returns the term
+    /// in which this member leads.
+    pub(crate) async fn flush(&self, timeout: Duration) -> Result<u64, ProposeError> {
+        let (data, term) = (Vec::new(), self.status.borrow().term);
+        let propose = |answer| Input::Propose {
+            data,
+            term: Some(term),
+            answer,
+        };
+        self.ask(propose, timeout).await.map(|_| term)
+    }
+
+    /// With a `term`, proposes only as the leader of that term, so no other leader has changed the state since.
+    pub(crate) async fn propose_in(
+        &self,
+        term: Option<u64>,
+        command: Command,
+        timeout: Duration,
+    ) -> Result<Outcome, ProposeError> {
         let known = {
             let state = self.state();
             // The entry would keep the previous release from opening the log.
@@ -198,13 +220,14 @@ impl RaftNode {
             at_unix_micros: self.stamps.next(known, unix_micros()),
             command,
         };
-        self.append(LogEntry::Command(Box::new(stamped)), limit, timeout)
+        self.append(term, LogEntry::Command(Box::new(stamped)), limit, timeout)
             .await
     }
 
-    /// As [`propose`](Self::propose). Every member must read the format of the update.
+    /// As [`propose_in`](Self::propose_in). Every member must read the format of the update.
     pub(crate) async fn update_tenant(
         &self,
+        term: u64,
         tenant: TenantId,
         update: TenantUpdate,
         timeout: Duration,
@@ -215,11 +238,12 @@ impl RaftNode {
             tenant,
             update,
         };
-        self.append(entry, MAX_COMMAND_BYTES, timeout).await
+        self.append(Some(term), entry, MAX_COMMAND_BYTES, timeout).await
     }
 
     async fn append(
         &self,
+        term: Option<u64>,
         entry: LogEntry,
         limit: usize,
         timeout: Duration,
@@ -233,7 +257,8 @@ impl RaftNode {
                 data.len()
             )));
         }
-        self.ask(|answer| Input::Propose { data, answer }, timeout).await
+        self.ask(|answer| Input::Propose { data, term, answer }, timeout)
+            .await
     }
 
     /// Waits until this member has applied everything that was committed before the call. A read of [`state`]

@@ -85,6 +85,8 @@ pub struct Controller {
     pub(crate) backup: watch::Sender<BackupStatus>,
     /// Held across the steps of a change of the Raft group.
     pub(crate) changing_members: tokio::sync::Mutex<()>,
+    /// Held from reading a tenant's settings until the merged ones are applied. Taken before `changing_members`.
+    pub(crate) changing_settings: tokio::sync::Mutex<()>,
     pub(crate) refusals: Refusals,
     pub(crate) credential_problems: access::problems::Problems,
     pub(crate) metrics: Metrics,
@@ -145,6 +147,7 @@ impl Controller {
             providers: Providers::from_environment(),
             backup: watch::Sender::default(),
             changing_members: tokio::sync::Mutex::default(),
+            changing_settings: tokio::sync::Mutex::default(),
             refusals: Refusals::default(),
             credential_problems: Default::default(),
             metrics: Metrics::default(),

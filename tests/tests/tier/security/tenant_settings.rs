@@ -17,7 +17,7 @@ fn settings_change_together_or_not_at_all() {
     let manager = token(&cluster, "ci --role tenant-admin --for acme");
     let get = || https(&cluster, &follower, ("GET", PATH), &admin.curl(), None).1;
     let patch =
-        |token: &Token, body| https(&cluster, &follower, ("PATCH", PATH), &token.curl(), Some(body)).0;
+        |token: &Token, body: &str| https(&cluster, &follower, ("PATCH", PATH), &token.curl(), Some(body)).0;
 
     let before = get();
     let shape = json!({
@@ -48,6 +48,29 @@ fn settings_change_together_or_not_at_all() {
         422
     );
     assert_eq!(get(), before);
+
+    // Concurrent changes to the two limits of one setting are all kept.
+    let limits = [
+        ("retention", "seconds"),
+        ("retention", "bytes"),
+        ("images", "deltas"),
+        ("images", "bytes"),
+    ];
+    for value in 5000..5003 {
+        std::thread::scope(|scope| {
+            for (setting, limit) in limits {
+                let (body, admin) = (json!({ setting: { limit: value } }).to_string(), &admin);
+                scope.spawn(move || assert_eq!(patch(admin, &body), 200));
+            }
+        });
+        let tenant = get();
+        assert!(
+            limits
+                .iter()
+                .all(|(setting, limit)| tenant[setting][limit] == value),
+            "{tenant}"
+        );
+    }
 
     assert_eq!(patch(&manager, r#"{"retention": {"bytes": 1048576}}"#), 200);
     assert_eq!(patch(&admin, both), 200);

@@ -35,6 +35,7 @@ shown! {
     v1::endpoint_change::List => |list| Some(format!("{:?}", list.items));
     v1::Retention => |limit| Some(format!("{:?}", lakebed_input::retention_text(limit.window_seconds, limit.window_bytes)));
     v1::ImageBounds => |limit| Some(format!("deltas:{},bytes:{}", or_default(limit.deltas), or_default(limit.bytes)));
+    v1::NewLimit => |limit| Some(limit.value.map_or_else(|| "none".to_owned(), |value| value.to_string()));
     v1::StateVersion => |state| Some(format!("{}.{}", state.epoch, state.revision));
     v1::create_branch_request::At => |at| Some(match at {
         Self::AtLsn(lsn) => Lsn(*lsn).to_string(),

@@ -158,7 +158,7 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
     TenantSettings {
         UpdateTenant(UpdateTenantRequest) -> TenantInfo
             { Once, MANAGERS, Before, |r| named(&r.tenant, "")
-              .only_if(r.images.is_some() || r.protected.is_some() || r.secondaries.is_some(), ADMINS),
-              tenant, retention, images, protected, secondaries }
+              .only_if(r.image_deltas.or(r.image_bytes).is_some() || r.protected.or(r.secondaries).is_some(), ADMINS),
+              tenant, window_seconds, window_bytes, image_deltas, image_bytes, protected, secondaries }
     }
 }}}

@@ -378,19 +378,16 @@ async fn update_tenant(
     Path(path): Path<TenantPath>,
     Json(changes): Json<TenantChanges>,
 ) -> Answer<Tenant> {
-    let request = v1::GetTenantRequest { tenant: path.name()? };
-    let info = api.client().await?.get_tenant(request).await?.into_inner();
-    let (retention, images) = (
-        info.retention.unwrap_or_default(),
-        info.images.unwrap_or_default(),
-    );
+    let (retention, images) = (changes.retention, changes.images);
+    let limit = |value| v1::NewLimit { value };
     let request = v1::UpdateTenantRequest {
-        tenant: values::hex(&info.tenant),
-        retention: changes.retention.map(|changes| changes.applied_to(retention)),
-        images: changes.images.map(|changes| v1::ImageBounds {
-            deltas: changes.deltas.unwrap_or(images.deltas),
-            bytes: changes.bytes.unwrap_or(images.bytes),
-        }),
+        tenant: path.name()?,
+        window_seconds: retention.and_then(|new| new.seconds).map(limit),
+        window_bytes: retention.and_then(|new| new.bytes).map(limit),
+        image_deltas: images
+            .and_then(|new| new.deltas)
+            .map(|deltas| limit(deltas.map(u64::from))),
+        image_bytes: images.and_then(|new| new.bytes).map(limit),
         protected: changes.protected,
         secondaries: changes.secondaries,
     };

@@ -30,6 +30,8 @@ const HEARTBEAT_TICKS: usize = 2;
 pub(super) enum Input {
     Propose {
         data: Vec<u8>,
+        /// Refuse unless this member leads in this term.
+        term: Option<u64>,
         answer: oneshot::Sender<Result<Outcome, ProposeError>>,
     },
     Read {
@@ -262,7 +264,12 @@ impl Driver {
 
     fn take(&mut self, input: Input) -> Result<(), RaftError> {
         match input {
-            Input::Propose { data, answer } => {
+            Input::Propose { data, term, answer } => {
+                let raft = &self.raw.raft;
+                if term.is_some_and(|term| (raft.state, raft.term) != (StateRole::Leader, term)) {
+                    let _ = answer.send(Err(ProposeError::NoLeader));
+                    return Ok(());
+                }
                 if self.proposals.len() >= MAX_WAITING {
                     let _ = answer.send(Err(ProposeError::Busy));
                     return Ok(());
@@ -420,11 +427,14 @@ impl Driver {
                             .map_err(|error| ProposeError::Unstorable(error.to_string())),
                     );
                 }
-            } else if !entry.data.is_empty() {
-                // Only a new leader's first entry is empty.
-                let decoded =
-                    LogEntry::decode(&entry.data).map_err(|source| RaftError::Decode { index, source })?;
-                let result = decoded.apply(&mut self.state.write().unwrap_or_else(PoisonError::into_inner));
+            } else {
+                let result = match entry.data.is_empty() {
+                    // A new leader's first entry, or a flush.
+                    true => Ok(Outcome::Unchanged),
+                    false => LogEntry::decode(&entry.data)
+                        .map_err(|source| RaftError::Decode { index, source })?
+                        .apply(&mut self.state.write().unwrap_or_else(PoisonError::into_inner)),
+                };
                 if let Err(rejection) = &result {
                     tracing::debug!(index, %rejection, "command rejected");
                 }

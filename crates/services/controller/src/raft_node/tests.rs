@@ -144,6 +144,27 @@ async fn many_proposals_share_the_disk_and_each_gets_its_answer() {
     assert_eq!(nodes(&node).len(), 300);
 }
 
+#[tokio::test]
+async fn a_flush_applies_abandoned_proposals_and_its_term_fences_later_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = alone(dir.path()).unwrap();
+    in_charge(&node).await;
+    let _ = futures::FutureExt::now_or_never(node.propose(register(1), WAIT));
+    let term = Some(node.flush(WAIT).await.unwrap());
+    assert_eq!(nodes(&node), [1]);
+    assert_eq!(
+        node.propose_in(term, register(2), WAIT).await,
+        Ok(Outcome::Applied)
+    );
+    drop(node);
+    let node = alone(dir.path()).unwrap();
+    in_charge(&node).await;
+    assert_eq!(
+        node.propose_in(term, register(3), WAIT).await,
+        Err(ProposeError::NoLeader)
+    );
+}
+
 type Wires = Arc<Mutex<std::collections::BTreeMap<u64, Sender<Message>>>>;
 
 /// A member whose messages travel through `wires`; removing a wire cuts the member off.

@@ -1,5 +1,6 @@
 //! Creating a tenant, the end of its import, and what is set for it.
 
+use lakebed_control_client::tenant::{merge_images, merge_retention};
 use lakebed_placement::encryption::EncryptionChange;
 use lakebed_placement::entry::{TENANT_UPDATE_FORMAT, TenantUpdate};
 use lakebed_placement::{
@@ -9,7 +10,7 @@ use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, ShardCount, TenantId, TimelineId};
 use tonic::Status;
 
-use super::{Service, encryption, tokens};
+use super::{Service, encryption};
 use crate::server::PROPOSE_TIMEOUT;
 use crate::{random, wire};
 
@@ -114,30 +115,42 @@ impl Service {
         &self,
         request: v1::UpdateTenantRequest,
     ) -> Result<v1::TenantInfo, Status> {
-        let mut update = TenantUpdate::default();
-        update.retention = request.retention.as_ref().map(wire::retention).transpose()?;
-        update.images = request.images.map(|images| convert::image_bounds(Some(&images)));
-        (update.protected, update.secondaries) = (request.protected, request.secondaries);
+        let raft = &self.0.raft;
         self.0.active().await?;
+        // The lock excludes this leader's other changes, and the term those of any other leader.
+        let settings = self.0.changing_settings.lock().await;
+        let term = raft.flush(PROPOSE_TIMEOUT).await.map_err(wire::not_proposed)?;
+        let (tenant, update) = merge(&raft.state(), &request)?;
+        tracing::info!(%tenant, ?update, "changing tenant settings");
+        let commands = update.commands(tenant);
         // A controller that joins later starts from a snapshot, so it never reads this entry.
         let membership = self.0.changing_members.lock().await;
-        let tenant = self.look(|state| {
-            // The first release must be able to open the log until the cluster is initialized.
-            tokens::cluster(state)?;
-            Ok(wire::tenant(state, &request.tenant)?.0)
-        });
-        let (tenant, raft) = (tenant.await?, self.0.raft_status());
+        if commands.len() > 1 && self.may_log_updates() {
+            let updated = raft.update_tenant(term, tenant, update, PROPOSE_TIMEOUT).await;
+            updated.map_err(wire::not_proposed)?;
+        } else {
+            // Older releases read these, so a rollback stays possible.
+            for (applied, command) in commands.into_iter().enumerate() {
+                let proposed = raft.propose_in(Some(term), command, PROPOSE_TIMEOUT).await;
+                proposed.map_err(|error| match applied {
+                    0 => wire::not_proposed(error),
+                    _ => Status::unavailable(format!("only some of the settings were changed: {error}")),
+                })?;
+            }
+        }
+        drop((membership, settings));
+        self.0.backed_up().await;
+        self.info(&tenant.to_string()).await
+    }
+
+    fn may_log_updates(&self) -> bool {
+        let raft = self.0.raft_status();
         let format = |id: &u64| match *id == self.0.config.node_id {
             true => Some(TENANT_UPDATE_FORMAT),
             false => self.0.peers.format(*id),
         };
-        check_reads_updates(&raft.voters, &raft.learners, format)?;
-        tracing::info!(%tenant, ?update, "changing tenant settings");
-        let updated = self.0.raft.update_tenant(tenant, update, PROPOSE_TIMEOUT).await;
-        drop(membership);
-        updated.map_err(wire::not_proposed)?;
-        self.0.backed_up().await;
-        self.info(&tenant.to_string()).await
+        // The first release must be able to open the log until the cluster is initialized.
+        self.0.raft.state().cluster.is_some() && reads_updates(&raft.voters, &raft.learners, format)
     }
 
     pub(super) async fn set_retention(
@@ -174,7 +187,13 @@ impl Service {
         let tenant = self.look(|state| Ok(wire::tenant(state, name_or_id)?.0)).await?;
         let command = command(tenant);
         tracing::info!(tenant = name_or_id, command = %serde_json::json!(command), "changing a tenant setting");
-        self.commit(command).await?;
+        let settings = self.0.changing_settings.lock().await;
+        // Fails at once if the leader has changed during the wait.
+        let term = Some(self.0.raft_status().term);
+        let proposed = self.0.raft.propose_in(term, command, PROPOSE_TIMEOUT).await;
+        drop(settings);
+        proposed.map_err(wire::not_proposed)?;
+        self.0.backed_up().await;
         self.info(&tenant.to_string()).await
     }
 
@@ -237,25 +256,27 @@ impl Service {
 }
 
 /// A controller stops at a log entry that it cannot read. That is risked only for a minority that is down anyway.
-fn check_reads_updates(
-    voters: &[u64],
-    learners: &[u64],
-    format: impl Fn(&u64) -> Option<u32>,
-) -> Result<(), Status> {
-    let is_older = |id: &&u64| format(id).is_some_and(|format| format < TENANT_UPDATE_FORMAT);
-    if let Some(id) = voters.iter().chain(learners).find(is_older) {
-        return Err(Status::failed_precondition(format!(
-            "cannot change several settings at once: controller {id} runs an older release; upgrade it, or change one setting at a time"
-        )));
+fn reads_updates(voters: &[u64], learners: &[u64], format: impl Fn(&u64) -> Option<u32>) -> bool {
+    let mut known = voters.iter().chain(learners).filter_map(&format);
+    known.all(|format| format >= TENANT_UPDATE_FORMAT)
+        && 2 * voters.iter().filter_map(&format).count() > voters.len()
+        && learners.iter().all(|id| format(id).is_some())
+}
+
+/// Completes the settings of which a request gives only a part.
+fn merge(state: &State, request: &v1::UpdateTenantRequest) -> Result<(TenantId, TenantUpdate), Status> {
+    let (id, tenant) = wire::tenant(state, &request.tenant)?;
+    if state.cluster.is_none() && request.protected.or(request.secondaries).is_some() {
+        return Err(wire::rejected(&Rejection::UpgradeIncomplete));
     }
-    if 2 * voters.iter().filter_map(&format).count() <= voters.len()
-        || learners.iter().any(|id| format(id).is_none())
-    {
-        return Err(Status::unavailable(
-            "some controllers have yet to report their release to the leader; try again, or change one setting at a time",
-        ));
-    }
-    Ok(())
+    let known = wire::tenant_info(state, id, tenant);
+    let retention = merge_retention(request, known.retention.unwrap_or_default())?;
+    let images = merge_images(request, known.images.unwrap_or_default());
+    let mut update = TenantUpdate::default();
+    update.retention = retention.as_ref().map(wire::retention).transpose()?;
+    update.images = images.map(|images| convert::image_bounds(Some(&images)));
+    (update.protected, update.secondaries) = (request.protected, request.secondaries);
+    Ok((id, update))
 }
 
 /// Whether a request is the one that created the tenant, as far as it says.
@@ -314,10 +335,9 @@ fn answer(state: &State, tenant: (TenantId, &Tenant), existed: bool) -> v1::Crea
 #[cfg(test)]
 mod tests {
     #[test]
-    fn an_older_controller_or_an_unknown_majority_blocks_updates() {
-        let allows = |formats: [Option<u32>; 4]| {
-            super::check_reads_updates(&[0, 1, 2], &[3], |id| formats[*id as usize]).is_ok()
-        };
+    fn an_older_controller_or_an_unknown_majority_rules_out_the_new_format() {
+        let allows =
+            |formats: [Option<u32>; 4]| super::reads_updates(&[0, 1, 2], &[3], |id| formats[*id as usize]);
         assert!(allows([Some(6), Some(7), None, Some(6)]));
         assert!(!allows([Some(6), Some(6), Some(6), None]));
         assert!(!allows([Some(6), None, None, Some(6)]));
