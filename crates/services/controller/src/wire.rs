@@ -1,6 +1,7 @@
 //! Between the schema and the domain: checked on the way in, plain on the way out.
 
 pub(crate) mod endpoints;
+pub(crate) mod fields;
 pub(crate) mod lake;
 
 use lakebed_control_client::controller::DELETED;

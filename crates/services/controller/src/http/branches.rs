@@ -12,6 +12,7 @@ use super::operations::{Accepted, Operation, Target, accepted};
 use super::problem::Problem;
 use super::values::{self, BranchPath, Deletion, Listing, NewName, Page, Point, TenantPath, Undelete};
 use super::{Answer, Api};
+use crate::wire::fields;
 
 /// A hundred years, which keeps an expiry within RFC 3339.
 const MAX_TTL_SECONDS: u64 = 3_153_600_000;
@@ -153,7 +154,7 @@ async fn create_branch(
         name: new.name.into(),
         from: NewName::or_default(new.from),
         at: new.at.map(|at| at.to(At::AtLsn, At::AtUnixMicros)).transpose()?,
-        ttl_seconds: values::positive("ttl_seconds", new.ttl_seconds)?,
+        ttl_seconds: fields::positive("ttl_seconds", new.ttl_seconds).map_err(Problem::invalid)?,
         request_id: values::request_id(&headers)?,
     };
     Ok((
@@ -472,8 +473,9 @@ async fn change_safekeepers(
         branch,
         safekeepers: new.nodes.clone(),
         replace: 0,
-        within_bytes: values::positive("within_bytes", new.within_bytes)?,
-        deadline_seconds: values::positive("deadline_seconds", new.deadline_seconds)?,
+        within_bytes: fields::positive("within_bytes", new.within_bytes).map_err(Problem::invalid)?,
+        deadline_seconds: fields::positive("deadline_seconds", new.deadline_seconds)
+            .map_err(Problem::invalid)?,
     };
     let info = api.client().await?.change_safekeepers(request).await?;
     let (tenant, timeline) = ids(info.get_ref().timeline.as_ref());

@@ -22,6 +22,7 @@ use super::operations::{Accepted, Operation, Target, accepted};
 use super::problem::{Problem, internal};
 use super::values::{self, Deletion, Listing, NewName, Page, TenantPath, Undelete};
 use super::{Answer, Api, MAX_CREATIONS};
+use crate::wire::fields;
 use crate::{random, wire};
 
 /// How long the steps before and after the import of a new tenant's files may take.
@@ -91,11 +92,11 @@ struct Retention {
 #[serde(deny_unknown_fields)]
 struct RetentionChanges {
     #[schema(value_type = Option<u64>, minimum = 1)]
-    #[serde(default, deserialize_with = "values::present")]
+    #[serde(default, deserialize_with = "fields::present")]
     seconds: Option<Option<u64>>,
     /// Bytes of WAL.
     #[schema(value_type = Option<u64>, minimum = 1)]
-    #[serde(default, deserialize_with = "values::present")]
+    #[serde(default, deserialize_with = "fields::present")]
     bytes: Option<Option<u64>>,
 }
 
@@ -113,10 +114,10 @@ impl RetentionChanges {
 #[serde(deny_unknown_fields)]
 struct ImageChanges {
     #[schema(value_type = Option<u32>, minimum = 1, maximum = 10000)]
-    #[serde(default, deserialize_with = "values::present")]
+    #[serde(default, deserialize_with = "fields::present")]
     deltas: Option<Option<u32>>,
     #[schema(value_type = Option<u64>, minimum = 1, maximum = 16777216)]
-    #[serde(default, deserialize_with = "values::present")]
+    #[serde(default, deserialize_with = "fields::present")]
     bytes: Option<Option<u64>>,
 }
 
@@ -222,8 +223,8 @@ async fn create_tenant(
     let tenant = bootstrap::NewTenant {
         name: new.name.into(),
         branch: NewName::or_default(new.branch),
-        shards: values::positive("shards", new.shards)?,
-        safekeepers: values::positive("safekeepers", new.safekeepers)?,
+        shards: fields::positive("shards", new.shards).map_err(Problem::invalid)?,
+        safekeepers: fields::positive("safekeepers", new.safekeepers).map_err(Problem::invalid)?,
         retention: retention.as_ref().map(wire::retention).transpose()?,
     };
     if tenant.shards > 128 || tenant.safekeepers > 9 {

@@ -180,14 +180,6 @@ pub(super) fn request_id(headers: &HeaderMap) -> Result<String, Problem> {
         .ok_or_else(|| Problem::invalid("Idempotency-Key must have 1 to 255 ASCII characters"))
 }
 
-/// A number for which gRPC takes 0 as "the default".
-pub(super) fn positive<T: Default + PartialEq>(name: &str, given: Option<T>) -> Result<T, Problem> {
-    match given {
-        Some(zero) if zero == T::default() => Err(Problem::invalid(format!("`{name}` must be at least 1"))),
-        given => Ok(given.unwrap_or_default()),
-    }
-}
-
 pub(super) fn text(wire: String) -> Option<String> {
     (!wire.is_empty()).then_some(wire)
 }
@@ -205,11 +197,4 @@ pub(super) fn hex(id: &[u8]) -> String {
 /// `active` for `TENANT_STATE_ACTIVE`.
 pub(super) fn word(constant: &str) -> String {
     constant.rsplit('_').next().unwrap_or_default().to_lowercase()
-}
-
-/// Tells a null from a field that is left out.
-pub(super) fn present<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<T>, D::Error> {
-    T::deserialize(deserializer).map(Some)
 }

@@ -18,11 +18,12 @@ use lakebed_input::{Bound, Bytes, Seconds, retention_text};
 use lakebed_pgconf::{canonical, managed};
 use lakebed_placement::endpoint::{self as stored, Options};
 use lakebed_proto::v1::{self, endpoint_change::List};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 use utoipa::ToSchema;
 
 use crate::handover;
+use crate::wire::fields::{positive, present};
 
 const MAX_ITEMS: usize = 100;
 const MAX_VALUE_BYTES: usize = 1024;
@@ -39,7 +40,7 @@ type Limit<T> = Option<T>;
 pub struct EndpointOptions {
     #[arg(long = "idle-timeout", value_name = "DURATION", value_parser = limit(|Seconds(seconds)| seconds))]
     #[arg(help = "Suspend it after this long without activity, or `none` to keep it running. Initially 5m")]
-    #[serde(default, deserialize_with = "nullable")]
+    #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<u64>, minimum = 1)]
     idle_timeout_seconds: Option<Limit<u64>>,
     #[arg(long, value_name = "POLICY")]
@@ -55,19 +56,19 @@ pub struct EndpointOptions {
     /// Applied at the next start.
     #[arg(long = "memory", value_name = "SIZE", value_parser = limit(|Bytes(bytes)| bytes))]
     #[arg(help = "Memory limit of its compute, such as 4GiB, or `none`")]
-    #[serde(default, deserialize_with = "nullable")]
+    #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<u64>, minimum = 1)]
     memory_bytes: Option<Limit<u64>>,
     /// Applied at the next start.
     #[arg(long, value_name = "N", value_parser = limit(|cpus: f64| cpus))]
     #[arg(help = "Processor limit of its compute, such as 0.5 or 4, or `none`")]
-    #[serde(default, deserialize_with = "nullable")]
+    #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<f64>, minimum = 0.01)]
     cpus: Option<Limit<f64>>,
     /// PgBouncer's server connections for each role and database.
     #[arg(long, value_name = "N", value_parser = limit(NonZeroU32::get))]
     #[arg(help = "Run PgBouncer with this many server connections for each role and database, or `none`")]
-    #[serde(default, deserialize_with = "nullable")]
+    #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<u32>, minimum = 1)]
     pool_size: Option<Limit<u32>>,
     /// CIDR blocks that clients may come from; empty for all.
@@ -101,18 +102,6 @@ fn limit<T: FromStr, N>(number: fn(T) -> N) -> impl Clone + Fn(&str) -> Result<L
     move |text| Ok(text.parse::<Bound<T>>()?.some().map(number))
 }
 
-fn nullable<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Option<Limit<T>>, D::Error> {
-    Limit::deserialize(field).map(Some)
-}
-
-/// gRPC has 0 for no limit.
-fn nonzero<T: Default + PartialEq>(name: &str, given: Option<Limit<T>>) -> Result<Option<T>, String> {
-    match given {
-        Some(Some(zero)) if zero == T::default() => Err(format!("`{name}` must be at least 1")),
-        given => Ok(given.map(Option::unwrap_or_default)),
-    }
-}
-
 impl EndpointOptions {
     /// The request for options that were parsed from a command line.
     ///
@@ -143,7 +132,10 @@ impl EndpointOptions {
         if self.cpus.flatten().is_some_and(|cpus| cpus < 0.01) {
             return Err("`cpus` must be at least 0.01".to_owned());
         }
-        let seconds = nonzero("idle_timeout_seconds", self.idle_timeout_seconds)?;
+        let seconds = self
+            .idle_timeout_seconds
+            .map(|limit| positive("idle_timeout_seconds", limit))
+            .transpose()?;
         let idle_policy = match self.idle_policy {
             None => v1::IdlePolicy::Unspecified,
             Some(IdlePolicy::Close) => v1::IdlePolicy::Close,
@@ -160,11 +152,17 @@ impl EndpointOptions {
                 .into_iter()
                 .filter_map(|(name, value)| Some((name, value?)))
                 .collect(),
-            memory_bytes: nonzero("memory_bytes", self.memory_bytes)?,
+            memory_bytes: self
+                .memory_bytes
+                .map(|limit| positive("memory_bytes", limit))
+                .transpose()?,
             cpu_millis: self
                 .cpus
                 .map(|cpus| cpus.map_or(0, |cpus| (cpus * 1000.0).round() as u32)),
-            pool_size: nonzero("pool_size", self.pool_size)?,
+            pool_size: self
+                .pool_size
+                .map(|limit| positive("pool_size", limit))
+                .transpose()?,
             allowed_networks: self.allowed_networks.map(|items| List { items }),
             custom_settings: self.custom_settings.map(|items| List { items }),
             admin_role: self.admin_role,
