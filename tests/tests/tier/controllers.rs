@@ -118,6 +118,51 @@ fn one_controller_grows_to_three_whose_members_can_be_replaced_and_removed() {
     });
 }
 
+#[test]
+fn a_controller_with_a_wrong_clock_or_a_stalled_disk_steps_aside() {
+    let settings = Settings {
+        faults: true,
+        ..Settings::default()
+    };
+    let cluster = Deployment::start(settings, &["p101"]);
+    let steps_aside = |name: &str, cause: &str| {
+        let all = cluster
+            .controllers()
+            .into_iter()
+            .map(|name| cluster.address(&name));
+        let connect = format!(
+            "--connect=lakebed://{},{}",
+            cluster.address(name),
+            Vec::from_iter(all).join(",")
+        );
+        wait_until("a change with that controller first in the list", || {
+            cluster
+                .try_run(&["node", "drain", "101", "--undo", &connect])
+                .is_ok()
+        });
+        wait_until("it to be unready", || {
+            let (code, reason) = cluster.process(name).readiness();
+            code == 503 && reason.contains(cause)
+        });
+        let named = format!("controller {} has stepped aside: {cause}", &name[1..]);
+        cluster.wait_for("the leader to name it", |status| {
+            status["problems"].to_string().contains(&named)
+        });
+        assert!(!cluster.process(name).log().contains("lakebed recover"));
+    };
+
+    cluster.wait_until_healthy();
+    let leader = cluster.leader();
+    cluster.faults(&leader).set_clock_wrong(-3600);
+    steps_aside(&leader, "its clock");
+    cluster.faults(&leader).set_clock_wrong(0);
+
+    cluster.wait_until_healthy();
+    let leader = cluster.leader();
+    cluster.faults(&leader).slow_fsync(Duration::from_secs(3600));
+    steps_aside(&leader, "its Raft log is stalled");
+}
+
 /// Reads and writes a tenant's retention period through one controller until `stop`.
 fn client(
     address: &str,

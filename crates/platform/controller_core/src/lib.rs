@@ -8,6 +8,7 @@
 pub mod agents;
 pub mod endpoints;
 pub mod expiry;
+pub mod fitness;
 pub mod gateways;
 pub mod handover;
 pub mod health;

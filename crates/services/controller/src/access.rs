@@ -53,6 +53,7 @@ pub(crate) fn with_audit_result<T>(message: T, made: &str) -> tonic::Response<T>
 pub(crate) fn protect(routes: Routes, controller: &Arc<Controller>) -> Routes {
     let routes = routes
         .into_axum_router()
+        .layer(middleware::from_fn(forward::note_start))
         .layer(middleware::from_fn_with_state(controller.clone(), authorize));
     let routes = forward::to_leader(routes.into(), controller.clone());
     routes

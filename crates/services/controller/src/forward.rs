@@ -1,7 +1,10 @@
 //! Passes the gRPC requests that a follower receives to the leader, so that clients can use any controller.
+//!
+//! A member that has stepped aside refuses new requests: it may have missed the revocation of their tokens.
 
 use std::error::Error;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -35,6 +38,49 @@ pub(crate) fn to_leader(routes: Routes, controller: Arc<Controller>) -> Routes {
         .into()
 }
 
+/// Whether a request has reached its handler. Until then it has changed nothing but the audit log.
+#[derive(Clone, Default)]
+struct Started(Arc<AtomicBool>);
+
+/// The innermost layer around the handlers.
+pub(crate) async fn note_start(request: Request, handler: Next) -> Response {
+    if let Some(Started(started)) = request.extensions().get::<Started>() {
+        started.store(true, Ordering::Relaxed);
+    }
+    handler.run(request).await
+}
+
+/// Waits until this member has stepped aside, and returns the leader.
+async fn stepped_aside(controller: &Controller) -> u64 {
+    let (mut status, mut fitness) = (controller.raft.status(), controller.fitness.subscribe());
+    // The verdict may predate this member's election.
+    let _ = status.wait_for(|status| status.leader == 0).await.is_ok();
+    let verdict = fitness.wait_for(|verdict| verdict.yields_to.is_some()).await;
+    let leader = verdict.ok().and_then(|verdict| verdict.yields_to);
+    leader.expect("the controller owns the sender")
+}
+
+/// Runs a request as the leader. If this member stalls and is replaced meanwhile, its successor gets the request.
+async fn lead(controller: &Controller, parts: Parts, body: Bytes, may_resend: bool, local: Next) -> Response {
+    let (mut request, started) = (
+        Request::from_parts(parts.clone(), Body::from(body.clone())),
+        Started::default(),
+    );
+    request.extensions_mut().insert(started.clone());
+    let successor = tokio::select! {
+        biased;
+        response = local.run(request) => return response,
+        successor = stepped_aside(controller) => successor,
+    };
+    let reason = controller.why_no_leader();
+    if (may_resend || !started.0.load(Ordering::Relaxed))
+        && let Ok(response) = pass(controller, successor, &parts, &body).await
+    {
+        return response;
+    }
+    Status::unavailable(format!("{reason}; the request may or may not have been applied")).into_http()
+}
+
 async fn route(State(controller): State<Arc<Controller>>, request: Request, local: Next) -> Response {
     let own = controller.config.node_id;
     let path = request.uri().path();
@@ -44,9 +90,13 @@ async fn route(State(controller): State<Arc<Controller>>, request: Request, loca
         None if path.starts_with(SERVICE) => Forwarding::Once,
         None => Forwarding::Local,
     };
-    let is_elsewhere =
-        controller.raft.status().borrow().leader != own && !request.headers().contains_key(FORWARDED);
-    if forwarding == Forwarding::Local || !is_elsewhere {
+    let may_resend = matches!(forwarding, Forwarding::Resend | Forwarding::ResendOrLocal);
+    let mut status = controller.raft.status();
+    let leads_alone = {
+        let status = status.borrow();
+        status.leader == own && status.voters.len() == 1
+    };
+    if forwarding == Forwarding::Local || leads_alone || request.headers().contains_key(FORWARDED) {
         return local.run(request).await;
     }
     let (mut parts, body) = request.into_parts();
@@ -58,7 +108,7 @@ async fn route(State(controller): State<Arc<Controller>>, request: Request, loca
     if let Some(caller) = parts.extensions.get() {
         parts.headers.insert(access::CALLER, access::header_of(caller));
     }
-    let (deadline, mut status) = (Instant::now() + LEADER_TIMEOUT, controller.raft.status());
+    let deadline = Instant::now() + LEADER_TIMEOUT;
     let failure = loop {
         let known = timeout_at(deadline, async {
             status
@@ -66,9 +116,14 @@ async fn route(State(controller): State<Arc<Controller>>, request: Request, loca
                 .await
                 .map(|status| status.leader)
         });
-        let leader = match known.await {
+        let known = tokio::select! {
+            biased;
+            known = known => known,
+            _ = stepped_aside(&controller) => break format!("{}; use another controller", controller.why_no_leader()),
+        };
+        let leader = match known {
             Ok(Ok(leader)) if leader == own => {
-                return local.run(Request::from_parts(parts, body.into())).await;
+                return lead(&controller, parts, body, may_resend, local).await;
             }
             Ok(Ok(leader)) => leader,
             _ => break controller.why_no_leader(),
@@ -85,7 +140,7 @@ async fn route(State(controller): State<Arc<Controller>>, request: Request, loca
             () = deposed => ("it is no longer the leader".to_owned(), true),
             () = controller.ending.cancelled() => break "this controller is stopping; the request may or may not have been applied".to_owned(),
         };
-        if sent && !matches!(forwarding, Forwarding::Resend | Forwarding::ResendOrLocal) {
+        if sent && !may_resend {
             break format!(
                 "controller {leader} did not answer ({reason}); the request may or may not have been applied"
             );

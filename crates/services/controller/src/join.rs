@@ -114,6 +114,14 @@ async fn join(controller: &Controller, peers: &[Probed<'_>]) -> Result<(), Strin
             .map_err(|error| error.to_string())?;
         controller.raft.admit();
     } else if answered().any(|(_, peer)| !peer.empty) {
+        // The peers that do not respond may be a working majority.
+        let empty = 1 + answered().filter(|(_, peer)| peer.empty).count();
+        if 2 * empty <= peers.len() {
+            return Err(
+                "the peers that it reaches have no leader; check that the others are running and connected"
+                    .to_owned(),
+            );
+        }
         return Err("its peers have no leader; if most controllers have lost their directories, empty the rest and run `lakebed recover`".to_owned());
     } else if let Some(error) = peers.iter().find_map(|(_, answer)| answer.as_ref().err()) {
         return Err(format!("a new group needs all of `peers` to be running: {error}"));

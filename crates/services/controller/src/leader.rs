@@ -115,6 +115,13 @@ async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
                 work.spawn(keys::run(controller.clone()));
             }
         }
+        if matches!(standing, Standing::NeedsRecovery(_)) && controller.needs_recovery().is_none() {
+            controller.publish_standing(Standing::Checking);
+            if controller.confirm_leadership().await.is_err() {
+                tokio::time::sleep(TICK).await;
+                continue;
+            }
+        }
         controller.publish_standing(standing);
         tokio::select! {
             Ok(()) = applied.changed() => {}

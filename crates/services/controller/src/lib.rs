@@ -8,7 +8,7 @@
 //!
 //! * [`server`]: start, service and end. [`config`]: what an operator says.
 //! * [`raft_node`]: one member of the Raft group, with its durable log. `peers` carries its messages, and `join` finds its
-//!   group.
+//!   group. `watchdog` makes it step aside when it is stalled or cut off.
 //! * `service`: the gRPC service; `wire`: its messages from and to domain values. [`http`] is a client of it.
 //! * `access`: who may make a call; [`oidc`]: tokens of an identity provider; `audit`: the record of calls.
 //! * `leader`: the background work of the member that leads. [`lakebed_controller_core`] makes its decisions.
@@ -43,6 +43,7 @@ pub mod raft_node;
 mod reconciler;
 pub mod server;
 mod service;
+mod watchdog;
 mod wire;
 
 pub use config::{ControllerConfig, Identity};

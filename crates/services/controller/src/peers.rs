@@ -1,7 +1,7 @@
 //! Carries Raft messages between the controllers. Each peer has a queue and a connection of its own, so one that is frozen
 //! delays no other. A full queue drops messages, which Raft sends again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -43,6 +43,7 @@ pub(crate) struct Peers {
     /// What peers say of themselves, which is newer than the replicated state.
     announced: Mutex<BTreeMap<u64, Member>>,
     contact: Mutex<BTreeMap<u64, Instant>>,
+    senders: Mutex<BTreeSet<u64>>,
     /// The newest stored format that each peer reads, from its last response.
     formats: Mutex<BTreeMap<u64, u32>>,
     join_obstacle: Mutex<String>,
@@ -62,6 +63,7 @@ impl Peers {
             outgoing: Mutex::new(Some(outgoing)),
             announced: Mutex::default(),
             contact: Mutex::default(),
+            senders: Mutex::default(),
             formats: Mutex::default(),
             refusals: Mutex::default(),
             claimed: Mutex::default(),
@@ -112,6 +114,11 @@ impl Peers {
         lock(&self.contact)
             .get(&id)
             .is_some_and(|at| at.elapsed() < CONTACT_TIMEOUT)
+    }
+
+    /// The peers whose messages have arrived since the last call.
+    pub fn take_senders(&self) -> BTreeSet<u64> {
+        std::mem::take(&mut lock(&self.senders))
     }
 
     pub fn refusal(&self, id: u64) -> Option<String> {
@@ -310,6 +317,7 @@ impl v1::raft_server::Raft for RaftService {
                 };
                 lock(&controller.peers.announced).insert(message.from, member);
             }
+            lock(&controller.peers.senders).insert(message.from);
             controller.raft.step(message);
         }
         Ok(Response::new(v1::DeliverResponse { state_format: FORMAT }))

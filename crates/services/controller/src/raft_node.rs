@@ -23,8 +23,9 @@ mod stamps;
 pub mod storage;
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -39,6 +40,8 @@ use driver::{Driver, Input};
 pub use membership::MemberChange;
 use stamps::Stamps;
 
+/// The shortest election timeout.
+pub(crate) const ELECTION_TICKS: usize = 10;
 /// Inputs that wait for the driver; when it is full, callers are told so.
 const MAX_QUEUED_INPUTS: usize = 1024;
 /// The largest encoded command.
@@ -149,11 +152,35 @@ pub enum ProposeError {
     Unstorable(String),
 }
 
+/// What the driver publishes. It ends with the driver, which closes the status channel.
+#[derive(Default)]
+struct Published {
+    status: watch::Sender<RaftStatus>,
+    turns: AtomicU64,
+    /// The leader that the driver knows, even if it is hidden.
+    leader: AtomicU64,
+    hidden_leader: AtomicU64,
+}
+
+impl Published {
+    fn update(&self, change: impl FnOnce(&mut RaftStatus)) {
+        self.status.send_if_modified(|status| {
+            let before = status.clone();
+            change(status);
+            if status.leader != 0 && status.leader == self.hidden_leader.load(Ordering::Relaxed) {
+                (status.leader, status.in_charge) = (0, false);
+            }
+            *status != before
+        });
+    }
+}
+
 /// A running member.
 pub struct RaftNode {
     inputs: SyncSender<Input>,
     state: Arc<RwLock<State>>,
     status: watch::Receiver<RaftStatus>,
+    published: Weak<Published>,
     stamps: Stamps,
     thread: Option<JoinHandle<()>>,
 }
@@ -163,7 +190,8 @@ impl RaftNode {
     pub fn start(config: RaftConfig, outgoing: Outgoing) -> Result<RaftNode, RaftError> {
         let (inputs, received) = sync_channel(MAX_QUEUED_INPUTS);
         let state = Arc::new(RwLock::new(State::default()));
-        let (publish, status) = watch::channel(RaftStatus::default());
+        let publish = Arc::new(Published::default());
+        let (status, published) = (publish.status.subscribe(), Arc::downgrade(&publish));
         let mut driver = Driver::open(config, received, outgoing, state.clone(), publish)?;
         driver.publish_status();
         let thread = std::thread::Builder::new()
@@ -174,6 +202,7 @@ impl RaftNode {
             inputs,
             state,
             status,
+            published,
             stamps: Stamps::new(),
             thread: Some(thread),
         })
@@ -319,7 +348,40 @@ impl RaftNode {
 
     /// Asks the leader to pass its role to another voter.
     pub fn hand_over(&self) {
-        let _ = self.inputs.try_send(Input::HandOver);
+        let _ = self.inputs.try_send(Input::HandOver(None));
+    }
+
+    pub(crate) fn hand_over_to(&self, successor: u64) {
+        let _ = self.inputs.try_send(Input::HandOver(Some(successor)));
+    }
+
+    /// How many turns the driver has made, at least one a tick, and the leader that it knows.
+    pub(crate) fn progress(&self) -> (u64, u64) {
+        let published = self.published.upgrade().unwrap_or_default();
+        (
+            published.turns.load(Ordering::Relaxed),
+            published.leader.load(Ordering::Relaxed),
+        )
+    }
+
+    /// Makes the status show no leader in place of this one, even while the driver is stalled; 0 ends that. The member
+    /// continues to vote and replicate.
+    pub(crate) fn hide_leader(&self, leader: u64) {
+        if let Some(published) = self.published.upgrade() {
+            published.hidden_leader.store(leader, Ordering::Relaxed);
+            published.update(|_| ());
+        }
+    }
+
+    /// Succeeds only if a majority confirms, after the call, that this member leads.
+    pub(crate) async fn confirm_leadership(&self, timeout: Duration) -> Result<(), ProposeError> {
+        let term = self.status.borrow().term;
+        // A follower passes the barrier too.
+        self.read_barrier(timeout).await?;
+        let status = self.status.borrow();
+        (status.in_charge && status.term == term)
+            .then_some(())
+            .ok_or(ProposeError::NoLeader)
     }
 
     /// Reports whether messages reached a member, and whether a snapshot was among them.

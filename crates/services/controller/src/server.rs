@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use lakebed_admin::Health;
 use lakebed_controller_core::Leader;
+use lakebed_controller_core::fitness::Verdict;
 use lakebed_controller_core::standing::Standing;
 use lakebed_keys::Providers;
 use lakebed_placement::{Change, Condition, Conditions, Observed, Outcome, State};
@@ -37,7 +38,7 @@ use crate::peers::{self, Peers, RaftService};
 use crate::raft_node::{RaftConfig, RaftNode, RaftStatus};
 use crate::reconciler::Waiting;
 use crate::service::Service;
-use crate::{access, join, leader, lock, random, wire};
+use crate::{access, join, leader, lock, random, watchdog, wire};
 
 /// The largest request: every message of the schema is small.
 pub(crate) const MAX_REQUEST_BYTES: usize = 1 << 20;
@@ -69,6 +70,7 @@ pub struct Controller {
     /// Where it listens, once it does.
     bound: OnceLock<SocketAddr>,
     pub(crate) standing: watch::Sender<Standing>,
+    pub(crate) fitness: watch::Sender<Verdict>,
     /// What nodes confirmed to this member since it took charge.
     pub(crate) observed: watch::Sender<Observed>,
     /// What the reconciler could not do yet, and why.
@@ -139,6 +141,7 @@ impl Controller {
             process: random::number()?,
             bound: OnceLock::new(),
             standing: watch::Sender::new(Standing::Follower),
+            fitness: watch::Sender::default(),
             observed: watch::Sender::default(),
             waiting: Mutex::default(),
             conditions: watch::Sender::default(),
@@ -174,6 +177,7 @@ impl Controller {
         Security::installed().inspect(|security| security.set_own_address(self.own_address()));
         let background = [
             tokio::spawn(peers::send(self.clone())),
+            tokio::spawn(watchdog::run(self.clone())),
             tokio::spawn(join::run(self.clone())),
             tokio::spawn(access::follow_trust(self.clone())),
             tokio::spawn(access::problems::report(self.clone())),
@@ -225,7 +229,7 @@ impl Controller {
 
     /// Whether it is ready, manages the cluster if it leads, and backs up its state.
     pub fn health(&self) -> Health {
-        match (self.readiness(), self.needs_recovery()) {
+        match (self.readiness(), self.fault().or_else(|| self.needs_recovery())) {
             (Health::Ok, None) => Health::from(self.backup.borrow().error.clone()),
             (Health::Ok, reason) => Health::from(reason),
             (unready, _) => unready,
@@ -331,10 +335,31 @@ impl Controller {
         }
     }
 
+    /// What the watchdog finds wrong with this member.
+    pub(crate) fn fault(&self) -> Option<String> {
+        let (id, verdict) = (self.config.node_id, self.fitness.borrow());
+        let fault = verdict.fault.as_ref()?;
+        Some(match verdict.yields_to {
+            Some(_) => format!("controller {id} has stepped aside: {fault}"),
+            None => format!("controller {id} is unfit: {fault}"),
+        })
+    }
+
+    /// Whether another member takes this one's messages and serves requests.
+    pub(crate) fn is_working(&self, id: u64) -> bool {
+        self.peers.is_reachable(id) && !self.fitness.borrow().unfit_peers.contains_key(&id)
+    }
+
+    /// A deposed leader also finds its state outdated, so only a confirmed one may advise a recovery.
+    pub(crate) async fn confirm_leadership(&self) -> Result<(), Status> {
+        let confirmed = self.raft.confirm_leadership(LEADER_TIMEOUT).await;
+        confirmed.map_err(|_| Status::unavailable("the controllers' leader is changing; try again"))
+    }
+
     pub(crate) fn why_no_leader(&self) -> String {
         let (status, id) = (self.raft_status(), self.config.node_id);
-        if let Some(stray) = self.peers.stray() {
-            stray
+        if let Some(reason) = self.peers.stray().or_else(|| self.fault()) {
+            reason
         } else if status.voters.is_empty() {
             format!(
                 "controller {id} has not joined a group yet: {}",

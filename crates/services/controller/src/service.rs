@@ -24,6 +24,7 @@ mod workers;
 
 use std::sync::Arc;
 
+use lakebed_admin::Health;
 use lakebed_auth::Principal;
 use lakebed_placement::{Command, Outcome, State};
 use lakebed_proto::v1;
@@ -60,12 +61,18 @@ impl Service {
     }
 
     fn get_member(&self, reader: &Principal) -> v1::MemberInfo {
+        // The last measurement may be old, or stuck on the disk.
+        let problem = match self.0.health() {
+            Health::Ok => String::new(),
+            Health::Unavailable(problem) => crate::audit::bounded(&problem),
+        };
+        let vitals = lakebed_admin::vitals::current().map(|vitals| v1::Vitals { problem, ..vitals });
         v1::MemberInfo {
             node_id: self.0.config.node_id,
             process: self.0.process,
             empty: self.0.raft_status().voters.is_empty(),
             leader_id: self.0.known_leader(),
-            vitals: lakebed_admin::vitals::current().filter(|_| reader.sees(None)),
+            vitals: vitals.filter(|_| reader.sees(None)),
         }
     }
 

@@ -5,6 +5,7 @@
 //! applied, proposers answered. Proposals that arrive during one fsync share the next.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -13,10 +14,13 @@ use lakebed_placement::entry::LogEntry;
 use lakebed_placement::{Outcome, State};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole, Storage};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use super::storage::{DurableLog, first_snapshot};
-use super::{MemberChange, Outgoing, ProposeError, RaftConfig, RaftError, RaftStatus, slog_bridge};
+use super::{
+    ELECTION_TICKS, MemberChange, Outgoing, ProposeError, Published, RaftConfig, RaftError, RaftStatus,
+    slog_bridge,
+};
 
 /// Proposals and reads that wait for their answer.
 const MAX_WAITING: usize = 4096;
@@ -24,7 +28,6 @@ const MAX_WAITING: usize = 4096;
 const MAX_INPUTS_A_TURN: usize = 256;
 /// Entries of one message to a follower, in bytes.
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
-const ELECTION_TICKS: usize = 10;
 const HEARTBEAT_TICKS: usize = 2;
 
 pub(super) enum Input {
@@ -49,7 +52,7 @@ pub(super) enum Input {
     },
     Found,
     Admit,
-    HandOver,
+    HandOver(Option<u64>),
     Stop,
 }
 
@@ -64,7 +67,7 @@ pub(super) struct Driver {
     inputs: Receiver<Input>,
     outgoing: Outgoing,
     state: Arc<RwLock<State>>,
-    publish: watch::Sender<RaftStatus>,
+    publish: Arc<Published>,
     tick: Duration,
     snapshot_every_entries: u64,
     /// Whether an empty member may listen to a leader.
@@ -85,7 +88,7 @@ impl Driver {
         inputs: Receiver<Input>,
         outgoing: Outgoing,
         state: Arc<RwLock<State>>,
-        publish: watch::Sender<RaftStatus>,
+        publish: Arc<Published>,
     ) -> Result<Driver, RaftError> {
         let storage = DurableLog::open(&config.directory, &config.voters)?;
         let snapshot = storage.last_snapshot();
@@ -138,7 +141,7 @@ impl Driver {
     pub(super) fn run_and_report(&mut self) {
         if let Err(error) = self.run() {
             tracing::error!(%error, "the raft member stopped");
-            self.publish.send_modify(|status| {
+            self.publish.update(|status| {
                 status.in_charge = false;
                 status.failed = Some(error.to_string());
             });
@@ -153,9 +156,10 @@ impl Driver {
             while self.raw.has_ready() {
                 self.handle_ready()?;
             }
-            self.answer_reads();
             self.snapshot_when_due()?;
+            // First, so that a reader sees who led when its read was confirmed.
             self.publish_status();
+            self.answer_reads();
 
             let mut input = match self
                 .inputs
@@ -243,7 +247,7 @@ impl Driver {
         }
     }
 
-    fn hand_over(&mut self) {
+    fn hand_over(&mut self, successor: Option<u64>) {
         let raft = &self.raw.raft;
         let voters = raft
             .prs()
@@ -257,7 +261,7 @@ impl Driver {
                 .get(*id)
                 .map(|progress| (progress.matched, progress.recent_active))
         });
-        if let (StateRole::Leader, Some(successor)) = (raft.state, best) {
+        if let (StateRole::Leader, Some(successor)) = (raft.state, successor.or(best)) {
             self.raw.transfer_leader(successor);
         }
     }
@@ -323,7 +327,7 @@ impl Driver {
                 self.campaign_if_alone()?;
             }
             Input::Admit => self.admitted = true,
-            Input::HandOver => self.hand_over(),
+            Input::HandOver(successor) => self.hand_over(successor),
             Input::Found | Input::Stop => {}
         }
         Ok(())
@@ -507,10 +511,8 @@ impl Driver {
             applied: self.applied,
             failed: None,
         };
-        self.publish.send_if_modified(|known| {
-            let modified = *known != status;
-            *known = status;
-            modified
-        });
+        self.publish.turns.fetch_add(1, Ordering::Relaxed);
+        self.publish.leader.store(status.leader, Ordering::Relaxed);
+        self.publish.update(|known| *known = status);
     }
 }

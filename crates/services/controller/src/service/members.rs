@@ -114,7 +114,7 @@ impl Service {
             .collect();
         let reachable = others
             .iter()
-            .filter(|voter| **voter == own || controller.peers.is_reachable(**voter))
+            .filter(|voter| **voter == own || controller.is_working(**voter))
             .count();
         if 2 * reachable <= others.len() {
             return Err(Status::failed_precondition(format!(

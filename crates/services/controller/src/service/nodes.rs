@@ -84,6 +84,7 @@ impl Service {
         }
         // Not a refusal: the node keeps running, and is admitted after the recovery.
         if let Standing::NeedsRecovery(reason) = controller.judge() {
+            controller.confirm_leadership().await?;
             return Err(Status::unavailable(reason));
         }
         if let Some(registration) = registration {

@@ -136,8 +136,11 @@ impl Service {
             status.waiting_nodes = controller.core().nodes.running();
         }
         let (mut problems, stray) = (Vec::new(), controller.peers.stray());
+        let fault = controller.fault();
+        problems.extend(fault.iter().map(|fault| problem(fault, "")));
         match standing {
             _ if stray.is_some() => problems.extend(stray.map(|reason| problem(reason, ""))),
+            Standing::Follower if fault.is_some() => {}
             Standing::Follower => {
                 let refusals: Vec<String> = raft
                     .voters
@@ -210,7 +213,12 @@ impl Service {
                         problems.push(problem(format!("controller {id} is down: {refusal}"), ""));
                         continue;
                     }
-                    problems.push(problem(format!("controller {id} is down"), format!("start it, with an empty directory if its disk is lost, or run `lakebed controller remove {id}`")));
+                    let reason = controller.fitness.borrow().unfit_peers.get(&id).cloned();
+                    if let Some(reason) = reason.filter(|reason| !reason.is_empty()) {
+                        problems.push(problem(format!("controller {id} serves no requests"), reason));
+                        continue;
+                    }
+                    problems.push(problem(format!("controller {id} is down"), format!("check its log and network; start it, with an empty directory if its disk is lost, or run `lakebed controller remove {id}`")));
                 }
                 let action = "give the controllers the store's credentials, or set `store` in [controller]; until then only their directories hold the names of tenants and branches";
                 match (backup.error, backup.store) {
@@ -235,7 +243,7 @@ impl Service {
     fn controller_member(&self, id: u64, voter: bool) -> v1::ControllerMember {
         let (controller, member) = (&self.0, self.0.member(id));
         let liveness = match id == controller.config.node_id
-            || controller.peers.is_reachable(id) && controller.peers.refusal(id).is_none()
+            || controller.is_working(id) && controller.peers.refusal(id).is_none()
         {
             true => v1::Liveness::Up,
             false => v1::Liveness::Down,
