@@ -13,11 +13,15 @@ use std::time::Duration;
 use lakebed_proto::v1;
 use lakebed_transport::{connect, with_causes};
 use tokio::sync::OnceCell;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::controller::{Client, told};
 use crate::hedge::first_success;
+
+/// Metadata of a `GetMember` request: a controller that knows a leader responds only once a majority has confirmed one.
+pub const CONFIRM_LEADER: &str = "lakebed-confirm-leader";
 
 /// How long a controller may take to report its leader.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +52,7 @@ impl Controllers {
         }
     }
 
-    /// Connects to a controller that knows a leader, or else to any that responds. Returns its address too.
+    /// Connects to a controller that reaches a working leader, or else to any that responds. Returns its address too.
     ///
     /// # Errors
     /// None responds.
@@ -58,7 +62,11 @@ impl Controllers {
         let leaderless = &OnceLock::new();
         let probe = |address: String, channel| async move {
             let mut client = Client::new(channel);
-            match client.get_member(v1::GetMemberRequest {}).await {
+            let mut request = Request::new(v1::GetMemberRequest {});
+            request
+                .metadata_mut()
+                .insert(CONFIRM_LEADER, MetadataValue::from_static("1"));
+            match client.get_member(request).await {
                 Ok(member) if member.get_ref().leader_id != 0 => Ok(client),
                 // An older release, or not a controller: the request itself will tell.
                 _ => {

@@ -14,6 +14,7 @@ use axum::http::request::Parts;
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use bytes::Bytes;
+use lakebed_control_client::controllers::CONFIRM_LEADER;
 use lakebed_proto::access::{Forwarding, Rpc};
 use lakebed_transport::with_causes;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -29,6 +30,8 @@ const SERVICE: &str = "/lakebed.v1.Controller/";
 const FORWARDED: &str = "lakebed-forwarded";
 /// A leader that has handed over gets this long to finish a request.
 const SUCCESSION_GRACE: Duration = Duration::from_millis(300);
+/// Long enough for an election, and shorter than a client waits for its probe.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_millis(100);
 
 pub(crate) fn to_leader(routes: Routes, controller: Arc<Controller>) -> Routes {
@@ -82,6 +85,11 @@ async fn lead(controller: &Controller, parts: Parts, body: Bytes, may_resend: bo
 }
 
 async fn route(State(controller): State<Arc<Controller>>, request: Request, local: Next) -> Response {
+    // A client is choosing a controller, and the watchdog takes seconds to notice a fault.
+    let must_confirm = request.headers().contains_key(CONFIRM_LEADER) && controller.known_leader() != 0;
+    if must_confirm && controller.raft.read_barrier(CONFIRM_TIMEOUT).await.is_err() {
+        return Status::unavailable(controller.why_no_leader()).into_http();
+    }
     let own = controller.config.node_id;
     let path = request.uri().path();
     let forwarding = match Rpc::from_path(path) {
@@ -137,7 +145,7 @@ async fn route(State(controller): State<Arc<Controller>>, request: Request, loca
                 Ok(response) => return response,
                 Err(failure) => failure,
             },
-            () = deposed => ("it is no longer the leader".to_owned(), true),
+            () = deposed => ("it is unreachable or no longer the leader".to_owned(), true),
             () = controller.ending.cancelled() => break "this controller is stopping; the request may or may not have been applied".to_owned(),
         };
         if sent && !may_resend {
