@@ -23,7 +23,10 @@ pub fn page() -> String {
         include_str!("configuration-intro.md").to_owned(),
         section::<NodeSettings>("node", "clients/daemon/src/config.rs"),
         section::<ControllerConfig>("controller", "services/controller/src/config.rs"),
-        section::<lakebed_controller::oidc::OidcConfig>("controller.oidc", "services/controller/src/oidc.rs"),
+        section::<lakebed_controller::oidc::OidcConfig>(
+            "controller.oidc",
+            "services/controller/src/config/oidc.rs",
+        ),
         section::<SafekeeperConfig>("safekeeper", "services/safekeeper/src/config.rs"),
         section::<BackupConfig>("safekeeper.backup", "services/safekeeper/src/backup/mod.rs"),
         section::<ScrubConfig>("safekeeper.scrub", "services/safekeeper/src/scrub/mod.rs"),

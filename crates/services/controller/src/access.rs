@@ -25,11 +25,8 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use crate::audit::Entry;
-use crate::forward;
-use crate::server::{Controller, MAX_REQUEST_BYTES};
-
-/// On a forwarded request: the original [`Caller`], as JSON in base64.
-pub(crate) const CALLER: &str = "lakebed-caller";
+use crate::controller::{Controller, MAX_REQUEST_BYTES};
+use crate::forward::{self, CALLER};
 
 /// On a response: what the call has made, for the audit log.
 const MADE: &str = "lakebed-made";
@@ -41,7 +38,7 @@ pub(crate) fn with_audit_result<T>(message: T, made: &str) -> tonic::Response<T>
         true => c.to_string(),
         false => c.escape_unicode().to_string(),
     };
-    let made: String = crate::audit::bounded(made).chars().map(ascii).collect();
+    let made: String = crate::wire::bounded(made).chars().map(ascii).collect();
     let mut response = tonic::Response::new(message);
     if let Ok(made) = made.parse() {
         response.metadata_mut().insert(MADE, made);
@@ -60,12 +57,6 @@ pub(crate) fn protect(routes: Routes, controller: &Arc<Controller>) -> Routes {
         .into_axum_router()
         .layer(middleware::from_fn_with_state(controller.clone(), authenticate))
         .into()
-}
-
-/// The value of [`CALLER`].
-pub(crate) fn header_of(caller: &Caller) -> HeaderValue {
-    let encoded = STANDARD.encode(serde_json::to_vec(caller).expect("a caller is JSON"));
-    HeaderValue::try_from(encoded).expect("base64 is a header value")
 }
 
 /// The caller of a request that has passed [`protect`].

@@ -3,7 +3,6 @@
 pub(crate) mod archive;
 
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use lakebed_control_client::controller::Client;
@@ -14,14 +13,10 @@ use lakebed_transport::Caller;
 use lakebed_types::TenantId;
 use tonic::{Code, Status};
 
-use crate::server::Controller;
-use crate::{lock, random};
+use crate::controller::Controller;
+use crate::random;
+use crate::wire::bounded;
 
-/// Longer text in a record is cut.
-const MAX_TEXT_BYTES: usize = 512;
-/// Refusals that a controller records in each [`WINDOW`]; the others are counted.
-const REFUSALS: u32 = 300;
-const WINDOW: Duration = Duration::from_secs(60);
 /// How long a response waits for its result to be recorded.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -65,39 +60,6 @@ impl Entry {
     /// Sets the tenant, which the request may have created.
     pub fn or_tenant(&mut self, tenant: Option<TenantId>) {
         self.0.tenant = self.0.tenant.or(tenant);
-    }
-}
-
-/// Callers choose the text, and people read it on a terminal.
-pub(crate) fn bounded(text: &str) -> String {
-    let cut = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
-    cut.replace(char::is_control, " ") + if cut.len() < text.len() { "…" } else { "" }
-}
-
-/// Limits the refusals that are recorded, since anybody can cause them.
-#[derive(Default)]
-pub(crate) struct Refusals(Mutex<Window>);
-
-#[derive(Default)]
-struct Window {
-    began: Option<Instant>,
-    recorded: u32,
-    skipped: u64,
-}
-
-impl Refusals {
-    /// None if this one is to be skipped; otherwise how many were skipped before it.
-    fn admit(&self, now: Instant) -> Option<u64> {
-        let mut window = lock(&self.0);
-        if window.began.is_none_or(|began| now - began >= WINDOW) {
-            (window.began, window.recorded) = (Some(now), 0);
-        }
-        if window.recorded == REFUSALS {
-            window.skipped += 1;
-            return None;
-        }
-        window.recorded += 1;
-        Some(std::mem::take(&mut window.skipped))
     }
 }
 
@@ -219,17 +181,6 @@ pub(crate) fn from_wire(wire: &v1::AuditRecord) -> AuditRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_flood_of_refusals_is_counted_instead_of_recorded() {
-        let (refusals, now) = (Refusals::default(), Instant::now());
-        assert_eq!(
-            (0..1000).filter_map(|_| refusals.admit(now)).count(),
-            REFUSALS as usize
-        );
-        assert_eq!(refusals.admit(now + WINDOW), Some(1000 - u64::from(REFUSALS)));
-        assert_eq!(refusals.admit(now + WINDOW), Some(0));
-    }
 
     #[test]
     fn text_is_cut_and_has_no_control_characters() {

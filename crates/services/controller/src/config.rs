@@ -1,5 +1,7 @@
 //! What an operator tells a controller, in TOML.
 
+pub(crate) mod oidc;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +12,7 @@ use lakebed_placement::liveness::Timeouts;
 use lakebed_types::ShardCount;
 use serde::{Deserialize, Serialize};
 
-use crate::oidc::OidcConfig;
+use oidc::OidcConfig;
 
 /// Configuration of a controller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

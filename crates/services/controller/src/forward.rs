@@ -13,19 +13,22 @@ use axum::http::HeaderValue;
 use axum::http::request::Parts;
 use axum::middleware::{self, Next};
 use axum::response::Response;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use lakebed_control_client::controllers::CONFIRM_LEADER;
 use lakebed_proto::access::{Forwarding, Rpc};
-use lakebed_transport::with_causes;
+use lakebed_transport::{Caller, with_causes};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 use tonic::service::Routes;
 use tower::Service;
 
-use crate::access;
-use crate::server::{Controller, LEADER_TIMEOUT, MAX_REQUEST_BYTES};
+use crate::controller::{Controller, LEADER_TIMEOUT, MAX_REQUEST_BYTES};
 
 const SERVICE: &str = "/lakebed.v1.Controller/";
+/// On a forwarded request: the original [`Caller`], as JSON in base64.
+pub(crate) const CALLER: &str = "lakebed-caller";
 /// Marks a request that is not to be passed on again.
 const FORWARDED: &str = "lakebed-forwarded";
 /// A leader that has handed over gets this long to finish a request.
@@ -114,7 +117,7 @@ async fn route(State(controller): State<Arc<Controller>>, request: Request, loca
     };
     parts.headers.insert(FORWARDED, HeaderValue::from_static("1"));
     if let Some(caller) = parts.extensions.get() {
-        parts.headers.insert(access::CALLER, access::header_of(caller));
+        parts.headers.insert(CALLER, header_of(caller));
     }
     let deadline = Instant::now() + LEADER_TIMEOUT;
     let failure = loop {
@@ -162,6 +165,12 @@ async fn route(State(controller): State<Arc<Controller>>, request: Request, loca
         return local.run(Request::from_parts(parts, body.into())).await;
     }
     Status::unavailable(failure).into_http()
+}
+
+/// The value of [`CALLER`].
+fn header_of(caller: &Caller) -> HeaderValue {
+    let encoded = STANDARD.encode(serde_json::to_vec(caller).expect("a caller is JSON"));
+    HeaderValue::try_from(encoded).expect("base64 is a header value")
 }
 
 /// On failure: why, and whether the leader may have received the request.

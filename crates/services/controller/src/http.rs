@@ -36,7 +36,7 @@ use tonic::transport::Channel;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::server::Controller;
+use crate::controller::Controller;
 pub use crate::wire::endpoints::options::EndpointOptions;
 pub use branches::Branch;
 pub use endpoints::Endpoint;

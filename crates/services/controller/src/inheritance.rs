@@ -6,9 +6,9 @@ use lakebed_placement::endpoint::{Endpoint, EndpointChange, EndpointName, Option
 use lakebed_placement::{Rejection, State, TimelineState};
 use lakebed_types::{TenantId, TimelineId};
 
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::handover;
 use crate::raft_node::ProposeError;
-use crate::server::{Controller, PROPOSE_TIMEOUT};
 
 /// How often an edit is tried while others change the same endpoint.
 const MAX_ATTEMPTS: usize = 10;

@@ -11,8 +11,8 @@ use lakebed_control_client::controller::Client;
 use lakebed_placement::state::FORMAT;
 use lakebed_proto::v1;
 
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::nodes::NodeError;
-use crate::server::{Controller, PROPOSE_TIMEOUT};
 
 const RETRY: Duration = Duration::from_millis(250);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -19,22 +19,26 @@ mod set_aside;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use lakebed_controller_core::standing::Standing;
 use lakebed_placement::{Change, Command, Conditions, Observed, Outcome};
 use tokio::task::JoinSet;
 use tonic::Status;
 
 use crate::audit::archive;
+use crate::controller::work::{BackupStatus, Waiting};
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::raft_node::log_file::truncation_marker;
-use crate::server::{Controller, PROPOSE_TIMEOUT};
-use crate::service::Service;
 use crate::{lock, random, reconciler, wire};
 
 /// How often the core is asked what the passage of time requires.
 const TICK: Duration = Duration::from_millis(250);
 
+/// Work of the service that runs while this member manages the cluster.
+type Task = fn(Arc<Controller>) -> BoxFuture<'static, ()>;
+
 /// Runs until the controller stops.
-pub(crate) async fn run(controller: Arc<Controller>) {
+pub(crate) async fn run(controller: Arc<Controller>, task: Task) {
     let (mut status, ending) = (controller.raft.status(), &controller.ending);
     let (mut checks, mut work) = (JoinSet::new(), JoinSet::new());
     loop {
@@ -53,7 +57,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
         checks.spawn(backup::run(controller.clone()));
         checks.spawn(members::run(controller.clone()));
         tokio::select! {
-            () = lead(&controller, &mut work) => {}
+            () = lead(&controller, task, &mut work) => {}
             _ = async { status.wait_for(|status| !status.in_charge || status.term != term).await.is_ok() } => {}
             () = ending.cancelled() => {}
         }
@@ -61,7 +65,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
         checks.shutdown().await;
         stop(&controller, &mut work).await;
         controller.replace_core();
-        controller.backup.send_replace(backup::BackupStatus::default());
+        controller.backup.send_replace(BackupStatus::default());
         controller.conditions.send_replace(Conditions::default());
         controller.metrics.rest();
     }
@@ -70,11 +74,11 @@ pub(crate) async fn run(controller: Arc<Controller>) {
 async fn stop(controller: &Controller, work: &mut JoinSet<()>) {
     work.shutdown().await;
     controller.observed.send_replace(Observed::default());
-    *lock(&controller.waiting) = reconciler::Waiting::default();
+    *lock(&controller.waiting) = Waiting::default();
 }
 
 /// Keeps the standing and the conditions current, and the work running while the standing allows it.
-async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
+async fn lead(controller: &Arc<Controller>, task: Task, work: &mut JoinSet<()>) {
     let (mut applied, mut backup) = (controller.raft.status(), controller.backup.subscribe());
     let (mut running, mut is_log_whole) = (None, false);
     loop {
@@ -107,7 +111,7 @@ async fn lead(controller: &Arc<Controller>, work: &mut JoinSet<()>) {
                 work.spawn(maintenance::run(controller.clone()));
                 work.spawn(endpoints::index(controller.clone()));
                 work.spawn(endpoints::run(controller.clone()));
-                work.spawn(Service::resume_handovers(controller.clone()));
+                work.spawn(task(controller.clone()));
                 work.spawn(lake::run(controller.clone()));
                 work.spawn(history::run(controller.clone()));
                 work.spawn(set_aside::run(controller.clone()));

@@ -6,8 +6,8 @@
 //!  safekeepers, pageservers ◄─ leader: reconciler, repair, … ◄─────── State ─► leader: backup ─► object storage
 //! ```
 //!
-//! * [`server`]: start, service and end. [`config`]: what an operator says.
-//! * [`raft_node`]: one member of the Raft group, with its durable log. `peers` carries its messages, and `join` finds its
+//! * [`server`]: start, service and end. `controller`: the shared state. [`config`]: what an operator says.
+//! * [`raft_node`]: one member of the Raft group, with its durable log. `raft_transport` carries its messages, and `join` finds its
 //!   group. `watchdog` makes it step aside when it is stalled or cut off.
 //! * `service`: the gRPC service; `wire`: its messages from and to domain values. [`http`] is a client of it.
 //! * `access`: who may make a call; [`oidc`]: tokens of an identity provider; `audit`: the record of calls.
@@ -26,6 +26,7 @@ mod access;
 mod audit;
 mod branch_point;
 pub mod config;
+mod controller;
 mod forward;
 mod handover;
 pub mod http;
@@ -40,6 +41,7 @@ pub mod notices;
 pub mod oidc;
 mod peers;
 pub mod raft_node;
+mod raft_transport;
 mod reconciler;
 pub mod server;
 mod service;

@@ -16,8 +16,8 @@ use lakebed_lake_spec::{Spec, State as JobState, SyncMode};
 use lakebed_proto::v1;
 use serde_json::{Value, json};
 
+use crate::controller::Controller;
 use crate::raft_node::unix_micros;
-use crate::server::Controller;
 use crate::service::Service;
 
 /// The metrics of the whole cluster. Only the leader has them, so that no series is reported twice.

@@ -13,11 +13,12 @@ use jsonwebtoken::{DecodingKey, Validation};
 use lakebed_auth::{Grant, Principal, Provider, Refusal, Role, Verification};
 use lakebed_placement::Name;
 use reqwest::Url;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 
+pub use crate::config::oidc::OidcConfig;
+use crate::controller::Controller;
 use crate::lock;
-use crate::server::Controller;
 
 /// Keys are fetched again after this long.
 const REFRESH: Duration = Duration::from_secs(300);
@@ -27,29 +28,6 @@ const MAX_AGE: Duration = Duration::from_secs(86_400);
 const LEAST_INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_DOCUMENT_BYTES: usize = 1 << 20;
-
-/// An OpenID Connect provider.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct OidcConfig {
-    /// The provider's URL, exactly as in the `iss` claim of its tokens.
-    pub issuer: String,
-    /// A value that the `aud` claim must have.
-    pub audience: String,
-    /// URL of the provider's keys. If unset, it is taken from the issuer's discovery document.
-    #[serde(default)]
-    pub jwks_url: Option<String>,
-    /// The claim whose text, or list of texts, is looked up in `roles`. Dots select a nested claim.
-    #[serde(default = "default_claim")]
-    pub roles_claim: String,
-    /// For each value of that claim: `admin`, `viewer`, `viewer:TENANT` or `tenant-admin:TENANT`.
-    #[serde(default)]
-    pub roles: BTreeMap<String, String>,
-}
-
-fn default_claim() -> String {
-    "groups".to_owned()
-}
 
 #[derive(Default)]
 struct Keys {

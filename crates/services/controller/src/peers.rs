@@ -1,56 +1,39 @@
-//! Carries Raft messages between the controllers. Each peer has a queue and a connection of its own, so one that is frozen
-//! delays no other. A full queue drops messages, which Raft sends again.
+//! What a controller knows about the others: their addresses, their releases and whether they respond.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
 use lakebed_placement::Member;
-use lakebed_placement::state::FORMAT;
-use lakebed_proto::v1;
-use lakebed_proto::v1::raft_client::RaftClient;
-use prost::Message as _;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::Message;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
-use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::config::Identity;
 use crate::lock;
-use crate::nodes::{NodeError, Nodes};
-use crate::raft_node::{Outgoing, messages};
-use crate::server::Controller;
+use crate::nodes::Nodes;
+use crate::raft_node::Outgoing;
 
-/// Messages that wait for one peer, and for all.
-const QUEUE: usize = 256;
+/// Messages that wait for any peer.
 const DISPATCH_QUEUE: usize = 4096;
-/// Messages in one batch. Each has up to 1 MiB of entries, or one larger entry, or a snapshot.
-const BATCH: usize = 16;
-const MAX_BATCH_BYTES: usize = 256 << 20;
-const CHUNK_BYTES: usize = 512 << 10;
-/// Time for a batch, and more for each of its chunks.
-const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
-const CHUNK_TIMEOUT: Duration = Duration::from_millis(500);
 /// A peer that has not been in contact for this long is down.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const CLAIM_MEMORY: Duration = Duration::from_secs(60);
 
 pub(crate) struct Peers {
-    identity: Mutex<Identity>,
-    outgoing: Mutex<Option<mpsc::Receiver<Message>>>,
+    pub identity: Mutex<Identity>,
+    pub outgoing: Mutex<Option<mpsc::Receiver<Message>>>,
     /// What peers say of themselves, which is newer than the replicated state.
-    announced: Mutex<BTreeMap<u64, Member>>,
-    contact: Mutex<BTreeMap<u64, Instant>>,
-    senders: Mutex<BTreeSet<u64>>,
+    pub announced: Mutex<BTreeMap<u64, Member>>,
+    pub contact: Mutex<BTreeMap<u64, Instant>>,
+    pub senders: Mutex<BTreeSet<u64>>,
     /// The newest stored format that each peer reads, from its last response.
-    formats: Mutex<BTreeMap<u64, u32>>,
+    pub formats: Mutex<BTreeMap<u64, u32>>,
     join_obstacle: Mutex<String>,
     /// Why the process at a peer's address rejects this group's messages.
-    refusals: Mutex<BTreeMap<u64, String>>,
+    pub refusals: Mutex<BTreeMap<u64, String>>,
     /// When another group last addressed this controller, which has no tenants, as one of its members.
-    claimed: Mutex<Option<Instant>>,
+    pub claimed: Mutex<Option<Instant>>,
     /// Connections to the other controllers.
     pub connections: Nodes,
 }
@@ -139,187 +122,5 @@ impl Peers {
     /// Returns whether it is a new one.
     pub fn set_join_obstacle(&self, obstacle: &str) -> bool {
         std::mem::replace(&mut *lock(&self.join_obstacle), obstacle.to_owned()) != obstacle
-    }
-}
-
-impl Controller {
-    /// Address and zone of a controller, this one included.
-    pub(crate) fn member(&self, id: u64) -> Option<Member> {
-        if id == self.config.node_id {
-            let Identity { advertise, zone } = lock(&self.peers.identity).clone();
-            return Some(Member {
-                address: advertise.unwrap_or_else(|| self.own_address().to_string()),
-                zone,
-            });
-        }
-        let announced = lock(&self.peers.announced).get(&id).cloned();
-        announced.or_else(|| self.raft.state().cluster.as_ref()?.controllers.get(&id).cloned())
-    }
-
-    /// The leader that clients can use through this controller; 0 if there is none.
-    pub(crate) fn known_leader(&self) -> u64 {
-        if self.peers.stray().is_some() {
-            0
-        } else {
-            self.raft.status().borrow().leader
-        }
-    }
-
-    fn group(&self) -> String {
-        self.raft
-            .state()
-            .cluster
-            .as_ref()
-            .map(|cluster| cluster.group.clone())
-            .unwrap_or_default()
-    }
-}
-
-/// Sends Raft's messages until the controller stops.
-pub(crate) async fn send(controller: Arc<Controller>) {
-    let Some(mut outgoing) = lock(&controller.peers.outgoing).take() else {
-        return;
-    };
-    let (mut queues, mut senders) = (BTreeMap::new(), JoinSet::new());
-    while let Some(Some(message)) = controller.ending.run_until_cancelled(outgoing.recv()).await {
-        let (to, is_snapshot) = (message.to, message.has_snapshot());
-        let queue = queues.entry(to).or_insert_with(|| {
-            let (queue, queued) = mpsc::channel(QUEUE);
-            senders.spawn(send_to(controller.clone(), to, queued));
-            queue
-        });
-        if queue.try_send(message).is_err() {
-            controller.raft.report_delivery(to, false, is_snapshot);
-        }
-    }
-    senders.shutdown().await;
-}
-
-async fn send_to(controller: Arc<Controller>, to: u64, mut queued: mpsc::Receiver<Message>) {
-    let (mut batch, mut was_reachable) = (Vec::new(), true);
-    while queued.recv_many(&mut batch, BATCH).await > 0 {
-        let mut has_snapshot = batch.iter().any(Message::has_snapshot);
-        let delivered = deliver(&controller, to, std::mem::take(&mut batch)).await;
-        match &delivered {
-            Ok(()) => drop(lock(&controller.peers.contact).insert(to, Instant::now())),
-            Err(error) => {
-                if was_reachable {
-                    tracing::warn!(
-                        controller = to,
-                        error,
-                        "cannot reach another controller; retrying"
-                    );
-                }
-                // What queued up meanwhile is stale.
-                while let Ok(message) = queued.try_recv() {
-                    has_snapshot |= message.has_snapshot();
-                }
-            }
-        }
-        was_reachable = delivered.is_ok();
-        controller.raft.report_delivery(to, was_reachable, has_snapshot);
-    }
-}
-
-async fn deliver(controller: &Controller, to: u64, batch: Vec<Message>) -> Result<(), String> {
-    let (own, peer) = controller
-        .member(controller.config.node_id)
-        .zip(controller.member(to))
-        .ok_or("its address is unknown")?;
-    let batch = v1::RaftBatch {
-        group: controller.group(),
-        // A controller that listens on all interfaces may not know its address yet.
-        address: if controller.peers.knows_self() {
-            own.address
-        } else {
-            String::new()
-        },
-        zone: own.zone,
-        messages: batch.into_iter().map(messages::to_wire).collect(),
-    };
-    let encoded = Bytes::from(batch.encode_to_vec());
-    let chunks: Vec<_> = encoded
-        .chunks(CHUNK_BYTES)
-        .map(|chunk| v1::RaftChunk {
-            data: encoded.slice_ref(chunk),
-        })
-        .collect();
-    let timeout = BATCH_TIMEOUT + CHUNK_TIMEOUT * chunks.len() as u32;
-    let sent = controller
-        .peers
-        .connections
-        .call(&peer.address, timeout, async |channel| {
-            RaftClient::new(channel)
-                .deliver(futures::stream::iter(chunks))
-                .await
-        });
-    let sent = sent.await;
-    match &sent {
-        Err(NodeError::Answered { status, .. }) if status.code() == Code::FailedPrecondition => {
-            lock(&controller.peers.refusals).insert(to, status.message().to_owned())
-        }
-        _ => lock(&controller.peers.refusals).remove(&to),
-    };
-    let response = sent.map_err(|error| error.to_string())?;
-    lock(&controller.peers.formats).insert(to, response.state_format);
-    Ok(())
-}
-
-/// Receives the messages of the other controllers.
-pub(crate) struct RaftService(pub Arc<Controller>);
-
-#[tonic::async_trait]
-impl v1::raft_server::Raft for RaftService {
-    async fn deliver(
-        &self,
-        request: Request<Streaming<v1::RaftChunk>>,
-    ) -> Result<Response<v1::DeliverResponse>, Status> {
-        let (controller, mut chunks, mut encoded) = (&self.0, request.into_inner(), BytesMut::new());
-        while let Some(chunk) = chunks.message().await? {
-            if encoded.len() + chunk.data.len() > MAX_BATCH_BYTES {
-                return Err(Status::resource_exhausted("a Raft batch has at most 256 MiB"));
-            }
-            encoded.extend_from_slice(&chunk.data);
-        }
-        let batch = v1::RaftBatch::decode(encoded.freeze())
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let (id, group) = (controller.config.node_id, controller.group());
-        if !group.is_empty() && !batch.group.is_empty() && group != batch.group {
-            if batch.messages.iter().any(|message| message.to == id)
-                && controller.raft.state().tenants.is_empty()
-            {
-                *lock(&controller.peers.claimed) = Some(Instant::now());
-            }
-            return Err(Status::failed_precondition(format!(
-                "controller {id} at this address belongs to another group; to add it, empty its directory and set `peers`"
-            )));
-        }
-        for wire in batch.messages {
-            let message = messages::from_wire(wire)
-                .ok_or_else(|| Status::invalid_argument("not a Raft message between members"))?;
-            if message.to != id {
-                return Err(Status::failed_precondition(format!(
-                    "this is controller {id}, not {}",
-                    message.to
-                )));
-            }
-            if message.msg_type == MessageType::MsgRequestPreVote
-                && controller.raft.status().borrow().voters.is_empty()
-            {
-                return Err(Status::failed_precondition(format!(
-                    "controller {id} has an empty directory, and can rejoin only while the others have a leader"
-                )));
-            }
-            if !batch.address.is_empty() {
-                let member = Member {
-                    address: batch.address.clone(),
-                    zone: batch.zone.clone(),
-                };
-                lock(&controller.peers.announced).insert(message.from, member);
-            }
-            lock(&controller.peers.senders).insert(message.from);
-            controller.raft.step(message);
-        }
-        Ok(Response::new(v1::DeliverResponse { state_format: FORMAT }))
     }
 }

@@ -7,6 +7,7 @@
 //! The [scheduler](lakebed_placement::reconcile) makes the decisions. This module runs its steps and reports on them.
 
 mod call;
+pub(crate) mod keys;
 mod uploaded;
 
 use std::collections::BTreeSet;
@@ -20,10 +21,10 @@ use lakebed_proto::v1;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
-use crate::leader::keys;
+use crate::controller::work::Waiting;
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::lock;
 use crate::raft_node::unix_micros;
-use crate::server::{Controller, PROPOSE_TIMEOUT};
 pub(crate) use call::{CallError, PEER_PATIENCE, Progress};
 
 /// Steps that failed or are under way, as shown to people.
@@ -36,13 +37,6 @@ struct Reconciler {
     scheduler: Scheduler<CallError>,
     running: JoinSet<(Step, Completion<CallError>)>,
     origin: Instant,
-}
-
-/// The steps that failed or are in progress, for people.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Waiting {
-    pub lines: Vec<String>,
-    pub progress: Vec<v1::StepProgress>,
 }
 
 /// Runs while this member manages the cluster.

@@ -30,7 +30,7 @@ use lakebed_placement::{Command, Outcome, State};
 use lakebed_proto::v1;
 use tonic::{Response, Status};
 
-use crate::server::{Controller, PROPOSE_TIMEOUT};
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::wire;
 
 /// The service of one controller.
@@ -64,7 +64,7 @@ impl Service {
         // The last measurement may be old, or stuck on the disk.
         let problem = match self.0.health() {
             Health::Ok => String::new(),
-            Health::Unavailable(problem) => crate::audit::bounded(&problem),
+            Health::Unavailable(problem) => crate::wire::bounded(&problem),
         };
         let vitals = lakebed_admin::vitals::current().map(|vitals| v1::Vitals { problem, ..vitals });
         v1::MemberInfo {

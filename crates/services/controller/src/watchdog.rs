@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use lakebed_controller_core::fitness::{Fitness, Observation, Peer};
 
+use crate::controller::Controller;
 use crate::raft_node::{ELECTION_TICKS, unix_micros};
-use crate::server::Controller;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 

@@ -24,6 +24,15 @@ use crate::raft_node::ProposeError;
 /// Name of a tenant's first branch, and of the branch that is meant when none is named.
 pub const MAIN: &str = "main";
 
+/// Longer text in an audit record or a report is cut.
+const MAX_TEXT_BYTES: usize = 512;
+
+/// Callers choose the text, and people read it on a terminal.
+pub(crate) fn bounded(text: &str) -> String {
+    let cut = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
+    cut.replace(char::is_control, " ") + if cut.len() < text.len() { "…" } else { "" }
+}
+
 /// A name from a request.
 pub fn name(text: &str) -> Result<Name, Status> {
     text.parse()

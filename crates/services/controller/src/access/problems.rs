@@ -1,54 +1,16 @@
-//! What nodes report about their own certificates. A node whose certificate has expired keeps its open connections, so its
-//! heartbeats show nothing.
+//! Reports problems with this controller's own certificate.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use lakebed_control_client::controller::Client;
 use lakebed_proto::v1;
-use lakebed_transport::{Caller, Security};
+use lakebed_transport::Security;
 
-use crate::audit::bounded;
-use crate::lock;
-use crate::server::Controller;
+use crate::controller::Controller;
 
-/// A report that is not repeated is forgotten after this long.
-const MEMORY: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(1);
-const MAX_REPORTS: usize = 100;
-
-/// The reports that the leader has heard, and when.
-#[derive(Default)]
-pub(crate) struct Problems(Mutex<BTreeMap<String, Instant>>);
-
-impl Problems {
-    pub fn note(&self, node: &Caller, problem: &str) {
-        let mut known = lock(&self.0);
-        known.retain(|_, heard| heard.elapsed() < MEMORY);
-        if !problem.is_empty() && known.len() < MAX_REPORTS {
-            known.insert(
-                bounded(&format!(
-                    "{} at {}: {problem}",
-                    node.principal.name,
-                    node.address.ip()
-                )),
-                Instant::now(),
-            );
-        }
-    }
-
-    pub fn list(&self) -> Vec<v1::Problem> {
-        let known = lock(&self.0);
-        let recent = known.iter().filter(|(_, heard)| heard.elapsed() < MEMORY);
-        recent
-            .map(|(what, _)| v1::Problem {
-                what: what.clone(),
-                action: String::new(),
-            })
-            .collect()
-    }
-}
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reports this controller's own problem to the leader, until it stops.
 pub(crate) async fn report(controller: Arc<Controller>) {
@@ -66,7 +28,7 @@ pub(crate) async fn report(controller: Arc<Controller>) {
                 let _ = controller
                     .peers
                     .connections
-                    .call(&controller.own_address().to_string(), MEMORY, call)
+                    .call(&controller.own_address().to_string(), TIMEOUT, call)
                     .await;
             }
             tokio::time::sleep(INTERVAL).await;

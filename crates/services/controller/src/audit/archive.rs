@@ -11,9 +11,8 @@ use lakebed_placement::Change;
 use lakebed_placement::access::{AuditChange, AuditRecord};
 use lakebed_storage_format::audit;
 
-use crate::leader::backup;
+use crate::controller::Controller;
 use crate::raft_node::unix_micros;
-use crate::server::Controller;
 
 /// Records are archived when there are this many, or when the oldest has waited for [`MAX_AGE_MICROS`].
 const BATCH: usize = 64;
@@ -87,7 +86,8 @@ async fn archive(controller: &Controller, saved: &mut (i64, usize)) -> anyhow::R
         return Ok(());
     };
     let path = audit::path(&cluster, first.unix_micros, last.unix_micros);
-    match backup::open(controller, &address)?
+    match controller
+        .open_store(&address)?
         .put(&path, encode(&records).into())
         .await
     {

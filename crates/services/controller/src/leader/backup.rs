@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use lakebed_blobstore::{BlobError, BlobStore, file_address};
+use lakebed_blobstore::{BlobError, BlobStore};
 use lakebed_control_client::backups;
 use lakebed_control_client::recoveries::{ControlListing, Incumbent};
 use lakebed_controller_core::standing::{SUPERSEDED, foreign_backup, newer_backup};
 use lakebed_placement::{Change, State, StateVersion, TimelineState};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::server::Controller;
+use crate::controller::Controller;
+use crate::controller::work::BackupStatus;
 
 /// Backups of a cluster that are kept; up to twice as many exist.
 const KEPT: usize = 8;
@@ -23,26 +24,6 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(2);
 /// How often the nodes' reports are searched for a store.
 const LOOK: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BackupStatus {
-    /// Address of the store.
-    pub store: Option<String>,
-    /// The store has been compared with the state, or waiting for that has timed out.
-    pub checked: bool,
-    /// The newest backup.
-    pub stored: Option<StateVersion>,
-    /// The newest backup that every future recovery is certain to see. Kept current while deletions are due.
-    binding: Option<StateVersion>,
-    /// When the newest backup was last found to be current.
-    pub confirmed: Option<Instant>,
-    /// Why the last attempt failed.
-    pub error: Option<String>,
-    /// Why the store shows that the state is empty or outdated.
-    pub objection: Option<String>,
-    /// Counts the requests for an immediate attempt.
-    nudges: u64,
-}
 
 impl Controller {
     /// The cluster's object store, as far as it is known.
@@ -168,7 +149,7 @@ async fn attempt_backup(
             Some(known) => known,
             None => Opened {
                 address: address.to_owned(),
-                store: open(controller, address)?,
+                store: controller.open_store(address)?,
                 incumbent: Incumbent::default(),
             },
         };
@@ -211,19 +192,6 @@ async fn attempt_backup(
         }
     });
     is_done
-}
-
-pub(crate) fn open(controller: &Controller, address: &str) -> anyhow::Result<BlobStore> {
-    // Opening would create it, and a backup on the controller's own disk is none.
-    if controller.config.store.is_none()
-        && let Some(directory) = file_address::directory(address)
-    {
-        anyhow::ensure!(
-            directory.is_dir(),
-            "the nodes' directory does not exist on this host"
-        );
-    }
-    Ok(BlobStore::open(address)?)
 }
 
 /// Stores the state unless the store objects to it; returns the objection.

@@ -1,7 +1,6 @@
 //! Carries out the core's [decisions on endpoints](lakebed_controller_core::endpoints).
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lakebed_controller_core::endpoints::{self, Step};
@@ -9,62 +8,14 @@ use lakebed_controller_core::index::Index;
 use lakebed_placement::endpoint::{EndpointChange, Located};
 use lakebed_placement::{Change, Outcome, State};
 use lakebed_proto::v1;
-use lakebed_types::TimelineId;
 use tonic::{Code, Status};
 
 use super::TICK;
-use crate::lock;
-use crate::nodes::Nodes;
-use crate::server::Controller;
+use crate::controller::Controller;
 use crate::wire::endpoints as wire;
 
 /// Pause while a new leader waits for the first heartbeats.
 const POLL: Duration = Duration::from_millis(20);
-
-/// What the requests on endpoints share.
-#[derive(Default)]
-pub(crate) struct Endpoints {
-    /// Timelines that are being restored, and by how many requests.
-    held: Mutex<BTreeMap<TimelineId, usize>>,
-    /// New timelines whose handover a request is carrying out.
-    attended: Mutex<BTreeMap<TimelineId, usize>>,
-    /// Connections to agents.
-    pub connections: Nodes,
-}
-
-/// Keeps a timeline held or attended until it is dropped.
-pub(crate) struct Hold<'a>(&'a Mutex<BTreeMap<TimelineId, usize>>, TimelineId);
-
-impl Drop for Hold<'_> {
-    fn drop(&mut self) {
-        lock(self.0).retain(|timeline, count| {
-            *count -= usize::from(*timeline == self.1);
-            *count > 0
-        });
-    }
-}
-
-impl Endpoints {
-    /// Keeps computes from starting on a timeline.
-    pub fn hold(&self, timeline: TimelineId) -> Hold<'_> {
-        *lock(&self.held).entry(timeline).or_default() += 1;
-        Hold(&self.held, timeline)
-    }
-
-    /// Leaves a handover to the caller, whose client is to get the notices.
-    pub fn attend(&self, timeline: TimelineId) -> Hold<'_> {
-        *lock(&self.attended).entry(timeline).or_default() += 1;
-        Hold(&self.attended, timeline)
-    }
-
-    pub fn is_attended(&self, timeline: TimelineId) -> bool {
-        lock(&self.attended).contains_key(&timeline)
-    }
-
-    pub fn is_held(&self, timeline: TimelineId) -> bool {
-        lock(&self.held).contains_key(&timeline)
-    }
-}
 
 impl Controller {
     /// The endpoint that a request names.

@@ -17,11 +17,11 @@ use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, TenantId, TimelineId};
 
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::in_use::Members;
 use crate::lock;
 use crate::nodes::NodeError;
 use crate::raft_node::unix_micros;
-use crate::server::{Controller, PROPOSE_TIMEOUT};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Timelines that are asked about at a time.

@@ -1,49 +1,29 @@
 //! Gives the wrapped tenant keys to the nodes, collects what the nodes report, and ends encryptions and rotations.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use lakebed_keys::{KeyRecord, MAX_KEYS_PER_REQUEST};
 use lakebed_placement::encryption::{Encryption, EncryptionChange};
-use lakebed_placement::plan::Action;
-use lakebed_placement::{Call, Change, ShardPlacement, State, Tenant, TenantState};
+use lakebed_placement::{Change, ShardPlacement, State, Tenant};
 use lakebed_proto::v1::tenant_keys_client::TenantKeysClient;
 use lakebed_proto::v1::{self, KeyState};
 use lakebed_types::{NodeId, TenantId, TimelineId};
-use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use crate::controller::Controller;
+use crate::controller::work::Reports;
 use crate::reconciler::CallError;
-use crate::server::Controller;
+use crate::reconciler::keys::NODE_TIMEOUT;
 use crate::{lock, wire};
 
 /// Pause between rounds, and the same while an encryption or rotation is in progress.
 const PAUSE: Duration = Duration::from_secs(2);
 const SHORT_PAUSE: Duration = Duration::from_millis(500);
-/// A node may have to wait for its key service.
-pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Nodes that are called at a time.
 pub(crate) const AT_A_TIME: usize = 16;
-
-type Reports = BTreeMap<NodeId, v1::HeldTenantKey>;
-
-/// What the leader knows about the tenants' keys.
-#[derive(Default)]
-pub(crate) struct Keys {
-    /// Of the last round. A node that did not answer has none.
-    reports: Mutex<BTreeMap<TenantId, Reports>>,
-    unstored: Notify,
-    stored: Notify,
-}
-
-impl Keys {
-    /// Announces a new or rotated key.
-    pub fn changed(&self) {
-        self.unstored.notify_one();
-    }
-}
 
 /// Where a tenant's data is. Counts of plaintext are comparable only while it stays the same.
 #[derive(PartialEq)]
@@ -185,34 +165,6 @@ async fn send(
         }
     }
     held
-}
-
-/// Gives a node the tenant's key before a call that lets it write the tenant's data.
-pub(crate) async fn precede(controller: &Controller, call: &Call) -> Result<(), CallError> {
-    let creates_data = matches!(
-        call.action,
-        Action::AttachShard { .. }
-            | Action::CreateOnShard { .. }
-            | Action::FillShard { .. }
-            | Action::CreateOnSafekeeper { .. }
-    );
-    let record = {
-        let state = controller.raft.state();
-        let tenant = state.tenants.get(&call.tenant).filter(|_| creates_data);
-        match tenant.and_then(|tenant| Some((tenant.state, tenant.encryption.as_ref()?))) {
-            Some((_, key)) if key.stored_version > 0 => KeyRecord::of(call.tenant, key),
-            Some((state, key)) if key.required && state != TenantState::Deleting => {
-                return Err(CallError::KeyNotStored);
-            }
-            _ => return Ok(()),
-        }
-    };
-    let delivery = controller
-        .nodes
-        .call(&call.address, NODE_TIMEOUT, async |channel| {
-            lakebed_keys::deliver(channel, &record).await
-        });
-    Ok(delivery.await?)
 }
 
 /// The worst condition that any node reports, with that node's ID in the reason.

@@ -6,7 +6,7 @@ use lakebed_placement::lake::LakeChange;
 use lakebed_placement::{Change, Name};
 
 use super::TICK;
-use crate::server::Controller;
+use crate::controller::Controller;
 
 /// Runs while this member manages the cluster.
 pub(crate) async fn run(controller: Arc<Controller>) {

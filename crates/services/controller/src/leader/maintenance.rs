@@ -4,8 +4,8 @@
 //! That would fence a compute that has yet to connect to the safekeepers. So it starts only on a timeline that has been quiet, and
 //! stops before a compute's request is answered.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -18,9 +18,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::controller::Controller;
 use crate::in_use::Members;
 use crate::lock;
-use crate::server::Controller;
 
 /// Proposers at a time. Each has a thread.
 const MAX_RUNNING: usize = 16;
@@ -31,10 +31,6 @@ const TURN: Duration = Duration::from_secs(600);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 type Name = (TenantId, TimelineId);
-
-/// The timelines under maintenance. Cancelling a token ends it.
-#[derive(Default)]
-pub(crate) struct Claims(Mutex<BTreeMap<TimelineId, CancellationToken>>);
 
 /// Notes a compute's request, and stops the maintenance of its timeline.
 pub(crate) fn yield_to_compute(controller: &Controller, timeline: TimelineId) {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use lakebed_placement::Change;
 use tonic::Status;
 
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::raft_node::MemberChange;
-use crate::server::{Controller, PROPOSE_TIMEOUT};
 use crate::wire;
 
 const LOOK: Duration = Duration::from_secs(1);

@@ -7,7 +7,7 @@ use lakebed_placement::repair::repair;
 use lakebed_placement::{Change, Command, Outcome};
 use lakebed_proto::health::ROUND;
 
-use crate::server::{Controller, PROPOSE_TIMEOUT};
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
 
 /// Planning looks at every shard and timeline, so changes are gathered for this long.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -12,8 +12,8 @@ use lakebed_proto::{convert, v1};
 use lakebed_types::{Generation, NodeId};
 use tonic::Code;
 
+use crate::controller::Controller;
 use crate::nodes::NodeError;
-use crate::server::Controller;
 
 const PAUSE: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(15);

@@ -8,9 +8,8 @@ use lakebed_placement::State;
 use lakebed_placement::recovery::aftermath;
 use tokio::time::{Instant, sleep};
 
-use super::backup;
 use super::history::Clock;
-use crate::server::Controller;
+use crate::controller::Controller;
 
 const POLL: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_secs(60);
@@ -37,8 +36,7 @@ pub(super) async fn run(controller: Arc<Controller>) {
         let Some(address) = state.cluster.as_ref().and_then(|cluster| cluster.store.as_ref()) else {
             continue;
         };
-        let delete =
-            async { recoveries::delete_set_aside(&backup::open(&controller, address)?, &state).await };
+        let delete = async { recoveries::delete_set_aside(&controller.open_store(address)?, &state).await };
         if let Err(error) = delete.await {
             tracing::warn!("cannot delete objects that a recovery may have set aside; retrying: {error:#}");
             due = Instant::now() + RETRY;

@@ -12,9 +12,9 @@ use lakebed_types::fence::FencingToken;
 use lakebed_types::{TenantId, TimelineId};
 
 use super::role_text;
+use crate::controller::Controller;
 use crate::nodes::{NodeError, Nodes};
 use crate::raft_node::ProposeError;
-use crate::server::Controller;
 use crate::wire;
 
 /// How long a safekeeper may take: it creates or removes a few files.

@@ -10,7 +10,7 @@ use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_types::{TenantId, TimelineId};
 
 use super::PEER_PATIENCE;
-use crate::server::Controller;
+use crate::controller::Controller;
 
 /// A branch whose compute stopped longer ago has uploaded its WAL.
 const RECENTLY: Duration = Duration::from_secs(300);

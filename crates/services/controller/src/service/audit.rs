@@ -8,7 +8,6 @@ use tonic::Status;
 
 use super::Service;
 use crate::audit::archive::Search;
-use crate::leader::backup;
 use crate::{audit, wire};
 
 const MAX_PAGE_SIZE: u32 = 1000;
@@ -64,7 +63,7 @@ impl Service {
             Status::unavailable(format!("cannot read the audit log in object storage: {error:#}"))
         };
         let store = address
-            .map(|address| backup::open(&self.0, &address))
+            .map(|address| self.0.open_store(&address))
             .transpose()
             .map_err(unavailable)?;
         let search = Search {

@@ -13,7 +13,8 @@ use lakebed_types::{NodeId, TenantId};
 use tonic::Status;
 
 use super::Service;
-use crate::leader::keys::{AT_A_TIME, NODE_TIMEOUT};
+use crate::leader::keys::AT_A_TIME;
+use crate::reconciler::keys::NODE_TIMEOUT;
 use crate::wire;
 
 pub(super) fn check_uri(uri: &str) -> Result<(), Status> {

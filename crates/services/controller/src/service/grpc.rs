@@ -12,7 +12,7 @@ use tonic::{Request, Response};
 
 use super::{Answer, Service};
 use crate::access::{caller, with_audit_result};
-use crate::server::MAX_REQUEST_BYTES;
+use crate::controller::MAX_REQUEST_BYTES;
 
 impl Service {
     pub(crate) fn into_routes(self) -> Routes {

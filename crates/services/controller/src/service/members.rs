@@ -13,8 +13,8 @@ use lakebed_types::Epoch;
 use tonic::Status;
 
 use super::Service;
+use crate::controller::PROPOSE_TIMEOUT;
 use crate::raft_node::MemberChange;
-use crate::server::PROPOSE_TIMEOUT;
 use crate::wire;
 
 /// Time to replicate a recovered state.

@@ -11,7 +11,7 @@ use lakebed_types::{Lsn, ShardCount, TenantId, TimelineId};
 use tonic::Status;
 
 use super::{Service, encryption};
-use crate::server::PROPOSE_TIMEOUT;
+use crate::controller::PROPOSE_TIMEOUT;
 use crate::{random, wire};
 
 pub(super) fn random_id() -> Result<[u8; 16], Status> {

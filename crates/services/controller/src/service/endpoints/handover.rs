@@ -14,9 +14,9 @@ use lakebed_proto::v1::endpoint_passwords_client::EndpointPasswordsClient;
 use lakebed_types::{TenantId, TimelineId};
 use tonic::{Code, Response, Status};
 
+use crate::controller::Controller;
 use crate::inheritance::{self, primary_of};
 use crate::raft_node::unix_micros;
-use crate::server::Controller;
 use crate::service::Service;
 use crate::{notices, wire};
 

@@ -1,0 +1,108 @@
+//! What the leader's background tasks share with requests.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use lakebed_placement::StateVersion;
+use lakebed_proto::v1;
+use lakebed_types::{NodeId, TenantId, TimelineId};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::lock;
+use crate::nodes::Nodes;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BackupStatus {
+    /// Address of the store.
+    pub store: Option<String>,
+    /// The store has been compared with the state, or waiting for that has timed out.
+    pub checked: bool,
+    /// The newest backup.
+    pub stored: Option<StateVersion>,
+    /// The newest backup that every future recovery is certain to see. Kept current while deletions are due.
+    pub binding: Option<StateVersion>,
+    /// When the newest backup was last found to be current.
+    pub confirmed: Option<Instant>,
+    /// Why the last attempt failed.
+    pub error: Option<String>,
+    /// Why the store shows that the state is empty or outdated.
+    pub objection: Option<String>,
+    /// Counts the requests for an immediate attempt.
+    pub nudges: u64,
+}
+
+/// What the requests on endpoints share.
+#[derive(Default)]
+pub(crate) struct Endpoints {
+    /// Timelines that are being restored, and by how many requests.
+    held: Mutex<BTreeMap<TimelineId, usize>>,
+    /// New timelines whose handover a request is carrying out.
+    attended: Mutex<BTreeMap<TimelineId, usize>>,
+    /// Connections to agents.
+    pub connections: Nodes,
+}
+
+/// Keeps a timeline held or attended until it is dropped.
+pub(crate) struct Hold<'a>(&'a Mutex<BTreeMap<TimelineId, usize>>, TimelineId);
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        lock(self.0).retain(|timeline, count| {
+            *count -= usize::from(*timeline == self.1);
+            *count > 0
+        });
+    }
+}
+
+impl Endpoints {
+    /// Keeps computes from starting on a timeline.
+    pub fn hold(&self, timeline: TimelineId) -> Hold<'_> {
+        *lock(&self.held).entry(timeline).or_default() += 1;
+        Hold(&self.held, timeline)
+    }
+
+    /// Leaves a handover to the caller, whose client is to get the notices.
+    pub fn attend(&self, timeline: TimelineId) -> Hold<'_> {
+        *lock(&self.attended).entry(timeline).or_default() += 1;
+        Hold(&self.attended, timeline)
+    }
+
+    pub fn is_attended(&self, timeline: TimelineId) -> bool {
+        lock(&self.attended).contains_key(&timeline)
+    }
+
+    pub fn is_held(&self, timeline: TimelineId) -> bool {
+        lock(&self.held).contains_key(&timeline)
+    }
+}
+
+pub(crate) type Reports = BTreeMap<NodeId, v1::HeldTenantKey>;
+
+/// What the leader knows about the tenants' keys.
+#[derive(Default)]
+pub(crate) struct Keys {
+    /// Of the last round. A node that did not answer has none.
+    pub reports: Mutex<BTreeMap<TenantId, Reports>>,
+    pub unstored: Notify,
+    pub stored: Notify,
+}
+
+impl Keys {
+    /// Announces a new or rotated key.
+    pub fn changed(&self) {
+        self.unstored.notify_one();
+    }
+}
+
+/// The timelines under maintenance. Cancelling a token ends it.
+#[derive(Default)]
+pub(crate) struct Claims(pub Mutex<BTreeMap<TimelineId, CancellationToken>>);
+
+/// The steps that failed or are in progress, for people.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Waiting {
+    pub lines: Vec<String>,
+    pub progress: Vec<v1::StepProgress>,
+}
