@@ -29,7 +29,7 @@ use extent::Extent;
 use size_history::{Size, SizeHistory};
 
 /// Where Postgres keeps statistics while it is down. They may have many megabytes, and there are new ones each time that a
-/// compute stops, so only the newest version of each file is kept. Who reads at an older LSN finds none and begins anew.
+/// compute stops, so only the newest version of each file is kept. A compute at an older LSN starts without statistics.
 /// Computes keep their list of pages to prewarm here for the same reason.
 const STATISTICS: &str = "pg_stat/";
 

@@ -59,7 +59,7 @@ impl Node {
         Ok(self.attach_now(attachment, Begin::Branches).await)
     }
 
-    /// Has readers wait for the timelines that a shard is about to get: if it begins anew here, or an attach that was
+    /// Has readers wait for the timelines that a shard is about to get: if its generation is new here, or an attach that was
     /// interrupted is repeated.
     fn expect_new(&self, attachment: &Attachment) -> Option<Expected<'_>> {
         let key = (attachment.tenant, attachment.shard);

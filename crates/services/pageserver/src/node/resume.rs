@@ -1,4 +1,4 @@
-//! A node that starts anew opens what it had, and serves others meanwhile.
+//! A node that restarts opens what it had, and serves others meanwhile.
 //!
 //! ```text
 //!  list on local disk ──► expected ──┬── a controller attaches it ─────────────► served

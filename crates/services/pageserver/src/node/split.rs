@@ -6,7 +6,7 @@
 //!  controllers   Split ───────────────────────────────────────────────────────► computes are sent to the new ones
 //! ```
 //!
-//! Each step is asked for by the controllers, may be repeated, and is asked for again when an owner has begun anew. Old and
+//! Each step is asked for by the controllers, may be repeated, and is asked for again when an owner has restarted. Old and
 //! new shards ingest side by side and share nothing; what a shard 0 has and no WAL carries, configuration files and the like,
 //! is what [`Node::retire_shard`] and [`Node::take_over`] are for.
 

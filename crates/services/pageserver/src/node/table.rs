@@ -200,7 +200,7 @@ impl ShardTable {
             let expected = pending.remove(&(*tenant, *shard));
             let expected = expected.into_iter().flat_map(|expected| expected.timelines);
             left.extend(expected.map(|spec| (spec.timeline, spec)));
-            // One that is about to be opened anew may still run.
+            // One that is about to be reopened may still run.
             left.retain(|timeline, _| !found.timelines.contains_key(timeline));
             Attachment {
                 tenant: *tenant,

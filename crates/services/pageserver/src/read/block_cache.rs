@@ -27,7 +27,7 @@ impl Kept for Block {
     }
 }
 
-/// The blocks of one open file. A file that is fetched anew is another one.
+/// The blocks of one open file. A file that is downloaded again is another one.
 #[derive(Clone, Debug)]
 pub struct BlocksOfFile {
     cache: Arc<BlockCache>,

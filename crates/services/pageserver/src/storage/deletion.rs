@@ -6,7 +6,7 @@
 //! - the timeline's last manifest is whole, and of each branch that it names no manifest is left: nobody reads through it.
 //!
 //! Layers go first, and manifests last: as long as there is a layer there is a manifest, and a repeat finds the branches. The last
-//! one is stored anew before, whole, and goes behind all others: a manifest may build on others, and what a crash leaves must be
+//! one is stored again before, whole, and goes behind all others: a manifest may build on others, and what a crash leaves must be
 //! readable. An owner that was superseded and does not know it may store something afterwards: manifests that build on what is
 //! deleted. Nothing refers to them, and nobody can read them, so a later deletion takes them without looking at branches.
 

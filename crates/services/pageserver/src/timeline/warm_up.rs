@@ -111,7 +111,7 @@ pub(super) async fn warm_up(layers: &LayerSet) -> usize {
         let miss = Miss::before_it_is_missed(handle);
         match miss.cure(Urgency::WarmUp, Instant::now() + PATIENCE).await {
             Ok(_) => warmed += 1,
-            // Whoever needs it will say so louder.
+            // A read that needs the layer reports the error.
             Err(error) => {
                 tracing::info!(%error, "warming up ends");
                 return warmed;
