@@ -193,7 +193,7 @@ impl Opener<'_> {
         let (tenant, shard) = key;
         node.keyring().check(tenant)?;
         let place = Place::new(&node.storage.store(generation), tenant, shard, spec.timeline);
-        let current = manifest::claim(&place, generation).await;
+        let current = manifest::claim_if(&place, generation, manifest::check_lsns).await;
         let current = current.map_err(TimelineError::from)?;
         if current.is_none() && self.begin == Begin::WhatIsStored {
             return Ok(());

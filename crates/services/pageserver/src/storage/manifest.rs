@@ -289,6 +289,15 @@ impl Place {
 /// # Errors
 /// See [`ManifestError`].
 pub async fn claim(place: &Place, own: Generation) -> Result<Option<(Manifest, u64)>, ManifestError> {
+    claim_if(place, own, |_, _| Ok(())).await
+}
+
+/// As [`claim`], but a manifest that fails `check` is not copied, so the error names the object to restore.
+pub(crate) async fn claim_if(
+    place: &Place,
+    own: Generation,
+    check: fn(&str, &Manifest) -> Result<(), ManifestError>,
+) -> Result<Option<(Manifest, u64)>, ManifestError> {
     let found = match place.current(own).await? {
         // The owner before may go on until there is a fence. What is listed after that has all that it said to be stored.
         Some((before, _)) if before < own => {
@@ -301,11 +310,24 @@ pub async fn claim(place: &Place, own: Generation) -> Result<Option<(Manifest, u
         return Ok(None);
     };
     let manifest = place.read(newest).await?;
+    check(&place.path(newest), &manifest)?;
     let sequence = if newest.0 == own { newest.1 + 1 } else { 1 };
     place.write((own, sequence), &manifest).await?;
     // Somebody else may have taken over meanwhile.
     place.current(own).await?;
     Ok(Some((manifest, sequence)))
+}
+
+/// Refuses a manifest whose LSNs are out of order.
+pub(crate) fn check_lsns(path: &str, manifest: &Manifest) -> Result<(), ManifestError> {
+    let (start, horizon, end) = (manifest.start, manifest.horizon, manifest.disk_consistent);
+    if end < start.max(horizon) {
+        return Err(ManifestError::Damaged {
+            path: path.to_owned(),
+            reason: format!("its layers end at {end}, before its start {start} or horizon {horizon}"),
+        });
+    }
+    Ok(())
 }
 
 /// See [`format::resolve`].

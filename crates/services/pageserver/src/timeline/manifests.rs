@@ -69,14 +69,12 @@ impl ManifestWriter {
         manifest: &Manifest,
         sequence: u64,
     ) -> Result<Self, ManifestError> {
-        let (start, horizon, end) = (identity.start, manifest.horizon, manifest.disk_consistent);
         let new = Self::new(identity, store, None);
-        if end < start.max(horizon) {
-            return Err(ManifestError::Damaged {
-                path: new.place.path((identity.generation, sequence)),
-                reason: format!("its layers end at {end}, before its start {start} or horizon {horizon}"),
-            });
-        }
+        let as_opened = Manifest {
+            start: identity.start,
+            ..manifest.clone()
+        };
+        manifest::check_lsns(&new.place.path((identity.generation, sequence)), &as_opened)?;
         Ok(ManifestWriter {
             sequence,
             log: Some(Log::claimed((identity.generation, sequence), manifest)?),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use lakebed_blobstore::{BlobStore, Limits, paths};
-use lakebed_pageserver::manifest::Parent;
+use lakebed_pageserver::manifest::{Parent, Place};
 use lakebed_pageserver::node::{Attachment, NodeError};
 use lakebed_pgtest::wait_until;
 use lakebed_s3test::{CREDENTIALS, Fault, FaultyProxy, S3Server};
@@ -184,4 +184,32 @@ async fn a_branch_that_is_read_opens_before_idle_ones() {
     next.find(TENANT, shard(), GRANDCHILD).await.unwrap();
     assert_eq!(next.still_opening(), idle.len());
     attach.abort();
+}
+
+#[tokio::test]
+async fn an_invalid_manifest_is_named_and_not_copied() {
+    let family = Family::new().await;
+    let place = Place::new(&family.store, TENANT, shard(), CHILD);
+    let mut manifest = place.latest(Generation(1)).await.unwrap().unwrap();
+    manifest.horizon.0 += 8;
+    place.write((Generation(1), 99), &manifest).await.unwrap();
+    let attachment = Attachment {
+        tenant: TENANT,
+        shard: shard(),
+        generation: Generation(2),
+        timelines: family.timelines,
+        retired: false,
+    };
+    let error = family
+        .node
+        .attach(attachment.clone())
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains(&paths::manifest_name(Generation(1), 99)),
+        "{error}"
+    );
+    place.delete(&[(Generation(1), 99)]).await.unwrap();
+    family.node.attach(attachment).await.unwrap();
 }
