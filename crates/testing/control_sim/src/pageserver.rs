@@ -156,14 +156,18 @@ impl Pageserver {
                 let source = store.get(&(tenant, *from)).cloned().unwrap_or_default();
                 let stored = store.entry((tenant, shard.shard)).or_default();
                 for timeline in timelines.iter().filter(|_| !held.is_filled) {
-                    if stored.contains_key(timeline) {
-                        held.own(stored, *timeline)?;
-                    } else if let Some(manifest) = source.get(timeline) {
+                    if stored.contains_key(timeline)
+                        && held.own(stored, *timeline)?.generation == held.generation
+                    {
+                        continue;
+                    }
+                    // An earlier generation's copy counts as outdated, as it is whenever the source has flushed since.
+                    if let Some(&manifest) = source.get(timeline).or(stored.get(timeline)) {
                         stored.insert(
                             *timeline,
                             Manifest {
                                 generation: held.generation,
-                                ..*manifest
+                                ..manifest
                             },
                         );
                     }

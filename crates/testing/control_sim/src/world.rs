@@ -107,7 +107,6 @@ impl World {
         let mut planned = Vec::new();
         for second in 0..SETTLE_SECONDS {
             if second == SETTLE_SECONDS / 2 {
-                self.abort_splits_with_stale_copies()?;
                 recovery::remove_omitted(&self.log.state, &mut self.nodes);
             }
             self.second()?;
@@ -122,28 +121,6 @@ impl World {
             }
         }
         Err(format!("the cluster does not settle: {planned:?}"))
-    }
-
-    /// A case that needs an operator: an owner in an aborted split stored its copy late, and a later split has adopted it.
-    fn abort_splits_with_stale_copies(&mut self) -> Result<(), String> {
-        for (tenant, found) in self.log.state.tenants.clone() {
-            let copies = found
-                .shards_to_be()
-                .filter_map(|(shard, _)| self.nodes.store.get(&(tenant, shard)));
-            let is_detached = |id| {
-                found
-                    .timelines
-                    .get(id)
-                    .is_some_and(|timeline| timeline.parent.is_none())
-            };
-            if copies
-                .flatten()
-                .any(|(id, copy)| copy.parent.is_some() && is_detached(id))
-            {
-                self.log.apply(Command::AbortSplit { tenant })?;
-            }
-        }
-        Ok(())
     }
 
     fn inject_fault(&mut self) -> Result<(), String> {

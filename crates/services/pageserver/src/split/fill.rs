@@ -15,6 +15,9 @@
 //! A copy keeps its name, and names must not be used twice: so the new shard's generation is above those of all copies,
 //! which the controllers see to and which is checked here.
 //!
+//! A manifest of an earlier generation may be from this split, or a late write from an aborted one whose objects were deleted.
+//! Its owner is fenced, and the manifest is replaced unless it is complete and can continue the source.
+//!
 //! Files that no WAL carries go to shard 0 alone, the old one until it is retired: see [`crate::split::former_files`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,7 +106,7 @@ fn is_copied(have: &BTreeMap<LayerId, u64>, desc: &LayerDesc) -> bool {
     have.get(&desc.id).is_some_and(|bytes| sizes.contains(bytes))
 }
 
-/// Gives a timeline of a new shard what `from` has of it, unless it has a manifest already. False when there is nothing. To be
+/// Gives a timeline of a new shard what `from` has of it, unless it has a usable manifest. False when there is nothing. To be
 /// ended by `stop`, and not by dropping it: a copy that is under way takes effect, whoever waits for it.
 ///
 /// # Errors
@@ -116,7 +119,10 @@ pub async fn fill(
     stop: &CancellationToken,
 ) -> Result<bool, FillError> {
     let timeline = from.timeline();
-    if to.current(own).await?.is_some() {
+    let earlier = to.current(own).await?;
+    if let Some((generation, _)) = earlier
+        && (generation == own || adopt(store, (from, to), own).await?)
+    {
         return Ok(true);
     }
     let before = (
@@ -177,8 +183,39 @@ pub async fn fill(
         let version: Version = (own, 1);
         let first = first_manifest(manifest, have.into_keys(), version);
         to.write(version, &first).await?;
+        if earlier.is_some() {
+            // They may name deleted layers, so a recovery must not fall back to them.
+            let listed = to.list().await?.into_iter().map(|(listed, _)| listed);
+            let replaced: Vec<Version> = listed.rev().filter(|listed| *listed < version).collect();
+            to.delete(&replaced).await?;
+        }
         return Ok(true);
     }
+}
+
+/// Fences earlier owners of `to`. If their last manifest is usable, stores it under `own`, above any late write.
+async fn adopt(store: &BlobStore, (from, to): (&Place, &Place), own: Generation) -> Result<bool, FillError> {
+    to.fence(own).await?;
+    let earlier = match to.latest(own).await {
+        Ok(Some(earlier)) => earlier,
+        Ok(None) | Err(ManifestError::BaseLost { .. }) => return Ok(false),
+        Err(error) => return Err(error.into()),
+    };
+    let (source, have) = (from.latest(Generation(u64::MAX)).await?, copied(store, to).await?);
+    let is_usable = earlier.map.layers().all(|desc| is_copied(&have, desc))
+        && !source.is_some_and(|source| is_outdated(&earlier, &source));
+    if is_usable {
+        to.write((own, 1), &earlier).await?;
+    }
+    Ok(is_usable)
+}
+
+/// Whether a copy may need a parent or WAL that the source no longer retains.
+fn is_outdated(copy: &Manifest, source: &Manifest) -> bool {
+    let missed_detach = copy.parent.is_some() && source.parent.is_none();
+    // An owner that has compacted may still be deleting layers that the source names, so its work is continued.
+    let is_behind = copy.disk_consistent < source.disk_consistent && copy.gone.is_empty();
+    missed_detach || is_behind
 }
 
 async fn copy(

@@ -257,7 +257,7 @@ impl Place {
     }
 
     /// Has owners of lower generations stop. Repeating it is harmless.
-    async fn fence(&self, own: Generation) -> Result<(), ManifestError> {
+    pub(crate) async fn fence(&self, own: Generation) -> Result<(), ManifestError> {
         let path = self.path((own, paths::FENCE));
         self.put(&path, Bytes::from_static(b"fence\n")).await.map(drop)
     }

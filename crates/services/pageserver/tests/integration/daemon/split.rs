@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use lakebed_blobstore::BlobStore;
 use lakebed_pageserver::import::Circumstances;
-use lakebed_pageserver::manifest::Parent;
+use lakebed_pageserver::manifest::{Parent, Place};
 use lakebed_pageserver::node::{Attachment, Node, NodeError, TimelineSpec};
 use lakebed_pageserver::timeline::Changes;
 use lakebed_types::{Generation, Lsn, ShardCount, ShardIdentity, TimelineId};
@@ -65,10 +65,11 @@ async fn a_branch_that_was_made_during_a_split_waits_for_its_parent() {
     let at = Parent { timeline: MAIN, lsn };
     let timelines = [main, spec(LATE, Some(at), taken.cluster)];
     old.attach(attachment(shard(), 1, &timelines)).await.unwrap();
-    // Its owner begins anew.
-    fill(&new, 3, &[MAIN, LATE]).await;
+    // Its owner restarts.
+    let new = node(&home.path().join("2"), &store);
+    fill(&new, 2, &[MAIN, LATE]).await;
 
-    let attached = new.attach(attachment(half(), 3, &timelines));
+    let attached = new.attach(attachment(half(), 2, &timelines));
     let parent_goes_on = async {
         let parent = loop {
             match new.timeline(TENANT, half(), MAIN) {
@@ -147,5 +148,45 @@ async fn each_branch_has_its_own_settings_after_a_split() {
         let main = node.timeline(TENANT, half(), MAIN).unwrap();
         let newest = main.catalogue(|catalogue| catalogue.file(SETTINGS, main.last_record()));
         assert_eq!(newest.as_deref(), Some(&b"work_mem = '2GB'"[..]));
+    }
+}
+
+#[tokio::test]
+async fn late_manifests_of_an_aborted_split_are_replaced() {
+    let mut family = Family::new().await;
+    let all = [MAIN, family.timelines[1].timeline];
+    let new = node(&family.home.path().join("new"), &family.store);
+    fill(&new, 2, &all).await;
+    let mut late = Vec::new();
+    for timeline in all {
+        let place = Place::new(&family.store, TENANT, half(), timeline);
+        late.push((place.latest(Generation(2)).await.unwrap().unwrap(), place));
+    }
+    new.drop_shard((TENANT, half()), Generation(3)).await.unwrap();
+    // The root's names deleted layers, and the branch's will name a former parent.
+    for (manifest, place) in &late {
+        place.write((Generation(2), 1), manifest).await.unwrap();
+    }
+    while !family
+        .node
+        .detach_timeline((TENANT, shard()), Generation(1), all[1])
+        .unwrap()
+        .done
+    {
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    family.timelines[1].parent = None;
+
+    fill(&new, 4, &all).await;
+    new.attach(attachment(half(), 4, &family.timelines))
+        .await
+        .unwrap();
+    for (manifest, place) in late {
+        let timeline = new.timeline(TENANT, half(), place.timeline()).unwrap();
+        timeline
+            .obtaining(|| timeline.control(manifest.start))
+            .await
+            .unwrap();
+        assert_eq!(place.list().await.unwrap()[0].0, (Generation(4), 1));
     }
 }
