@@ -34,7 +34,7 @@ use size_history::{Size, SizeHistory};
 const STATISTICS: &str = "pg_stat/";
 
 /// Whether it is one of them.
-fn is_statistics(path: &str) -> bool {
+pub(crate) fn is_statistics(path: &str) -> bool {
     path.starts_with(STATISTICS)
 }
 

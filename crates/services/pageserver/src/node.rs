@@ -83,6 +83,8 @@ const TELL_KEPT: Duration = Duration::from_secs(5);
 const STALL: Duration = Duration::from_secs(1);
 /// See [`Node::disk_reads`].
 const DISK_READS: usize = 64;
+/// How often a wait for object storage checks for an outage.
+const OUTAGE_POLL: Duration = Duration::from_millis(500);
 /// Timelines that are swept at a time.
 const SWEEPS: usize = 4;
 
@@ -286,6 +288,31 @@ impl Node {
         self.storage.root_store()
     }
 
+    /// Returns once requests to object storage keep failing, after [`OUTAGE_POLL`] at the earliest.
+    async fn outage(&self) {
+        loop {
+            tokio::time::sleep(OUTAGE_POLL).await;
+            if self.store_failure().is_some() {
+                return;
+            }
+        }
+    }
+
+    /// Flushes a timeline after a compute has written the file at `path`. Postgres rewrites some files whenever it stops,
+    /// so an outage of object storage blocks only the writes that must not be lost.
+    pub(crate) async fn flush_file(&self, timeline: &Arc<Timeline>, path: &str) -> Result<(), TimelineError> {
+        if timeline.auxiliary_files().must_flush(path) {
+            return timeline.flush().await;
+        }
+        tokio::select! {
+            flushed = timeline.flush() => match flushed {
+                Err(_) if self.store_failure().is_some() => Ok(()),
+                flushed => flushed,
+            },
+            () = self.outage() => Ok(()),
+        }
+    }
+
     /// Has the gauges of what is kept brought up to date within a few seconds.
     pub fn tell_kept(&self) {
         self.kept_news.notify_one();
@@ -452,7 +479,18 @@ impl Node {
     }
 
     /// Waits for all tasks to end, after the shutdown token was cancelled, and stores what is in memory.
+    /// Does not wait for an outage of object storage to end.
     pub async fn close(&self) {
+        tokio::select! {
+            () = self.flush_after_tasks() => {}
+            () = self.outage() => {
+                tracing::warn!("object storage is unavailable; recent changes will be ingested again from the safekeepers");
+            }
+        }
+        self.disk.close().await;
+    }
+
+    async fn flush_after_tasks(&self) {
         self.tasks.close();
         self.tasks.wait().await;
         for timeline in self.timelines() {
@@ -461,7 +499,6 @@ impl Node {
                 tracing::warn!(timeline = %id, %error, "could not flush recent changes; they will be ingested again from the safekeepers");
             }
         }
-        self.disk.close().await;
     }
 }
 

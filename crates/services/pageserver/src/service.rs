@@ -561,9 +561,10 @@ impl Pageserver for PageService {
         let timeline = self.catalogue_of(request.timeline.as_ref()).await?;
         compute_term(&timeline, request.term)?;
         let content = (!request.removed).then_some(request.content);
-        let put = timeline.put_file(request.path, content);
+        let put = timeline.put_file(request.path.clone(), content);
         put.map_err(|error| status(error.into()))?;
-        timeline.flush().await.map_err(|error| status(error.into()))?;
+        let flushed = self.node.flush_file(&timeline, &request.path).await;
+        flushed.map_err(|error| status(error.into()))?;
         Ok(Response::new(v1::PutFileResponse {}))
     }
 

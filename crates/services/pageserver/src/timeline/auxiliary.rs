@@ -22,7 +22,7 @@ use super::history::Retention;
 use super::writer::Writer;
 use super::{Common, NotTaken, OWN_FILES, State};
 use crate::catalogue::below::Shared;
-use crate::catalogue::{Catalogue, Entry};
+use crate::catalogue::{Catalogue, Entry, is_statistics};
 
 /// The files of a timeline at an LSN.
 struct StoredFiles<'a>(&'a Catalogue, Lsn);
@@ -73,6 +73,11 @@ impl AuxiliaryFiles {
             .write(|state| self.put_latest_file(state, path, content))
     }
 
+    /// Whether a crash would lose a change of this file that matters. Postgres itself discards statistics after a crash.
+    pub fn must_flush(&self, path: &str) -> bool {
+        !is_statistics(path) && self.common.read(|state| state.memtables.has_file(path))
+    }
+
     fn put_latest_file(
         &self,
         state: &mut State,
@@ -118,6 +123,9 @@ impl AuxiliaryFiles {
 
     fn put_entry(&self, state: &mut State, lsn: Lsn, entry: &Entry) -> Result<(), NotTaken> {
         state.memtables.pending_entries()?.add(lsn, entry);
+        if let Entry::File(path, _) = entry {
+            state.memtables.note_file(path);
+        }
         self.common
             .catalogue
             .change(|catalogue| catalogue.add(lsn, entry));

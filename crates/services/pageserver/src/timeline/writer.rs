@@ -1,5 +1,6 @@
 //! Ingest's side of a timeline: changes enter the active memtable, which is frozen for a flush.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lakebed_layer::{Memtable, SpareMemory};
@@ -20,6 +21,10 @@ pub(super) struct Memtables {
     /// Catalogue entries that belong with the active table.
     pending: Encoded,
     frozen: Option<Frozen>,
+    /// Paths of the auxiliary files among the pending entries.
+    pending_files: BTreeSet<String>,
+    /// The same for the frozen entries.
+    frozen_files: BTreeSet<String>,
     /// A batch was refused or applied in part, so nothing more may be stored.
     broken: bool,
     /// Another shard is about to take over, so auxiliary files are refused.
@@ -43,6 +48,8 @@ impl Memtables {
             begin,
             pending: Encoded::default(),
             frozen: None,
+            pending_files: BTreeSet::new(),
+            frozen_files: BTreeSet::new(),
             broken: false,
             retired: false,
             stopped: None,
@@ -60,6 +67,16 @@ impl Memtables {
     /// Drops the frozen table, whose values are in committed layers now.
     pub fn drop_frozen(&mut self) {
         self.frozen = None;
+        self.frozen_files.clear();
+    }
+
+    pub fn note_file(&mut self, path: &str) {
+        self.pending_files.insert(path.to_owned());
+    }
+
+    /// Whether a change of this auxiliary file is in no layer yet.
+    pub fn has_file(&self, path: &str) -> bool {
+        self.pending_files.contains(path) || self.frozen_files.contains(path)
     }
 
     pub fn bytes(&self) -> usize {
@@ -169,6 +186,7 @@ impl Writer {
                     table.replace_spare(tables.active.replace_spare(SpareMemory::default()));
                     std::mem::swap(&mut table, &mut tables.active);
                 }
+                tables.frozen_files = std::mem::take(&mut tables.pending_files);
                 Frozen {
                     table: Arc::new(table),
                     entries: Arc::new(std::mem::take(&mut tables.pending)),

@@ -323,14 +323,14 @@ impl Follower<'_> {
             self.lag.inspect(|lag| lag.committed(commit));
             let began = Instant::now();
             let before = timeline.last_record();
-            ingest_batch(self.node, &mut ingestor, batch, identity.cluster)?;
-            // Four times the flush size is where memory ends.
+            // Before the batch, so that reconnecting after a failed flush adds nothing.
             while timeline.memory_bytes() > 4 * self.node.config.flush_bytes {
                 timeline
                     .flush()
                     .await
                     .context("flushing a layer to free memory")?;
             }
+            ingest_batch(self.node, &mut ingestor, batch, identity.cluster)?;
             // Progress is advice: when the safekeeper does not take it fast enough, the next one will do.
             let _ = requests.try_send(request(feed_shard_request::Message::Progress(progress(timeline))));
             if timeline.last_record() > before {
