@@ -66,6 +66,7 @@ mod slot_position;
 mod split;
 mod state;
 mod stateless;
+mod store_outage;
 mod tablespaces;
 mod unreplayable;
 mod up;

@@ -316,6 +316,15 @@ pub fn status_json(node: &Node) -> serde_json::Value {
             })
         })
         .collect();
+    let provisional = node.provisional.all().into_iter().map(|timeline| {
+        json!({
+            "tenant": timeline.identity.tenant,
+            "timeline": timeline.identity.timeline,
+            "shard": timeline.identity.shard.to_string(),
+            "last_record_lsn": timeline.last_record().to_string(),
+            "memory_bytes": timeline.memory_bytes(),
+        })
+    });
     let used = node.disk.used();
     let disk = json!({
         "local_layers": used.layers,
@@ -329,6 +338,7 @@ pub fn status_json(node: &Node) -> serde_json::Value {
         "node_id": node.config.node_id,
         "disk": disk,
         "opening": node.still_opening(),
+        "provisional": provisional.collect::<Vec<_>>(),
         "images_wanted": node.images.len(),
         "compaction_paused": node.turns.is_paused(),
         "secondaries": node.secondaries(),

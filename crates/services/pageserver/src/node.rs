@@ -12,13 +12,14 @@
 //! | `attachments::AttachmentFile` | the table's copy on local disk |
 //! | `storage::NodeStorage` | directories, object storage and the settings of timelines |
 //! | `secondary::Secondaries` | copies of other owners' hot layers |
+//! | `provisional::ProvisionalTimelines` | timelines that serve pages until object storage lets them be claimed |
 //! | `split::Fills` | tasks that copy layers to new shards |
 //!
 //! Operations that span several parts are in `attach`, `resume`, `remove`, `split` and `encryption`.
 //!
 //! # Lock order
 //!
-//! 1. a shard's turn (`ShardTable::turn`), the only lock of the node that is held across an await;
+//! 1. a shard's turn (`ShardTable::turn`), or the turn to open a provisional timeline: only these are held across an await;
 //! 2. the attachment file;
 //! 3. the shard table;
 //! 4. the pending opens;
@@ -52,6 +53,7 @@ use crate::write::import::{Circumstances, Import};
 use crate::write::spool_cipher::SpoolCipher;
 use attachments::AttachmentFile;
 use encryption::TenantEncryptor;
+use provisional::ProvisionalTimelines;
 use secondary::Secondaries;
 use split::Fills;
 use storage::NodeStorage;
@@ -63,6 +65,7 @@ mod encryption;
 mod error;
 mod open_queue;
 mod pending;
+pub(crate) mod provisional;
 mod remove;
 mod resume;
 mod secondary;
@@ -125,6 +128,7 @@ pub struct Node {
     /// Turns of compaction.
     pub turns: Turns,
     fills: Fills,
+    pub(crate) provisional: ProvisionalTimelines,
     secondaries: Secondaries,
     pub(crate) lags: Lags,
     pub(crate) watches: Watches,
@@ -180,6 +184,7 @@ impl Node {
             disk_reads: Semaphore::new(DISK_READS),
             turns: Turns::new(std::thread::available_parallelism().map_or(1, usize::from)),
             fills: Fills::default(),
+            provisional: ProvisionalTimelines::default(),
             lags: Lags::default(),
             watches: Watches::default(),
             sweeps: Semaphore::new(SWEEPS),
@@ -520,6 +525,7 @@ pub async fn wait_for(timeline: &Timeline, lsn: Lsn, patience: Duration) -> Resu
             let waited = tokio::time::timeout(STALL, last_record.wait_for(|last| *last >= lsn)).await;
             match waited {
                 Ok(reached) => return reached.is_ok(),
+                Err(_) if timeline.is_provisional() && timeline.stopped().is_some() => return false,
                 Err(_) if timeline.last_record() == before => timeline.complain(),
                 Err(_) => {}
             }

@@ -16,6 +16,10 @@ const INVALIDATED: usize = 104;
 
 /// The lowest position from which a slot reads on; [`Lsn::INVALID`] when none needs WAL of this timeline.
 pub fn oldest_wal(timeline: &Timeline) -> Lsn {
+    if timeline.is_provisional() {
+        // It may not know every slot.
+        return timeline.identity.start;
+    }
     let needed = timeline.catalogue(|catalogue| {
         let states = catalogue.files_below(DIRECTORY, timeline.last_record());
         let needed = states.filter_map(|(_, state)| restart_lsn(state));

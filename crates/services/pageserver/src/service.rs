@@ -12,16 +12,15 @@ use lakebed_proto::v1::pageserver_server::Pageserver;
 use lakebed_proto::v1::{self, import_message};
 use lakebed_types::data_directory::is_inside;
 use lakebed_types::{ForkNumber, Generation, Lsn, PgVersion, ShardIdentity, TenantId, Term, TimelineId};
-use lakebed_wal::page::boundary_before;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::basebackup::{BasebackupError, basebackup};
 use crate::clock::unix_micros;
-use crate::node::{Attachment, Node, NodeError, Taken, TimelineSpec, wait_for};
+use crate::node::{Attachment, Node, NodeError, Taken, TimelineSpec, provisional, wait_for};
 use crate::split::fill::FillError;
 use crate::storage::manifest::{Cluster, Parent};
 use crate::timeline::history::Kept;
-use crate::timeline::{Identity, NotTaken, Timeline, TimelineError};
+use crate::timeline::{NotTaken, Timeline, TimelineError};
 use crate::write::receive::{Spool, outside, receive_directory};
 use crate::write::spool_cipher::SpoolCipher;
 
@@ -31,6 +30,9 @@ mod horizon;
 mod inspect;
 pub(crate) mod page_stream;
 mod pages;
+mod read_point;
+
+use read_point::{check_consistent, read_point};
 
 /// How long a read waits for the WAL that it depends on.
 const READ_WAIT: Duration = Duration::from_secs(10);
@@ -57,6 +59,14 @@ impl PageService {
     async fn catalogue_of(&self, timeline: Option<&v1::TimelineRef>) -> Result<Arc<Timeline>, Status> {
         let (tenant, id) = convert::timeline(timeline).map_err(invalid)?;
         self.node.catalogue_of(tenant, id).await.map_err(status)
+    }
+
+    /// The same for a request about relations, which a provisional timeline can serve.
+    async fn relations_of(&self, timeline: Option<&v1::TimelineRef>) -> Result<Arc<Timeline>, Status> {
+        let (tenant, id) = convert::timeline(timeline).map_err(invalid)?;
+        provisional::catalogue_of(&self.node, tenant, id)
+            .await
+            .map_err(status)
     }
 
     /// Attaches a shard with these timelines, or adds them to it.
@@ -412,7 +422,7 @@ impl Pageserver for PageService {
     ) -> Result<Response<v1::GetRelationResponse>, Status> {
         let request = request.into_inner();
         let rel = convert::relation(request.relation.as_ref()).map_err(invalid)?;
-        let timeline = self.catalogue_of(request.timeline.as_ref()).await?;
+        let timeline = self.relations_of(request.timeline.as_ref()).await?;
         let lsn = read_point(&timeline, request.at).await?;
         let size = timeline.relation_size(rel, lsn);
         let init = timeline.relation_size(rel.with_fork(ForkNumber::Init), lsn);
@@ -430,7 +440,7 @@ impl Pageserver for PageService {
         request: Request<v1::ListRelationsRequest>,
     ) -> Result<Response<v1::ListRelationsResponse>, Status> {
         let request = request.into_inner();
-        let timeline = self.catalogue_of(request.timeline.as_ref()).await?;
+        let timeline = self.relations_of(request.timeline.as_ref()).await?;
         let lsn = read_point(&timeline, request.at).await?;
         let place = (request.tablespace, request.database);
         let last = match request.count.checked_sub(1) {
@@ -519,7 +529,7 @@ impl Pageserver for PageService {
         let request = request.into_inner();
         let (tenant, shard) = convert::shard(request.shard.as_ref()).map_err(invalid)?;
         let timeline = timeline_id(&request.timeline)?;
-        let timeline = self.node.find(tenant, shard, timeline).await;
+        let timeline = provisional::find(&self.node, (tenant, shard), timeline).await;
         let timeline = timeline.map_err(status)?;
         horizon::lease(&timeline, &request).map(Response::new)
     }
@@ -611,48 +621,6 @@ fn compute_term(timeline: &Timeline, term: u64) -> Result<(), Status> {
         )),
         NotTaken::Retired => Status::unavailable(error.to_string()),
     })
-}
-
-/// The LSN at which a read is served: min(lsn, last record), once the last record is at or past what it depends on.
-async fn read_point(timeline: &Timeline, at: Option<v1::ReadPoint>) -> Result<Lsn, Status> {
-    let at = at.ok_or_else(|| missing("at"))?;
-    timeline.check_key().map_err(|error| status(error.into()))?;
-    let segment_bytes = timeline.identity.cluster.wal_segment_bytes;
-    // Somebody may ask with what Postgres says that it will write at next.
-    let [wanted, needed] =
-        [at.lsn, at.not_modified_since].map(|lsn| boundary_before(Lsn(lsn), segment_bytes));
-    if timeline.last_record() < needed {
-        wait_for(timeline, needed, READ_WAIT).await.map_err(|error| {
-            let stopped = timeline
-                .stopped()
-                .map(|reason| format!("; ingest stopped: {reason}"))
-                .unwrap_or_default();
-            Status::unavailable(format!("{error}{stopped}"))
-        })?;
-    }
-    let lsn = timeline.last_record().min(wanted);
-    check_consistent(timeline, lsn)?;
-    Ok(lsn)
-}
-
-/// Refuses what is before the timeline's history, in history that was given up, or in the middle of the base backup that it was made of.
-fn check_consistent(timeline: &Timeline, lsn: Lsn) -> Result<(), Status> {
-    let Identity {
-        start, consistent, ..
-    } = timeline.identity;
-    if lsn < start {
-        return Err(Status::out_of_range(format!(
-            "{lsn} is before the start of this timeline's history at {start}"
-        )));
-    }
-    timeline.check_kept(lsn).map_err(|error| status(error.into()))?;
-    if lsn < consistent {
-        return Err(Status::out_of_range(format!(
-            "{lsn} is before {consistent}, the end of the base backup that this timeline was made of: there is no \
-             consistent state before it"
-        )));
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -7,4 +7,5 @@ mod layer_sink;
 pub mod layer_store;
 pub mod local_file;
 pub mod manifest;
+pub(crate) mod manifest_copy;
 pub(crate) mod partial_layer;

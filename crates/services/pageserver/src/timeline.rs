@@ -67,6 +67,7 @@ use lakebed_layer::{ImagePolicy, LayerId, LayerMap, Memtable, PlanPolicy};
 use lakebed_redo::Managers;
 use lakebed_types::{Generation, Lsn, ShardIdentity, TenantId, TimelineId};
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use crate::catalogue::Catalogue;
 use crate::catalogue::below::Shared;
@@ -277,7 +278,7 @@ impl Timeline {
             lsn: *lsn,
         });
         let manifests = ManifestWriter::new(&identity, &storage.store, link);
-        Self::assemble(identity, parent, storage, manifests, History::default())
+        Self::assemble(identity, parent, storage, manifests, History::default(), None)
     }
 
     /// Opens a stored timeline, of which `claimed` is what [`crate::storage::manifest::claim`] gave. Layers of pages stay where they
@@ -293,12 +294,25 @@ impl Timeline {
     ) -> Result<Arc<Timeline>, TimelineError> {
         let (manifest, sequence) = claimed;
         let manifests = ManifestWriter::claimed(&identity, &storage.store, &manifest, sequence)?;
-        // Holders of the previous owner's leases get time to renew them.
-        let quiet_until = Instant::now() + storage.thresholds.lease;
-        let has_expired = manifest.horizon > identity.start;
-        let horizon = if has_expired { manifest.horizon } else { Lsn(0) };
-        let history = History::restored(horizon, manifest.branches, manifest.leases, quiet_until);
-        let timeline = Self::assemble(identity, parent, storage, manifests, history);
+        let history = restored_history(&identity, &manifest, &storage);
+        let timeline = Self::assemble(identity, parent, storage, manifests, history, None);
+        timeline.layers.files().remove_strangers(&manifest.map);
+        timeline.layers.load(manifest.map).await?;
+        Ok(timeline)
+    }
+
+    /// Opens a timeline from a manifest that was not claimed. It reads only local layers and refuses to store anything.
+    pub(crate) async fn open_provisional(
+        identity: Identity,
+        parent: Option<(Arc<Timeline>, Lsn)>,
+        storage: Storage,
+        manifest: Manifest,
+        closed: CancellationToken,
+    ) -> Result<Arc<Timeline>, TimelineError> {
+        let mut manifests = ManifestWriter::claimed(&identity, &storage.store, &manifest, 0)?;
+        manifests.mark_deleted();
+        let history = restored_history(&identity, &manifest, &storage);
+        let timeline = Self::assemble(identity, parent, storage, manifests, history, Some(closed));
         timeline.layers.load(manifest.map).await?;
         Ok(timeline)
     }
@@ -309,6 +323,7 @@ impl Timeline {
         storage: Storage,
         manifests: ManifestWriter,
         history: History,
+        provisional: Option<CancellationToken>,
     ) -> Arc<Timeline> {
         let flushed = manifests.header().disk_consistent;
         let parent = parent.map(|(timeline, lsn)| Link { timeline, lsn });
@@ -323,7 +338,7 @@ impl Timeline {
             identity: identity.clone(),
             thresholds: storage.thresholds,
             images: ImageRule::new(storage.thresholds.images),
-            fetcher: Fetcher::new(manifests.place().clone(), identity.generation),
+            fetcher: Fetcher::new(manifests.place().clone(), identity.generation, provisional),
             catalogue: Shared::new(parent.as_ref().map(inherited).unwrap_or_default()),
             state: RwLock::new(State {
                 memtables: Memtables::new(flushed),
@@ -351,6 +366,19 @@ impl Timeline {
             layers,
         })
     }
+}
+
+fn restored_history(identity: &Identity, manifest: &Manifest, storage: &Storage) -> History {
+    // Holders of the previous owner's leases get time to renew them.
+    let quiet_until = Instant::now() + storage.thresholds.lease;
+    let has_expired = manifest.horizon > identity.start;
+    let horizon = if has_expired { manifest.horizon } else { Lsn(0) };
+    History::restored(
+        horizon,
+        manifest.branches.clone(),
+        manifest.leases.clone(),
+        quiet_until,
+    )
 }
 
 /// A memtable without a limit of its own, because it cannot end in the middle of a batch. Ingest limits its size.

@@ -14,7 +14,7 @@ use super::pending::Expected;
 use super::table::Running;
 use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, wait_for};
 use crate::maintenance::compaction;
-use crate::storage::manifest::{self, Parent, Place};
+use crate::storage::manifest::{self, ManifestError, Parent, Place};
 use crate::timeline::{Identity, Timeline, TimelineError, warm_up};
 use crate::write::feed;
 
@@ -194,6 +194,11 @@ impl Opener<'_> {
         node.keyring().check(tenant)?;
         let place = Place::new(&node.storage.store(generation), tenant, shard, spec.timeline);
         let current = manifest::claim_if(&place, generation, manifest::check_lsns).await;
+        let copy = node.storage.manifest_copy(key, generation, spec.timeline);
+        if matches!(current, Ok(None) | Err(ManifestError::Superseded { .. })) {
+            copy.remove();
+            node.provisional.close(key, spec.timeline);
+        }
         let current = current.map_err(TimelineError::from)?;
         if current.is_none() && self.begin == Begin::WhatIsStored {
             return Ok(());
@@ -264,6 +269,8 @@ impl Opener<'_> {
             }
             (None, None) => return Err(NodeError::NeverStored(spec.timeline)),
         };
+        timeline.copy_manifests_to(copy).await;
+        node.provisional.close(key, spec.timeline);
         self.start(timeline, spec, pause);
         Ok(())
     }

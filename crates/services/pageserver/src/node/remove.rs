@@ -44,6 +44,7 @@ impl Node {
             running.timeline.end().await;
             running.stop.cancel();
         }
+        self.storage.manifest_copy(key, generation, timeline).remove();
         // Before the parent forgets it: from then on what is left could not be read, and nobody would look for it.
         let place = Place::new(&self.storage.store(generation), key.0, key.1, timeline);
         deletion::delete(&self.storage.store(generation), &place, key, generation).await?;
@@ -164,6 +165,7 @@ impl Node {
             stop.cancel();
             self.pages.forget(timeline.identity.timeline);
         }
+        self.storage.remove_manifest_copies(key);
         self.tell_kept();
     }
 }

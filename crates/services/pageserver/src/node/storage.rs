@@ -12,6 +12,7 @@ use lakebed_types::{Epoch, Generation, ImageBounds, ShardCount, ShardIdentity, T
 use super::{ShardKey, blocking};
 use crate::config::PageserverConfig;
 use crate::storage::layer_disk::LayerDisk;
+use crate::storage::manifest_copy::ManifestCopy;
 use crate::timeline::{Storage, Thresholds};
 
 /// Directory of files that are being deleted.
@@ -73,6 +74,21 @@ impl NodeStorage {
 
     pub fn directory(&self, key: ShardKey, timeline: TimelineId) -> PathBuf {
         self.shard_directory(key).join(timeline.to_string())
+    }
+
+    fn manifests_directory(&self, (tenant, shard): ShardKey) -> PathBuf {
+        self.data_dir.join(format!("manifests/{tenant}-{shard}"))
+    }
+
+    /// Each epoch has its own, because a recovery may give the same LSNs other pages.
+    pub fn manifest_copy(&self, key: ShardKey, generation: Generation, timeline: TimelineId) -> ManifestCopy {
+        let name = format!("{timeline}-{}", Epoch::of(generation));
+        ManifestCopy(self.manifests_directory(key).join(name))
+    }
+
+    pub fn remove_manifest_copies(&self, key: ShardKey) {
+        // There may be none.
+        let _ = std::fs::remove_dir_all(self.manifests_directory(key));
     }
 
     /// A tenant's own bounds, and this node's where it has none.

@@ -267,6 +267,22 @@ impl ShardTable {
         self.read().get(&key).is_some_and(is_listed)
     }
 
+    /// The newest description of a timeline that is attached, or about to be resumed, and not open.
+    pub fn unopened(&self, key: ShardKey, id: TimelineId) -> Option<(Generation, TimelineSpec)> {
+        let shards = self.read();
+        let pending = self.pending.shards();
+        match (shards.get(&key), pending.get(&key)) {
+            (held, Some(next)) if held.is_none_or(|held| held.generation < next.generation) => {
+                let spec = next.timelines.iter().find(|spec| spec.timeline == id)?;
+                Some((next.generation, spec.clone()))
+            }
+            (Some(held), _) if !held.dropped && !held.timelines.contains_key(&id) => {
+                Some((held.generation, held.unopened.get(&id)?.clone()))
+            }
+            _ => None,
+        }
+    }
+
     pub fn unlist_unopened(&self, key: ShardKey, timeline: TimelineId) {
         if let Some(shard) = self.write().get_mut(&key) {
             shard.unopened.remove(&timeline);

@@ -11,7 +11,7 @@ use lakebed_types::{Lsn, PageKey};
 use tonic::Status;
 
 use super::{invalid, read_point, timeline_id};
-use crate::node::{Node, NodeError};
+use crate::node::{Node, NodeError, provisional};
 use crate::read::hot::PageName;
 use crate::read::page_cache::PageCache;
 use crate::storage::local_file::{scanning, without_waiting};
@@ -51,7 +51,7 @@ pub(super) async fn get(
         }
     };
     let (tenant, shard) = convert::shard(request.shard.as_ref()).map_err(invalid)?;
-    let timeline = match node.find(tenant, shard, timeline_id(&request.timeline)?).await {
+    let timeline = match provisional::find(node, (tenant, shard), timeline_id(&request.timeline)?).await {
         Ok(timeline) => timeline,
         Err(error @ NodeError::NotAttached { .. }) => {
             return Ok(whole(PageStatus::WrongShard, error.to_string()));

@@ -4,7 +4,8 @@
 //! layer's file comes or goes. A layer is a candidate for eviction only as a handle, and a layer has a handle only once
 //! object storage has it, so one that was not uploaded stays, whatever the budget says.
 //!
-//! **What goes**: copies for secondaries, then the layers that were read longest ago, until there is room. Time is a *tick* of about a second, so that a
+//! **What goes**: copies for secondaries, then the layers that were read longest ago, then catalogue layers,
+//! until there is room. Time is a *tick* of about a second, so that a
 //! read of a layer costs no clock: it stores the tick that it sees. A layer that somebody holds (a merge, or a read that waits
 //! for another layer) stays, so that a read always gets on; the budget may be passed by what is held.
 //!
@@ -371,7 +372,11 @@ impl LayerDisk {
             .filter(|handle| handle.is_local() || handle.is_partial());
         let mut local: Vec<(u64, &Arc<LayerHandle>)> =
             local.map(|handle| (handle.last_read(), handle)).collect();
-        local.sort_by_key(|(read, handle)| (!handle.is_secondary(), *read, handle.desc.id));
+        // Catalogue layers are read only once, but no timeline opens during an outage of object storage without them.
+        local.sort_by_key(|(read, handle)| {
+            let is_catalogue = handle.desc.kind == lakebed_layer::LayerKind::Catalogue;
+            (!handle.is_secondary(), is_catalogue, *read, handle.desc.id)
+        });
         let mut freed = 0;
         for (read, handle) in local {
             if freed >= needed {

@@ -30,6 +30,7 @@ use crate::catalogue::below::Shared;
 use crate::read::page_cache::PageCache;
 use crate::storage::layer_handle::LayerHandle;
 use crate::storage::layer_store::LayerSink;
+use crate::storage::manifest_copy::ManifestCopy;
 
 /// Reads.
 impl Timeline {
@@ -50,7 +51,8 @@ impl Timeline {
         key: &PageKey,
         lsn: Lsn,
     ) -> Result<(Bytes, Cost), TimelineError> {
-        self.reader.page_with(cache, key, lsn)
+        let none = self.is_provisional().then(|| PageCache::new(0));
+        self.reader.page_with(none.as_ref().unwrap_or(cache), key, lsn)
     }
 
     /// As [`Timeline::page_with`] for several pages, which share their lookups.
@@ -60,7 +62,8 @@ impl Timeline {
         keys: &[PageKey],
         lsn: Lsn,
     ) -> Vec<Result<(Bytes, Cost), TimelineError>> {
-        self.reader.pages_with(cache, keys, lsn)
+        let none = self.is_provisional().then(|| PageCache::new(0));
+        self.reader.pages_with(none.as_ref().unwrap_or(cache), keys, lsn)
     }
 
     /// The encoded control state at an LSN.
@@ -306,6 +309,16 @@ impl Timeline {
     pub async fn end(&self) {
         self.retention.write().mark_deleted();
         self.layers.lock().await.mark_deleted();
+    }
+
+    /// Keeps a local copy of the last stored manifest from now on.
+    pub(crate) async fn copy_manifests_to(&self, copy: ManifestCopy) {
+        self.layers.lock().await.copy_to(copy).await;
+    }
+
+    /// See [`Timeline::open_provisional`].
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.common.fetcher.provisional().is_some()
     }
 }
 

@@ -79,16 +79,18 @@ impl LayerSet {
         })
     }
 
-    /// Installs the layers of a claimed manifest, and loads the catalogue from them.
+    /// Installs the layers of a manifest, and loads the catalogue from them.
     pub async fn load(&self, map: Arc<LayerMap>) -> Result<(), TimelineError> {
-        self.files.remove_strangers(&map);
         let handle = |desc: &LayerDesc| (desc.id, LayerHandle::of_stored(desc, &self.files));
         let open = map.layers().map(handle).collect();
         let layers = Arc::new(Layers { map, open });
         // A shard that was split off shard 0 has layers with the whole catalogue.
         let whole = self.common.identity.shard.keeps_catalogue();
         for id in layers.map.catalogue() {
-            let sections = self.common.fetcher.obtaining(|| layers.sections(*id)).await?;
+            let sections = match self.common.fetcher.provisional() {
+                Some(_) => layers.sections(*id)?,
+                None => self.common.fetcher.obtaining(|| layers.sections(*id)).await?,
+            };
             let load = |own: &mut Catalogue| own.load(sections, |entry| whole || entry.is_of_lives());
             self.common.catalogue.change(load)?;
         }

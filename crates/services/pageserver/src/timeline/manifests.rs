@@ -13,6 +13,7 @@ use crate::storage::layer_store::LayerStore;
 use crate::storage::manifest;
 use crate::storage::manifest::log::Log;
 use crate::storage::manifest::{Gone, KeptLease, Manifest, ManifestError, Parent, Place, Version};
+use crate::storage::manifest_copy::ManifestCopy;
 
 /// The fields of a [`Manifest`] that a commit may change, apart from its layers and leases.
 #[derive(Clone, Debug, Default)]
@@ -40,6 +41,7 @@ pub(super) struct ManifestWriter {
     /// Generation of the owner that took over.
     superseded: Option<Generation>,
     deleted: bool,
+    copy: Option<ManifestCopy>,
 }
 
 impl ManifestWriter {
@@ -59,6 +61,7 @@ impl ManifestWriter {
             },
             superseded: None,
             deleted: false,
+            copy: None,
         }
     }
 
@@ -88,6 +91,14 @@ impl ManifestWriter {
             },
             ..new
         })
+    }
+
+    /// Keeps `copy` current from now on.
+    pub async fn copy_to(&mut self, copy: ManifestCopy) {
+        if let Some(log) = &self.log {
+            copy.save(log.newest().clone()).await;
+        }
+        self.copy = Some(copy);
     }
 
     pub fn place(&self) -> &Place {
@@ -196,6 +207,10 @@ impl ManifestWriter {
         if let Some((found, _)) = self.place.newer_than(version).await? {
             self.superseded = Some(found);
             return Err(self.superseded(found).into());
+        }
+        // Before the commit deletes local layers that the previous copy names.
+        if let Some(copy) = &self.copy {
+            copy.save(manifest.clone()).await;
         }
         // Only now: after a failure the next manifest may name these layers again, and what it stored is not followed.
         self.gone = gone;

@@ -14,6 +14,7 @@ use lakebed_layer::LayerId;
 use lakebed_layer::format::{ReadError, WriteError};
 use lakebed_types::Generation;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::{Layers, TimelineError};
 use crate::storage::layer_disk::Urgency;
@@ -107,14 +108,21 @@ impl Layers {
 pub(super) struct Fetcher {
     manifests: Place,
     generation: Generation,
+    /// Set for a provisional timeline, which downloads nothing. Cancelled when it is closed.
+    provisional: Option<CancellationToken>,
 }
 
 impl Fetcher {
-    pub fn new(manifests: Place, generation: Generation) -> Fetcher {
+    pub fn new(manifests: Place, generation: Generation, provisional: Option<CancellationToken>) -> Fetcher {
         Fetcher {
             manifests,
             generation,
+            provisional,
         }
+    }
+
+    pub fn provisional(&self) -> Option<&CancellationToken> {
+        self.provisional.as_ref()
     }
 
     pub async fn obtaining<T, E: MayMiss>(&self, mut read: impl FnMut() -> Result<T, E>) -> Result<T, E> {
@@ -156,6 +164,13 @@ impl Fetcher {
     }
 
     async fn cure(&self, miss: &Miss, deadline: Instant) -> Result<Option<Arc<Layer>>, TimelineError> {
+        if let Some(closed) = &self.provisional {
+            // The layer may be obsolete, so only the claimed timeline can serve this read. The client retries.
+            closed
+                .run_until_cancelled(tokio::time::sleep_until(deadline))
+                .await;
+            return Err(TimelineError::Missing(miss.clone()));
+        }
         match miss.cure(Urgency::Read, deadline).await {
             Ok(layer) => Ok(layer),
             Err(error) => Err(self.unobtainable(error).await),

@@ -325,6 +325,10 @@ impl Follower<'_> {
             let before = timeline.last_record();
             // Before the batch, so that reconnecting after a failed flush adds nothing.
             while timeline.memory_bytes() > 4 * self.node.config.flush_bytes {
+                if timeline.is_provisional() {
+                    tracing::warn!("memory is full; ingest waits for object storage");
+                    return std::future::pending().await;
+                }
                 timeline
                     .flush()
                     .await

@@ -5,6 +5,7 @@ mod encryption;
 mod feed;
 mod moves;
 mod node;
+mod outage;
 mod page_stream;
 mod resume;
 mod split;

@@ -78,6 +78,10 @@ impl Log {
         })
     }
 
+    pub(crate) fn newest(&self) -> &Manifest {
+        &self.newest
+    }
+
     /// Has the next manifest stored whole.
     pub fn end(&mut self) {
         self.number = MOST;

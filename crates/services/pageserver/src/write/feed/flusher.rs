@@ -19,6 +19,9 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Flushes when the memtable is full, when a change is old enough, and when `now` is notified. If another node owns the
 /// shard, nothing can be stored any more, so it cancels `stop` and with it the feed.
 pub(super) async fn run(node: Arc<Node>, timeline: Arc<Timeline>, now: Arc<Notify>, stop: CancellationToken) {
+    if timeline.is_provisional() {
+        return;
+    }
     let mut last_record = timeline.watch_last_record();
     let later = || Instant::now() + FLUSH_INTERVAL;
     let mut due = (timeline.last_record() > timeline.disk_consistent()).then(later);

@@ -138,18 +138,22 @@ async fn what_was_read_last_stays_longest() {
     assert_eq!(small.metrics.waits.get(), catalogue_layers(&next));
     next.page(&key(3), lsn).unwrap();
 
-    // What is read goes last.
+    // The catalogue and the layers that are read are evicted last.
+    let map = next.layer_map();
+    let kept: BTreeSet<_> = read.iter().chain(map.catalogue()).collect();
     small.advance();
     next.page(&key(3), lsn).unwrap();
-    while next.local_layers().len() > read.len() {
+    while next.local_layers().len() > kept.len() {
         let before = next.local_layers();
         let tight = small.used().bytes;
         let room = world_budget(&small) - tight + 1;
         small.make_room(room);
         let left = next.local_layers();
         assert!(left.len() < before.len());
-        assert!(read.iter().all(|id| left.contains(id)), "{left:?}");
+        assert!(kept.iter().all(|id| left.contains(*id)), "{left:?}");
     }
+    small.make_room(world_budget(&small) - catalogue);
+    assert_eq!(next.local_layers(), map.catalogue().iter().copied().collect());
 
     // A damaged list is no list.
     let recent = world.objects("layers")[0]
