@@ -4,6 +4,7 @@
 
 mod checks;
 mod hosts;
+mod layers;
 mod report;
 mod storage;
 #[cfg(test)]
@@ -16,9 +17,10 @@ use anyhow::{Context, ensure};
 use lakebed_blobstore::{BlobStore, Limits, file_address};
 use lakebed_control_client::backups;
 use lakebed_control_client::controller::connect_any;
+use lakebed_placement::State;
 use lakebed_proto::v1;
 
-use self::checks::{Facts, StoreProbe};
+use self::checks::{Facts, LayerSearch, StoreProbe};
 use self::report::Report;
 pub use self::report::Topic;
 use crate::cli::DoctorArgs;
@@ -44,6 +46,7 @@ pub async fn run(args: DoctorArgs, as_json: bool) -> anyhow::Result<()> {
         own_version: env!("LAKEBED_VERSION").to_owned(),
         own_clock_micros: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as i64),
         probe: None,
+        layers: None,
     };
     if let Some(address) = &args.store {
         progress.set("testing the object store");
@@ -53,6 +56,17 @@ pub async fn run(args: DoctorArgs, as_json: bool) -> anyhow::Result<()> {
             .ok()
             .and_then(|status| status.state.as_ref());
         facts.probe = Some(probe(address, state.map(|state| state.cluster.as_str())).await);
+    }
+    let is_usable = facts
+        .probe
+        .as_ref()
+        .is_none_or(|probe| matches!(probe.backup, Some(Ok(()))));
+    if let Ok(status) = &facts.status
+        && is_usable
+        && !args.skip.contains(&Topic::Store)
+    {
+        progress.set("searching for lost layers");
+        facts.layers = search_layers(status, args.store.as_deref()).await;
     }
     drop(progress);
     let report = Report::new(checks::run(&facts, &args.skip));
@@ -105,11 +119,24 @@ async fn probe(address: &str, cluster: Option<&str>) -> StoreProbe {
         Ok(store) => {
             let access = use_store(&store).await.map_err(text);
             let backup = match cluster.filter(|_| access.is_ok()) {
-                Some(cluster) => Some(read_backup(&store, cluster).await.map_err(text)),
+                Some(cluster) => Some(read_backup(&store, cluster).await.map(drop).map_err(text)),
                 None => None,
             };
             StoreProbe { access, backup }
         }
+    }
+}
+
+/// Searches `given`, or else the cluster's store if it is a directory that this host can read. A bucket needs credentials,
+/// which are used only on request.
+async fn search_layers(status: &v1::ControllerStatus, given: Option<&str>) -> Option<LayerSearch> {
+    let address = given.or_else(|| file_address::directory(&status.store).map(|_| status.store.as_str()))?;
+    match layers::search(&open(address).ok()?, &status.state.as_ref()?.cluster).await {
+        Ok(search) => Some(search),
+        Err(error) => given.map(|_| LayerSearch {
+            error: Some(format!("{error:#}")),
+            ..LayerSearch::default()
+        }),
     }
 }
 
@@ -139,10 +166,8 @@ async fn use_store(store: &BlobStore) -> anyhow::Result<()> {
     Ok(store.probe().await?)
 }
 
-async fn read_backup(store: &BlobStore, cluster: &str) -> anyhow::Result<()> {
+async fn read_backup(store: &BlobStore, cluster: &str) -> anyhow::Result<State> {
     let versions = backups::list(store).await?;
     let newest = versions.iter().rfind(|version| version.cluster == cluster);
-    backups::read(store, newest.context("it has no backup of this cluster")?)
-        .await
-        .map(drop)
+    backups::read(store, newest.context("it has no backup of this cluster")?).await
 }

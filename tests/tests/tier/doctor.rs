@@ -178,3 +178,50 @@ fn real_faults_are_named_and_what_cannot_be_checked_does_not_pass() {
         &["cluster failed: cannot connect", "backups unknown: not checked"],
     );
 }
+
+#[test]
+fn a_lost_layer_is_named_and_the_remedy_restores_it() {
+    let settings = Settings {
+        controllers: 1,
+        controller: "default_safekeepers = 1".to_owned(),
+        // One layer of pages, which compaction leaves alone.
+        flush_bytes: 64 << 20,
+        ..Settings::default()
+    };
+    let mut cluster = Deployment::start(settings, &["s1", "p101"]);
+    cluster.create_tenant("acme", 1);
+    let timeline = &cluster.process("p101").admin("/v1/layers")["timelines"][0];
+    let [tenant, id] = ["tenant", "timeline"].map(|key| timeline[key].as_str().unwrap());
+    let directory = format!("tenants/{tenant}/shards/0-1/timelines/{id}/layers");
+    let layer = fs::read_dir(cluster.path("objects").join(&directory))
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap();
+    let name = layer.file_name().into_string().unwrap();
+    fs::remove_file(layer.path()).unwrap();
+    let finding = format!("store failed: branch acme/main has lost layers: {directory} lacks {name}");
+    expect(&cluster, 1, &[&finding]);
+
+    let report = cluster
+        .command(&["doctor", "--store", &cluster.store()])
+        .output()
+        .unwrap();
+    let report = String::from_utf8(report.stdout).unwrap();
+    let cache = report
+        .split_whitespace()
+        .find(|word| word.starts_with("shards/"))
+        .expect(&report);
+    fs::copy(cluster.path("p101").join(cache).join(name), layer.path()).unwrap();
+    wait_until("a clean search", || {
+        doctor(&cluster, &[], None).1.contains("no layer is lost")
+    });
+    cluster.destroy("p101");
+    cluster.up("p101");
+    assert_eq!(
+        cluster
+            .compute("acme/main")
+            .sql(&["select count(*) from pg_database"]),
+        "3"
+    );
+}

@@ -20,6 +20,30 @@ pub struct Facts {
     /// This host's time when the response arrived.
     pub own_clock_micros: i64,
     pub probe: Option<StoreProbe>,
+    /// `None` if this host does not read the store.
+    pub layers: Option<LayerSearch>,
+}
+
+/// The result of the search for lost layers. Each shard of a branch counts once.
+#[derive(Default)]
+pub struct LayerSearch {
+    pub checked: usize,
+    pub total: usize,
+    pub lost: Vec<LostLayers>,
+    /// Why one of them could not be checked.
+    pub error: Option<String>,
+}
+
+/// The lost layers of one shard of a branch.
+pub struct LostLayers {
+    pub branch: String,
+    /// Their directory in the store.
+    pub directory: String,
+    pub names: Vec<String>,
+    /// The pageserver that may have copies.
+    pub owner: u64,
+    /// Their directory below its data directory.
+    pub cache: String,
 }
 
 /// The result of `--store`.
@@ -91,7 +115,7 @@ fn judge(topic: Topic, facts: &Facts, out: &mut Findings) -> Clean {
     };
     match topic {
         Topic::Cluster => cluster(inventory, out),
-        Topic::Store => storage::store(inventory, out),
+        Topic::Store => storage::store(inventory, facts.layers.as_ref(), out),
         Topic::Clocks => hosts::clocks(inventory, facts.own_clock_micros, out),
         Topic::Disks => hosts::disks(inventory, out),
         Topic::SharedMemory => hosts::shared_memory(inventory, out),

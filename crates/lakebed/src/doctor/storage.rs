@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_proto::v1::Inventory;
 
-use super::checks::{Clean, StoreProbe, measured, some_of, span};
+use super::checks::{Clean, LayerSearch, StoreProbe, measured, some_of, span};
 use super::report::Status::{self, Failed, Unknown, Warning};
 use super::report::{Findings, Topic};
 
@@ -12,6 +12,8 @@ use super::report::{Findings, Topic};
 const MAX_BACKUP_AGE_MS: u64 = 60_000;
 /// An older confirmation means that a request hangs.
 const MAX_CONTACT_AGE_MS: u64 = 25_000;
+/// A store that has lost a whole prefix would otherwise fill the report.
+const MAX_LOST_FINDINGS: usize = 20;
 const FIX_ACCESS: &str = "check the store's address, the credentials in the environment and the network; see docs/object-storage.md";
 
 /// The findings of `--store`, which need no controller.
@@ -28,7 +30,41 @@ pub fn probed(topic: Topic, probe: Option<&StoreProbe>, out: &mut Findings) {
     }
 }
 
-pub fn store(inventory: &Inventory, out: &mut Findings) -> Clean {
+/// Reports lost layers, and returns how much was searched.
+fn layers(search: Option<&LayerSearch>, out: &mut Findings) -> String {
+    let Some(search) = search else {
+        return "pass --store to search it for lost layers".to_owned();
+    };
+    for lost in search.lost.iter().take(MAX_LOST_FINDINGS) {
+        let names: Vec<&str> = lost.names.iter().map(String::as_str).collect();
+        out.add(
+            Failed,
+            format!("branch {} has lost layers: {} lacks {}", lost.branch, lost.directory, some_of(&names)),
+            format!(
+                "upload the files of these names from {} in the data directory of pageserver {}, before it evicts them, \
+                 or restore them from the bucket's versions or a backup; `lakebed scrub` lists all lost objects",
+                lost.cache, lost.owner
+            ),
+        );
+    }
+    if let Some(error) = &search.error {
+        out.add(
+            Unknown,
+            format!("not all layers were checked: {error}"),
+            "run `lakebed scrub` on the store",
+        );
+    }
+    match search.checked == search.total {
+        true => "no layer is lost".to_owned(),
+        false => format!(
+            "no layer is lost in {} of {} shards of branches, and `lakebed scrub` checks all",
+            search.checked, search.total
+        ),
+    }
+}
+
+pub fn store(inventory: &Inventory, search: Option<&LayerSearch>, out: &mut Findings) -> Clean {
+    let searched = layers(search, out);
     let (mut users, mut hosts) = (BTreeMap::<&str, Vec<&str>>::new(), BTreeSet::new());
     for (process, vitals) in measured(inventory, &["safekeeper", "pageserver"], out) {
         // The check of backups reports a safekeeper without one.
@@ -91,7 +127,7 @@ pub fn store(inventory: &Inventory, out: &mut Findings) -> Clean {
     (
         Status::Ok,
         format!(
-            "{address} accepts the leader's writes, and its {} nodes report no failures",
+            "{address} accepts the leader's writes, and its {} nodes report no failures; {searched}",
             names.len()
         ),
     )

@@ -76,6 +76,7 @@ fn healthy() -> Facts {
         }),
         own_version: "1.0".to_owned(),
         probe: None,
+        layers: None,
     }
 }
 
