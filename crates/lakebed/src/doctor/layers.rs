@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use lakebed_blobstore::{BlobStore, paths};
 use lakebed_layer::LayerId;
-use lakebed_pageserver::manifest::{ManifestError, Place};
+use lakebed_pageserver::manifest::Place;
 use lakebed_placement::State;
 use lakebed_placement::state::TimelineState;
 use lakebed_types::{Epoch, Generation, NodeId, ShardIdentity, TenantId, TimelineId};
@@ -67,6 +67,9 @@ pub async fn search(store: &BlobStore, cluster: &str) -> anyhow::Result<LayerSea
         total,
         ..LayerSearch::default()
     };
+    if results.is_empty() && total > 0 {
+        search.error = Some(format!("the store did not list any branch within {TIME_LIMIT:?}"));
+    }
     results.retain(|(_, missing)| !missing.as_ref().is_ok_and(Vec::is_empty));
     if !results.is_empty() {
         // A purge that began meanwhile deletes layers before manifests.
@@ -83,11 +86,11 @@ pub async fn search(store: &BlobStore, cluster: &str) -> anyhow::Result<LayerSea
     Ok(search)
 }
 
-async fn missing(root: &BlobStore, target: Target) -> Result<Vec<LayerId>, ManifestError> {
+async fn missing(root: &BlobStore, target: Target) -> anyhow::Result<Vec<LayerId>> {
     let store = root.in_epoch(target.epoch);
     let place = Place::new(&store, target.tenant, target.shard, target.timeline);
     let Some(manifest) = place.latest(Generation(u64::MAX)).await? else {
-        return Ok(Vec::new());
+        anyhow::bail!("{} has no manifest", store.full_path(place.directory()));
     };
     let listed = store
         .list(&format!("{}/{}", place.directory(), paths::LAYERS))

@@ -293,11 +293,16 @@ impl Node {
         self.storage.root_store()
     }
 
+    /// One kind of request that fails, such as a deletion, is no outage.
+    fn has_outage(&self) -> bool {
+        self.store_failure().is_some() && self.root_store().is_silent(4 * OUTAGE_POLL)
+    }
+
     /// Returns once requests to object storage keep failing, after [`OUTAGE_POLL`] at the earliest.
     async fn outage(&self) {
         loop {
             tokio::time::sleep(OUTAGE_POLL).await;
-            if self.store_failure().is_some() {
+            if self.has_outage() {
                 return;
             }
         }
@@ -311,7 +316,7 @@ impl Node {
         }
         tokio::select! {
             flushed = timeline.flush() => match flushed {
-                Err(_) if self.store_failure().is_some() => Ok(()),
+                Err(_) if self.has_outage() => Ok(()),
                 flushed => flushed,
             },
             () = self.outage() => Ok(()),

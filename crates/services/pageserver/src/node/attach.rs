@@ -178,6 +178,10 @@ impl Opener<'_> {
                 in_a_row = 0;
                 continue;
             };
+            // Its reads get this error instead of waiting for the end of an outage.
+            if !error.is_of_storage() && node.store_failure().is_none() {
+                node.provisional.close(key, timeline);
+            }
             // One object that cannot be had is no reason to try no other.
             in_a_row = if error.is_of_storage() { in_a_row + 1 } else { 0 };
             if in_a_row >= STORAGE_IS_AWAY {

@@ -38,7 +38,7 @@ impl Drop for Expected<'_> {
 }
 
 /// A request waits for a timeline, which is therefore opened before others.
-struct Awaited<'a> {
+pub(super) struct Awaited<'a> {
     awaited: &'a watch::Sender<Waiters>,
     timeline: (TenantId, TimelineId),
 }
@@ -103,6 +103,13 @@ impl PendingOpens {
             .sum()
     }
 
+    /// Has a timeline opened before others, until the result is dropped.
+    pub fn prefer(&self, timeline: (TenantId, TimelineId)) -> Awaited<'_> {
+        let awaited = &self.awaited;
+        awaited.send_modify(|awaited| *awaited.entry(timeline).or_default() += 1);
+        Awaited { awaited, timeline }
+    }
+
     /// Waits until a timeline is open on these of its tenant's shards here, or is not going to be.
     pub async fn wait(
         &self,
@@ -119,9 +126,7 @@ impl PendingOpens {
         if is_settled(&self.shards.borrow()) {
             return Ok(());
         }
-        let (awaited, timeline) = (&self.awaited, (tenant, id));
-        awaited.send_modify(|awaited| *awaited.entry(timeline).or_default() += 1);
-        let _awaited = Awaited { awaited, timeline };
+        let _awaited = self.prefer((tenant, id));
         let mut pending = self.shards.subscribe();
         let settled = tokio::time::timeout(OPEN_TIMEOUT, pending.wait_for(is_settled)).await;
         match settled {

@@ -175,6 +175,7 @@ async fn ingest(
 ) {
     let identity = &timeline.identity;
     let (key, id) = ((identity.tenant, identity.shard), identity.timeline);
+    let _preferred = node.table.pending().prefer((key.0, id));
     let (sender, receiver) = watch::channel(safekeepers);
     let follow_table = async {
         while let Some((_, spec)) = current(&node, key, id).and(node.table.unopened(key, id)) {

@@ -54,6 +54,8 @@ pub struct LayerHandle {
     read: AtomicU64,
     /// Another node owns its shard.
     secondary: AtomicBool,
+    /// Its file counts towards the disk budget, and can be evicted through it.
+    owns_file: bool,
     /// The download that runs.
     fetching: Mutex<Option<Fetching>>,
 }
@@ -125,17 +127,26 @@ impl LayerHandle {
     /// A layer that object storage has, open.
     pub fn of_new(desc: &LayerDesc, files: &Arc<LayerStore>) -> Result<Arc<LayerHandle>, LayerStoreError> {
         let local = Local::Open(files.open(desc)?);
-        Ok(Self::add(desc, files, local, files.disk().tick()))
+        Ok(Self::add(desc, files, local, files.disk().tick(), true))
     }
 
     /// A layer that a manifest names. Its file counts if it is there with the right size; that it is whole is checked by
     /// those who read it.
     pub fn of_stored(desc: &LayerDesc, files: &Arc<LayerStore>) -> Arc<LayerHandle> {
+        Self::find(desc, files, true)
+    }
+
+    /// As [`LayerHandle::of_stored`], for a provisional timeline, which shares the files with its successor.
+    pub(crate) fn of_provisional(desc: &LayerDesc, files: &Arc<LayerStore>) -> Arc<LayerHandle> {
+        Self::find(desc, files, false)
+    }
+
+    fn find(desc: &LayerDesc, files: &Arc<LayerStore>, owns_file: bool) -> Arc<LayerHandle> {
         let local = match files.has_file(desc) {
             true => Local::File,
             false => Local::Absent,
         };
-        Self::add(desc, files, local, 0)
+        Self::add(desc, files, local, 0, owns_file)
     }
 
     /// As [`LayerHandle::of_stored`], for a secondary: it is evicted before any layer of an attached shard.
@@ -149,9 +160,15 @@ impl LayerHandle {
         self.secondary.load(Ordering::Relaxed)
     }
 
-    fn add(desc: &LayerDesc, files: &Arc<LayerStore>, local: Local, read: u64) -> Arc<LayerHandle> {
+    fn add(
+        desc: &LayerDesc,
+        files: &Arc<LayerStore>,
+        local: Local,
+        read: u64,
+        owns_file: bool,
+    ) -> Arc<LayerHandle> {
         let disk = files.disk();
-        if !matches!(local, Local::Absent) {
+        if owns_file && !matches!(local, Local::Absent) {
             disk.came(desc.bytes);
         }
         let state = State {
@@ -167,9 +184,12 @@ impl LayerHandle {
             state: RwLock::new(state),
             read: AtomicU64::new(read),
             secondary: AtomicBool::new(false),
+            owns_file,
             fetching: Mutex::default(),
         });
-        disk.add(&handle);
+        if owns_file {
+            disk.add(&handle);
+        }
         handle
     }
 
@@ -481,7 +501,7 @@ impl Drop for Ended<'_> {
 impl Drop for LayerHandle {
     fn drop(&mut self) {
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
-        if !matches!(state.local, Local::Absent) {
+        if self.owns_file && !matches!(state.local, Local::Absent) {
             self.files.disk().went(self.desc.bytes);
         }
     }

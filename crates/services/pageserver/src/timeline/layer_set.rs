@@ -81,7 +81,10 @@ impl LayerSet {
 
     /// Installs the layers of a manifest, and loads the catalogue from them.
     pub async fn load(&self, map: Arc<LayerMap>) -> Result<(), TimelineError> {
-        let handle = |desc: &LayerDesc| (desc.id, LayerHandle::of_stored(desc, &self.files));
+        let handle = |desc: &LayerDesc| match self.common.fetcher.provisional() {
+            Some(_) => (desc.id, LayerHandle::of_provisional(desc, &self.files)),
+            None => (desc.id, LayerHandle::of_stored(desc, &self.files)),
+        };
         let open = map.layers().map(handle).collect();
         let layers = Arc::new(Layers { map, open });
         // A shard that was split off shard 0 has layers with the whole catalogue.
