@@ -152,6 +152,8 @@ impl Fitness {
             verdict.fault = Some(Fault::CannotReach(seen.leader, error.clone()));
             other_leader = other_leader.or(Some(seen.leader));
         } else if let (0, Some(leader)) = (seen.leader, other_leader)
+            // A stalled leader still names itself.
+            && 2 * responses().filter(|(_, peer)| peer.leader == leader).count() > seen.peers.len() + 1
             && persists(Symptom::CannotHear(leader), GRACE)
         {
             verdict.fault = Some(Fault::CannotHear(leader));
@@ -235,6 +237,7 @@ mod tests {
             (seen(1, &[of_1, None]), false, None),
             (seen(2, &[of_2, None]), false, None),
             (seen(0, &[None, None]), false, None),
+            (seen(0, &[of_2, None]), false, None),
             (seen(1, &[of_2, of_2]), true, Some((2, Stalled, Some(2)))),
             (seen(2, &[of_2, of_2]), true, Some((5, Stalled, Some(2)))),
             (seen(1, &[of_1, of_1]), true, Some((5, Stalled, None))),

@@ -160,13 +160,15 @@ async fn run(
     {
         controller.active().await?;
     }
-    let mut entry = Entry::new(caller, &action, &details, controller.tenant_of(&subject));
-    if let Err(status) = caller.require(
-        &action,
-        roles.unwrap_or(rule.roles),
-        target(&subject, entry.tenant()),
-    ) {
-        controller.audit_refusal(entry, &status).await;
+    let tenant = controller.tenant_of(&subject);
+    let entries: Vec<Entry> = audited_actions(&action, &details)
+        .into_iter()
+        .map(|action| Entry::new(caller, action, &details, tenant))
+        .collect();
+    if let Err(status) = caller.require(&action, roles.unwrap_or(rule.roles), target(&subject, tenant)) {
+        for entry in entries {
+            controller.audit_refusal(entry, &status).await;
+        }
         return Err(status);
     }
     // Polling the plan is no change.
@@ -176,7 +178,9 @@ async fn run(
         rule.audit
     };
     if audit == Audit::Before {
-        controller.audit_begin(&entry).await?;
+        for entry in &entries {
+            controller.audit_begin(entry).await?;
+        }
     }
     let response = next.run(request).await;
     // A unary call that fails has its status in the headers.
@@ -184,10 +188,29 @@ async fn run(
     let status =
         Status::from_header_map(response.headers()).unwrap_or_else(|| Status::ok(made.unwrap_or_default()));
     if audit == Audit::Before || audit == Audit::After && status.code() == Code::Ok {
-        entry.or_tenant(controller.tenant_of(&subject));
-        controller.audit_end(entry, &status).await;
+        for mut entry in entries {
+            entry.or_tenant(controller.tenant_of(&subject));
+            controller.audit_end(entry, &status).await;
+        }
     }
     Ok(response)
+}
+
+/// `UpdateTenant` is logged as the released operations that it combines, which programs look for.
+fn audited_actions<'a>(action: &'a str, details: &str) -> Vec<&'a str> {
+    const PARTS: [(&str, &str); 4] = [
+        (" window_", "SetRetention"),
+        (" image_", "SetImageBounds"),
+        (" protected=", "ProtectTenant"),
+        (" secondaries=", "SetSecondaries"),
+    ];
+    // The fields follow the tenant's quoted name.
+    let fields = details.rsplit('"').next().unwrap_or_default();
+    let parts = PARTS
+        .iter()
+        .filter(|(field, _)| action == "UpdateTenant" && fields.contains(field));
+    let parts: Vec<&str> = parts.map(|(_, part)| *part).collect();
+    if parts.is_empty() { vec![action] } else { parts }
 }
 
 /// `tenant` is what [`Controller::tenant_of`] has found.

@@ -53,10 +53,6 @@ impl Entry {
         })
     }
 
-    pub fn tenant(&self) -> Option<TenantId> {
-        self.0.tenant
-    }
-
     /// Sets the tenant, which the request may have created.
     pub fn or_tenant(&mut self, tenant: Option<TenantId>) {
         self.0.tenant = self.0.tenant.or(tenant);

@@ -90,3 +90,16 @@ async fn rpcs_keep_their_rules() {
     assert_golden("rpcs.golden", lines);
     assert!(rule("/lakebed.v1.Controller/GetAnything").is_none());
 }
+
+#[test]
+fn a_change_of_settings_is_audited_under_the_released_names() {
+    let details = r#"tenant="a image_" window_bytes=5 protected=false"#;
+    assert_eq!(
+        super::audited_actions("UpdateTenant", details),
+        ["SetRetention", "ProtectTenant"]
+    );
+    assert_eq!(
+        super::audited_actions("ProtectBranch", details),
+        ["ProtectBranch"]
+    );
+}

@@ -125,7 +125,7 @@ impl Service {
         let commands = update.commands(tenant);
         // A controller that joins later starts from a snapshot, so it never reads this entry.
         let membership = self.0.changing_members.lock().await;
-        if commands.len() > 1 && self.may_log_updates() {
+        if commands.len() > 1 && self.may_log_updates()? {
             let updated = raft.update_tenant(term, tenant, update, PROPOSE_TIMEOUT).await;
             updated.map_err(wire::not_proposed)?;
         } else {
@@ -143,14 +143,19 @@ impl Service {
         self.info(&tenant.to_string()).await
     }
 
-    fn may_log_updates(&self) -> bool {
+    fn may_log_updates(&self) -> Result<bool, Status> {
         let raft = self.0.raft_status();
         let format = |id: &u64| match *id == self.0.config.node_id {
             true => Some(TENANT_UPDATE_FORMAT),
             false => self.0.peers.format(*id),
         };
         // The first release must be able to open the log until the cluster is initialized.
-        self.0.raft.state().cluster.is_some() && reads_updates(&raft.voters, &raft.learners, format)
+        if self.0.raft.state().cluster.is_none() {
+            return Ok(false);
+        }
+        reads_updates(&raft.voters, &raft.learners, format).ok_or_else(|| {
+            Status::unavailable("some controllers have yet to report their release to the leader; try again, or change one setting at a time")
+        })
     }
 
     pub(super) async fn set_retention(
@@ -256,11 +261,14 @@ impl Service {
 }
 
 /// A controller stops at a log entry that it cannot read. That is risked only for a minority that is down anyway.
-fn reads_updates(voters: &[u64], learners: &[u64], format: impl Fn(&u64) -> Option<u32>) -> bool {
+/// `None` if too few have said what they read.
+fn reads_updates(voters: &[u64], learners: &[u64], format: impl Fn(&u64) -> Option<u32>) -> Option<bool> {
     let mut known = voters.iter().chain(learners).filter_map(&format);
-    known.all(|format| format >= TENANT_UPDATE_FORMAT)
-        && 2 * voters.iter().filter_map(&format).count() > voters.len()
-        && learners.iter().all(|id| format(id).is_some())
+    if known.any(|format| format < TENANT_UPDATE_FORMAT) {
+        return Some(false);
+    }
+    let has_majority = 2 * voters.iter().filter_map(&format).count() > voters.len();
+    (has_majority && learners.iter().all(|id| format(id).is_some())).then_some(true)
 }
 
 /// Completes the settings of which a request gives only a part.
@@ -338,10 +346,10 @@ mod tests {
     fn an_older_controller_or_an_unknown_majority_rules_out_the_new_format() {
         let allows =
             |formats: [Option<u32>; 4]| super::reads_updates(&[0, 1, 2], &[3], |id| formats[*id as usize]);
-        assert!(allows([Some(6), Some(7), None, Some(6)]));
-        assert!(!allows([Some(6), Some(6), Some(6), None]));
-        assert!(!allows([Some(6), None, None, Some(6)]));
-        assert!(!allows([Some(6), Some(6), Some(5), None]));
-        assert!(!allows([Some(6), Some(6), Some(6), Some(4)]));
+        assert_eq!(allows([Some(6), Some(7), None, Some(6)]), Some(true));
+        assert_eq!(allows([Some(6), Some(6), Some(6), None]), None);
+        assert_eq!(allows([Some(6), None, None, Some(6)]), None);
+        assert_eq!(allows([Some(6), Some(6), Some(5), None]), Some(false));
+        assert_eq!(allows([Some(6), Some(6), Some(6), Some(4)]), Some(false));
     }
 }
