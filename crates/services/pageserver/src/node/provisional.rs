@@ -158,6 +158,10 @@ async fn open_with_ancestors(node: &Arc<Node>, key: ShardKey, id: TimelineId) ->
         let timeline =
             Timeline::open_provisional(identity, parent, storage, manifest, closed.clone()).await?;
         tracing::warn!(tenant = %key.0, shard = %key.1, timeline = %id, "object storage is unavailable; serving running computes from local layers");
+        // Safekeepers will refuse lower generations, and the attach saves this one only when it ends.
+        if let Err(error) = node.attachments.save().await {
+            tracing::warn!(%error, "could not save the list of attachments; after a restart, ingest waits for the controller");
+        }
         let entry = (timeline.clone(), closed.clone().drop_guard());
         node.provisional.entries().insert((key, id), entry);
         node.tasks
