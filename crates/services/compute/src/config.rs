@@ -100,7 +100,7 @@ fn default_run_as() -> String {
     "postgres".to_owned()
 }
 
-fn default_lease_ms() -> u64 {
+pub(crate) fn default_lease_ms() -> u64 {
     10_000
 }
 

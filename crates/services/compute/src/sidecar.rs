@@ -15,6 +15,7 @@ use crate::commit::path::WalReader;
 use crate::config::ComputeConfig;
 use crate::configuration::config_files::ConfigFiles;
 use crate::lifecycle::instance::{Instance, KILL_TIMEOUT, STOP_TIMEOUT};
+use crate::lifecycle::postgres::Postgres;
 pub use crate::lifecycle::running::Ended;
 use crate::lifecycle::{clean_stop, data_dir};
 use boot::Interrupt;
@@ -114,27 +115,24 @@ impl Sidecar {
                 save.await;
             }
             Ended::LeaseExpired if commit.standing.borrow().lost.is_none() => {
-                clean_stop::wind_down(&running.postgres, &commit.standing, &shutdown).await;
-                store_last_edits(&mut config_files).await;
-                save.await;
-                // A fenced compute must not be restarted.
-                if let Some(Lost::Fenced(term)) = commit.standing.borrow().lost {
-                    ended = Ended::Fenced(term.0);
+                tokio::select! {
+                    () = clean_stop::wind_down(&running.postgres, &commit.standing, &shutdown) => {
+                        store_last_edits(&mut config_files).await;
+                        save.await;
+                    }
+                    revoked = instance.revoked() => {
+                        ended = revoked;
+                        stop_immediately(instance, &running.postgres, &ended).await;
+                    }
                 }
+                ended = clean_stop::successor(&commit.standing).map_or(ended, Ended::Fenced);
             }
             Ended::Fenced(_)
             | Ended::LeaseExpired
             | Ended::Wal(_)
             | Ended::History(_)
             | Ended::Renamed
-            | Ended::Revoked(_) => {
-                tracing::error!(
-                    reason = %ended,
-                    "the compute can no longer write to its branch; stopping Postgres immediately"
-                );
-                instance.region().set_life(Life::Fenced);
-                running.postgres.stop_now(KILL_TIMEOUT).await;
-            }
+            | Ended::Revoked(_) => stop_immediately(instance, &running.postgres, &ended).await,
             Ended::Postgres(status) => {
                 tracing::error!(status, "Postgres exited");
                 store_last_edits(&mut config_files).await;
@@ -154,6 +152,12 @@ impl Sidecar {
     pub fn config(&self) -> &ComputeConfig {
         &self.instance.config
     }
+}
+
+async fn stop_immediately(instance: &Instance, postgres: &Postgres, reason: &Ended) {
+    tracing::error!(%reason, "the compute can no longer write to its branch; stopping Postgres immediately");
+    instance.region().set_life(Life::Fenced);
+    postgres.stop_now(KILL_TIMEOUT).await;
 }
 
 async fn store_last_edits(files: &mut ConfigFiles) {

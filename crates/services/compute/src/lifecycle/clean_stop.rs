@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use lakebed_proposer::quorum::{RESTART_TIMEOUT, Standing};
+use lakebed_proposer::quorum::{Lost, RESTART_TIMEOUT, Standing};
 use lakebed_shim_abi::path::WalSegment;
 use lakebed_shim_abi::region::Region;
 use lakebed_shim_abi::ring::WalWrite;
@@ -91,6 +91,14 @@ pub(crate) async fn wind_down(
         () = overdue => {}
     }
     postgres.stop_now(KILL_TIMEOUT).await;
+}
+
+/// The term of a compute that took over during a wind-down. This one must then not be restarted, or it would fence that one.
+pub(crate) fn successor(standing: &watch::Receiver<Standing>) -> Option<u64> {
+    match standing.borrow().lost {
+        Some(Lost::Fenced(term)) => Some(term.0),
+        _ => None,
+    }
 }
 
 /// Saves the state of a Postgres that has exited, if its files are those of a clean shutdown. That includes one that

@@ -215,12 +215,16 @@ impl Instance {
 
     /// Waits for one of the failures that end a compute of either kind.
     pub(crate) async fn failed(&self, running: &Running) -> Ended {
-        let key = KeyWatch::new(&self.branch, &self.placement);
         tokio::select! {
             status = running.postgres.exited() => Ended::Postgres(status),
             reason = running.storage.history.lost() => Ended::History(reason),
-            revoked = key.revoked() => Ended::Revoked(revoked),
+            revoked = self.revoked() => revoked,
         }
+    }
+
+    /// Waits until the tenant's key is revoked.
+    pub(crate) async fn revoked(&self) -> Ended {
+        Ended::Revoked(KeyWatch::new(&self.branch, &self.placement).revoked().await)
     }
 
     /// Stops serving, after Postgres has exited.

@@ -18,10 +18,10 @@ use lakebed_quorum::membership::Membership;
 use lakebed_types::NodeId;
 use tokio::time::Instant;
 
+use crate::config::default_lease_ms;
+
 /// Safekeepers take so long, and some more, to notice that a machine is gone on which a compute ran.
 const STILL_USED: Duration = Duration::from_secs(30);
-/// A live writer reconnects to a safekeeper within a second, so after this long a minority's report is stale.
-const RECONNECTED: Duration = Duration::from_secs(4);
 /// How long it may take until they agree.
 const UNCLEAR: Duration = Duration::from_secs(60);
 /// How long one answer may take.
@@ -34,6 +34,12 @@ const RETRY: Duration = Duration::from_millis(500);
 /// # Errors
 /// Somebody goes on writing, or too few safekeepers answer ([`Unanswered`]).
 pub async fn wait(branch: &Branch) -> anyhow::Result<()> {
+    wait_with_lease(branch, default_lease_ms()).await
+}
+
+/// As [`wait`], for computes with this `lease_ms`.
+pub(crate) async fn wait_with_lease(branch: &Branch, lease_ms: u64) -> anyhow::Result<()> {
+    let stale = stale_after(lease_ms);
     let began = Instant::now();
     let mut since = (Seen::Unknown, began);
     loop {
@@ -47,12 +53,12 @@ pub async fn wait(branch: &Branch) -> anyhow::Result<()> {
         let lasted = since.1.elapsed();
         match seen {
             Seen::Unused => return Ok(()),
-            Seen::ByFew if lasted >= RECONNECTED => return Ok(()),
+            Seen::ByFew if lasted >= stale => return Ok(()),
             Seen::Used if lasted >= STILL_USED => bail!(
                 "a compute, a wal-client or `lakebed safekeepers finish` runs on branch {}: stop it first, or start this one without `if_unused`",
                 branch.name
             ),
-            _ if began.elapsed() >= UNCLEAR => {
+            _ if began.elapsed() >= UNCLEAR.max(2 * stale) => {
                 let error = anyhow!(
                     "cannot determine whether a compute runs on branch {}: too few safekeepers respond, or their \
                      responses keep changing",
@@ -64,6 +70,12 @@ pub async fn wait(branch: &Branch) -> anyhow::Result<()> {
         }
         tokio::time::sleep(RETRY).await;
     }
+}
+
+/// When a minority's report of a writer is stale: a live one has regained its quorum or lost its lease by then. Its lease is
+/// not known here, so this assumes the longer of our own and the default.
+fn stale_after(lease_ms: u64) -> Duration {
+    Duration::from_millis(lease_ms.max(default_lease_ms())) + PATIENCE
 }
 
 /// What safekeepers say together.
@@ -114,6 +126,13 @@ mod tests {
     use lakebed_types::Generation;
 
     use super::*;
+
+    #[test]
+    fn a_minority_is_believed_for_longer_than_the_lease() {
+        for (own_ms, writer_ms) in [(1000, default_lease_ms()), (120_000, 120_000)] {
+            assert!(stale_after(own_ms) > Duration::from_millis(writer_ms));
+        }
+    }
 
     #[test]
     fn who_writes_is_connected_to_some_of_every_quorum() {

@@ -12,7 +12,7 @@ use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_page_client::history_lease::HistoryLease;
 use lakebed_page_client::pages::Placement;
 use lakebed_proposer::election::{last_record_start, lost, win};
-use lakebed_proposer::quorum::{Members, Won};
+use lakebed_proposer::quorum::{Members, Standing, Won};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -32,7 +32,7 @@ use crate::lifecycle::clean_stop::{self, StartKind};
 use crate::lifecycle::directory::Directory;
 use crate::lifecycle::failed_start::FailedStart;
 use crate::lifecycle::instance::{BootPoint, HANDSHAKE_TIMEOUT, Instance};
-use crate::lifecycle::running::Running;
+use crate::lifecycle::running::{Ended, Running};
 use crate::lifecycle::{branch_point, cron_jobs, data_dir, unused};
 use crate::local_cache::PageWriter;
 use crate::metrics::Metrics;
@@ -77,7 +77,7 @@ pub(super) async fn boot(
     let (data, owner) = (config.data_dir(), instance.owner());
     let old_wal = OldWal::new(branch.clone(), members.told(), owner);
     if config.if_unused {
-        unused::wait(&branch).await?;
+        unused::wait_with_lease(&branch, config.lease_ms).await?;
     }
     let (commit, written) = CommitPath::start_proposer(&instance, members)?;
     let won = win(&mut commit.standing.clone()).await?;
@@ -102,7 +102,7 @@ pub(super) async fn boot(
     let storage = instance.serve_files(backup, old_wal, StartKind::take(&data, at.lsn)?)?;
     let (set_page_images, page_images) = watch::channel(None);
     if commit.acks.winding_down.is_cancelled() {
-        return Err(quorum_shut_down());
+        return Err(wound_down(&commit.standing));
     }
     interrupt.writes_wal.store(true, Ordering::Relaxed);
     let wal_reader = commit.start_reader(&instance, at, written, set_page_images.clone())?;
@@ -114,7 +114,7 @@ pub(super) async fn boot(
     let Some(ready) = commit.acks.winding_down.run_until_cancelled(ready).await else {
         clean_stop::wind_down(&postgres, &commit.standing, &interrupt.shutdown).await;
         clean_stop::save(&storage, &data, branch.format(), &commit.standing).await;
-        return Err(quorum_shut_down());
+        return Err(wound_down(&commit.standing));
     };
     if let Err(error) = ready {
         FailedStart::record(&config, branch.timeline, &config_files);
@@ -159,11 +159,13 @@ pub(super) async fn boot(
     })
 }
 
-fn quorum_shut_down() -> anyhow::Error {
-    anyhow::anyhow!(
-        "a safekeeper that the quorum needs was shut down during the start; check `lakebed status`"
-    )
-    .context(Unanswered)
+/// The error of a start that a wind-down ended.
+fn wound_down(standing: &watch::Receiver<Standing>) -> anyhow::Error {
+    if let Some(term) = clean_stop::successor(standing) {
+        return anyhow!("fenced during startup: {}", Ended::Fenced(term));
+    }
+    anyhow!("a safekeeper that the quorum needs was shut down during the start; check `lakebed status`")
+        .context(Unanswered)
 }
 
 /// Finds the record that a new term continues, checks that the branch still has its name, and leases the term's start.
@@ -183,7 +185,7 @@ async fn lease_boot_point(
     tokio::select! {
         // A compute that was fenced meanwhile reports that, and not a timeout.
         lost = lost(&mut watched) => Err(lost),
-        () = commit.acks.winding_down.cancelled() => Err(quorum_shut_down()),
+        () = commit.acks.winding_down.cancelled() => Err(wound_down(&commit.standing)),
         leased = lease => leased,
     }
 }
@@ -249,4 +251,26 @@ async fn isolation_of(
         );
     }
     Ok((Isolation::of(branch, &stored), stored.branched))
+}
+
+#[cfg(test)]
+mod tests {
+    use lakebed_proposer::quorum::Lost;
+    use lakebed_types::Term;
+
+    use super::*;
+
+    #[test]
+    fn a_start_that_wound_down_is_retried_unless_it_was_fenced() {
+        let (driver, standing) = watch::channel(Standing::default());
+        for (lost, is_retried) in [
+            (None, true),
+            (Some(Lost::LeaseExpired), true),
+            (Some(Lost::Fenced(Term(7))), false),
+        ] {
+            driver.send_modify(|standing| standing.lost = lost);
+            let error = wound_down(&standing);
+            assert_eq!(error.is::<Unanswered>(), is_retried, "{error:#}");
+        }
+    }
 }
