@@ -44,7 +44,7 @@ use crate::write::ingest::{IngestStop, Ingestor};
 /// Pause before the next safekeeper is tried.
 const RETRY: Duration = Duration::from_millis(200);
 /// A safekeeper sends at least an empty batch this often; silence beyond it means that the connection is dead, or that one record is
-/// so long and the link so slow. So it doubles each time, up to [`LONGEST_SILENCE`], until something comes.
+/// so long and the link so slow. So it doubles each time, up to [`LONGEST_SILENCE`], until WAL arrives.
 const SILENCE: Duration = Duration::from_secs(10);
 const LONGEST_SILENCE: Duration = Duration::from_secs(640);
 /// How long a safekeeper may take to send what a reader waits for, before the next one is asked. It doubles with each
@@ -250,6 +250,12 @@ impl Feed<'_> {
     }
 }
 
+/// The permitted silence after WAL that took `waited` to arrive. The next batch may take twice as long even during a
+/// catch-up, when the other safekeepers are always ahead.
+fn silence_after(waited: Duration) -> Duration {
+    (2 * OVERTAKEN_DIVISOR * waited).clamp(SILENCE, LONGEST_SILENCE)
+}
+
 fn feed_start(timeline: &Timeline) -> v1::FeedStart {
     let identity = &timeline.identity;
     v1::FeedStart {
@@ -313,12 +319,13 @@ impl Follower<'_> {
         tracing::info!(%address, from = %timeline.last_record(), "feed connected");
         let mut debt = Debt::default();
         loop {
+            let asked = Instant::now();
             let batch = self.word(batches.message()).await?;
+            let waited = asked.elapsed();
             let Some(batch) = batch.context("reading the feed")? else {
                 return Ok(());
             };
             timeline.check_key().context("ingest is paused")?;
-            *self.silence = SILENCE;
             let commit = Lsn(batch.commit_lsn);
             self.lag.inspect(|lag| lag.committed(commit));
             let began = Instant::now();
@@ -341,6 +348,7 @@ impl Follower<'_> {
                 self.moved = Instant::now();
                 *self.last_wal = self.moved;
                 *self.patience = READER_PATIENCE;
+                *self.silence = silence_after(waited);
                 self.rivals.reset();
             } else if commit <= before
                 && self.last_wal.elapsed() >= self.node.config.idle()
@@ -465,4 +473,17 @@ fn ingest_batch(
     ingestor.publish(Lsn(batch.end_lsn));
     node.metrics.records.inc_by(records);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_batch_leaves_time_for_the_next_within_limits() {
+        let slow = Duration::from_secs(6);
+        assert_eq!(silence_after(slow) / OVERTAKEN_DIVISOR, 2 * slow);
+        assert_eq!(silence_after(Duration::ZERO), SILENCE);
+        assert_eq!(silence_after(LONGEST_SILENCE), LONGEST_SILENCE);
+    }
 }
