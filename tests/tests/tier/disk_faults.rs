@@ -87,7 +87,7 @@ fn disks_that_hang_for_longer_than_the_lease_stop_nobody() {
 }
 
 #[test]
-fn a_pageserver_leaves_a_safekeeper_whose_disk_hangs_although_no_read_waits() {
+fn a_safekeeper_whose_disk_hangs_blocks_neither_ingest_nor_a_restore() {
     let settings = Settings {
         controllers: 1,
         faults: true,
@@ -118,6 +118,13 @@ fn a_pageserver_leaves_a_safekeeper_whose_disk_hangs_although_no_read_waits() {
         .faults(&source.unwrap())
         .slow_fsync(Duration::from_secs(3600));
     write_and_ingest();
+
+    let at = compute.position().to_string();
+    compute.stop();
+    wait_until("a restore", || {
+        let restored = cluster.try_run(&["restore", "acme/main", "--at", &at]);
+        restored.inspect_err(|error| eprintln!("{error}")).is_ok()
+    });
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Whether a compute, or another proposer, is connected to the safekeepers of a timeline.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::future::join_all;
@@ -12,6 +13,10 @@ use lakebed_types::{NodeId, TenantId, TimelineId};
 
 use crate::nodes::Nodes;
 use crate::reconciler::PEER_PATIENCE;
+
+/// Longer than a compute's default lease, within which it may regain its quorum.
+const STALE_AFTER: Duration = Duration::from_secs(12);
+const POLL: Duration = Duration::from_millis(250);
 
 /// Who is to be asked, taken from the state before any of them is.
 pub(crate) struct Members {
@@ -59,6 +64,19 @@ impl Members {
             }
         }
         None
+    }
+
+    /// Whether a quorum stays without a proposer for [`STALE_AFTER`]. A safekeeper whose disk hangs goes on reporting one that
+    /// has left.
+    pub async fn stay_without_writer(&self, nodes: &Nodes) -> bool {
+        let began = Instant::now();
+        while self.have_writer(nodes).await == Some(false) {
+            if began.elapsed() >= STALE_AFTER {
+                return true;
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        false
     }
 
     /// True when one of them has a proposer, false when a quorum has none: a compute is connected to more than the others.

@@ -280,6 +280,7 @@ impl Service {
         }
         match used {
             Ok(false) => Ok(()),
+            Ok(true) if members.stay_without_writer(&self.0.nodes).await => Ok(()),
             Ok(true) => Err(Status::failed_precondition(format!(
                 "a compute or a wal-client runs on branch '{name}': stop it first"
             ))),
