@@ -168,9 +168,7 @@ impl<'a> Recovery<'a> {
                 Attempt::plan(store, &backup, &placement, &self.accept_loss),
             )
             .await?;
-            attempt
-                .require_consent(&self.accept_loss, args.old_controllers_gone)
-                .await?;
+            attempt.assess_risks(&self.accept_loss).await?;
             self.report.extend(attempt.report());
             self.is_needed = true;
             return Ok(());
@@ -195,9 +193,7 @@ impl<'a> Recovery<'a> {
             Attempt::plan(store, &backup, &site.placement, &self.accept_loss),
         )
         .await?;
-        attempt
-            .require_consent(&self.accept_loss, args.old_controllers_gone)
-            .await?;
+        attempt.assess_risks(&self.accept_loss).await?;
         let progress = Progress::begin("starting a new epoch");
         let record = match args.dry_run {
             true => None,

@@ -27,10 +27,6 @@ pub struct RecoverArgs {
     /// Return a tenant whose objects are incomplete to the last sound LSNs that --dry-run shows; repeatable.
     #[arg(long, value_name = "TENANT")]
     pub accept_loss: Vec<String>,
-    /// Confirm that the earlier controllers will never run again. Needed if they ran a release without epochs, and a tenant is
-    /// intact or left out: they could purge it.
-    #[arg(long)]
-    pub old_controllers_gone: bool,
     /// Time after the recovery in which nothing is purged or expired, and discarded objects are kept.
     #[arg(long, default_value = "7d", value_name = "DURATION", value_parser = input::seconds)]
     pub hold: u64,
@@ -47,14 +43,7 @@ pub struct RecoverArgs {
     pub client: ClientArgs,
 }
 
-const RECOVERING: [&str; 6] = [
-    "old_controllers_gone",
-    "dry_run",
-    "lost",
-    "without",
-    "accept_loss",
-    "hold",
-];
+const RECOVERING: [&str; 5] = ["dry_run", "lost", "without", "accept_loss", "hold"];
 
 #[derive(Debug, Args)]
 pub struct DrillArgs {

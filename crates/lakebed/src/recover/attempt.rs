@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use futures::{StreamExt, stream};
 use lakebed_blobstore::{BlobStore, paths};
 use lakebed_control_client::{backups, recoveries};
@@ -175,12 +175,8 @@ impl<'a> Attempt<'a> {
         })
     }
 
-    /// Applies the operator's decisions about risks that a recovery has and a drill has not.
-    pub async fn require_consent(
-        &mut self,
-        accept_loss: &BTreeSet<TenantId>,
-        old_controllers_gone: bool,
-    ) -> anyhow::Result<()> {
+    /// Handles the risks that a recovery has and a drill has not.
+    pub async fn assess_risks(&mut self, accept_loss: &BTreeSet<TenantId>) -> anyhow::Result<()> {
         // The layers of an unknown branch stay in the earlier epoch, and are deleted with it.
         for (what, tenant) in &self.omissions {
             if let Some(id) = tenant.filter(|id| self.survey.moves(*id) && !accept_loss.contains(id)) {
@@ -190,32 +186,23 @@ impl<'a> Attempt<'a> {
             }
         }
         self.has_unfenced_rival = self.backup.scope == Scope::Cluster
-            && !old_controllers_gone
             && backups::had_unfenced_leader(self.survey.store, &self.backup.version.cluster).await?;
         Ok(())
     }
 
-    /// Why the recovery must not take effect, if it leaves a tenant where the earlier controllers can purge it.
+    /// A warning about the tenants that stay where the earlier controllers can purge them.
     fn exposure(&self) -> Option<String> {
-        let (_, tenant) = self.backup.state.tenants.iter().find(|(id, tenant)| {
+        let exposed = self.backup.state.tenants.iter().filter(|(id, tenant)| {
             let is_intact = |branch: Branch| !self.placement.restored.contains(&(**id, branch.timeline));
             self.has_unfenced_rival
                 && relocation::layer_epoch(tenant) == Epoch::ORIGINAL
                 && (self.left_out.contains_key(id) || Branch::all_of(tenant).any(is_intact))
-        })?;
-        Some(format!(
-            "the earlier controllers ran a release that can still purge what is intact or left out, such as tenant {}. Make sure that they never run again, and confirm it with --old-controllers-gone",
-            tenant.name
+        });
+        let names: Vec<String> = exposed.map(|(_, tenant)| tenant.name.to_string()).collect();
+        (!names.is_empty()).then(|| format!(
+            "the earlier controllers ran a release that can still purge the tenants that are intact or left out: {}. Make sure that those controllers never run again: stop them and move their data directories aside",
+            names.join(", ")
         ))
-    }
-
-    /// Whether it can take effect, as far as the tenants that are left out by now allow.
-    fn may_proceed(&self) -> anyhow::Result<bool> {
-        match self.exposure() {
-            _ if self.is_futile() => Ok(false),
-            Some(exposure) => bail!("{exposure}. Nothing was changed"),
-            None => Ok(true),
-        }
     }
 
     /// Notes how much WAL the tenants that are left out have, since no epoch protects it.
@@ -294,13 +281,13 @@ impl<'a> Attempt<'a> {
         let (store, backup) = (self.survey.store, self.backup);
         let (cluster, epoch) = (&backup.version.cluster, backup.next_epoch);
         self.plans.retain(|id, _| !self.left_out.contains_key(id));
-        if !self.may_proceed()? {
+        if self.is_futile() {
             return Ok(None);
         }
         let claimed = recoveries::claim(store, cluster, &backup.listing, epoch, backup.scope).await;
         claimed.context("nothing was changed")?;
         self.copy(Target::Epoch(epoch), on_progress).await;
-        if !self.may_proceed()? {
+        if self.is_futile() {
             return Ok(None);
         }
         self.measure_left_out().await;

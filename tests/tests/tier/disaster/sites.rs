@@ -153,7 +153,7 @@ fn a_recovery_from_a_copy_neither_contacts_nor_changes_the_original() {
 }
 
 #[test]
-fn an_intact_tenant_of_released_controllers_is_recovered_only_once_they_are_gone() {
+fn an_intact_tenant_of_released_controllers_is_recovered_with_a_warning() {
     let mut cluster = small_cluster();
     cluster.destroy("c1");
     let pulse = super::files(&cluster.path("objects/control"))[0].with_file_name("pulse");
@@ -163,7 +163,15 @@ fn an_intact_tenant_of_released_controllers_is_recovered_only_once_they_are_gone
         .set_modified(std::time::UNIX_EPOCH)
         .unwrap();
     cluster.up("c1");
-    cluster.refuses(&["recover", "--from", &cluster.store()], "--old-controllers-gone");
-    let report = recover(&cluster, &["--old-controllers-gone"]);
-    assert_eq!(report["branches"][0]["wal"], "safekeepers");
+    for flags in [&["--dry-run"][..], &[]] {
+        let report = recover(&cluster, flags);
+        assert_eq!(report["branches"][0]["wal"], "safekeepers");
+        let tenant = report["branches"][0]["tenant"].as_str().unwrap();
+        assert!(
+            report["warnings"]
+                .to_string()
+                .contains(&format!("left out: {tenant}.")),
+            "{report}"
+        );
+    }
 }

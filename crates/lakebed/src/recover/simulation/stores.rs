@@ -8,23 +8,20 @@ async fn survey(store: &BlobStore) -> Report {
     let placement = Placement::offline(&backup.state, &BTreeSet::new());
     let none = BTreeSet::new();
     let mut attempt = Attempt::plan(store, &backup, &placement, &none).await.unwrap();
-    attempt.require_consent(&none, false).await.unwrap();
+    attempt.assess_risks(&none).await.unwrap();
     attempt.report()
 }
 
 /// Recovers onto empty nodes.
-async fn recover_without(
-    store: &BlobStore,
-    without: &[TenantId],
-    old_controllers_gone: bool,
-) -> anyhow::Result<()> {
+async fn recover_without(store: &BlobStore, without: &[TenantId]) -> anyhow::Result<Report> {
     let (backup, none) = (Backup::find(store, "the store", None).await?, BTreeSet::new());
     let without = without.iter().copied().collect();
     let placement = Placement::new(&backup, &without, &with_nodes(2)?.nodes, &BTreeSet::new())?;
     let mut attempt = Attempt::plan(store, &backup, &placement, &none).await?;
-    attempt.require_consent(&none, old_controllers_gone).await?;
+    attempt.assess_risks(&none).await?;
     let record = attempt.execute(|| 0..0, &|_| {}).await?.context("futile")?;
-    complete::run(store, &record, &BTreeMap::new()).await
+    complete::run(store, &record, &BTreeMap::new()).await?;
+    Ok(serde_json::from_value(record.report)?)
 }
 
 async fn world() -> World {
@@ -91,12 +88,11 @@ async fn a_corrupt_record_matters_only_without_a_later_backup() {
 }
 
 #[tokio::test]
-async fn a_tenant_stays_in_reach_of_released_controllers_only_with_consent() {
-    for (is_released, without, is_confirmed, is_refused) in [
-        (true, &[TENANT][..], false, true),
-        (true, &[TENANT], true, false),
-        (true, &[], false, false),
-        (false, &[TENANT], false, false),
+async fn a_tenant_in_reach_of_released_controllers_is_named_in_a_warning() {
+    for (is_released, without, is_exposed) in [
+        (true, &[TENANT][..], true),
+        (true, &[], false),
+        (false, &[TENANT], false),
     ] {
         let World { store, .. } = world().await;
         match is_released {
@@ -106,17 +102,8 @@ async fn a_tenant_stays_in_reach_of_released_controllers_only_with_consent() {
                 .unwrap(),
             false => backups::pulse(&store, "c").await.unwrap(),
         }
-        let refusal = recover_without(&store, without, is_confirmed).await.err();
-        let names_flag = refusal.map(|error| error.to_string().contains("--old-controllers-gone"));
-        assert_eq!(names_flag, is_refused.then_some(true));
-        assert_eq!(
-            ControlListing::read(&store)
-                .await
-                .unwrap()
-                .attempts("c")
-                .is_empty(),
-            is_refused
-        );
+        let warnings = recover_without(&store, without).await.unwrap().warnings.concat();
+        assert_eq!(warnings.contains("left out: acme."), is_exposed, "{warnings}");
     }
 }
 
@@ -124,7 +111,7 @@ async fn a_tenant_stays_in_reach_of_released_controllers_only_with_consent() {
 async fn wal_that_was_deleted_while_its_tenant_was_left_out_needs_consent() {
     let World { store, sites, .. } = world().await;
     sites[0].branches[&MAIN].upload(&store).await.unwrap();
-    recover_without(&store, &[TENANT], false).await.unwrap();
+    recover_without(&store, &[TENANT]).await.unwrap();
     assert_eq!(survey(&store).await.failures(false), [""; 0]);
     store
         .delete_below(&format!("tenants/{TENANT}/wal"))
