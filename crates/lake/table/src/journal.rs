@@ -51,6 +51,13 @@ impl Journal {
         self.0.back().map(|(sequence, _)| *sequence)
     }
 
+    pub async fn read_newest(&self, place: &Place) -> Result<Option<Record>> {
+        match self.newest() {
+            Some(sequence) => Ok(Some(read(place, sequence).await?.ok_or(Error::Conflict)?)),
+            None => Ok(None),
+        }
+    }
+
     /// The record that was the newest at this time, looking at no more than `limit`.
     pub fn newest_at(&self, unix_ms: i64, limit: usize) -> Option<u64> {
         let earlier = self.0.iter().take(limit).take_while(|(_, time)| *time <= unix_ms);
@@ -143,8 +150,18 @@ pub async fn claim(place: &Place) -> Result<()> {
     }
 }
 
+/// Whether a disaster recovery has moved this run's job to another site, which wrote `newest`.
+pub fn has_moved(place: &Place, newest: &Record) -> bool {
+    newest.owner == place.owner() && newest.epoch > place.epoch()
+}
+
 pub async fn release(place: &Place) -> Result<()> {
-    if owner(place).await? == Some(place.owner()) {
+    if owner(place).await? != Some(place.owner()) {
+        return Ok(());
+    }
+    // Both sites of a recovered job have the same owner file.
+    let newest = Journal::list(place).await?.read_newest(place).await?;
+    if !newest.is_some_and(|record| has_moved(place, &record)) {
         place.store.delete(OWNER).await?;
     }
     Ok(())

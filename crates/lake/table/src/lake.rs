@@ -85,6 +85,7 @@ impl Lake {
     }
 
     /// Gives up a table of a deleted job, so that another job may adopt it by a full reload. Idempotent; keeps the data.
+    /// Does nothing if the job has opened the table in a later epoch.
     ///
     /// # Errors
     /// The store fails.

@@ -29,10 +29,7 @@ impl Table {
         };
         let is_claimed = journal::is_claimed(&place).await?;
         let journal = Journal::list(&place).await?;
-        let stored = match journal.newest() {
-            Some(sequence) => Some(journal::read(&place, sequence).await?.ok_or(Error::Conflict)?),
-            None => None,
-        };
+        let stored = journal.read_newest(&place).await?;
         match &stored {
             Some(record) => {
                 check_epoch(record, &place)?;
@@ -179,7 +176,7 @@ async fn check_empty(place: &Place) -> Result<()> {
 
 /// A run appends only to the record that it has read, so this check cannot be outdated by the time of a commit.
 fn check_epoch(newest: &Record, place: &Place) -> Result<()> {
-    if newest.owner == place.owner() && newest.epoch > place.epoch() {
+    if journal::has_moved(place, newest) {
         return Err(Error::Foreign(format!(
             "a disaster recovery has moved the job that writes {} to another site (epoch {}); stop this site's workers",
             place.location(),

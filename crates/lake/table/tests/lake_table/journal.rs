@@ -78,12 +78,19 @@ async fn a_recovered_job_fences_its_earlier_site_permanently() {
     assert_eq!(site.record()["format"], 2, "released workers refuse it");
     settle(&mut cleaning).await;
     old.release(&table()).await.unwrap();
+    assert!(site.path("_lakebed/owner.json").exists());
     assert_foreign(Mirror::open(&old, &table()).await, "disaster recovery");
 
     assert_eq!(site.open().await.rows(), 2);
     for reading in &read(&[site.request(&new)])[0] {
         Content::numbers(10..12).check(reading, "after the old site's cleanup");
     }
+
+    let recovered = site.lake().await;
+    (site.epoch, site.options.job) = (0, 2);
+    assert_foreign(site.try_open(&table()).await, "belongs to lake job 1");
+    recovered.release(&table()).await.unwrap();
+    assert!(!site.path("_lakebed/owner.json").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
