@@ -6,7 +6,7 @@
 //! An encrypted tenant's objects have the same names. Each is a [`container`] that is bound to its path.
 
 use bytes::Bytes;
-use lakebed_blobstore::{BlobError, BlobStore, Listed, PAGE_OBJECTS};
+use lakebed_blobstore::{BlobError, BlobStore, Listed, Listing, PAGE_OBJECTS};
 use lakebed_crypto::{CryptoError, Keyring, container};
 use lakebed_quorum::acceptor::Durable;
 use lakebed_types::{Lsn, TenantId, TimelineId};
@@ -137,9 +137,14 @@ impl Archive {
         Ok(objects)
     }
 
-    async fn beginning_between(&self, from: Lsn, to: Lsn) -> Result<Vec<WalObject>, BackupError> {
+    /// Lists the objects that begin at or after `from`.
+    pub(super) fn listing_from(&self, from: Lsn) -> Listing<'_> {
         let after = format!("{}/{:016x}", self.directory, from.0);
-        let mut listing = self.store.listing(&self.directory, &after, SHORT_PAGE_OBJECTS);
+        self.store.listing(&self.directory, &after, SHORT_PAGE_OBJECTS)
+    }
+
+    async fn beginning_between(&self, from: Lsn, to: Lsn) -> Result<Vec<WalObject>, BackupError> {
+        let mut listing = self.listing_from(from);
         let mut objects = Vec::new();
         while let Some(page) = listing.next_page().await? {
             for (object, _) in parse(&page) {
@@ -312,7 +317,7 @@ where
     Err(gap(start, "changed during every listing; retry"))
 }
 
-fn parse(listed: &[Listed]) -> impl Iterator<Item = (WalObject, i64)> {
+pub(super) fn parse(listed: &[Listed]) -> impl Iterator<Item = (WalObject, i64)> {
     listed
         .iter()
         .filter_map(|entry| Some((WalObject::parse(&entry.path)?, entry.written_unix_s)))

@@ -74,10 +74,9 @@ pub(crate) async fn greet(safekeeper: Arc<Safekeeper>, mut socket: Socket) {
     };
     if let Some(archive) = safekeeper.archive(&timeline) {
         let commit = timeline.view().borrow().commit;
-        tokio::select! {
-            () = timeline.rollback.arm(&archive, commit) => {}
-            () = safekeeper.ending().cancelled() => return,
-        }
+        timeline
+            .rollback
+            .arm(archive, commit, safekeeper.ending().clone());
     }
     let pack = Pack::new(safekeeper.config().node_id, safekeeper.may_fold(), shorten);
     let socket = match socket.detach() {
@@ -235,8 +234,8 @@ impl RequestReader<'_> {
             self.timeline
                 .check_epoch(lakebed_types::Epoch::of(membership.generation))?;
         }
-        let commit = || self.timeline.view().borrow().commit;
-        self.timeline.rollback.check(&request, commit)?;
+        let view = || self.timeline.view().borrow().clone();
+        self.timeline.rollback.check(&request, view).await?;
         let Ok(reply) = out.clone().reserve_owned().await else {
             return Err(Status::cancelled("the proposer no longer reads"));
         };
