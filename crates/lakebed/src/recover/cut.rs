@@ -31,16 +31,24 @@ pub fn runs(objects: &[WalObject]) -> Vec<Range<Lsn>> {
     runs
 }
 
+/// The first LSN that is read for a manifest at `lsn`: a safekeeper decodes the record before the one that a shard asks for.
+pub fn replays_from(start: Lsn, lsn: Lsn) -> Lsn {
+    Lsn(lsn.0.saturating_sub(1)).max(start)
+}
+
+/// Whether `wal` can be replayed onto a manifest at `lsn`.
+pub fn covers(wal: &Range<Lsn>, start: Lsn, lsn: Lsn) -> bool {
+    wal.start <= replays_from(start, lsn) && lsn <= wal.end
+}
+
 /// The latest cut of a timeline that begins at `start`. `shards` has the LSNs of each shard's manifests, oldest first.
 pub fn last_sound(start: Lsn, objects: &[WalObject], shards: &[Vec<Lsn>]) -> Option<Cut> {
-    // A safekeeper decodes the record before the one that a shard asks for.
-    let replays_from = |lsn: Lsn| Lsn(lsn.0.saturating_sub(1)).max(start);
     let candidates = runs(objects)
         .into_iter()
         .rev()
         .chain(std::iter::once(start..start));
     candidates.filter(|wal| wal.end >= start).find_map(|wal| {
-        let fits = |lsn: &Lsn| wal.start <= replays_from(*lsn) && *lsn <= wal.end;
+        let fits = |lsn: &Lsn| covers(&wal, start, *lsn);
         let manifests = shards.iter().map(|lsns| lsns.iter().rposition(fits));
         let manifests: Vec<usize> = manifests.collect::<Option<_>>()?;
         // Postgres rewrites the WAL page in which it starts.
@@ -48,7 +56,7 @@ pub fn last_sound(start: Lsn, objects: &[WalObject], shards: &[Vec<Lsn>]) -> Opt
         let replays = shards
             .iter()
             .zip(&manifests)
-            .map(|(lsns, at)| replays_from(lsns[*at]));
+            .map(|(lsns, at)| replays_from(start, lsns[*at]));
         let read_from = replays.fold(last_page, Lsn::min);
         (wal.start <= read_from).then_some(Cut {
             wal,

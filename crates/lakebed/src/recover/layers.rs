@@ -139,7 +139,8 @@ impl ShardObjects {
         self.rejected.range(version..).next_back().map(|(_, why)| why)
     }
 
-    fn resolve(&self, version: Version, has_parent: bool) -> anyhow::Result<Sound> {
+    /// Fails unless the manifest is sound.
+    pub fn resolve(&self, version: Version, has_parent: bool) -> anyhow::Result<Sound> {
         let path = manifest_path(&self.location, version);
         let sound = Sound {
             directory: self.directory.clone(),

@@ -238,7 +238,7 @@ async fn in_store(
         {
             plan.manifests = manifests;
             if wal.may_end_in_late_upload(cut.wal.end, known.safekeepers.generation)
-                && !check_sites(site_of(known.safekeepers.generation), shards, &cut, plan)
+                && !check_sites(known, shards, &mut wal, &cut, plan).await?
             {
                 continue;
             }
@@ -292,27 +292,39 @@ async fn in_store(
     Ok(())
 }
 
-/// For WAL that may continue past the LSN at which a recovery without epochs started `site`. Layers of that site may have other
-/// records there, so the WAL must not be replayed onto them. Returns false if it has rejected a manifest.
-fn check_sites(site: u64, shards: &mut [ShardObjects], cut: &cut::Cut, plan: &mut BranchPlan) -> bool {
+/// For WAL that may continue past the LSN at which a recovery without epochs started this site. Layers of this site may have other
+/// records there, so the earlier site's are preferred if they are usable. Returns false if it has rejected an object.
+async fn check_sites(
+    known: &Timeline,
+    shards: &mut [ShardObjects],
+    wal: &mut ArchivedWal,
+    cut: &cut::Cut,
+    plan: &mut BranchPlan,
+) -> anyhow::Result<bool> {
     const MIXED: &str = "its layers and its last WAL are from the two sides of a recovery by an earlier release, and may contradict each other";
+    let (site, start) = (site_of(known.safekeepers.generation), known.start_lsn);
     let mut is_mixed = false;
     for (shard, &at) in shards.iter_mut().zip(&cut.manifests) {
         let Some(&(_, lsn)) = shard.candidates.get(at) else {
             continue;
         };
         // The first manifest of a site repeats the LSN of the last one before it.
-        let earlier = shard
+        let mut earlier = shard
             .candidates
             .iter()
             .filter(|((generation, _), _)| site_of(*generation) < site);
-        let earlier: Vec<Lsn> = earlier.map(|(_, lsn)| *lsn).collect();
-        if lsn == cut.wal.end || earlier.contains(&lsn) {
+        if lsn == cut.wal.end || earlier.clone().any(|(_, other)| *other == lsn) {
             continue;
         }
-        if !earlier.is_empty() {
-            shard.reject(at, MIXED.to_owned());
-            return false;
+        let usable = earlier.rfind(|(version, lsn)| {
+            cut::covers(&cut.wal, start, *lsn) && shard.resolve(*version, known.parent.is_some()).is_ok()
+        });
+        if let Some(&(_, from)) = usable {
+            // A rejection is final, so the additional WAL must prove intact first.
+            if wal.check(cut::replays_from(start, from)..cut.wal.end).await? {
+                shard.reject(at, MIXED.to_owned());
+            }
+            return Ok(false);
         }
         is_mixed = true;
     }
@@ -323,7 +335,7 @@ fn check_sites(site: u64, shards: &mut [ShardObjects], cut: &cut::Cut, plan: &mu
         "{}/{}: an earlier release recovered this branch without recording its last LSN, and the store has no WAL from after that recovery. If it reported an LSN before {}, the old site has uploaded late, and the commits that it discarded are back",
         report.tenant, report.branch, cut.wal.end
     ));
-    true
+    Ok(true)
 }
 
 fn why_unsound(shards: &[ShardObjects], wal: &ArchivedWal) -> String {

@@ -1,5 +1,7 @@
 //! Surveys of particular stores.
 
+use lakebed_storage_format::wal_objects::{self, WalObject};
+
 use super::*;
 
 async fn survey(store: &BlobStore) -> Report {
@@ -162,6 +164,49 @@ async fn a_possibly_late_upload_is_reported_and_not_replayed_onto_the_next_sites
         }
     }
     assert_eq!((was_rebuilt, was_refused), (true, true));
+}
+
+#[tokio::test]
+async fn the_next_sites_layers_are_kept_if_the_earlier_ones_are_unusable() {
+    for defect in ["missing WAL", "corrupt WAL", "missing layers"] {
+        let (world, old, new) = recovered_without_epochs().await;
+        let (store, state) = (&world.store, &world.sites[0].state);
+        let store_layers = |branch: Rc<Branch>| {
+            for shard in 0..2 {
+                let branch = branch.clone();
+                let mut pageserver = world.process(async move |store| branch.serve(&store, shard).await);
+                assert!(!(0..60).any(|_| pageserver.step()));
+            }
+        };
+        if defect == "missing layers" {
+            store_layers(Branch::new(state, MAIN, vec![1, 1]));
+            let mut layers = store.list("tenants").await.unwrap();
+            layers.retain(|path| path.contains(lakebed_blobstore::paths::LAYERS));
+            store.delete_all(layers).await.unwrap();
+            old.upload(store).await.unwrap();
+        } else {
+            let late = Branch::new(state, MAIN, vec![1, 1]);
+            late.rows.borrow_mut().extend([1, 1, 1]);
+            late.upload(store).await.unwrap();
+        }
+        if defect == "corrupt WAL" {
+            let first = WalObject {
+                begin: START,
+                end: Lsn(START.0 + 2 * ROW),
+                term: Default::default(),
+                node: NodeId(1),
+                whole: false,
+            };
+            let path = format!("{}/{}", wal_objects::directory(TENANT, MAIN), first.name());
+            store.put(&path, "corrupt".into()).await.unwrap();
+        }
+        store_layers(new);
+
+        let report = survey(store).await;
+        assert!(report.failures(true).is_empty(), "{defect}: {report:?}");
+        assert_eq!(report.branches[0].last_lsn, Some(old.commit()), "{defect}");
+        assert!(report.failures(false)[0].contains("may contradict"), "{defect}");
+    }
 }
 
 #[tokio::test]
