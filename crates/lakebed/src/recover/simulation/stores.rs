@@ -175,7 +175,8 @@ async fn the_next_sites_layers_are_kept_if_the_earlier_ones_are_unusable() {
             for shard in 0..2 {
                 let branch = branch.clone();
                 let mut pageserver = world.process(async move |store| branch.serve(&store, shard).await);
-                assert!(!(0..60).any(|_| pageserver.step()));
+                let has_ended = tokio::task::unconstrained(async { (0..60).any(|_| pageserver.step()) });
+                assert_eq!(has_ended.now_or_never(), Some(false));
             }
         };
         if defect == "missing layers" {
@@ -185,6 +186,10 @@ async fn the_next_sites_layers_are_kept_if_the_earlier_ones_are_unusable() {
             store.delete_all(layers).await.unwrap();
             old.upload(store).await.unwrap();
         } else {
+            store
+                .delete_below(&wal_objects::directory(TENANT, MAIN))
+                .await
+                .unwrap();
             let late = Branch::new(state, MAIN, vec![1, 1]);
             late.rows.borrow_mut().extend([1, 1, 1]);
             late.upload(store).await.unwrap();
