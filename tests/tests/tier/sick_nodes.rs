@@ -112,6 +112,11 @@ fn an_endpoint_leaves_an_agent_that_accepts_no_connections() {
 }
 
 #[test]
+fn clients_leave_an_agent_whose_disk_hangs() {
+    campaign(&[Cell(Role::Agent, Fault::DiskHung)], Trial::run);
+}
+
+#[test]
 fn clients_survive_an_agent_that_resolves_no_names() {
     campaign(&[Cell(Role::Agent, Fault::Resolver)], Trial::run);
 }

@@ -40,6 +40,7 @@ pub async fn run(args: RoleArgs) -> anyhow::Result<()> {
     };
     let (admin, mut registry) = (config.admin_listen, Registry::default());
     let gateway = Gateway::start(config, node, controllers, &mut registry, shutdown.clone()).await?;
+    tokio::spawn(gateway.monitor().follow_moves());
     tokio::spawn(gateway.monitor().report_health(addresses));
     let (health, status, ready) = (gateway.monitor(), gateway.monitor(), gateway.monitor());
     // It stays ready without controllers: a load balancer must not drop every gateway during their outage.

@@ -29,6 +29,9 @@ pub use finding::Finding;
 use hold_down::HoldDown;
 use probes::Directory;
 
+/// The time in which every pageserver gets an order to probe the store, and reports the result.
+const STORE_PROBE_TIME: Duration = ROUND.saturating_mul(3);
+
 /// How well an agent can run an endpoint, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fitness {
@@ -51,6 +54,8 @@ pub struct Health {
     suspects: BTreeSet<Process>,
     accused: BTreeSet<Process>,
     probes_store: bool,
+    /// When the leader first and last failed to reach the store.
+    store_doubt: Option<(Duration, Duration)>,
     is_automatic: bool,
     findings: BTreeMap<Process, Finding>,
 }
@@ -73,6 +78,7 @@ impl Health {
             suspects: BTreeSet::new(),
             accused: BTreeSet::new(),
             probes_store: false,
+            store_doubt: None,
             is_automatic: false,
             findings: BTreeMap::new(),
         }
@@ -106,7 +112,7 @@ impl Health {
         let cut = failover.iter().flat_map(|finding| &finding.fault.cut);
         v1::HealthOrders {
             probe: directory.next_round(process, own, &self.suspects),
-            probe_store: self.probes_store,
+            probe_store: self.probes_store || self.store_doubt.is_some(),
             avoid: cut
                 .filter_map(|peer| directory.addresses.get(peer).cloned())
                 .collect(),
@@ -124,6 +130,8 @@ impl Health {
         (self.directory, self.is_automatic) = (Directory::new(running), is_automatic);
         let unreached = self.evidence.values().flat_map(Evidence::unreached);
         self.suspects = unreached.map(|(peer, _)| peer.clone()).collect();
+        self.store_doubt
+            .take_if(|(_, last)| self.now - *last > STORE_PROBE_TIME);
         // An idle pageserver would not know that it cannot load a shard.
         self.probes_store = self.directory.of_role("pageserver").iter().any(|process| {
             self.suspects.contains(process)
@@ -156,6 +164,15 @@ impl Health {
                 }
             });
             let action = match (&process, ages.get(&process)) {
+                (Process::Controller(_), _)
+                    if is_automatic
+                        && self
+                            .evidence
+                            .values()
+                            .any(|other| !other.reached.is_disjoint(&fault.cut)) =>
+                {
+                    Action::Failover
+                }
                 (Process::Controller(_) | Process::Pageserver(_), None) => Action::None,
                 (Process::Safekeeper(id), _)
                     if of_role == Action::Failover && !self.is_replaceable(*id, state) =>
@@ -179,6 +196,14 @@ impl Health {
             )
         });
         self.findings = findings.collect();
+    }
+
+    /// The leader is about to move shards, but cannot reach the store. Returns whether to wait for the pageservers' own probes:
+    /// during an outage, only a shard's present owner can serve it.
+    pub fn doubt_store(&mut self) -> bool {
+        let first = self.store_doubt.map_or(self.now, |(first, _)| first);
+        self.store_doubt = Some((first, self.now));
+        self.now - first < STORE_PROBE_TIME
     }
 
     /// The unhealthy processes.
@@ -219,7 +244,14 @@ impl Health {
     /// The best condition that a safekeeper or pageserver can have.
     pub(crate) fn ceiling(&self, process: &Process) -> Condition {
         match () {
-            () if self.is_unfit(process) => Condition::Impaired,
+            () if self.is_unfit(process)
+                || self
+                    .evidence
+                    .get(process)
+                    .is_some_and(|own| own.has_just_failed(&Check::Store)) =>
+            {
+                Condition::Impaired
+            }
             // Moves that only improve the spread must not strand any compute.
             () if !self.is_sound(process)
                 || self.suspects.contains(process)

@@ -72,6 +72,8 @@ pub struct Controller {
     pub(crate) changing_members: tokio::sync::Mutex<()>,
     /// Held from reading a tenant's settings until the merged ones are applied. Taken before `changing_members`.
     pub(crate) changing_settings: tokio::sync::Mutex<()>,
+    /// When it last gave up the leadership because it could not reach nodes.
+    pub(crate) resigned: Mutex<Option<Instant>>,
     pub(crate) refusals: Refusals,
     pub(crate) credential_problems: problems::Problems,
     pub(crate) metrics: Metrics,
@@ -134,6 +136,7 @@ impl Controller {
             backup: watch::Sender::default(),
             changing_members: tokio::sync::Mutex::default(),
             changing_settings: tokio::sync::Mutex::default(),
+            resigned: Mutex::default(),
             refusals: Refusals::default(),
             credential_problems: Default::default(),
             metrics: Metrics::default(),

@@ -14,6 +14,7 @@ use tonic::transport::Channel;
 use crate::directory::Directory;
 use crate::endpoint::Endpoint;
 use crate::limit::{Bucket, SECOND};
+use crate::link::Link;
 use crate::metrics::Metrics;
 use crate::refusal::{Failure, Reason, Refusal};
 use crate::{GatewayConfig, lock};
@@ -115,6 +116,30 @@ impl Endpoints {
             .values()
             .map(|(endpoint, _)| endpoint.clone())
             .collect()
+    }
+
+    /// Ends the links to computes that have been replaced. A sick agent may keep its streams open and never say so.
+    /// To spare the controllers, it asks about one link of each agent, chosen by `turn`, and about the others if that has ended.
+    pub async fn end_superseded(&self, turn: usize) {
+        let mut by_agent: HashMap<String, Vec<_>> = HashMap::new();
+        for endpoint in self.all() {
+            if let Some(link) = endpoint.link() {
+                by_agent
+                    .entry(link.route().agent.clone())
+                    .or_default()
+                    .push((endpoint, link));
+            }
+        }
+        let check = |links: Vec<(Arc<Endpoint>, Arc<Link>)>| async move {
+            let (endpoint, link) = &links[turn % links.len()];
+            endpoint.current_route().await;
+            if link.has_ended() {
+                for (other, _) in &links {
+                    other.current_route().await;
+                }
+            }
+        };
+        futures::future::join_all(by_agent.into_values().map(check)).await;
     }
 
     /// Forgets unused entries: unknown names soon, and routes when they are old or the table is nearly full.

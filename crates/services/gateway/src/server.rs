@@ -427,6 +427,14 @@ impl Monitor {
         ))
     }
 
+    /// Notices endpoints that have moved away from an agent that still responds, until it is dropped.
+    pub async fn follow_moves(self) {
+        for turn in 0.. {
+            sleep(3 * SECOND).await;
+            self.0.endpoints.end_superseded(turn).await;
+        }
+    }
+
     /// Probes agents and reports to the controllers, until it is dropped.
     pub async fn report_health(self, controllers: Vec<String>) {
         let avoid = |orders: &v1::HealthOrders| lock(&self.0.environment.avoided).clone_from(&orders.avoid);

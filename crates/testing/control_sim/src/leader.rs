@@ -11,7 +11,7 @@ use lakebed_placement::liveness::Timeouts;
 use lakebed_placement::plan::PlacedShard;
 use lakebed_placement::reconcile::{Completion, Scheduler, Step, due};
 use lakebed_placement::repair::repair;
-use lakebed_placement::{Conditions, Intent, Observed, State};
+use lakebed_placement::{Change, Command, Conditions, Intent, Observed, State};
 use lakebed_types::{NodeId, TenantId};
 
 use crate::Mutant;
@@ -131,6 +131,11 @@ impl Leader {
         self.conditions = self.core.nodes.conditions(state);
         commands.extend(repair(state, &self.observed, &self.conditions, true));
         commands.extend(self.core.health.relieve(state, &self.conditions));
+        commands.retain(|command| {
+            !matches!(command, Command::Change(Change::MoveShards { .. }))
+                || network.is_up(Link::Store, log.now)
+                || !self.core.health.doubt_store()
+        });
         commands.extend(endpoints::plan(&mut self.core, state).into_iter().map(Into::into));
         commands.extend(
             expiry::due(state, log.unix_micros())

@@ -96,6 +96,7 @@ pub(super) enum Check {
 #[derive(Default)]
 pub(super) struct Failure {
     score: u32,
+    /// Of the latest round.
     pub error: String,
 }
 
@@ -136,6 +137,7 @@ impl Evidence {
             }
         }
         self.failures.retain(|_, failure| {
+            failure.error.clear();
             failure.score -= 1;
             failure.score > 0
         });
@@ -154,6 +156,12 @@ impl Evidence {
     pub fn confirmed(&self, check: &Check) -> Option<&str> {
         let failure = self.failures.get(check)?;
         failure.is_confirmed().then_some(&failure.error)
+    }
+
+    pub fn has_just_failed(&self, check: &Check) -> bool {
+        self.failures
+            .get(check)
+            .is_some_and(|failure| !failure.error.is_empty())
     }
 
     pub fn unreached(&self) -> impl Iterator<Item = (&Process, &Failure)> {

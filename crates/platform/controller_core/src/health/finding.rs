@@ -66,6 +66,10 @@ impl Finding {
             (Action::Failover, Process::Agent(_)) => {
                 "healthy agents with room take over the affected endpoints".to_owned()
             }
+            (Action::Failover, Process::Controller(_)) => {
+                "it passes the leadership to another controller, if there is one, at most once in ten minutes"
+                    .to_owned()
+            }
             (Action::Failover, _) => {
                 "it reports itself as not ready and leaves those clients to other gateways".to_owned()
             }

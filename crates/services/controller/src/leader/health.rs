@@ -2,15 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lakebed_control_client::health::Checks;
 use lakebed_controller_core::health::{Finding, Process};
 use lakebed_proto::v1;
 
-use crate::server::Controller;
+use crate::controller::Controller;
+use crate::lock;
 
 const INTERVAL: Duration = Duration::from_millis(500);
+/// The other controllers may have the same fault.
+const RESIGN_INTERVAL: Duration = Duration::from_secs(600);
 
 pub(super) async fn probe(controller: Arc<Controller>) {
     let (mut checks, mut orders) = (Checks::default(), v1::HealthOrders::default());
@@ -20,6 +23,13 @@ pub(super) async fn probe(controller: Arc<Controller>) {
             .core()
             .health
             .report(&Process::Controller(controller.config.node_id), report);
+        // There is something to avoid only if others reach what this controller does not.
+        if !orders.avoid.is_empty()
+            && lock(&controller.resigned).is_none_or(|at| at.elapsed() > RESIGN_INTERVAL)
+        {
+            *lock(&controller.resigned) = Some(Instant::now());
+            controller.hand_over().await;
+        }
     }
 }
 

@@ -33,6 +33,11 @@ pub(super) async fn run(controller: Arc<Controller>) {
         };
         let is_idle = commands.is_empty();
         for command in commands {
+            if matches!(command, Command::Change(Change::MoveShards { .. }))
+                && !may_move_shards(&controller).await
+            {
+                continue;
+            }
             match controller.raft.propose(command.clone(), PROPOSE_TIMEOUT).await {
                 Ok(Outcome::Applied) => report(&controller, &command).await,
                 Ok(Outcome::Unchanged) => {}
@@ -51,6 +56,15 @@ pub(super) async fn run(controller: Arc<Controller>) {
             }
         }
     }
+}
+
+async fn may_move_shards(controller: &Controller) -> bool {
+    let address = controller.backup.borrow().store.clone();
+    let Some(Ok(store)) = address.map(|address| controller.open_store(&address)) else {
+        return true;
+    };
+    tokio::time::timeout(ROUND / 2, store.ping()).await == Ok(Ok(()))
+        || !controller.core().health.doubt_store()
 }
 
 async fn report(controller: &Controller, command: &Command) {

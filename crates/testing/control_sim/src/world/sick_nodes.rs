@@ -367,3 +367,31 @@ fn the_other_members_are_no_spare_safekeepers() {
     cluster.suffer([Disk(SAFEKEEPERS[0])], 20);
     assert_eq!(cluster.findings(), ["safekeeper 1 disk no_spare"]);
 }
+
+#[test]
+fn a_pageserver_that_is_down_keeps_its_shards_while_no_other_has_the_store() {
+    for (faults, moves) in [(PAGESERVERS.map(Store).into(), 0), (vec![], 1)] {
+        let mut cluster = Cluster::start(0);
+        cluster
+            .0
+            .network
+            .down
+            .extend([Link::Store, Link::From(PAGESERVER)].map(|link| (link, FOREVER)));
+        cluster.suffer(faults, 60);
+        assert_eq!(cluster.moves(), [moves, 0, 0]);
+        cluster.suffer([], 10);
+        assert_eq!(cluster.moves(), [1, 0, 0]);
+    }
+}
+
+#[test]
+fn a_leader_resigns_over_nodes_that_others_reach() {
+    for (faults, resigns) in [
+        (vec![Outgoing(LEADER)], true),
+        (PAGESERVERS.map(Incoming).into(), false),
+    ] {
+        let mut cluster = Cluster::start(0);
+        cluster.suffer(faults, 20);
+        assert_eq!(!cluster.0.sickness.orders[&LEADER].avoid.is_empty(), resigns);
+    }
+}
