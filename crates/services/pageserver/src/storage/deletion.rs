@@ -49,8 +49,10 @@ pub async fn delete(
     let mut objects = store.list(&layers).await.map_err(TimelineError::from)?;
     let recent = format!("{}/{}", place.directory(), paths::RECENT);
     objects.push(recent);
-    store.delete_all(objects).await.map_err(TimelineError::from)?;
     let versions = place.list_with_fences().await.map_err(TimelineError::from)?;
+    // After the listings: this process may have been frozen while a later split filled the directory again.
+    place.current(own).await.map_err(TimelineError::from)?;
+    store.delete_all(objects).await.map_err(TimelineError::from)?;
     let versions = versions.into_iter().map(|(version, _)| version);
     let (last, others): (Vec<_>, Vec<_>) = versions.partition(|version| Some(*version) == last);
     place.delete(&others).await.map_err(TimelineError::from)?;
