@@ -10,12 +10,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lakebed_types::Epoch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::clock::sleep_until;
 use crate::node::Node;
+use crate::split::deleting::Marker;
 use crate::storage::manifest::ManifestError;
 use crate::timeline::compaction::{Next, Running, Slice};
 use crate::timeline::detach::Basing;
@@ -94,9 +96,25 @@ async fn work(node: &Node, timeline: &Arc<Timeline>) {
 /// Deletes expired manifests and layers. Returns after how long more will have expired.
 async fn sweep(node: &Node, timeline: &Timeline) -> Result<Option<Duration>, TimelineError> {
     let _turn = node.sweeps.acquire().await;
-    node.metrics
-        .objects_removed
-        .inc_by(timeline.sweep().await? as u64);
+    let own = &timeline.identity;
+    let (store, mut marker) = (node.root_store().in_epoch(Epoch::of(own.generation)), None);
+    // The split may yet be aborted and repeated.
+    if timeline.layer_map().is_of_split() && timeline.obsolete_layers_expire().await.is_some() {
+        marker = Some(
+            Marker::store(
+                &store,
+                (own.tenant, own.shard),
+                node.config.node_id,
+                Some(own.timeline),
+            )
+            .await?,
+        );
+    }
+    let swept = timeline.sweep().await;
+    if let Some(marker) = marker.filter(|_| !matches!(swept, Err(TimelineError::Blob(_)))) {
+        marker.remove().await?;
+    }
+    node.metrics.objects_removed.inc_by(swept? as u64);
     Ok(timeline.obsolete_layers_expire().await)
 }
 

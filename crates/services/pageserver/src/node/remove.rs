@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use lakebed_blobstore::paths;
+use lakebed_blobstore::{BlobStore, paths};
 use lakebed_types::{Generation, TimelineId};
 
 use super::table::Running;
 use super::{Node, NodeError, ShardKey};
+use crate::split::deleting::Marker;
 use crate::storage::deletion;
 use crate::storage::manifest::Place;
 use crate::timeline::TimelineError;
@@ -77,32 +78,15 @@ impl Node {
         let running = self.table.begin_drop(key, generation);
         self.claim(key, generation)?;
         self.end_work(key, running).await;
-        let (tenant, shard) = key;
         let store = self.storage.store(generation);
-        let listed = store.list(&paths::shard(tenant, shard)).await;
-        let listed = listed.map_err(TimelineError::from)?;
-        let mut left: BTreeSet<TimelineId> = listed
-            .iter()
-            .filter_map(|path| paths::timeline_in(path))
-            .collect();
-        // Branches before their parents.
-        while !left.is_empty() {
-            let before = left.len();
-            let mut held_up = None;
-            for timeline in left.clone() {
-                let place = Place::new(&store, tenant, shard, timeline);
-                match deletion::delete(&store, &place, key, generation).await {
-                    Ok(()) => {
-                        left.remove(&timeline);
-                    }
-                    Err(error @ NodeError::HasBranch { .. }) => held_up = Some(error),
-                    Err(error) => return Err(error),
-                }
-            }
-            if let (Some(error), true) = (held_up, left.len() == before) {
-                return Err(error);
-            }
+        let marker = Marker::store(&store, key, self.config.node_id, None).await;
+        let marker = marker.map_err(TimelineError::from)?;
+        let deleted = delete_timelines(&store, key, generation).await;
+        // A request that has failed may still take effect.
+        if !deleted.as_ref().is_err_and(NodeError::is_of_storage) {
+            marker.remove().await.map_err(TimelineError::from)?;
         }
+        deleted?;
         self.table.finish_drop(key, generation)?;
         let _ = std::fs::remove_dir_all(self.storage.shard_directory(key));
         self.attachments.save().await
@@ -168,4 +152,33 @@ impl Node {
         self.storage.remove_manifest_copies(key);
         self.tell_kept();
     }
+}
+
+async fn delete_timelines(store: &BlobStore, key: ShardKey, generation: Generation) -> Result<(), NodeError> {
+    let (tenant, shard) = key;
+    let listed = store.list(&paths::shard(tenant, shard)).await;
+    let listed = listed.map_err(TimelineError::from)?;
+    let mut left: BTreeSet<TimelineId> = listed
+        .iter()
+        .filter_map(|path| paths::timeline_in(path))
+        .collect();
+    // Branches before their parents.
+    while !left.is_empty() {
+        let before = left.len();
+        let mut held_up = None;
+        for timeline in left.clone() {
+            let place = Place::new(store, tenant, shard, timeline);
+            match deletion::delete(store, &place, key, generation).await {
+                Ok(()) => {
+                    left.remove(&timeline);
+                }
+                Err(error @ NodeError::HasBranch { .. }) => held_up = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        if let (Some(error), true) = (held_up, left.len() == before) {
+            return Err(error);
+        }
+    }
+    Ok(())
 }

@@ -32,6 +32,7 @@ use lakebed_types::{Generation, TimelineId};
 use prometheus_client::metrics::counter::Counter;
 use tokio_util::sync::CancellationToken;
 
+use super::deleting;
 use crate::storage::manifest::{FORMAT, Gone, Manifest, ManifestError, Place, Version};
 
 /// Copies under way at a time.
@@ -129,6 +130,7 @@ pub async fn fill(
         progress.done.load(Ordering::Relaxed),
         progress.known.load(Ordering::Relaxed),
     );
+    let mut is_fenced = false;
     let mut looked_for: Option<LayerId> = None;
     loop {
         let Some(manifest) = from.latest(Generation(u64::MAX)).await? else {
@@ -141,6 +143,10 @@ pub async fn fill(
         }
         if let Some(layer) = looked_for.filter(|layer| manifest.map.get(*layer).is_some()) {
             return Err(FillError::Lost { timeline, layer });
+        }
+        if !std::mem::replace(&mut is_fenced, true) {
+            to.fence(own).await?;
+            deleting::check(store, to.directory(), "").await?;
         }
         let have = copied(store, to).await?;
         let is_there = |desc: &&LayerDesc| is_copied(&have, desc);
@@ -196,6 +202,8 @@ pub async fn fill(
 /// Fences earlier owners of `to`. If their last manifest is usable, stores it under `own`, above any late write.
 async fn adopt(store: &BlobStore, (from, to): (&Place, &Place), own: Generation) -> Result<bool, FillError> {
     to.fence(own).await?;
+    // A sweep spares what the last manifest names.
+    deleting::check(store, to.directory(), deleting::DROP).await?;
     let earlier = match to.latest(own).await {
         Ok(Some(earlier)) => earlier,
         Ok(None) | Err(ManifestError::BaseLost { .. }) => return Ok(false),

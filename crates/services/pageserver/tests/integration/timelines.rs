@@ -9,7 +9,7 @@ mod dropped;
 mod flush;
 mod history;
 mod lsn_order;
-mod model;
+pub mod model;
 mod objects;
 mod read_images;
 mod records;

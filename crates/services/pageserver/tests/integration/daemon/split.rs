@@ -12,6 +12,7 @@ use lakebed_types::{Generation, Lsn, ShardCount, ShardIdentity, TimelineId};
 
 use crate::daemon::deletion::{Family, node, spec};
 use crate::daemon::node::{TENANT, TIMELINE as MAIN, shard};
+use crate::timelines::model::faulty::Faulty;
 
 const LATE: TimelineId = TimelineId([3; 16]);
 
@@ -189,4 +190,56 @@ async fn late_manifests_of_an_aborted_split_are_replaced() {
             .unwrap();
         assert_eq!(place.list().await.unwrap()[0].0, (Generation(4), 1));
     }
+}
+
+/// To other nodes, a pageserver whose requests have stopped may be frozen in any of them.
+#[tokio::test]
+async fn no_split_is_repeated_while_the_drop_of_the_last_may_still_delete() {
+    let family = Family::new().await;
+    let mut refusals = 0;
+    for requests in 1.. {
+        let objects = Arc::default();
+        let frozen = Faulty::new(&objects, 0, None);
+        let store = Faulty::new(&objects, 0, None).store();
+        for path in family.store.list("tenants").await.unwrap() {
+            store
+                .put(&path, family.store.get(&path).await.unwrap())
+                .await
+                .unwrap();
+        }
+        let start = |name, store| node(&family.home.path().join(format!("{name}-{requests}")), store);
+        let [from, to] = [shard(), half()].map(|shard| Place::new(&store, TENANT, shard, MAIN));
+        let (progress, stop) = Default::default();
+        let fill = |generation| {
+            lakebed_pageserver::fill::fill(&store, (&from, &to), Generation(generation), &progress, &stop)
+        };
+        fill(2).await.unwrap();
+        frozen.faults.lock().unwrap().dies_in = Some(requests);
+        let (key, frozen) = ((TENANT, half()), frozen.store());
+        let is_dropped = start("frozen", &frozen)
+            .drop_shard(key, Generation(3))
+            .await
+            .is_ok();
+        let is_empty = store.list(to.directory()).await.unwrap().is_empty();
+        match fill(4).await {
+            Ok(_) => assert!(is_empty || refusals == 0, "after {requests} requests"),
+            Err(error) => {
+                assert!(
+                    !is_dropped && error.to_string().contains("may still be deleting"),
+                    "{error}"
+                );
+                refusals += 1;
+                // It continues, finds the new owner and gives way.
+                start("thawed", &store)
+                    .drop_shard(key, Generation(3))
+                    .await
+                    .unwrap_err();
+                assert!(fill(4).await.unwrap());
+            }
+        }
+        if is_dropped {
+            break;
+        }
+    }
+    assert!(refusals > 5, "{refusals}");
 }
