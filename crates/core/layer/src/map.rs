@@ -295,7 +295,8 @@ impl LayerMap {
             .filter(|desc| desc.kind != LayerKind::Catalogue && self.is_copy(desc.id))
     }
 
-    fn is_copy(&self, id: LayerId) -> bool {
+    /// Whether a split has copied this layer, which the map need not name any more.
+    pub fn is_copy(&self, id: LayerId) -> bool {
         self.copied.is_some_and(|copied| id.generation <= copied)
     }
 

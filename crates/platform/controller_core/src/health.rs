@@ -166,10 +166,12 @@ impl Health {
             let action = match (&process, ages.get(&process)) {
                 (Process::Controller(_), _)
                     if is_automatic
-                        && self
-                            .evidence
-                            .values()
-                            .any(|other| !other.reached.is_disjoint(&fault.cut)) =>
+                        && self.evidence.values().any(|other| {
+                            other
+                                .reached
+                                .intersection(&fault.cut)
+                                .any(|peer| peer.node().is_some())
+                        }) =>
                 {
                     Action::Failover
                 }

@@ -67,8 +67,7 @@ impl Finding {
                 "healthy agents with room take over the affected endpoints".to_owned()
             }
             (Action::Failover, Process::Controller(_)) => {
-                "it passes the leadership to another controller, if there is one, at most once in ten minutes"
-                    .to_owned()
+                "it passes the leadership to another controller, unless it has tried that recently".to_owned()
             }
             (Action::Failover, _) => {
                 "it reports itself as not ready and leaves those clients to other gateways".to_owned()

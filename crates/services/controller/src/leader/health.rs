@@ -17,6 +17,8 @@ const RESIGN_INTERVAL: Duration = Duration::from_secs(600);
 
 pub(super) async fn probe(controller: Arc<Controller>) {
     let (mut checks, mut orders) = (Checks::default(), v1::HealthOrders::default());
+    // Each election restarts the wait for the replacement of a safekeeper.
+    let interval = RESIGN_INTERVAL.max(controller.config.timeouts().gone.saturating_mul(3));
     loop {
         let report = checks.round(&orders).await;
         orders = controller
@@ -24,9 +26,7 @@ pub(super) async fn probe(controller: Arc<Controller>) {
             .health
             .report(&Process::Controller(controller.config.node_id), report);
         // There is something to avoid only if others reach what this controller does not.
-        if !orders.avoid.is_empty()
-            && lock(&controller.resigned).is_none_or(|at| at.elapsed() > RESIGN_INTERVAL)
-        {
+        if !orders.avoid.is_empty() && lock(&controller.resigned).is_none_or(|at| at.elapsed() > interval) {
             *lock(&controller.resigned) = Some(Instant::now());
             controller.hand_over().await;
         }

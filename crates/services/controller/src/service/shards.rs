@@ -58,12 +58,17 @@ impl Service {
         let to = NodeId(request.node_id);
         let report = self.0.core().nodes.report(to).cloned();
         if let (Condition::Impaired, Some(report)) = (self.0.condition(to), report) {
+            let problem = if report.problem.is_empty() {
+                "its last health check failed"
+            } else {
+                &report.problem
+            };
             let core = self.0.core();
             return Err(Status::failed_precondition(format!(
                 "pageserver {to} cannot take a shard: {}",
                 core.health
                     .finding(&Process::Pageserver(to))
-                    .map_or(&*report.problem, Finding::detail)
+                    .map_or(problem, Finding::detail)
             )));
         }
         if self.commit(Command::MoveShard { tenant, shard, to }).await? == Outcome::Applied {

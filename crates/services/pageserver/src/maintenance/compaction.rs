@@ -99,7 +99,7 @@ async fn sweep(node: &Node, timeline: &Timeline) -> Result<Option<Duration>, Tim
     let own = &timeline.identity;
     let (store, mut marker) = (node.root_store().in_epoch(Epoch::of(own.generation)), None);
     // The split may yet be aborted and repeated.
-    if timeline.layer_map().is_of_split() && timeline.obsolete_layers_expire().await.is_some() {
+    if timeline.has_obsolete_copies().await {
         marker = Some(
             Marker::store(
                 &store,

@@ -10,7 +10,7 @@ use lakebed_types::{ShardIdentity, TenantId, TimelineId};
 /// Every release ignores the objects here.
 const DIRECTORY: &str = "scrub";
 /// How the marker for all timelines ends.
-pub(super) const DROP: &str = "all";
+const DROP: &str = "all";
 
 /// `shard` is the shard's directory, or one below it.
 fn prefix(shard: &str) -> String {
@@ -57,13 +57,17 @@ async fn list(store: &BlobStore, prefix: &str) -> Result<Vec<String>, BlobError>
     Ok(paths)
 }
 
-/// Fails while any node may be deleting layers of the shard that has this timeline directory. Only the markers
-/// that end in `suffix` count.
-pub(super) async fn check(store: &BlobStore, directory: &str, suffix: &str) -> Result<(), BlobError> {
+/// Fails while any node may be deleting layers of the shard that has this timeline directory. Markers for
+/// single timelines count only for `timeline`.
+pub(super) async fn check(
+    store: &BlobStore,
+    directory: &str,
+    timeline: Option<TimelineId>,
+) -> Result<(), BlobError> {
     let Some(marker) = list(store, &prefix(directory))
         .await?
         .into_iter()
-        .find(|path| path.ends_with(suffix))
+        .find(|path| path.ends_with(DROP) || timeline.is_some_and(|id| path.ends_with(&id.to_string())))
     else {
         return Ok(());
     };

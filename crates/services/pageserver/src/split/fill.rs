@@ -146,7 +146,7 @@ pub async fn fill(
         }
         if !std::mem::replace(&mut is_fenced, true) {
             to.fence(own).await?;
-            deleting::check(store, to.directory(), "").await?;
+            deleting::check(store, to.directory(), Some(timeline)).await?;
         }
         let have = copied(store, to).await?;
         let is_there = |desc: &&LayerDesc| is_copied(&have, desc);
@@ -203,7 +203,7 @@ pub async fn fill(
 async fn adopt(store: &BlobStore, (from, to): (&Place, &Place), own: Generation) -> Result<bool, FillError> {
     to.fence(own).await?;
     // A sweep spares what the last manifest names.
-    deleting::check(store, to.directory(), deleting::DROP).await?;
+    deleting::check(store, to.directory(), None).await?;
     let earlier = match to.latest(own).await {
         Ok(Some(earlier)) => earlier,
         Ok(None) | Err(ManifestError::BaseLost { .. }) => return Ok(false),

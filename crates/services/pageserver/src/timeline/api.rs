@@ -289,6 +289,18 @@ impl Timeline {
         self.layers.manifest_superseded().await;
     }
 
+    /// Whether a sweep may delete layers that a split has copied.
+    pub(crate) async fn has_obsolete_copies(&self) -> bool {
+        let map = self.layer_map();
+        map.is_of_split()
+            && self
+                .layers
+                .lock()
+                .await
+                .obsolete_layers()
+                .any(|id| map.is_copy(id))
+    }
+
     /// After how long a sweep can delete the layers that only old manifests name; `None` if there are none.
     pub(crate) async fn obsolete_layers_expire(&self) -> Option<Duration> {
         self.layers.obsolete_layers_expire().await

@@ -119,6 +119,10 @@ impl ManifestWriter {
         self.sequence > 0
     }
 
+    pub fn obsolete_layers(&self) -> impl Iterator<Item = LayerId> {
+        self.gone.iter().map(|gone| gone.layer)
+    }
+
     pub fn has_obsolete_layers(&self) -> bool {
         !self.gone.is_empty()
     }

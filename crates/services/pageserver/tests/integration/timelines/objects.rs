@@ -138,6 +138,8 @@ async fn what_was_read_last_stays_longest() {
     assert_eq!(small.metrics.waits.get(), catalogue_layers(&next));
     next.page(&key(3), lsn).unwrap();
 
+    // The task of a download holds its layer until it has ended.
+    small.close().await;
     // The catalogue and the layers that are read are evicted last.
     let map = next.layer_map();
     let kept: BTreeSet<_> = read.iter().chain(map.catalogue()).collect();
