@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use lakebed_blobstore::BlobStore;
-use lakebed_proto::health::{MAX_PROBES, ROUND, probe};
+use lakebed_proto::health::{MAX_PROBES, ROUND, TCP_ONLY, probe};
 use lakebed_proto::v1;
 use lakebed_proto::v1::node_health_client::NodeHealthClient;
 use tokio::sync::oneshot;
@@ -114,6 +114,7 @@ impl Checks {
 async fn check_peer(address: String) -> v1::PeerProbe {
     // There is no link to fail, and heartbeats cover the process.
     let is_local = address
+        .trim_start_matches(TCP_ONLY)
         .parse()
         .is_ok_and(|address: SocketAddr| address.ip().is_loopback());
     let error = match is_local {

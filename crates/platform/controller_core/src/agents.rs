@@ -111,7 +111,9 @@ impl Agents {
         for v1::EndpointReport { name, status } in request.endpoints {
             let status = status.unwrap_or_default();
             self.orphans.remove(&name);
-            if is_host_failure(&status) {
+            if status.state() == EndpointState::Running {
+                self.host_failures.remove(&name);
+            } else if is_host_failure(&status) {
                 self.host_failures
                     .entry(name.clone())
                     .or_default()
@@ -145,6 +147,13 @@ impl Agents {
         agent
             .and_then(|agent| agent.reports.get(endpoint))
             .is_some_and(is_host_failure)
+    }
+
+    /// An operator asks for a start, perhaps after repairing a host that had failed it.
+    pub fn try_hosts_again(&mut self, endpoint: &str, owner: &str) {
+        if let Some(failed) = self.host_failures.get_mut(endpoint) {
+            failed.retain(|agent, _| agent.as_str() == owner);
+        }
     }
 
     /// Has the new agent of an endpoint start it, if it was moved while this one was running or starting it.

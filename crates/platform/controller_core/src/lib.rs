@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use lakebed_placement::State;
 use lakebed_placement::liveness::Timeouts;
+use lakebed_proto::health::TCP_ONLY;
 use lakebed_proto::v1;
 
 use health::Process;
@@ -105,7 +106,10 @@ impl Leader {
                     .list()
                     .map(|info| (Process::Gateway(info.address.clone()), &*info.address)),
             )
-            .map(|(process, address)| (process, address.to_owned()));
+            .map(|(process, address)| match process {
+                Process::Gateway(_) => (process, format!("{TCP_ONLY}{address}")),
+                _ => (process, address.to_owned()),
+            });
         self.health.assess(running.collect(), state, is_automatic);
         self.nodes.ceilings = nodes()
             .map(|(id, process)| (id, self.health.ceiling(&process)))

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lakebed_controller_core::Leader;
 use lakebed_controller_core::health::Process;
-use lakebed_proto::health::ROUND;
+use lakebed_proto::health::{ROUND, TCP_ONLY};
 use lakebed_proto::v1;
 use lakebed_types::NodeId;
 use rand::Rng;
@@ -100,7 +100,10 @@ impl Sickness {
             let error = |fails: bool| if fails { "failed" } else { "" }.to_owned();
             let orders = self.orders.remove(&node).unwrap_or_default();
             let probe = |address: String| v1::PeerProbe {
-                error: error(!self.reaches(node, NodeId(address.parse().expect("an ID")))),
+                error: error(!self.reaches(
+                    node,
+                    NodeId(address.trim_start_matches(TCP_ONLY).parse().expect("an ID")),
+                )),
                 address,
             };
             // The others are idle, so only a probe tells them about the store.

@@ -93,6 +93,7 @@ pub(super) fn diagnose(
     for (process, own) in evidence.iter().filter(|(process, _)| !unusable.contains(process)) {
         let cut: BTreeMap<_, _> = own
             .unreached()
+            .filter(|(peer, _)| peer.role() != "gateway")
             .filter(|(peer, failure)| {
                 failure.is_confirmed() && !unusable.contains(peer) && !accused.contains(peer)
             })
@@ -150,6 +151,8 @@ fn votes<'a>(
             // A witness that misses most nodes of a role is the likelier fault.
             let missed = own.unreached().filter(|(other, _)| other.role() == peer.role());
             let is_credible = 2 * missed.count() <= running[peer.role()].len().max(2);
+            // Gateways have few witnesses, so those must miss nothing else.
+            let is_credible = is_credible && (peer.role() != "gateway" || own.unreached().count() == 1);
             // Running computes do not need the controllers, and moving one ends its sessions.
             if is_credible && !matches!((witness, peer), (Process::Controller(_), Process::Agent(_))) {
                 let votes = all.entry((peer, witness.role())).or_default();

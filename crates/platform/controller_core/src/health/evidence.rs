@@ -74,7 +74,7 @@ impl Process {
             Process::Safekeeper(_) => &[],
             Process::Pageserver(_) => &["safekeeper"],
             Process::Agent(_) => &["safekeeper", "pageserver"],
-            Process::Gateway(_) => &["agent"],
+            Process::Gateway(_) => &["agent", "gateway"],
             Process::Controller(_) => &["safekeeper", "pageserver", "agent"],
         }
     }

@@ -69,6 +69,9 @@ impl Finding {
             (Action::Failover, Process::Controller(_)) => {
                 "it passes the leadership to another controller, unless it has tried that recently".to_owned()
             }
+            (Action::Failover, _) if self.fault.is_total => {
+                "new connection strings name another gateway".to_owned()
+            }
             (Action::Failover, _) => {
                 "it reports itself as not ready and leaves those clients to other gateways".to_owned()
             }
@@ -85,7 +88,7 @@ impl Finding {
             }
         };
         let remedy = match self.fault.resource {
-            "disk" => "free space on that disk, or repair it",
+            "disk" => "free space or inodes on that disk, repair it, or raise the limit that the error names",
             "store" => "check the store, and that host's network and credentials",
             _ => "check the firewalls, routes, name resolution and certificates between them",
         };

@@ -54,7 +54,7 @@ impl Directory {
             .map(|(peer, _)| peer)
             .chain(sample)
             .chain(suspects))
-        .filter(|peer| seen.insert(*peer))
+        .filter(|peer| *peer != process && seen.insert(*peer))
         .filter_map(|peer| self.addresses.get(peer).cloned())
         .take(MAX_PROBES)
         .collect()

@@ -274,6 +274,7 @@ impl Service {
         ];
         let mut info = self.endpoint_info(&request.endpoint).await?;
         if !stops.iter().any(|stop| action == Action::Run((*stop).into())) {
+            self.0.core().agents.try_hosts_again(&info.name, &info.agent);
             info = self.0.place_endpoint(&request.endpoint).await?;
         } else if info
             .options

@@ -140,6 +140,16 @@ impl Cluster {
     }
 }
 
+fn failed_start(message: &str) -> v1::RegisterAgentRequest {
+    let mut request = agents::heartbeat(0, ["t0-main".to_owned()].into_iter());
+    request.endpoints[0].status = Some(v1::EndpointStatus {
+        state: v1::EndpointState::Failed.into(),
+        message: message.to_owned(),
+        ..Default::default()
+    });
+    request
+}
+
 #[test]
 fn service_returns_in_every_cell_and_only_the_sick_node_loses_work() {
     for (seed, node) in (0..2)
@@ -322,13 +332,7 @@ fn a_start_is_tried_elsewhere_only_if_the_host_is_to_blame() {
             core.advance(began + Duration::from_secs(second));
             // Only the report of the endpoint's own agent counts.
             for agent in AGENTS.map(agents::name) {
-                let mut request = agents::heartbeat(0, ["t0-main".to_owned()].into_iter());
-                request.endpoints[0].status = Some(v1::EndpointStatus {
-                    state: v1::EndpointState::Failed.into(),
-                    message: message.to_owned(),
-                    ..Default::default()
-                });
-                endpoints::heartbeat(core, state, &agent, request).unwrap();
+                endpoints::heartbeat(core, state, &agent, failed_start(message)).unwrap();
             }
             core.assess_health(state, is_automatic);
             endpoints::plan(core, state)
@@ -394,4 +398,36 @@ fn a_leader_resigns_over_nodes_that_others_reach() {
         cluster.suffer(faults, 20);
         assert_eq!(!cluster.0.sickness.orders[&LEADER].avoid.is_empty(), resigns);
     }
+}
+
+#[test]
+fn connection_strings_leave_a_gateway_that_accepts_no_connections() {
+    let mut cluster = Cluster::start(0);
+    cluster.suffer([Incoming(GATEWAYS[0])], 20);
+    assert_eq!(cluster.findings(), ["gateway 31 incoming failover"]);
+    assert_eq!(
+        current(&mut cluster.0.leaders).core.gateway().unwrap().address,
+        "32"
+    );
+}
+
+#[test]
+fn a_host_that_once_failed_a_start_can_take_the_endpoint_back() {
+    let mut cluster = Cluster::start(0);
+    cluster.0.network.down.insert(Link::From(AGENTS[2]), FOREVER);
+    cluster.wait(10);
+    let (core, state) = (&mut current(&mut cluster.0.leaders).core, &cluster.0.log.state);
+    endpoints::heartbeat(
+        core,
+        state,
+        &agents::name(AGENT),
+        failed_start("No space left on device"),
+    )
+    .unwrap();
+    endpoints::plan(core, state)
+        .into_iter()
+        .for_each(|change| cluster.apply(change));
+    cluster.wait(10);
+    cluster.suffer([Disk(AGENTS[1])], 20);
+    assert_eq!((cluster.serves(), cluster.moves()), (true, [0, 2, 0]));
 }
