@@ -19,6 +19,20 @@ pub fn wal_directory(tier: &Tier, safekeeper: &str, branch: &Pages) -> PathBuf {
     tier.home().join(safekeeper).join("timelines").join(name)
 }
 
+/// The same for the safekeeper that has the most. One outside the quorum may lack the latest commits.
+pub fn longest_wal_directory(tier: &Tier, branch: &Pages) -> PathBuf {
+    let flushed = |name: &String| {
+        let (status, id) = (tier.status(name), branch.timeline().to_string());
+        let timeline = status["timelines"]
+            .as_array()?
+            .iter()
+            .find(|one| one["timeline"] == id)?;
+        timeline["flush_lsn"].as_str()?.parse::<Lsn>().ok()
+    };
+    let best = tier.names("safekeeper").into_iter().max_by_key(flushed);
+    wal_directory(tier, &best.expect("a safekeeper"), branch)
+}
+
 /// WAL segment files of a directory, in order.
 pub fn segments(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));

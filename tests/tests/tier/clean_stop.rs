@@ -2,7 +2,7 @@
 
 use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop};
 use lakebed_tests::pages::Pages;
-use lakebed_tests::recovery::{recover, wal_directory};
+use lakebed_tests::recovery::{longest_wal_directory, recover};
 use lakebed_tests::{Compute, Shape, Tier};
 
 const QUIET: [&str; 1] = ["--set=autovacuum=off"];
@@ -168,12 +168,7 @@ fn unlogged_rows_outlast_a_failed_start_and_eviction_and_do_not_disturb_stock_re
     assert_eq!(tier.compute("main", "main").sql(&state), "10000|50000000");
 
     let main = Pages::of(&tier, "main");
-    recover(
-        &mut base,
-        main.start(),
-        &wal_directory(&tier, "safekeeper-1", &main),
-        end,
-    );
+    recover(&mut base, main.start(), &longest_wal_directory(&tier, &main), end);
     base.start(&STOCK);
     assert_eq!(base.sql("select count(*), nextval('s') from u"), "0|2");
 }
@@ -229,7 +224,7 @@ fn free_space_after_a_crash_and_on_a_branch_is_no_worse_than_after_a_promotion()
     recover(
         &mut standby,
         main.start(),
-        &wal_directory(&tier, "safekeeper-1", &main),
+        &longest_wal_directory(&tier, &main),
         end,
     );
     standby.start(&STOCK);

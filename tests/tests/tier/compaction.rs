@@ -6,7 +6,7 @@ use std::process::Stdio;
 use lakebed_pgtest::{Cluster, wait_until};
 use lakebed_tests::comparison::{Writer, compare};
 use lakebed_tests::pages::Pages;
-use lakebed_tests::recovery::{recover, wal_directory};
+use lakebed_tests::recovery::{longest_wal_directory, recover};
 use lakebed_tests::{Shape, Tier, page_cache};
 
 use crate::workload;
@@ -114,7 +114,7 @@ fn layers_are_merged_under_load_and_over_kills() {
     // Nor in memory at all: pages are read while others wait for the disk.
     let forgotten = page_cache::forget(tier.home());
     let main = Pages::of(&tier, "main");
-    let wal = wal_directory(&tier, "safekeeper-1", &main);
+    let wal = longest_wal_directory(&tier, &main);
     for name in ["b", "end"] {
         // The first branch is in the middle of what was merged since.
         let branch = Pages::of(&tier, name);

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use lakebed_pgtest::{Cluster, is_full_run, temp_dir, wait_until};
 use lakebed_tests::comparison::{Comparison, Writer, compare};
 use lakebed_tests::pages::Pages;
-use lakebed_tests::recovery::{recover, wal_directory};
+use lakebed_tests::recovery::{longest_wal_directory, recover};
 use lakebed_tests::{Compute, Shape, Tier};
 use lakebed_types::Lsn;
 
@@ -97,7 +97,7 @@ fn a_branch_under_load_equals_stock_recovery_to_its_lsn() {
         at <= asked && asked.0 - at.0 < 8192,
         "asked for {asked}, branched at {at}"
     );
-    let wal = wal_directory(&tier, "safekeeper-1", &main);
+    let wal = longest_wal_directory(&tier, &main);
     recover(&mut base, main.start(), &wal, at);
     let result = compare(&branch, at, &base.data_dir(), &Writer::Recovery);
     result.assert_equal();

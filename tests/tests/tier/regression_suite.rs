@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use lakebed_pgtest::{Cluster, InitOptions, Installation, as_postgres, temp_dir};
 use lakebed_tests::comparison::{Writer, compare};
 use lakebed_tests::pages::Pages;
-use lakebed_tests::recovery::{recover, wal_directory};
+use lakebed_tests::recovery::{longest_wal_directory, recover};
 use lakebed_tests::{Compute, Shape, Tier};
 
 use crate::comparison::{quiet_position, read_all};
@@ -133,7 +133,7 @@ fn the_regression_suite_passes_and_every_page_is_right_after_each_group() {
 /// Replays the same WAL with stock Postgres, and compares every page.
 fn assert_equals_recovery(tier: &Tier, base: &mut Cluster, at: lakebed_types::Lsn) {
     let branch = Pages::of(tier, "main");
-    let wal = wal_directory(tier, "safekeeper-1", &branch);
+    let wal = longest_wal_directory(tier, &branch);
     recover(base, branch.start(), &wal, at);
     compare(&branch, at, &base.data_dir(), &Writer::Recovery).assert_equal();
 }
