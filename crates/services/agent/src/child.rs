@@ -9,8 +9,9 @@ use anyhow::{Context, bail};
 use lakebed_input::rfc3339;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::{Child, Command};
+use tokio::time::error::Elapsed;
 use tokio_util::sync::CancellationToken;
 
 use crate::spawner::spawn;
@@ -91,7 +92,7 @@ impl Recipe {
             .await
             .with_context(|| format!("starting {}", self.name))?;
         let out = child.stdout.take().context("its standard output")?;
-        let ready = async { tokio::time::timeout(READY, BufReader::new(out).lines().next_line()).await };
+        let ready = ready_line(out, READY);
         let Some(line) = cancel.run_until_cancelled(ready).await else {
             let _ = child.kill().await;
             bail!(
@@ -181,6 +182,18 @@ impl Running {
     }
 }
 
+/// A compute prints an empty line if it must wait for a rebooting safekeeper, to stop cleanly. It then has time for both.
+async fn ready_line(
+    out: impl AsyncRead + Unpin,
+    limit: Duration,
+) -> Result<std::io::Result<Option<String>>, Elapsed> {
+    let mut lines = BufReader::new(out).lines();
+    match tokio::time::timeout(limit, lines.next_line()).await? {
+        Ok(Some(line)) if line.is_empty() => tokio::time::timeout(2 * COMPUTE_END, lines.next_line()).await,
+        line => Ok(line),
+    }
+}
+
 /// The error that a log ends with, which may span lines, or else its last line.
 pub fn last_message(log: &Path) -> String {
     let bytes = std::fs::read(log).unwrap_or_default();
@@ -194,5 +207,23 @@ pub fn last_message(log: &Path) -> String {
     {
         Some(first) => lines[first..].join("\n").trim_start_matches("error: ").to_owned(),
         None => (*lines.last().unwrap_or(&"its log is empty")).to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_compute_that_announces_its_stop_outlasts_the_limit() {
+        let ((_hung, silent), (mut stopping, announced)) = (tokio::io::duplex(1), tokio::io::duplex(1));
+        stopping.write_all(b"\n").await.unwrap();
+        let (ended, ()) = tokio::join!(ready_line(announced, Duration::ZERO), async {
+            assert!(ready_line(silent, Duration::from_millis(20)).await.is_err());
+            drop(stopping);
+        });
+        assert!(matches!(ended, Ok(Ok(None))), "{ended:?}");
     }
 }

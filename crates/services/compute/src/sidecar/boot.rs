@@ -1,5 +1,6 @@
 //! The stages of a primary's start. Those that a replica shares are methods of [`Instance`].
 
+use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -112,6 +113,8 @@ pub(super) async fn boot(
     let postgres = instance.spawn_postgres(&settings).await?;
     let ready = instance.wait_ready(&postgres, data_dir::mark_as_cache);
     let Some(ready) = commit.acks.winding_down.run_until_cancelled(ready).await else {
+        // An empty line in place of the ready line, so that an agent does not kill this process as a hung start.
+        let _ = writeln!(std::io::stdout());
         clean_stop::wind_down(&postgres, &commit.standing, &interrupt.shutdown).await;
         clean_stop::save(&storage, &data, branch.format(), &commit.standing).await;
         return Err(wound_down(&commit.standing));
