@@ -368,7 +368,7 @@ pub async fn targets(
     read_all(&branch(tier).await?, lsn, local).await
 }
 
-async fn branch(tier: &PrivateTier) -> anyhow::Result<v1::BranchInfo> {
+pub async fn branch(tier: &PrivateTier) -> anyhow::Result<v1::BranchInfo> {
     let branch = v1::ResolveBranchRequest {
         tenant: TENANT.to_owned(),
         branch: BRANCH.to_owned(),
@@ -379,7 +379,7 @@ async fn branch(tier: &PrivateTier) -> anyhow::Result<v1::BranchInfo> {
 }
 
 /// The shards of a branch, yet without pages.
-fn shards(branch: &v1::BranchInfo, lsn: Lsn) -> anyhow::Result<Vec<Target>> {
+pub fn shards(branch: &v1::BranchInfo, lsn: Lsn) -> anyhow::Result<Vec<Target>> {
     let (tenant, timeline) = convert::timeline(branch.timeline.as_ref())?;
     let count = u8::try_from(branch.shards.len()).ok().and_then(ShardCount::new);
     let count = count.context("the branch's shards")?;

@@ -36,6 +36,8 @@ pub struct Proxy {
     pub address: SocketAddr,
     connections: Arc<Mutex<Vec<Arc<Counted>>>>,
     one_way: Arc<Mutex<Duration>>,
+    /// Zero for no limit.
+    upload_mbits: Arc<AtomicU64>,
 }
 
 impl Proxy {
@@ -57,8 +59,10 @@ impl Proxy {
             address: listener.local_addr()?,
             connections: Arc::default(),
             one_way: Arc::new(Mutex::new(one_way)),
+            upload_mbits: Arc::default(),
         };
         let (connections, delay) = (proxy.connections.clone(), proxy.one_way.clone());
+        let upload_mbits = proxy.upload_mbits.clone();
         spawn("proxy", move || {
             while let Ok((client, _)) = listener.accept() {
                 let counted = Arc::new(Counted::default());
@@ -67,7 +71,13 @@ impl Proxy {
                 drop(all);
                 let one_way = *delay.lock().unwrap_or_else(PoisonError::into_inner);
                 // Whoever connected sees that it is closed.
-                let _ = forward(client, port, one_way, counted);
+                let _ = forward(
+                    client,
+                    port,
+                    one_way,
+                    upload_mbits.load(Ordering::Relaxed),
+                    counted,
+                );
             }
         })?;
         Ok(proxy)
@@ -76,6 +86,12 @@ impl Proxy {
     /// Changes the delay of connections that are accepted from now on.
     pub fn set_delay(&self, one_way: Duration) {
         *self.one_way.lock().unwrap_or_else(PoisonError::into_inner) = one_way;
+    }
+
+    /// Limits what each connection that is accepted from now on sends to the server, in Mbit/s.
+    pub fn set_upload_rate(&self, mbits: Option<u32>) {
+        self.upload_mbits
+            .store(mbits.map_or(0, u64::from), Ordering::Relaxed);
     }
 
     /// Bytes so far, `(to the server, to the client)`, of each connection in the order of their beginnings.
@@ -96,16 +112,22 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()>
     thread.spawn(run).map(drop)
 }
 
-fn forward(client: TcpStream, port: u16, one_way: Duration, counted: Arc<Counted>) -> std::io::Result<()> {
+fn forward(
+    client: TcpStream,
+    port: u16,
+    one_way: Duration,
+    upload_mbits: u64,
+    counted: Arc<Counted>,
+) -> std::io::Result<()> {
     let server = TcpStream::connect(("127.0.0.1", port))?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let there = (client.try_clone()?, server.try_clone()?);
-    let back = (server, client);
+    let there = (client.try_clone()?, server.try_clone()?, upload_mbits);
+    let back = (server, client, 0);
     let counts: [fn(&Counted) -> &AtomicU64; 2] = [|all| &all.to_server, |all| &all.to_client];
-    for ((from, to), count) in [there, back].into_iter().zip(counts) {
+    for ((from, to, mbits), count) in [there, back].into_iter().zip(counts) {
         let counted = counted.clone();
-        if one_way.is_zero() {
+        if one_way.is_zero() && mbits == 0 {
             spawn("proxy", move || {
                 copy(from, count(&counted), |piece| (&to).write_all(piece).is_ok());
                 let _ = to.shutdown(Shutdown::Write);
@@ -114,7 +136,12 @@ fn forward(client: TcpStream, port: u16, one_way: Duration, counted: Arc<Counted
             let (sender, receiver) = sync_channel(UNDER_WAY);
             spawn("proxy-out", move || deliver(&to, &receiver))?;
             spawn("proxy-in", move || {
-                let send = |piece: &[u8]| sender.send((Instant::now() + one_way, piece.to_vec())).is_ok();
+                let mut link_free = Instant::now();
+                let send = |piece: &[u8]| {
+                    let nanos = (piece.len() as u64 * 8000).checked_div(mbits).unwrap_or(0);
+                    link_free = link_free.max(Instant::now()) + Duration::from_nanos(nanos);
+                    sender.send((link_free + one_way, piece.to_vec())).is_ok()
+                };
                 copy(from, count(&counted), send);
             })?;
         }

@@ -6,7 +6,11 @@
 
 mod against_stock;
 mod against_tier;
+mod cold;
+mod full_page_writes;
 mod page_cache;
+mod plans;
+mod relations;
 mod remote_store;
 mod rounds;
 mod s3;
@@ -29,8 +33,10 @@ use tokio::task::block_in_place;
 use super::Report;
 use super::compute::Compute;
 use super::pgbench::Pgbench;
+use super::proxy::Proxy;
 use super::tier::{PrivateTier, TierArgs};
-use rounds::{Comparison, Turn, Work};
+use plans::Plan;
+use rounds::{Turn, Work};
 use usage::System;
 
 /// Its options.
@@ -51,10 +57,19 @@ pub struct SqlArgs {
     /// Duration of each throughput measurement and of the warm-up before the first, in seconds or with a unit.
     #[arg(long, default_value_t = 15, value_name = "DURATION", value_parser = lakebed_input::positive_seconds)]
     pub seconds: u32,
-    /// Number of queries in cold-select.
+    /// Plans of cold-plans and far-plans, separated by commas. Default: all.
+    #[arg(long, value_delimiter = ',')]
+    pub plans: Vec<Plan>,
+    /// Size of the main table in cold-plans, far-plans and small-cache.
+    #[arg(long, default_value = "160MiB", value_name = "SIZE", value_parser = lakebed_input::bytes)]
+    pub table_size: u64,
+    /// Rate of the link to each safekeeper in delta-wal-slow-link, in Mbit/s.
+    #[arg(long, default_value_t = 30, value_parser = value_parser!(u32).range(1..))]
+    pub link_mbits: u32,
+    /// Number of point selects in each measurement.
     #[arg(long, default_value_t = 5000, value_parser = value_parser!(u32).range(1..))]
     pub selects: u32,
-    /// Number of tables in ddl.
+    /// Number of tables in ddl and temporary-tables; database-size has ten times as many.
     #[arg(long, default_value_t = 300, value_parser = value_parser!(u32).range(1..))]
     pub tables: u32,
     /// Number of warehouses in order-entry, about 100 MB each.
@@ -76,6 +91,16 @@ pub struct SqlArgs {
     pub tier: TierArgs,
 }
 
+impl SqlArgs {
+    /// In their declared order, which has the plan that changes the table last.
+    fn plans(&self) -> impl Iterator<Item = Plan> {
+        Plan::value_variants()
+            .iter()
+            .copied()
+            .filter(|plan| self.plans.is_empty() || self.plans.contains(plan))
+    }
+}
+
 /// A workload and its baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Row {
@@ -90,6 +115,24 @@ pub enum Row {
     Tpcb1,
     /// Create and drop tables, against stock Postgres.
     Ddl,
+    /// Create and drop temporary tables, against stock Postgres.
+    TemporaryTables,
+    /// Create and drop databases, against stock Postgres.
+    CreateDatabase,
+    /// Connect and run one query, against stock Postgres.
+    Connect,
+    /// The first pg_database_size after a start, against the second.
+    DatabaseSize,
+    /// Each of --plans right after a start, against stock Postgres.
+    ColdPlans,
+    /// Each of --plans right after a start with distant pageservers, against no delay.
+    FarPlans,
+    /// Point selects with a cache for a tenth of the table, against an unlimited cache.
+    SmallCache,
+    /// Order entry without full page writes, against the same compute with them.
+    DeltaWal,
+    /// The same over links of --link-mbits.
+    DeltaWalSlowLink,
     /// Update every tenth row, against stock Postgres.
     Update,
     /// TPC-B with 16 clients, against stock Postgres.
@@ -117,16 +160,22 @@ pub async fn run(args: &SqlArgs, tier: &mut PrivateTier, report: &Report) -> any
         rows => rows,
     };
     for row in rows {
-        let name = row.to_possible_value().context("a row has no name")?;
-        let name = name.get_name();
+        let name = name_of(row);
         eprintln!("row {name}");
         let measured = block_in_place(|| Bench { args, tier }.measure(*row));
-        let comparison = measured.with_context(|| format!("row {name}"))?;
-        report.result(comparison.result(name));
+        for (name, comparison) in measured.with_context(|| format!("row {name}"))? {
+            report.result(comparison.result(&name));
+        }
         tier.pause().await;
         erase(tier)?;
     }
     Ok(())
+}
+
+fn name_of(value: &impl ValueEnum) -> String {
+    value
+        .to_possible_value()
+        .map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
 /// Removes the data of a stopped tier, so that its next start is like its first.
@@ -150,13 +199,22 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    fn measure(&mut self, row: Row) -> anyhow::Result<Comparison> {
-        match row {
+    fn measure(&mut self, row: Row) -> anyhow::Result<cold::Named> {
+        let comparison = match row {
             Row::CreateIndex => against_stock::create_index(self),
             Row::ColdSelect => against_stock::cold_select(self),
             Row::Load => against_stock::load(self),
             Row::Tpcb1 => against_stock::tpcb(self, 1),
-            Row::Ddl => against_stock::ddl(self),
+            Row::Ddl => relations::tables(self, "table"),
+            Row::TemporaryTables => relations::tables(self, "temporary table"),
+            Row::CreateDatabase => relations::databases(self),
+            Row::Connect => relations::connections(self),
+            Row::DatabaseSize => relations::database_size(self),
+            Row::ColdPlans => return cold::against_stock(self),
+            Row::FarPlans => return cold::against_no_delay(self),
+            Row::SmallCache => cold::small_cache(self),
+            Row::DeltaWal => full_page_writes::compare(self, None),
+            Row::DeltaWalSlowLink => full_page_writes::compare(self, Some(self.args.link_mbits)),
             Row::Update => against_stock::update(self),
             Row::Tpcb16 => against_stock::tpcb(self, 16),
             Row::OrderEntry => against_stock::order_entry(self),
@@ -166,7 +224,22 @@ impl Bench<'_> {
             Row::FarBitmapScan => against_tier::far_scan(self, against_tier::Scan::Bitmap),
             Row::StoreQuery => remote_store::first_query(self),
             Row::LoadScaling => against_tier::load_scaling(self),
+        };
+        Ok(vec![(name_of(&row), comparison?)])
+    }
+
+    /// Makes the nodes of a role, which listen on `ports`, advertise proxies from their next start.
+    fn interpose(&mut self, role: &str, ports: &[u16], one_way: Duration) -> anyhow::Result<Vec<Proxy>> {
+        let mut proxies = Vec::new();
+        for (number, port) in (1..).zip(ports) {
+            let proxy = Proxy::far(*port, one_way)?;
+            self.tier
+                .told
+                .advertise
+                .insert(format!("{role}-{number}"), proxy.address.to_string());
+            proxies.push(proxy);
         }
+        Ok(proxies)
     }
 
     /// Starts a compute and waits until it answers.

@@ -23,17 +23,17 @@ use crate::{commit, tpcc};
 
 const AGAINST: &str = "stock Postgres with 2 of 3 WAL receivers";
 /// Clients of order entry and of distant commits.
-const CLIENTS: u32 = 8;
+pub const CLIENTS: u32 = 8;
 
 /// Both systems, running.
-struct Pair {
+pub struct Pair {
     compute: Compute,
     stock: Stock,
 }
 
 impl Pair {
     /// Starts both and fills each with `load`, which gets its port. `one_way` is the delay to all that receive WAL.
-    fn start(
+    pub fn start(
         bench: &mut Bench,
         one_way: Option<Duration>,
         load: impl Fn(&Bench, u16) -> anyhow::Result<()>,
@@ -44,14 +44,8 @@ impl Pair {
             for port in &mut ports {
                 *port = Proxy::far(*port, one_way)?.address.port();
             }
-            for (number, port) in (1..).zip(&bench.tier.directory.layout.safekeeper_ports) {
-                let address = Proxy::far(*port, one_way)?.address.to_string();
-                bench
-                    .tier
-                    .told
-                    .advertise
-                    .insert(format!("safekeeper-{number}"), address);
-            }
+            let safekeepers = bench.tier.directory.layout.safekeeper_ports.clone();
+            bench.interpose("safekeeper", &safekeepers, one_way)?;
         }
         stock.receive(ports)?;
         wait(bench.tier.start())?;
@@ -70,7 +64,7 @@ impl Pair {
     }
 
     /// Calls `turn` with each system and its port in every round, and stops both.
-    fn compare(
+    pub fn compare(
         self,
         bench: &Bench,
         unit: &'static str,
@@ -163,27 +157,6 @@ pub fn update(bench: &mut Bench) -> anyhow::Result<Comparison> {
         // Otherwise autovacuum could run during the other system's measurement.
         client.batch_execute("vacuum analyze pgbench_accounts")?;
         Ok(turn)
-    })
-}
-
-/// Every statement is a transaction.
-pub fn ddl(bench: &mut Bench) -> anyhow::Result<Comparison> {
-    let (pair, tables) = (Pair::start(bench, None, |_, _| Ok(()))?, bench.args.tables);
-    pair.compare(bench, "tables", json!({ "tables": tables }), |system, port| {
-        let mut client = connect(port)?;
-        client.batch_execute("checkpoint")?;
-        bench.turn(system, || {
-            Work::timed(tables.into(), || {
-                for table in 0..tables {
-                    client
-                        .batch_execute(&format!("create table t{table} (id int primary key, body text)"))?;
-                }
-                for table in 0..tables {
-                    client.batch_execute(&format!("drop table t{table}"))?;
-                }
-                Ok(())
-            })
-        })
     })
 }
 

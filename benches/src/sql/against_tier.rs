@@ -106,49 +106,63 @@ pub fn first_scan(bench: &Bench) -> anyhow::Result<Comparison> {
     })
 }
 
-/// The baseline passes through the same proxies, so that the ratio shows the delay and not the cost of copying.
-pub fn far_scan(bench: &mut Bench, scan: Scan) -> anyhow::Result<Comparison> {
-    // Zero would select the proxy's shorter path.
-    let no_delay = Duration::from_nanos(1);
-    let mut proxies = Vec::new();
-    for (number, port) in (1..).zip(&bench.tier.directory.layout.pageserver_ports) {
-        let proxy = Proxy::far(*port, no_delay)?;
-        let address = proxy.address.to_string();
-        bench
-            .tier
-            .told
-            .advertise
-            .insert(format!("pageserver-{number}"), address);
-        proxies.push(proxy);
+/// Proxies before the pageservers. The baseline passes through them too, so that a ratio shows the delay and not the cost of copying.
+pub struct DistantPageservers {
+    proxies: Vec<Proxy>,
+    one_way: Duration,
+}
+
+impl DistantPageservers {
+    pub const AGAINST: &str = "pageservers without delay";
+    /// Zero would select the proxy's shorter path.
+    const NO_DELAY: Duration = Duration::from_nanos(1);
+
+    /// Before the tier starts.
+    pub fn interpose(bench: &mut Bench) -> anyhow::Result<Self> {
+        let ports = bench.tier.directory.layout.pageserver_ports.clone();
+        Ok(Self {
+            proxies: bench.interpose("pageserver", &ports, Self::NO_DELAY)?,
+            one_way: bench.one_way(),
+        })
     }
-    let received = || -> u64 {
-        proxies
+
+    /// Sets the delay for computes that start from now on.
+    pub fn select(&self, side: Side) {
+        for proxy in &self.proxies {
+            proxy.set_delay(match side {
+                Side::Measured => self.one_way,
+                Side::Baseline => Self::NO_DELAY,
+            });
+        }
+    }
+
+    fn received(&self) -> u64 {
+        self.proxies
             .iter()
             .flat_map(Proxy::counts)
             .map(|(_, bytes)| bytes)
             .sum()
-    };
+    }
+}
+
+pub fn far_scan(bench: &mut Bench, scan: Scan) -> anyhow::Result<Comparison> {
+    let pageservers = DistantPageservers::interpose(bench)?;
     let (mut conditions, mut number) = (start_for_scans(bench, scan)?, 0);
     conditions["round_trip_us"] = json!(bench.args.round_trip_us);
     let rounds = alternate(bench.args.rounds, |side| {
-        for proxy in &proxies {
-            proxy.set_delay(match side {
-                Side::Measured => bench.one_way(),
-                Side::Baseline => no_delay,
-            });
-        }
+        pageservers.select(side);
         number += 1;
         let mut scanner = Scanner::start(bench, scan, number)?;
-        let before = received();
+        let before = pageservers.received();
         let mut turn = scanner.turn(bench)?;
-        let bytes = received() - before;
+        let bytes = pageservers.received() - before;
         ensure!(bytes > 0, "the compute did not read through the proxies");
         turn.work.figures.insert("fetched_bytes", bytes as f64);
         scanner.stop()?;
         Ok(turn)
     })?;
     Ok(Comparison {
-        against: "pageservers without delay",
+        against: DistantPageservers::AGAINST,
         unit: "rows",
         conditions,
         rounds,
