@@ -129,3 +129,22 @@ fn an_endpoint_suspends_wakes_and_outwrites_the_pageservers_memory() {
     suspend(&hosted);
     assert_eq!(sql(&hosted, "select count(*) from large"), "20001");
 }
+
+/// Its disk could be an old copy.
+#[test]
+fn a_restarted_safekeeper_elects_no_writer_until_the_store_answers() {
+    let (_server, proxy, mut cluster) = start(&[]);
+    cluster.create_tenant("acme", 1);
+    proxy.set(|_| Fault::Unavailable);
+    restart(&mut cluster, "s1");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_until("the refusal", || {
+                cluster.process("s1").log().contains("elects no writer")
+            });
+            proxy.set(|_| Fault::None);
+        });
+        let compute = cluster.compute("acme/main");
+        assert_eq!(compute.sql(&[&create("a"), "select sum(n) from a"]), SUM);
+    });
+}

@@ -90,6 +90,8 @@ pub struct Safekeeper {
     tier_protocol: AtomicU32,
     /// No recovery up to this epoch has replaced this node.
     survived_epoch: AtomicU64,
+    /// A stopped timeline has been loaded from disk again.
+    pub(crate) reloaded: tokio::sync::Notify,
     ending: CancellationToken,
     /// Streams that are being served, and changes that go on without whoever asked for them.
     streams: TaskTracker,
@@ -144,6 +146,7 @@ impl Safekeeper {
                 scrub: scrub::Passes::default(),
                 tier_protocol: AtomicU32::new(PROTOCOL),
                 survived_epoch: AtomicU64::default(),
+                reloaded: tokio::sync::Notify::new(),
                 ending: CancellationToken::new(),
                 streams: TaskTracker::new(),
             }))
@@ -187,6 +190,7 @@ impl Safekeeper {
             let _ = on_ready.send(address);
             if let Some(backup) = self.backup.clone() {
                 self.serve_stream(uploader::run(self.clone(), backup));
+                self.serve_stream(crate::backup::rollback::run(self.clone()));
             }
             self.serve_stream(scrub::run(self.clone()));
             self.serve_stream(scrub::mending::run(self.clone()));
@@ -301,6 +305,7 @@ impl Safekeeper {
         }
         stopped.end("it starts again").await;
         self.start(stopped.name, loaded);
+        self.reloaded.notify_one();
     }
 
     /// Starts a timeline and adds it to the table.

@@ -2,29 +2,36 @@
 //!
 //! A disk that ends before the archive proves nothing: its safekeeper may only have been down. But every quorum of sound disks
 //! knows the archive's last term and has its WAL, so it chooses a later term, which starts after that WAL.
+//!
+//! A restart cannot be told from a rollback, so a timeline that was found on disk takes part in no election until it has been compared
+//! with the archive. All are compared right after the start, so that a later outage of the store prevents no election.
 
-use std::sync::OnceLock;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{StreamExt, stream};
 use lakebed_quorum::message::Request;
 use lakebed_types::{Lsn, Term};
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::SetOnce;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::BackupError;
 use super::archive::{Archive, parse};
 use super::objects::WalObject;
+use crate::server::Safekeeper;
 use crate::storage::control_file;
+use crate::timeline::Timeline;
 use crate::view::View;
 
-/// Elections wait only for this first part of the search. They must succeed during an outage of the store, and a proposer abandons
-/// one after 5 seconds. The uploader compares the WAL when the store is back.
-const ELECTION_WAIT: Duration = Duration::from_secs(2);
+/// Shorter than the 5 seconds after which a proposer abandons an election, so that it learns the reason.
+const ELECTION_WAIT: Duration = Duration::from_secs(4);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(120);
+const SEARCHES_AT_A_TIME: usize = 8;
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const UNCHECKED: &str = "this safekeeper has restarted, and elects no writer until object storage confirms that its disk is current";
 
-/// What the archive is known to hold. Each field is a lower bound, so an unfinished search refuses no sound election.
+/// What the archive is known to hold. Each field is a lower bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Archived {
     end: Lsn,
@@ -50,60 +57,32 @@ impl Archived {
     }
 }
 
-#[derive(Debug)]
-struct Search {
-    /// Closed when the search ends.
-    found: watch::Receiver<Archived>,
-    wait_until: Instant,
-}
-
-/// Checks elections against the archive as it was when the first proposer connected.
+/// Checks elections against the archive as it was when this process first listed it.
 #[derive(Debug, Default)]
-pub(crate) struct RollbackGuard(OnceLock<Option<Search>>);
+pub(crate) struct RollbackGuard(SetOnce<Archived>);
 
 impl RollbackGuard {
     /// A timeline that this process has created comes from no snapshot.
     pub(crate) fn disarm(&self) {
-        // A proposer may have been quicker.
-        let _ = self.0.set(None);
+        // A search may have been quicker.
+        let _ = self.0.set(Archived::default());
     }
 
-    /// Starts to search the archive after the local `commit` LSN, once.
-    pub(crate) fn arm(&self, archive: Archive, commit: Lsn, shutdown: CancellationToken) {
-        self.0.get_or_init(|| {
-            let (sender, found) = watch::channel(Archived::default());
-            tokio::spawn(async move {
-                let searched = timeout(SEARCH_TIMEOUT, search(&archive, commit, &sender));
-                if let Some(Err(_) | Ok(Err(_))) = shutdown.run_until_cancelled(searched).await {
-                    let timeline = archive.keys().name().1;
-                    tracing::warn!(%timeline, "cannot list the end of the WAL archive to check that the data directory is current");
-                }
-            });
-            Some(Search { found, wait_until: Instant::now() + ELECTION_WAIT })
-        });
-    }
-
-    /// Refuses an election that ignores archived WAL.
+    /// Refuses an election that ignores archived WAL, or that cannot be checked.
     pub(crate) async fn check(&self, request: &Request, view: impl Fn() -> View) -> Result<(), Status> {
-        let (Request::Vote { term, .. } | Request::Elected { term, .. }, Some(Some(search))) =
-            (request, self.0.get())
-        else {
+        let (Request::Vote { term, .. } | Request::Elected { term, .. }) = request else {
             return Ok(());
         };
-        let mut found = search.found.clone();
-        // The lease of a writer that reconnects is running out.
+        // The lease of a writer that reconnects is running out, and it brings its own history.
         let is_established = view()
             .state
             .is_some_and(|state| state.term_history.last().0 == *term);
-        if !is_established {
-            let ended = async { while found.changed().await.is_ok() {} };
-            if timeout_at(search.wait_until, ended).await.is_err() {
-                tracing::warn!(
-                    "object storage is slow; checking an election against an incomplete listing of the WAL archive"
-                );
-            }
-        }
-        let archived @ Archived { end, term, .. } = *found.borrow();
+        let archived @ Archived { end, term, .. } = match is_established {
+            true => self.0.get().copied().unwrap_or_default(),
+            false => *timeout(ELECTION_WAIT, self.0.wait())
+                .await
+                .map_err(|_| Status::unavailable(UNCHECKED))?,
+        };
         // Once it has caught up, the acceptor protects that WAL itself.
         if view().commit < end && archived.is_ignored_by(request) {
             return Err(Status::failed_precondition(format!(
@@ -114,34 +93,80 @@ impl RollbackGuard {
     }
 }
 
-/// Publishes each page's result, because an old disk may be more pages behind than an election can wait for.
-async fn search(archive: &Archive, commit: Lsn, found: &watch::Sender<Archived>) -> Result<(), BackupError> {
-    let mut listing = archive.listing_from(commit);
-    while let Some(page) = listing.next_page().await? {
-        let objects: Vec<_> = parse(&page).map(|(object, _)| object).collect();
-        publish(archive, commit, &objects, found).await;
+/// Searches the archive of every timeline that was loaded from disk, until the safekeeper stops.
+pub(crate) async fn run(safekeeper: Arc<Safekeeper>) {
+    let passes = async {
+        loop {
+            let searches = stream::iter(safekeeper.timelines())
+                .map(|timeline| learn(safekeeper.clone(), timeline, SEARCH_TIMEOUT));
+            let failure = searches
+                .buffer_unordered(SEARCHES_AT_A_TIME)
+                .fold(None, |first, next| std::future::ready(first.or(next.err())));
+            match failure.await {
+                Some(error) => {
+                    tracing::warn!(%error, "cannot list the WAL archive to check that the data directory is current; elections wait for that");
+                    sleep(RETRY_INTERVAL).await;
+                }
+                None => safekeeper.reloaded.notified().await,
+            }
+        }
+    };
+    safekeeper.ending().run_until_cancelled(passes).await;
+}
+
+/// Searches for a timeline whose writer has connected, without waiting for its turn.
+pub(crate) fn hasten(safekeeper: &Arc<Safekeeper>, timeline: &Arc<Timeline>) {
+    if !timeline.rollback.0.initialized() {
+        tokio::spawn(learn(safekeeper.clone(), timeline.clone(), ELECTION_WAIT));
     }
-    if found.borrow().end <= commit {
-        publish(archive, commit, &archive.around(commit, commit).await?, found).await;
+}
+
+/// Gives a working timeline's guard the end of its archive, unless it has that.
+async fn learn(safekeeper: Arc<Safekeeper>, timeline: Arc<Timeline>, limit: Duration) -> anyhow::Result<()> {
+    if timeline.working.is_some() && !timeline.rollback.0.initialized() {
+        let commit = timeline.view().borrow().commit;
+        let archived = match safekeeper.archive(&timeline) {
+            Some(archive) => timeout(limit, search(&archive, commit)).await??,
+            None => Archived::default(),
+        };
+        let _ = timeline.rollback.0.set(archived);
     }
     Ok(())
 }
 
-async fn publish(archive: &Archive, commit: Lsn, objects: &[WalObject], found: &watch::Sender<Archived>) {
-    let known = *found.borrow();
+async fn search(archive: &Archive, commit: Lsn) -> Result<Archived, BackupError> {
+    let (mut listing, mut found) = (archive.listing_from(commit), Archived::default());
+    while let Some(page) = listing.next_page().await? {
+        let objects: Vec<_> = parse(&page).map(|(object, _)| object).collect();
+        include(archive, commit, &objects, &mut found).await;
+    }
+    if found.end <= commit {
+        include(
+            archive,
+            commit,
+            &archive.around(commit, commit).await?,
+            &mut found,
+        )
+        .await;
+    }
+    Ok(found)
+}
+
+async fn include(archive: &Archive, commit: Lsn, objects: &[WalObject], found: &mut Archived) {
+    let known = *found;
     let later = objects
         .iter()
         .filter(|object| object.end > commit && (object.end, object.term) > (known.end, known.term));
     let Some(last) = later.max_by_key(|object| (object.end, object.term)) else {
         return;
     };
-    found.send_modify(|found| (found.end, found.term) = (last.end, last.term));
+    (found.end, found.term) = (last.end, last.term);
     // A running peer may have replaced the object. Its name still counts.
     if last.term > known.writer
         && let Ok(object) = archive.fetch(last).await
         && let Some(state) = control_file::decode(&object.index.state)
     {
-        found.send_modify(|found| found.writer = state.term_history.below(last.end).last().0);
+        found.writer = state.term_history.below(last.end).last().0;
     }
 }
 

@@ -72,12 +72,7 @@ pub(crate) async fn greet(safekeeper: Arc<Safekeeper>, mut socket: Socket) {
     let Some(working) = &timeline.working else {
         return refuse(&mut socket, &stopped_status(&timeline)).await;
     };
-    if let Some(archive) = safekeeper.archive(&timeline) {
-        let commit = timeline.view().borrow().commit;
-        timeline
-            .rollback
-            .arm(archive, commit, safekeeper.ending().clone());
-    }
+    crate::backup::rollback::hasten(&safekeeper, &timeline);
     let pack = Pack::new(safekeeper.config().node_id, safekeeper.may_fold(), shorten);
     let socket = match socket.detach() {
         Ok(socket) => socket,

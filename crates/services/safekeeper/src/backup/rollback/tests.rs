@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
-use lakebed_blobstore::{BlobStore, Limits};
+use lakebed_blobstore::BlobStore;
 use lakebed_quorum::acceptor::Durable;
 use lakebed_quorum::history::TermHistory;
 use lakebed_quorum::membership::Membership;
@@ -61,7 +61,7 @@ fn elected(history: &[(u64, u64)]) -> Request {
 }
 
 /// Searches an archive with one object, which ends at 152.
-async fn search_one(begin: Lsn, history: &[(u64, u64)]) -> watch::Sender<Archived> {
+async fn search_one(begin: Lsn, history: &[(u64, u64)]) -> Archived {
     let (home, state, end) = (tempfile::tempdir().unwrap(), state(history), Lsn(152));
     let store = BlobStore::open(&format!("file://{}", home.path().display())).unwrap();
     let mut builder = ObjectBuilder::new(Header {
@@ -79,15 +79,14 @@ async fn search_one(begin: Lsn, history: &[(u64, u64)]) -> watch::Sender<Archive
         node: NodeId(1),
         whole: false,
     };
-    let (archive, found) = (Archive::new(store, NAME), watch::Sender::default());
+    let archive = Archive::new(store, NAME);
     let bytes = builder.finish(&control_file::encode(&state));
     archive
         .store()
         .put(&archive.path(&object), bytes.into())
         .await
         .unwrap();
-    search(&archive, COMMIT, &found).await.unwrap();
-    found
+    search(&archive, COMMIT).await.unwrap()
 }
 
 #[tokio::test]
@@ -99,7 +98,7 @@ async fn a_new_term_must_continue_the_archives_last_writer() {
         // Term 3 names the object, but wrote nothing.
         (COMMIT, &[(1, 48), (2, 104), (3, 152)]),
     ] {
-        let archived = *search_one(begin, uploader).await.borrow();
+        let archived = search_one(begin, uploader).await;
         for (what, history, is_refused) in [
             ("longer but divergent", &[(1, 48), (4, 200)][..], true),
             ("too short", &[(1, 48), (2, 104), (4, 144)], true),
@@ -118,34 +117,8 @@ async fn a_new_term_must_continue_the_archives_last_writer() {
 }
 
 #[tokio::test]
-async fn an_unfinished_search_counts_as_far_as_it_came() {
-    let unfinished = search_one(COMMIT, &[(1, 48), (2, 104)]).await;
-    let search = Search {
-        found: unfinished.subscribe(),
-        wait_until: Instant::now(),
-    };
-    let guard = RollbackGuard(Some(search).into());
-    guard.check(&vote(2), disk).await.unwrap_err();
-    guard.check(&vote(3), disk).await.unwrap();
-}
-
-#[tokio::test]
-async fn a_hanging_store_delays_no_established_writer_and_prevents_no_election() {
-    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = format!("http://{}", silent.local_addr().unwrap());
-    let environment = [
-        ("AWS_ENDPOINT", endpoint.as_str()),
-        ("AWS_ALLOW_HTTP", "true"),
-        ("AWS_REGION", "us-east-1"),
-        ("AWS_ACCESS_KEY_ID", "test"),
-        ("AWS_SECRET_ACCESS_KEY", "test"),
-    ];
-    let environment = environment.map(|(key, value)| (key.to_owned(), value.to_owned()));
-    let store = BlobStore::open_as("s3://lakebed/wal", Limits::default(), environment).unwrap();
+async fn without_the_archive_only_the_established_writer_is_served() {
     let guard = RollbackGuard::default();
-    guard.arm(Archive::new(store, NAME), COMMIT, CancellationToken::new());
-    let _unanswered = silent.accept().await.unwrap();
-
     let greeting = Request::Greeting {
         membership: state(&[(0, 48)]).membership,
         system_id: 1,
@@ -159,8 +132,9 @@ async fn a_hanging_store_delays_no_established_writer_and_prevents_no_election()
             .expect("no wait")
             .unwrap();
     }
-    timeout(2 * ELECTION_WAIT, guard.check(&vote(2), disk))
-        .await
-        .unwrap()
-        .unwrap();
+    let refusal = guard.check(&vote(3), disk).await.unwrap_err();
+    assert_eq!(refusal.code(), tonic::Code::Unavailable);
+
+    let checked = RollbackGuard(search_one(COMMIT, &[(1, 48), (2, 104)]).await.into());
+    checked.check(&vote(3), disk).await.unwrap();
 }

@@ -115,7 +115,12 @@ async fn an_old_disk_elects_no_writer_that_would_replace_archived_wal() {
     let ask = async |message| Stream::greeted(&nodes, 1, &[1]).await.ask(message).await;
     let from_start = |term| elected(&[(0, begin), (term, begin)], begin);
     // A slow listing may outlast an election's wait. A vote for term 0 changes nothing.
-    eventually("the listing", async || ask(vote(0)).await.is_err()).await;
+    eventually("the listing", async || {
+        ask(vote(0))
+            .await
+            .is_err_and(|status| status.code() == Code::FailedPrecondition)
+    })
+    .await;
     for message in [vote(1), vote(2), from_start(1), from_start(3)] {
         assert!(ask(message).await.unwrap_err().message().contains("old copies"));
     }
