@@ -3,6 +3,7 @@
 //! `open` is variadic in C. On the 64-bit Linux targets a third integer is passed alike either way, so these take it
 //! always and it is looked at only when the flags say that it is there.
 #![allow(clippy::missing_safety_doc)] // The contract of each is that of the libc function of its name.
+#![allow(clippy::unused_unit)] // The macros need a return type.
 
 use core::ffi::CStr;
 
@@ -11,7 +12,7 @@ use libc::{DIR, FILE, c_char, c_int, c_uint, c_ulong, c_void, iovec, mode_t, off
 use crate::blocks::{self, File};
 use crate::fds::{self, Meaning};
 use crate::iov::Buffers;
-use crate::{death, errno, files, libraries, real, start, wal};
+use crate::{death, errno, files, libraries, listing, real, start, wal};
 
 fn managed(fd: c_int) -> Option<File> {
     match fds::get(fd) {
@@ -218,13 +219,13 @@ exports! {
     }
 
     stat stat64: fn(path: *const c_char, status: *mut libc::stat) -> c_int {
-        match files::exists_after_all(path, || real::stat(path, status, true)) {
+        match files::stat(path, status, true) {
             0 => libraries::admit(CStr::from_ptr(path), &*status),
             failed => failed,
         }
     }
     lstat lstat64: fn(path: *const c_char, status: *mut libc::stat) -> c_int {
-        files::exists_after_all(path, || real::stat(path, status, false))
+        files::stat(path, status, false)
     }
     __xstat __xstat64: fn(_version: c_int, path: *const c_char, status: *mut libc::stat) -> c_int {
         stat(path, status)
@@ -243,6 +244,17 @@ exports! {
     }
     opendir: fn(path: *const c_char) -> *mut DIR {
         files::opendir(path)
+    }
+    readdir readdir64: fn(stream: *mut DIR) -> *mut libc::dirent {
+        listing::read(stream)
+    }
+    rewinddir: fn(stream: *mut DIR) -> () {
+        listing::rewind(stream);
+        real::rewinddir()(stream);
+    }
+    closedir: fn(stream: *mut DIR) -> c_int {
+        listing::forget(stream);
+        real::closedir()(stream)
     }
 }
 

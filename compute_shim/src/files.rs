@@ -1,11 +1,16 @@
 //! Calls that name a file.
 //!
-//! A managed file exists for Postgres if the local file exists *or* the tier has it. Every open asks the sidecar,
-//! which makes the local file (sparse, at its right size) and says where the states of its blocks are. `stat` and
-//! `access` ask only when there is no local file. Nothing asks about a missing file of [`new_relations`].
+//! A managed file exists for Postgres if the local file exists *or* the tier has it. The shared
+//! [file table](lakebed_shim_abi::file_table) decides most calls. The others ask the sidecar, which makes the local file
+//! (sparse, at its right size) and says where the states of its blocks are. `stat` and `access` ask only when there is no
+//! local file.
 
 use core::ffi::CStr;
+use core::sync::atomic::Ordering;
+use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd};
 
+use lakebed_shim_abi::PAGE_SIZE;
+use lakebed_shim_abi::file_table::{Directory, Failure, FileState, SharedFile};
 use lakebed_shim_abi::message::{Outcome, Question};
 use lakebed_shim_abi::path::{
     DirKind, MAX_PATH_BYTES, PathKind, WalSegment, classify, classify_dir, relative,
@@ -18,7 +23,7 @@ use crate::fds::{self, Meaning};
 use crate::interrupt::Call;
 use crate::socket::{Reply, ask, ask_or_raise, greet};
 use crate::tablespaces::{Name, through_link};
-use crate::{death, errno, new_relations, real, replica, start, walsender};
+use crate::{death, errno, listing, new_relations, real, replica, start, walsender};
 
 /// The path below the data directory and what it is; nothing while the shim is inert.
 ///
@@ -69,6 +74,9 @@ pub(crate) unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_
     let plain = |flags| unsafe { real::open()(path, flags, mode) };
     let fd = match unsafe { known(path) } {
         Some((region, name, PathKind::Managed)) if flags & libc::O_DIRECTORY == 0 => {
+            if let Some(result) = open_shared(region, &name, flags, plain) {
+                return result;
+            }
             if flags & libc::O_CREAT == 0 && unsafe { is_nowhere(path, &name) } {
                 return errno::fail(libc::ENOENT);
             }
@@ -81,10 +89,52 @@ pub(crate) unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_
     fd
 }
 
+/// The result of `open`, if the file table decides it.
+fn open_shared(region: Region, path: &[u8], flags: c_int, plain: impl Fn(c_int) -> c_int) -> Option<c_int> {
+    let file = SharedFile::find(region, path)?;
+    let create = flags & libc::O_CREAT != 0;
+    let open_with = |more| match plain(flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC) | more) {
+        // SAFETY: just opened by us.
+        fd @ 0.. => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
+        _ => Err(errno::get()),
+    };
+    let opened = match create.then(|| file.create(|| open_with(libc::O_CREAT | libc::O_TRUNC))) {
+        Some(Err(Failure::Exists)) if flags & libc::O_EXCL == 0 => file.open(|| open_with(0)),
+        Some(created) => created,
+        None => file.open(|| open_with(0)),
+    };
+    Some(match opened {
+        Ok((fd, of)) => {
+            region.control().counters.opens.fetch_add(1, Ordering::Relaxed);
+            finish_open(
+                File {
+                    fd: fd.into_raw_fd(),
+                    of,
+                    region,
+                },
+                flags,
+            )
+        }
+        // The file was removed meanwhile, or the sidecar has yet to create its directory.
+        Err(Failure::Missing | Failure::System(libc::ENOENT)) if create => return None,
+        Err(failure) => errno::fail(error_of(failure)?),
+    })
+}
+
+/// None if the sidecar must decide.
+fn error_of(failure: Failure<c_int>) -> Option<c_int> {
+    match failure {
+        Failure::Missing => Some(libc::ENOENT),
+        Failure::Exists => Some(libc::EEXIST),
+        Failure::System(error) => Some(error),
+        Failure::Undecided => None,
+    }
+}
+
 fn open_managed(region: Region, path: &[u8], flags: c_int, plain: impl Fn(c_int) -> c_int) -> c_int {
     let create = flags & libc::O_CREAT != 0;
     let opens = &region.control().counters.opens;
-    opens.fetch_add(1, core::sync::atomic::Ordering::Relaxed);
+    opens.fetch_add(1, Ordering::Relaxed);
     let question = Question::Open { create, path };
     // An error must not bypass the cleanup of an SLRU's buffer, and opening a segment needs no pageserver as a rule.
     let is_slru = path.starts_with(b"pg_") && !path.starts_with(b"pg_tblspc/");
@@ -101,6 +151,13 @@ fn open_managed(region: Region, path: &[u8], flags: c_int, plain: impl Fn(c_int)
             Reply::Opened(Outcome::Missing, _) => return errno::fail(libc::ENOENT),
             Reply::Done | Reply::Removed { .. } | Reply::Refused => return errno::fail(libc::EIO),
         };
+        // The name may have passed to another file since the response, which only the table can tell.
+        if let Some(result) = open_shared(region, path, flags & !libc::O_EXCL, &plain) {
+            return result;
+        }
+        if SharedFile::find(region, path).is_some_and(|file| file.has_entry()) {
+            continue;
+        }
         let fd = plain(flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC));
         if fd < 0 {
             // Removed by another process since the answer; whoever creates tries again.
@@ -109,14 +166,18 @@ fn open_managed(region: Region, path: &[u8], flags: c_int, plain: impl Fn(c_int)
             }
             return fd;
         }
-        if !has_meaning(fd, managed(of)) {
-            return errno::fail(libc::EMFILE);
-        }
-        if flags & libc::O_TRUNC != 0 && blocks::truncate(File { fd, of, region }, 0) != 0 {
-            return errno::fail(libc::EIO);
-        }
-        return fd;
+        return finish_open(File { fd, of, region }, flags);
     }
+}
+
+fn finish_open(file: File, flags: c_int) -> c_int {
+    if !has_meaning(file.fd, managed(file.of)) {
+        return errno::fail(libc::EMFILE);
+    }
+    if flags & libc::O_TRUNC != 0 && blocks::truncate(file, 0) != 0 {
+        return errno::fail(libc::EIO);
+    }
+    file.fd
 }
 
 /// A file without a slot (generation 0) is whole, and local from now on.
@@ -208,6 +269,39 @@ pub(crate) unsafe fn fopen(path: *const c_char, mode: *const c_char) -> *mut FIL
     }
 }
 
+/// The file's name in the file table.
+///
+/// # Safety
+/// `path` is null or a C string.
+unsafe fn shared(path: *const c_char) -> Option<SharedFile> {
+    // SAFETY: by the caller.
+    match unsafe { known(path) }? {
+        (region, name, PathKind::Managed) => SharedFile::find(region, &name),
+        _ => None,
+    }
+}
+
+/// `stat` or `lstat`. A remote file stays remote, and has the owner and times of the data directory.
+///
+/// # Safety
+/// As `stat`.
+pub(crate) unsafe fn stat(path: *const c_char, status: *mut libc::stat, follow: bool) -> c_int {
+    // SAFETY: the caller's arguments.
+    unsafe {
+        let Some(FileState::Remote(blocks)) = shared(path).map(|file| file.state()) else {
+            return exists_after_all(path, || real::stat(path, status, follow));
+        };
+        let result = real::stat(c".".as_ptr(), status, true);
+        if result == 0 {
+            let status = &mut *status;
+            status.st_mode = libc::S_IFREG | 0o600;
+            status.st_size = off_t::from(blocks) * PAGE_SIZE as off_t;
+            (status.st_ino, status.st_nlink, status.st_blocks) = (0, 1, 0);
+        }
+        result
+    }
+}
+
 /// A call that answers ENOENT when there is no local file, and is made again when the tier has it.
 ///
 /// # Safety
@@ -223,12 +317,13 @@ pub(crate) unsafe fn exists_after_all(path: *const c_char, call: impl Fn() -> c_
     }
     // SAFETY: by the caller.
     match unsafe { known(path) } {
-        Some((_, name, PathKind::Managed)) => {
-            if !new_relations::contains(&name) && materialise(&name) {
-                call()
-            } else {
-                errno::fail(libc::ENOENT)
-            }
+        Some((region, name, PathKind::Managed)) => {
+            let exists = match SharedFile::find(region, &name).map(|file| file.state()) {
+                Some(FileState::Missing) => false,
+                Some(FileState::Present(_)) => true,
+                _ => !new_relations::contains(&name) && materialise(&name),
+            };
+            if exists { call() } else { errno::fail(libc::ENOENT) }
         }
         _ => result,
     }
@@ -259,13 +354,22 @@ pub(crate) unsafe fn truncate(path: *const c_char, len: off_t) -> c_int {
     }
 }
 
-/// `unlink`. The sidecar removes managed and carried files, here and from the tier in one step: else somebody could
-/// get the file back from the tier in between, or lose one created under the same name.
+/// `unlink`. The file table or the sidecar removes a managed or carried file and records that in one step: otherwise
+/// another process could get the file back from the tier in between, or lose one created under the same name.
 ///
 /// # Safety
 /// As `unlink`.
 pub(crate) unsafe fn unlink(path: *const c_char) -> c_int {
     // SAFETY: the caller's arguments, here and below.
+    let remove = || match unsafe { real::unlink()(path) } == 0 || errno::get() == libc::ENOENT {
+        true => Ok(()),
+        false => Err(errno::get()),
+    };
+    match unsafe { shared(path) }.map(|file| file.remove(remove).map_err(error_of)) {
+        Some(Ok(())) => return 0,
+        Some(Err(Some(error))) => return errno::fail(error),
+        Some(Err(None)) | None => {}
+    }
     match unsafe { known(path) } {
         Some((_, name, PathKind::Managed)) if unsafe { is_nowhere(path, &name) } => errno::fail(libc::ENOENT),
         // Postgres removes the statistics when it has read them. The tier keeps them for the next start.
@@ -307,14 +411,14 @@ pub(crate) unsafe fn rename(from: *const c_char, to: *const c_char) -> c_int {
     }
 }
 
-/// `opendir`. Every name must be there before the directory is read (size functions, `CREATE DATABASE … file_copy`).
+/// `opendir`. Every name must be known before the directory is read (size functions, `CREATE DATABASE … file_copy`).
 /// Not for the postmaster: it looks for left-over temporary files at its start, in every database.
 ///
 /// # Safety
 /// As `opendir`.
 pub(crate) unsafe fn opendir(directory: *const c_char) -> *mut DIR {
     // SAFETY: the caller's argument, here and below.
-    if let Some((_, path, _)) = unsafe { known(directory) }
+    if let Some((region, path, _)) = unsafe { known(directory) }
         && classify_dir(&path) == DirKind::Managed
         && !death::is_postmaster()
     {
@@ -327,6 +431,9 @@ pub(crate) unsafe fn opendir(directory: *const c_char) -> *mut DIR {
         if ask_or_raise(&Question::ListDir { path }, Call::Lookup) != Reply::Done {
             errno::set(libc::EIO);
             return core::ptr::null_mut();
+        }
+        if let Some(shared) = Directory::find(region, path).filter(Directory::has_remote_files) {
+            return unsafe { listing::open(directory, shared) };
         }
     }
     unsafe { real::opendir()(directory) }

@@ -30,6 +30,7 @@ mod files;
 mod interrupt;
 mod iov;
 mod libraries;
+mod listing;
 mod log;
 mod new_relations;
 mod output;

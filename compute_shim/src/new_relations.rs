@@ -2,7 +2,7 @@
 //!
 //! To create and drop a table, Postgres probes dozens of forks and segments that do not exist. Each process remembers the last
 //! range of relfilenodes that the sidecar named, and answers those probes without a round trip. The sidecar describes the tier
-//! as of the start, so a range stays true.
+//! as of the start, so a range stays true. This serves the names that have no room in the shared file table.
 
 use core::sync::atomic::AtomicU32;
 use core::sync::atomic::Ordering::Relaxed;

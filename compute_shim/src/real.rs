@@ -1,6 +1,7 @@
 //! The functions that this library hides, found behind it in the search order.
 //!
 //! Each is looked up at its first use, because constructors of other libraries call `open` before ours has run.
+#![allow(clippy::unused_unit)] // The macro needs a return type.
 
 use core::ffi::CStr;
 use core::ptr;
@@ -46,6 +47,9 @@ real! {
     access: fn(*const c_char, c_int) -> c_int;
     rename: fn(*const c_char, *const c_char) -> c_int;
     opendir: fn(*const c_char) -> *mut DIR;
+    readdir: fn(*mut DIR) -> *mut libc::dirent;
+    rewinddir: fn(*mut DIR) -> ();
+    closedir: fn(*mut DIR) -> c_int;
     copy_file_range: fn(c_int, *mut off_t, c_int, *mut off_t, size_t, c_uint) -> ssize_t;
 }
 

@@ -1,21 +1,121 @@
-//! The shim answers probes for missing files of new relations by itself, and still finds relations in the tier.
+//! Postgres opens, creates and removes relation files without the sidecar, and still finds relations in the tier.
 
-use lakebed_tests::Compute;
+use lakebed_pgtest::{Installation, temp_dir, wait_until};
 use lakebed_tests::deployment::{Deployment, Settings};
+use lakebed_tests::{Compute, Shape, Tier};
 
-const TABLES: u64 = 20;
+const QUIET: &[&str] = &["--prewarm=off", "--set=autovacuum=off"];
 
-/// Opens that asked the sidecar.
-fn opens(compute: &Compute) -> u64 {
-    let metrics = compute.sidecar.metrics();
-    let value = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("lakebed_compute_file_opens_total "));
-    value.expect("the counter").parse().unwrap()
+/// Runs statements in a new connection, and checks how many requests for files reach the sidecar and the pageserver.
+fn assert_requests(compute: &Compute, statements: &[&str], most: [u64; 2]) -> String {
+    let requests = || {
+        let status = compute.status();
+        let count = |kind: &str| status["file_requests"][kind].as_u64().expect("a count");
+        [
+            count("open") + count("unlink") + count("list"),
+            count("to_pageserver"),
+        ]
+    };
+    let (before, output, after) = (requests(), compute.sql(statements), requests());
+    let made = [after[0] - before[0], after[1] - before[1]];
+    assert!(
+        made[0] <= most[0] && made[1] <= most[1],
+        "{made:?} for {statements:?}"
+    );
+    output
+}
+
+fn thirty_times(statement: &str) -> String {
+    format!("do $$ begin for i in 1..30 loop execute replace('{statement}', '#', i::text); end loop; end $$")
 }
 
 #[test]
-fn probes_of_new_relations_stay_local_and_their_neighbours_in_the_tier_are_found() {
+fn relation_files_need_few_requests() {
+    for postgres in Installation::tested_majors() {
+        let tier = Tier::start(&Shape {
+            postgres,
+            ..Shape::default()
+        });
+        let compute = tier.compute_with("main", "first", QUIET);
+        let create = thirty_times("create table t# (n int primary key, t text); insert into t# values (1)");
+        let temporary = create.replace("create table", "create temporary table");
+        let drop = thirty_times("truncate t#; drop table t#");
+        // A checkpoint opens SLRU segments, and a growing catalog opens its maps.
+        let workloads: [(&[&str], _); 4] = [
+            (&[&create, &drop, "checkpoint"], [20, 1]),
+            (&[&temporary], [10, 1]),
+            (&["create database d", "drop database d"], [30, 1]),
+            (&["select count(*) from pg_class"], [5, 0]),
+        ];
+        for (statements, most) in workloads {
+            // The first run opens the catalogs.
+            compute.sql(statements);
+            assert_requests(&compute, statements, most);
+        }
+
+        compute.sql(&[&create, "create unlogged table u as select 7 n"]);
+        let path = compute.sql(&["select pg_relation_filepath('t1')"]);
+        let files = "select f, (pg_stat_file('base/5/' || f)).size from pg_ls_dir('base/5') f where f ~ '^[0-9]{5}' order by 1";
+        let local = compute.sql(&["checkpoint", files]);
+        compute.stop();
+
+        let compute = tier.compute_with("main", "second", QUIET);
+        compute.sql(&["select pg_database_size('template1')"]);
+        assert_requests(&compute, &["select pg_database_size('postgres')"], [60, 2]);
+        assert_eq!(compute.sql(&["checkpoint", files]), local);
+        assert!(
+            !compute.data_dir().join(path).exists(),
+            "a listing creates no files"
+        );
+        assert_eq!(compute.sql(&["select t1.n + u.n from t1, u"]), "8");
+        // One for each of 120 relations, and the catalogs, but none for missing forks.
+        assert_requests(&compute, &[&drop], [300, 1]);
+    }
+}
+
+#[test]
+fn reused_file_names_never_show_the_pages_of_their_former_files() {
+    let tier = Tier::start(&Shape::default());
+    let fill = |compute: &Compute, value: i64| {
+        compute.sql(&["create database d oid 50000"]);
+        let fill = format!("create table t as select {value} n from generate_series(1, 1000)");
+        compute.connection_to("d").batch_execute(&fill).unwrap();
+    };
+    let sum = |compute: &Compute| -> i64 {
+        compute
+            .connection_to("d")
+            .query_one("select sum(n) from t", &[])
+            .unwrap()
+            .get(0)
+    };
+    let compute = tier.compute_with("main", "first", QUIET);
+    fill(&compute, 1);
+    compute.stop();
+
+    // Some files of the dropped database are local, and the others are only in the tier.
+    let (place, compute) = (temp_dir(), tier.compute_with("main", "second", QUIET));
+    assert_eq!(sum(&compute), 1000);
+    let sessions = "select count(*) from pg_stat_activity where datname = 'd'";
+    let disconnected = || wait_until("the sessions to end", || compute.sql(&[sessions]) == "0");
+    disconnected();
+    compute.sql(&["drop database d"]);
+    fill(&compute, 2);
+    compute.sql(&[&format!(
+        "create tablespace apart location '{}'",
+        place.path().display()
+    )]);
+    disconnected();
+    compute.sql(&[
+        "alter database d set tablespace apart",
+        "alter database d set tablespace pg_default",
+    ]);
+    assert_eq!(sum(&compute), 2000);
+    compute.kill();
+    assert_eq!(sum(&tier.compute("main", "third")), 2000);
+}
+
+#[test]
+fn new_forks_and_their_neighbours_in_the_tier_are_found() {
     let settings = Settings {
         controllers: 1,
         ..Settings::default()
@@ -29,21 +129,8 @@ fn probes_of_new_relations_stay_local_and_their_neighbours_in_the_tier_are_found
     ]);
     compute.stop();
 
-    let compute = cluster.compute_with("acme/main", &["--prewarm=off", "--set=autovacuum=off"]);
+    let compute = cluster.compute_with("acme/main", QUIET);
     let mut client = compute.connection();
-    let mut churn = |tables| {
-        for _ in 0..tables {
-            client.batch_execute("create table t (n int)").unwrap();
-            client.batch_execute("drop table t").unwrap();
-        }
-    };
-    // The first round opens the catalogs.
-    churn(1);
-    let before = opens(&compute);
-    churn(TABLES);
-    let each = (opens(&compute) - before) / TABLES;
-    assert!((1..=4).contains(&each), "{each} opens for each table");
-
     // Forks that another process makes, after this one has found them missing.
     let sizes = "select pg_relation_size($1::text, 'vm'), pg_relation_size($1::text)";
     let mut has_files = |table: &str| {

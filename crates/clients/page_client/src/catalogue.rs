@@ -3,9 +3,10 @@
 //! Postgres looks for several forks of each relation that it opens or drops, and for relations next to each other. So the answer about
 //! one tells of its neighbours too, and is kept: it is as of the boot position and never changes.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lakebed_control_client::branch::{Branch, ShardAddress};
@@ -88,6 +89,9 @@ pub struct CatalogueClient {
     stale: Arc<Notify>,
     connection: Arc<Mutex<Option<Connection>>>,
     known: Arc<Mutex<HashMap<Neighbourhood, Arc<OnceCell<Forks>>>>>,
+    /// Tablespaces and databases that were listed and have no relation.
+    empty: Arc<Mutex<HashSet<(u32, u32)>>>,
+    relation_requests: Arc<AtomicU64>,
 }
 
 impl CatalogueClient {
@@ -102,12 +106,19 @@ impl CatalogueClient {
             stale: placement.stale.clone(),
             connection: Arc::default(),
             known: Arc::default(),
+            empty: Arc::default(),
+            relation_requests: Arc::default(),
         }
     }
 
     /// As [`PageClient::delays`](crate::pages::PageClient::delays).
     pub fn delays(&self) -> watch::Receiver<String> {
         self.delays.subscribe()
+    }
+
+    /// How many requests for relations it has sent, without retries.
+    pub fn relation_requests(&self) -> u64 {
+        self.relation_requests.load(Ordering::Relaxed)
     }
 
     fn timeline(&self) -> Option<v1::TimelineRef> {
@@ -270,7 +281,25 @@ impl CatalogueClient {
     /// # Errors
     /// Asking again cannot help.
     pub async fn list(&self, tablespace: u32, database: u32) -> Result<Vec<(RelTag, u32)>, Status> {
-        self.ask_for((tablespace, database), 0, 0).await
+        let listed = self.ask_for((tablespace, database), 0, 0).await?;
+        if listed.is_empty() {
+            self.empty.lock().await.insert((tablespace, database));
+        }
+        // The caller is about to look up each of them.
+        let mut forks: Forks = listed
+            .iter()
+            .map(|(rel, blocks)| (rel.relnode, rel.fork, *blocks))
+            .collect();
+        forks.sort_unstable();
+        let mut known = self.known.lock().await;
+        for neighbours in forks.chunk_by(|a, b| a.0 / NEIGHBOURS == b.0 / NEIGHBOURS) {
+            let cell = known
+                .entry((tablespace, database, neighbours[0].0 / NEIGHBOURS))
+                .or_default();
+            // Fails if the same forks are known or being requested.
+            let _ = cell.set(neighbours.to_vec());
+        }
+        Ok(listed)
     }
 
     /// Forks of `count` relfilenodes; with 0 of all from `first` on.
@@ -280,6 +309,10 @@ impl CatalogueClient {
         first: u32,
         count: u32,
     ) -> Result<Vec<(RelTag, u32)>, Status> {
+        if self.empty.lock().await.contains(&(tablespace, database)) {
+            return Ok(Vec::new());
+        }
+        self.relation_requests.fetch_add(1, Ordering::Relaxed);
         let request = v1::ListRelationsRequest {
             timeline: self.timeline(),
             at: self.read_point(),

@@ -5,6 +5,7 @@
 //!
 //! * [`region`]: one mapped file with the state of both, the ring of WAL writes ([`ring`]) and one state word
 //!   ([`word`]) for each block of each relation file that is open anywhere;
+//! * [`file_table`]: the part of the region that says which relation files exist;
 //! * [`message`]: questions over a unix stream socket, one connection per process, one question at a time;
 //! * [`path`]: which file names mean what.
 //!
@@ -16,6 +17,7 @@
 //! paths); the shim copies them and removes them, with `LD_PRELOAD`, before Postgres or a child can see them.
 //! Without [`ENV_SHM`] the shim does nothing at all.
 
+pub mod file_table;
 pub mod frame;
 pub mod hints;
 pub mod message;
@@ -28,7 +30,7 @@ pub mod word;
 /// First eight bytes of the shared region and of each connection.
 pub const MAGIC: u64 = u64::from_le_bytes(*b"lakebed\x01");
 /// Raised with every change of layout or message.
-pub const VERSION: u32 = 6;
+pub const VERSION: u32 = 7;
 
 /// Path of the shared region's file.
 pub const ENV_SHM: &str = "LAKEBED_SHM";

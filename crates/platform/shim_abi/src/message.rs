@@ -75,7 +75,7 @@ pub enum Question<'a> {
     Fill(Blocks),
     /// Blocks that will be asked for soon. The sidecar takes the words itself, skipping those that are not ABSENT.
     Prefetch(Blocks),
-    /// Makes every managed file of the directory exist locally, as `Open` does.
+    /// Makes every managed file of the directory exist, locally or as a remote file of the [`crate::file_table`].
     ListDir {
         /// The directory.
         path: &'a [u8],

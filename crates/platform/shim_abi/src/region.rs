@@ -5,10 +5,11 @@
 //! | 0 | [`Control`], one page |
 //! | 4096 | the ring of WAL writes ([`crate::ring`]) |
 //! | then, page-aligned | one [`SlotHeader`] for each slot |
+//! | then, page-aligned | the [`FileTable`] |
 //! | then, 1 MiB-aligned | the arena: slot *n* has [`SEGMENT_BLOCKS`] state words at 1 MiB × *n* |
 //!
 //! A *slot* is the state of one file of at most 1 GiB. The file is sparse (up to a TiB of it), so a slot costs what
-//! its relation's blocks need, one 4 KiB page for each 4 MiB. The sidecar assigns slots; the generation says which
+//! its relation's blocks need, one 4 KiB page for each 4 MiB. The file table assigns slots; the generation says which
 //! file a slot means: a process that still holds an unlinked file sees that the slot is no longer its file's and
 //! then treats the file as purely local.
 //!
@@ -20,6 +21,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
+use crate::file_table::FileTable;
 use crate::ring::WalEntry;
 use crate::{MAGIC, SEGMENT_BLOCKS, VERSION};
 
@@ -97,7 +99,7 @@ pub struct Counters {
     pub blocks_filled: AtomicU64,
     /// Microseconds spent waiting for fills.
     pub fill_wait_us: AtomicU64,
-    /// Files opened with a question to the sidecar.
+    /// Managed files that were opened, or requested from the sidecar.
     pub opens: AtomicU64,
     /// Reads done again because a block changed its state meanwhile.
     pub reads_repeated: AtomicU64,
@@ -113,7 +115,7 @@ pub struct Counters {
 #[repr(C)]
 #[derive(Debug, Default)]
 pub struct SlotHeader {
-    /// Never zero while the slot has a file; raised by the sidecar before the slot gets another.
+    /// Never zero while the slot has a file; raised when the file is removed.
     pub generation: AtomicU32,
     /// So many blocks, from the first one on, have words. Never falls.
     blocks: AtomicU32,
@@ -133,6 +135,16 @@ pub struct SlotRef {
     pub slot: u32,
     /// Which of its files.
     pub generation: u32,
+}
+
+impl SlotRef {
+    /// The generation of a slot whose file was removed.
+    pub const REMOVED: u32 = 2;
+
+    /// The file of a slot. No slot gets a second one.
+    pub const fn live(slot: u32) -> SlotRef {
+        SlotRef { slot, generation: 1 }
+    }
 }
 
 /// Where the parts of a region are.
@@ -169,9 +181,13 @@ impl Layout {
         (PAGE + self.ring_entries as usize * size_of::<WalEntry>()).next_multiple_of(PAGE)
     }
 
+    fn file_table(&self) -> usize {
+        (self.slot_table() + self.slots as usize * size_of::<SlotHeader>()).next_multiple_of(PAGE)
+    }
+
     /// Where the words begin. Everything before them is used by every compute.
     pub fn arena(&self) -> usize {
-        (self.slot_table() + self.slots as usize * size_of::<SlotHeader>()).next_multiple_of(SLOT_BYTES)
+        (self.file_table() + size_of::<FileTable>()).next_multiple_of(SLOT_BYTES)
     }
 
     /// Size of the file.
@@ -263,6 +279,12 @@ impl Region {
     /// Tells every process. Waiters notice within their timeout.
     pub fn set_life(&self, life: Life) {
         self.control().life.store(life as u32, Ordering::Release);
+    }
+
+    /// The table of relation files.
+    pub fn files(&self) -> &FileTable {
+        // SAFETY: before the arena, page-aligned, atomics alone.
+        unsafe { &*self.base.add(self.layout.file_table()).cast::<FileTable>() }
     }
 
     /// How many slots there are.
@@ -366,7 +388,8 @@ pub(crate) mod tests {
         assert!(
             ring + size_of::<WalEntry>() <= region.slot(0).expect("a slot") as *const SlotHeader as usize
         );
-        assert!(table + size_of::<SlotHeader>() <= first);
+        let files = region.files() as *const FileTable as usize;
+        assert!(table + size_of::<SlotHeader>() <= files && files + size_of::<FileTable>() <= first);
         assert_eq!(
             region.word(2, SEGMENT_BLOCKS - 1) as *const AtomicU64 as usize + 8,
             region.base as usize + region.layout().total_bytes()

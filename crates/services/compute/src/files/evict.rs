@@ -52,6 +52,7 @@ pub struct LocalBytes {
 impl Files {
     /// Bytes that files with states take on the local disk.
     pub fn local_bytes(&self) -> LocalBytes {
+        self.reconcile();
         let mut bytes = LocalBytes::default();
         for (_, file) in self.slots.all() {
             // What cannot be looked at is being removed.

@@ -1,6 +1,7 @@
 //! What the shim asks about files: which exist, their pages, their removal, and what no WAL carries.
 //!
-//! Each managed path has a state with a lock of its own:
+//! Each managed path has a lock of its own. The state of a relation file is in the shared [`table`], where Postgres changes
+//! it too. SLRU segments, and relation files that have no room there, have their state under the lock:
 //!
 //! ```text
 //! unknown ──► slotted   a sparse local file, its blocks fetched on demand; with a bounded cache also what Postgres makes
@@ -15,9 +16,11 @@ mod carried;
 pub mod evict;
 mod fill;
 mod free_space;
+mod names;
 mod save;
 pub mod server;
 mod slots;
+mod table;
 mod warm;
 
 use std::collections::{HashMap, HashSet};
@@ -27,10 +30,12 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use lakebed_page_client::catalogue::{CatalogueClient, Relation};
 use lakebed_page_client::pages::{PageClient, PageError};
+use lakebed_shim_abi::file_table::{Failure, FileState, SharedFile};
 use lakebed_shim_abi::message::Outcome;
 use lakebed_shim_abi::path::{self as shim_path, PathKind, WalSegment};
 use lakebed_shim_abi::region::{Region, SlotRef};
@@ -43,10 +48,16 @@ use crate::lifecycle::clean_stop::StartKind;
 use crate::lifecycle::data_dir::{Owner, give, make_directories};
 use crate::old_wal::OldWal;
 use carried::Carried;
+use names::{database_of, init_fork, is_carried, possible_files, segment_blocks};
 use slots::{Pages, SlotFile, Slots};
+use table::Table;
 
 /// Pages fetched at a time when a file is made whole.
 const WHOLE_BATCH: u32 = 256;
+/// `FirstNormalObjectId` (`access/transam.h`). Only the catalogs of a new database are created with lower relfilenodes.
+const FIRST_NORMAL_OID: u32 = 16384;
+/// How often a name is checked while a Postgres process creates or removes its file.
+const BUSY_POLL: Duration = Duration::from_millis(1);
 
 /// Why a question is refused.
 #[derive(Debug, thiserror::Error)]
@@ -103,6 +114,8 @@ pub struct Files {
     on_demand: HashMap<String, u64>,
     term: Term,
     slots: Slots,
+    table: Table,
+    requests: server::Requests,
     pages: PageClient,
     catalogue: CatalogueClient,
     carried: Carried,
@@ -137,6 +150,8 @@ impl Files {
             on_demand,
             term,
             slots: Slots::new(region),
+            table: Table::new(region, bounded),
+            requests: server::Requests::default(),
             pages,
             catalogue,
             carried: Carried::default(),
@@ -172,6 +187,35 @@ impl Files {
         self.slots.given()
     }
 
+    /// Round trips for files since the start, for the status page.
+    pub(crate) fn requests_json(&self) -> serde_json::Value {
+        serde_json::json!({
+            "open": self.requests.open.load(Ordering::Relaxed),
+            "unlink": self.requests.unlink.load(Ordering::Relaxed),
+            "list": self.requests.list.load(Ordering::Relaxed),
+            "to_pageserver": self.catalogue.relation_requests(),
+        })
+    }
+
+    /// Catches up with the files that Postgres has created and removed. Blocks on the disk.
+    fn reconcile(&self) {
+        self.table.reconcile(&self.slots, &self.data);
+    }
+
+    /// The local managed files. The slot is the default one for a file without block states.
+    fn existing(&self) -> Vec<(String, SlotRef)> {
+        let mut files: Vec<_> = self.table.present().collect();
+        for (path, state) in self.paths.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            match state.try_lock().as_deref() {
+                Ok(PathState::Slotted(of)) => files.push((path.clone(), *of)),
+                Ok(PathState::Local) => files.push((path.clone(), SlotRef::default())),
+                // A locked one is being opened or removed.
+                Ok(PathState::Unknown | PathState::Gone) | Err(_) => {}
+            }
+        }
+        files
+    }
+
     fn state(&self, path: &str) -> Arc<AsyncMutex<PathState>> {
         let mut paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
         let state = paths
@@ -203,6 +247,12 @@ impl Files {
             };
             return Ok((outcome, SlotRef::default()));
         }
+        if create {
+            self.look_up_new_database(path).await?;
+        }
+        if let Some(file) = self.table.entry(path) {
+            return self.open_shared(path, file, create).await;
+        }
         let state = self.state(path);
         let mut state = state.lock().await;
         if matches!(*state, PathState::Unknown) {
@@ -221,6 +271,91 @@ impl Files {
             }
             PathState::Unknown | PathState::Gone => Ok((Outcome::Missing, SlotRef::default())),
         }
+    }
+
+    /// At the first file of a new database, one request to shard 0 replaces one for each range of relfilenodes.
+    async fn look_up_new_database(&self, path: &str) -> Result<(), FileError> {
+        if let FileKind::Relation { rel, .. } = classify(path)
+&& rel.relnode < FIRST_NORMAL_OID
+// Replay tries to create every file that it changes.
+&& !self.replica
+&& self.table.find(path).is_none()
+        {
+            self.relations(path, rel.spcnode, rel.dbnode).await?;
+        }
+        Ok(())
+    }
+
+    async fn open_shared(
+        &self,
+        path: &str,
+        file: SharedFile,
+        create: bool,
+    ) -> Result<(Outcome, SlotRef), FileError> {
+        loop {
+            match file.state() {
+                FileState::Present(of) => return Ok((Outcome::Existing, of)),
+                FileState::Missing if !create => return Ok((Outcome::Missing, SlotRef::default())),
+                FileState::Missing => match file.create(|| self.create(path, 0)) {
+                    Ok((_, of)) => return Ok((Outcome::Created, of)),
+                    Err(Failure::System(error)) => return Err(error),
+                    Err(_) => tokio::time::sleep(BUSY_POLL).await,
+                },
+                FileState::Unknown | FileState::Remote(_) => self.resolve(path, file).await?,
+            }
+        }
+    }
+
+    /// Makes an unknown or remote file present or missing.
+    async fn resolve(&self, path: &str, file: SharedFile) -> Result<(), FileError> {
+        let _lock = self.state(path).lock_owned().await;
+        if matches!(file.state(), FileState::Missing | FileState::Present(_)) {
+            return Ok(());
+        }
+        table::publish_gaps(&self.catalogue, self.start.last_crash.is_valid(), path, file).await?;
+        let state = match self.look_up(path).await? {
+            PathState::Slotted(of) => FileState::Present(of),
+            PathState::Local => FileState::Present(SlotRef::default()),
+            PathState::Unknown | PathState::Gone => FileState::Missing,
+        };
+        let is_first = file.resolve(state);
+        assert!(
+            is_first || state == FileState::Missing,
+            "{path} was created although the tier has it"
+        );
+        Ok(())
+    }
+
+    /// Makes an unknown file remote or missing, which needs no local file.
+    async fn describe(&self, path: &str, file: SharedFile) -> Result<(), FileError> {
+        if file.state() == FileState::Unknown {
+            let blocks = self.blocks_in_tier(path).await?;
+            // A concurrent `resolve` may find the file after all: the size of a free space map can depend on a page read.
+            let _lock = match blocks {
+                Some(_) => None,
+                None => Some(self.state(path).lock_owned().await),
+            };
+            file.resolve(blocks.map_or(FileState::Missing, FileState::Remote));
+        }
+        Ok(())
+    }
+
+    /// The size of a relation file at the boot position, if it existed.
+    async fn blocks_in_tier(&self, path: &str) -> Result<Option<u32>, FileError> {
+        let FileKind::Relation { rel, segment } = classify(path) else {
+            return Ok(None);
+        };
+        Ok(segment_blocks(self.source(rel).await?.1, segment))
+    }
+
+    async fn relations(
+        &self,
+        path: &str,
+        tablespace: u32,
+        database: u32,
+    ) -> Result<Vec<(RelTag, u32)>, FileError> {
+        let relations = self.catalogue.list(tablespace, database).await;
+        relations.map_err(|status| FileError::Catalogue(path.to_owned(), status.message().to_owned()))
     }
 
     /// See [`lakebed_shim_abi::message::Answer::NotInTier`].
@@ -383,7 +518,7 @@ impl Files {
         Ok(())
     }
 
-    /// Makes every relation of a database directory, or every segment of an SLRU, exist locally.
+    /// Makes every relation of a database directory, or every segment of an SLRU, appear in the listings of Postgres.
     ///
     /// # Errors
     /// See [`FileError`].
@@ -404,30 +539,49 @@ impl Files {
             listed.insert(path.to_owned());
             return Ok(());
         };
-        let relations = self.catalogue.list(tablespace, database).await;
-        let relations =
-            relations.map_err(|status| FileError::Catalogue(path.to_owned(), status.message().to_owned()))?;
+        let relations = self.relations(path, tablespace, database).await?;
         let directory = path.trim_end_matches('/');
+        if !relations.is_empty() {
+            make_directories(&self.data.join(directory), self.owner).map_err(self.io(path))?;
+        }
         for (rel, blocks) in relations {
-            let suffix = ["", "_fsm", "_vm", "_init"][rel.fork as usize];
-            for segment in 0..=(blocks / RELATION_SEGMENT_BLOCKS) {
-                let name = match segment {
-                    0 => format!("{directory}/{}{suffix}", rel.relnode),
-                    _ => format!("{directory}/{}{suffix}.{segment}", rel.relnode),
-                };
-                self.open(&name, false).await?;
+            for name in possible_files(directory, rel, blocks) {
+                self.announce(&name).await?;
             }
-            // Forks that may exist without being in the tier: see `source`.
-            let implied = match rel.fork {
-                ForkNumber::Init => "",
-                ForkNumber::Vm => "_fsm",
-                ForkNumber::Main | ForkNumber::Fsm => continue,
-            };
-            self.open(&format!("{directory}/{}{implied}", rel.relnode), false)
-                .await?;
         }
         listed.insert(path.to_owned());
         Ok(())
+    }
+
+    /// Makes a relation file appear in listings, if it exists.
+    async fn announce(&self, path: &str) -> Result<(), FileError> {
+        match self.table.entry(path) {
+            Some(file) => self.describe(path, file).await,
+            None => self.open(path, false).await.map(drop),
+        }
+    }
+
+    async fn unlink_shared(
+        &self,
+        path: &str,
+        file: SharedFile,
+        remove: impl Fn() -> Result<bool, FileError>,
+    ) -> Result<bool, FileError> {
+        loop {
+            self.describe(path, file).await?;
+            let _lock = self.state(path).lock_owned().await;
+            if matches!(file.state(), FileState::Remote(_)) {
+                // A failed download may have left a local file.
+                remove()?;
+                return Ok(file.resolve(FileState::Missing));
+            }
+            match file.remove(|| remove().map(drop)) {
+                Ok(()) => return Ok(true),
+                Err(Failure::Missing) => return Ok(false),
+                Err(Failure::System(error)) => return Err(error),
+                Err(_) => tokio::time::sleep(BUSY_POLL).await,
+            }
+        }
     }
 
     /// Removes a managed or carried file; tells whether it existed.
@@ -448,17 +602,18 @@ impl Files {
             }
             return Ok(existed);
         }
+        if let Some(file) = self.table.entry(path) {
+            return self.unlink_shared(path, file, remove).await;
+        }
         let state = self.state(path);
         let mut state = state.lock().await;
         if matches!(*state, PathState::Unknown) {
             *state = match classify(path) {
                 // Its pages are not wanted any more.
-                FileKind::Relation { rel, segment } => {
-                    match segment_blocks(self.source(rel).await?.1, segment) {
-                        Some(_) => PathState::Local,
-                        None => PathState::Gone,
-                    }
-                }
+                FileKind::Relation { .. } => match self.blocks_in_tier(path).await? {
+                    Some(_) => PathState::Local,
+                    None => PathState::Gone,
+                },
                 _ if local.exists() || self.on_demand.contains_key(path) => PathState::Local,
                 _ => PathState::Gone,
             };
@@ -517,39 +672,6 @@ impl Files {
         let put = self.catalogue.put_file(self.term, path, content.clone());
         let stored = self.carried.change(path, content.as_deref(), put).await;
         stored.map_err(|status| FileError::Catalogue(path.to_owned(), status.message().to_owned()))
-    }
-}
-
-/// Blocks of a segment of a relation that is this long; none if the segment does not exist.
-fn segment_blocks(blocks: Option<u32>, segment: u32) -> Option<u32> {
-    let blocks = blocks?;
-    let before = segment.checked_mul(RELATION_SEGMENT_BLOCKS)?;
-    if segment > 0 && blocks <= before {
-        return None;
-    }
-    Some((blocks - before).min(RELATION_SEGMENT_BLOCKS))
-}
-
-/// The path of a relation's init fork, from that of any of its files.
-fn init_fork(path: &str) -> String {
-    let name = path.rfind('/').map_or(0, |slash| slash + 1);
-    let end = path[name..].find(['.', '_']).map_or(path.len(), |end| name + end);
-    format!("{}_init", &path[..end])
-}
-
-fn is_carried(path: &str) -> bool {
-    shim_path::classify(path.as_bytes()) == PathKind::Carried
-}
-
-/// Tablespace and database whose directory this is.
-fn database_of(path: &str) -> Option<(u32, u32)> {
-    use lakebed_types::data_directory::{DEFAULT_TABLESPACE, GLOBAL_TABLESPACE};
-    let parts: Vec<&str> = path.trim_end_matches('/').split('/').collect();
-    match parts.as_slice() {
-        ["global"] => Some((GLOBAL_TABLESPACE, 0)),
-        ["base", database] => Some((DEFAULT_TABLESPACE, database.parse().ok()?)),
-        ["pg_tblspc", tablespace, _, database] => Some((tablespace.parse().ok()?, database.parse().ok()?)),
-        _ => None,
     }
 }
 

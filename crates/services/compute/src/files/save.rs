@@ -1,5 +1,6 @@
 //! Finds what a stopped Postgres left in local files and not in WAL: see [`crate::lifecycle::clean_stop`].
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::PoisonError;
@@ -74,7 +75,15 @@ impl Files {
     /// Forks that Postgres opened, with the path of their first segment.
     fn forks_to_save(&self) -> anyhow::Result<Vec<(Content, RelTag, String)>> {
         let mut forks = Vec::new();
-        for path in self.paths.lock().unwrap_or_else(PoisonError::into_inner).keys() {
+        let mut paths: HashSet<String> = self.table.present().map(|(path, _)| path).collect();
+        paths.extend(
+            self.paths
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .keys()
+                .cloned(),
+        );
+        for path in &paths {
             let FileKind::Relation { rel, segment: 0 } = classify(path) else {
                 continue;
             };

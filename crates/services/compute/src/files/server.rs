@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -26,6 +27,17 @@ const HELLO: Duration = Duration::from_secs(10);
 
 /// One read takes a whole request, or several prefetches.
 const READ_BYTES: usize = 2048;
+
+/// How often removed files are closed, which frees their disk space.
+const RECONCILE: Duration = Duration::from_secs(1);
+
+/// Requests about files that Postgres waited for.
+#[derive(Debug, Default)]
+pub(super) struct Requests {
+    pub(super) open: AtomicU64,
+    pub(super) unlink: AtomicU64,
+    pub(super) list: AtomicU64,
+}
 
 /// Binds the socket, open to Postgres alone.
 ///
@@ -50,6 +62,7 @@ pub fn serve(
     // Boxed here, so that it is compiled with this crate's optimisation level and not with the caller's.
     Box::pin(async move {
         let mut connections = tokio::task::JoinSet::new();
+        connections.spawn(reconcile(files.clone()));
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
@@ -73,6 +86,16 @@ pub fn serve(
         }
         connections.shutdown().await;
     })
+}
+
+async fn reconcile(files: Arc<Files>) {
+    loop {
+        tokio::time::sleep(RECONCILE).await;
+        let files = files.clone();
+        if let Err(error) = tokio::task::spawn_blocking(move || files.reconcile()).await {
+            tracing::error!(%error, "cannot close removed relation files");
+        }
+    }
 }
 
 /// Reads one frame; none at the end of the connection.
@@ -162,6 +185,7 @@ async fn answer<'a>(files: &Arc<Files>, question: Question<'a>) -> Result<Option
         // The response to its question was already on its way.
         Question::Cancel => return Ok(None),
         Question::Open { create, path } => {
+            files.requests.open.fetch_add(1, Ordering::Relaxed);
             let path = text(path)?;
             let (outcome, of) = files.open(path, create).await?;
             if outcome == Outcome::Missing
@@ -187,10 +211,12 @@ async fn answer<'a>(files: &Arc<Files>, question: Question<'a>) -> Result<Option
             Answer::Done
         }
         Question::ListDir { path } => {
+            files.requests.list.fetch_add(1, Ordering::Relaxed);
             files.list_dir(text(path)?).await?;
             Answer::Done
         }
         Question::Unlink { path } => {
+            files.requests.unlink.fetch_add(1, Ordering::Relaxed);
             let existed = files.unlink(text(path)?).await?;
             Answer::Removed { existed }
         }

@@ -17,11 +17,6 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::shared_memory;
 
-/// Generation of a slot that has its file.
-const GIVEN: u32 = 1;
-/// Generation of a slot whose file was removed.
-const REMOVED: u32 = 2;
-
 /// Which pages a file is made of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pages {
@@ -84,10 +79,23 @@ pub struct Slots {
 /// Files by slot.
 #[derive(Debug, Default)]
 struct Given {
-    /// None for one that was removed.
+    /// None for one that was removed or is not adopted yet.
     files: Vec<Option<Arc<SlotFile>>>,
     /// The others.
     open: usize,
+    /// A slot that was taken for a file whose states found no memory.
+    spare: Option<u32>,
+}
+
+impl Given {
+    fn insert(&mut self, slot: u32, file: SlotFile) {
+        let slot = slot as usize;
+        self.files.resize(self.files.len().max(slot + 1), None);
+        if self.files[slot].is_none() {
+            self.files[slot] = Some(Arc::new(file));
+            self.open += 1;
+        }
+    }
 }
 
 impl Slots {
@@ -117,23 +125,17 @@ impl Slots {
     /// Gives the next slot to a file; none when there is no more. Its first `absent` blocks are in the tier alone.
     pub fn give(&self, file: SlotFile, absent: u32) -> Option<SlotRef> {
         let mut given = self.lock();
-        let slot = u32::try_from(given.files.len()).ok()?;
+        let slots = self.region.slots();
+        given.spare = given.spare.or_else(|| self.region.files().take_slot(slots));
+        let slot = given.spare.unwrap_or(slots);
         let part = if absent == 0 { 2 } else { 1 };
-        let there_is_room = given.open < self.most / part && self.region.slots() / part as u32 > slot;
+        let there_is_room = given.open < self.most / part && slots / part as u32 > slot;
         let header = self
             .region
             .slot(slot)
             .filter(|_| there_is_room && self.region.extend(slot, absent, shared_memory::get) >= absent);
         let Some(header) = header else {
-            if !self.told.swap(true, Ordering::Relaxed) {
-                let (given, open) = (slot, given.open);
-                tracing::warn!(
-                    given,
-                    open,
-                    "the file state table or /dev/shm is full: further files are downloaded in full and never \
-                     evicted"
-                );
-            }
+            self.warn_once(given.open);
             return None;
         };
         for block in 0..absent {
@@ -141,13 +143,39 @@ impl Slots {
                 .word(slot, block)
                 .store(Word::ABSENT.bits(), Ordering::Relaxed);
         }
-        header.generation.store(GIVEN, Ordering::Release);
-        given.files.push(Some(Arc::new(file)));
-        given.open += 1;
-        Some(SlotRef {
-            slot,
-            generation: GIVEN,
-        })
+        let of = SlotRef::live(slot);
+        header.generation.store(of.generation, Ordering::Release);
+        given.spare = None;
+        given.insert(slot, file);
+        Some(of)
+    }
+
+    fn warn_once(&self, open: usize) {
+        if !self.told.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                given = self.region.files().slots_taken(),
+                open,
+                "the file state table or /dev/shm is full: further files are downloaded in full and never evicted"
+            );
+        }
+    }
+
+    /// Whether a file that was created here may be kept open. Logs the first time that such files go untracked.
+    pub(super) fn has_room_for_new_file(&self) -> bool {
+        let open = self.given();
+        let has_room = open < self.most / 2;
+        if !has_room || self.region.files().slots_taken() >= self.region.slots() / 2 {
+            self.warn_once(open);
+        }
+        has_room
+    }
+
+    /// Adds a file that got its slot from the file table.
+    pub(super) fn adopt(&self, of: SlotRef, file: SlotFile) {
+        let mut given = self.lock();
+        if self.is_current(of) {
+            given.insert(of.slot, file);
+        }
     }
 
     /// The file of a slot, unless it was removed.
@@ -162,13 +190,7 @@ impl Slots {
     pub fn all(&self) -> Vec<(SlotRef, Arc<SlotFile>)> {
         let given = self.lock();
         let files = (0..).zip(given.files.iter());
-        let there = files.filter_map(|(slot, file)| {
-            let of = SlotRef {
-                slot,
-                generation: GIVEN,
-            };
-            Some((of, file.clone()?))
-        });
+        let there = files.filter_map(|(slot, file)| Some((SlotRef::live(slot), file.clone()?)));
         there.collect()
     }
 
@@ -190,12 +212,14 @@ impl Slots {
     /// The file was removed: who still holds it treats it as local.
     pub fn remove(&self, of: SlotRef) {
         if let Some(header) = self.region.slot(of.slot) {
-            header.generation.store(REMOVED, Ordering::Release);
+            header.generation.store(SlotRef::REMOVED, Ordering::Release);
         }
         let mut given = self.lock();
-        let file = given.files.get_mut(of.slot as usize);
-        if file.and_then(Option::take).is_some() {
-            given.open -= 1;
+        let file = given.files.get_mut(of.slot as usize).and_then(Option::take);
+        given.open -= usize::from(file.is_some());
+        // Closing the last descriptor frees the file's blocks, which must not delay other users of the lock.
+        drop(given);
+        if self.blocks(of) > 0 {
             shared_memory::give_back(&self.region, of.slot);
         }
     }

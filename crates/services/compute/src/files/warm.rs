@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use lakebed_shim_abi::region::SlotRef;
@@ -10,7 +9,7 @@ use lakebed_shim_abi::word::{State, Word};
 use lakebed_types::data_directory::{FileKind, RELATION_SEGMENT_BLOCKS, classify, database_directory};
 use lakebed_types::{ForkNumber, PAGE_SIZE, PgVersion, RelTag};
 
-use super::{FileError, Files, PathState, init_fork};
+use super::{FileError, Files, init_fork};
 
 /// The suffix of a fork's files, if it is prewarmed. A clean stop writes WAL for each free space map that was opened.
 fn suffix(fork: ForkNumber) -> Option<&'static str> {
@@ -33,17 +32,11 @@ fn was_used(word: Word) -> bool {
 impl Files {
     /// Reports each page of a logged relation that Postgres has used, in ascending order within a file. Blocks on the disk.
     pub(crate) fn used_pages(&self, mut report: impl FnMut(RelTag, u32)) {
-        let paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        for (path, state) in paths {
+        for (path, of) in self.existing() {
             let FileKind::Relation { rel, segment } = classify(&path) else {
                 continue;
             };
-            let slot = match state.try_lock().as_deref() {
-                Ok(PathState::Slotted(of)) => Some(*of),
-                Ok(PathState::Local) => None,
-                // A locked one is being opened or removed.
-                Ok(PathState::Unknown | PathState::Gone) | Err(_) => continue,
-            };
+            let slot = (of != SlotRef::default()).then_some(of);
             if suffix(rel.fork).is_none() || self.data.join(init_fork(&path)).exists() {
                 continue;
             }

@@ -41,6 +41,7 @@ impl Running {
         status["timeline"] = json!(self.branch.timeline);
         status["history_lease"] = json!(self.storage.history.status_json());
         status["local_cache"] = json!(self.storage.cache.status_json(self.storage.files.counters()));
+        status["file_requests"] = self.storage.files.requests_json();
         status["prewarm"] = json!(self.prewarm.status_json());
         status["postgres"] = json!({
             "pid": self.postgres.pid(),
