@@ -151,12 +151,7 @@ pub fn basebackup(
     let version = timeline.identity.cluster.postgres_major;
     let mut directories: Vec<String> = directories(version).collect();
     let mut items: Vec<BackupItem> = directories.iter().cloned().map(BackupItem::Directory).collect();
-    let files: Vec<(String, Bytes)> = timeline.catalogue(|catalogue| {
-        catalogue
-            .files(lsn)
-            .map(|(path, content)| (path.to_owned(), content.clone()))
-            .collect()
-    });
+    let files = timeline.catalogue(|catalogue| catalogue.backup_files(lsn));
     let mut control_file = None;
     let mut origins = Origins::default();
     for (path, content) in files {

@@ -21,7 +21,14 @@ use bytes::Bytes;
 use lakebed_types::{Lsn, TimelineId};
 
 use super::kept_files::is_of_branch;
-use super::{Catalogue, Versions, version_at};
+use super::{Catalogue, STATISTICS, Versions, version_at};
+
+/// The prefix of the files in which computes list the pages to prewarm.
+const PREWARM_LIST: &str = "pg_stat/lakebed.prewarm";
+
+fn owned((path, content): (&str, &Bytes)) -> (String, Bytes) {
+    (path.to_owned(), content.clone())
+}
 
 /// A catalogue that its timeline changes, and that branches look at. Who holds one may ask those below it, never the other way
 /// round.
@@ -99,6 +106,24 @@ impl Catalogue {
             };
         }
         files
+    }
+
+    /// The files of a base backup at `lsn`. A list of pages to prewarm is a hint that is valid at any LSN, so the backup gets
+    /// the newest one, from the nearest ancestor if this branch has none.
+    pub(crate) fn backup_files(&self, lsn: Lsn) -> BTreeMap<String, Bytes> {
+        self.files(lsn).map(owned).chain(self.prewarm_list()).collect()
+    }
+
+    fn prewarm_list(&self) -> Vec<(String, Bytes)> {
+        let statistics = self.files_below(STATISTICS, Lsn::MAX);
+        let own: Vec<_> = statistics
+            .filter(|(path, _)| path.starts_with(PREWARM_LIST))
+            .map(owned)
+            .collect();
+        match &self.below {
+            Some(below) if own.is_empty() => below.catalogue.ask(Catalogue::prewarm_list),
+            _ => own,
+        }
     }
 
     /// Has it ask another one for what it has not, as of `lsn`.
