@@ -8,6 +8,8 @@ const ON: [&str; 2] = ["--prewarm=on", "--set=autovacuum=off"];
 const HOT: &str = "select count(*), sum(n) from hot";
 /// Each table has this many pages, with one row on each.
 const PAGES: u64 = 1500;
+/// More than a query fetches of the catalogs, with read-ahead.
+const CATALOG_PAGES: u64 = 400;
 
 fn create(compute: &Compute, table: &str) {
     compute.sql(&[
@@ -16,7 +18,7 @@ fn create(compute: &Compute, table: &str) {
     ]);
 }
 
-fn metric(compute: &Compute, name: &str) -> u64 {
+pub(crate) fn metric(compute: &Compute, name: &str) -> u64 {
     let (metrics, name) = (compute.sidecar.metrics(), format!("lakebed_compute_{name} "));
     let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
     value.unwrap_or_else(|| panic!("no {name}")).parse().unwrap()
@@ -33,10 +35,10 @@ fn prewarmed(compute: &Compute) -> Value {
 /// The result of a query, and the pages that were fetched while it ran.
 fn fetched_by(compute: &Compute, query: &str) -> (String, u64) {
     let before = metric(compute, "pages_filled_total");
-    (
-        compute.sql(&[query]),
-        metric(compute, "pages_filled_total") - before,
-    )
+    let result = compute.sql(&[query]);
+    let fetched = metric(compute, "pages_filled_total") - before;
+    println!("{query}: {fetched} pages");
+    (result, fetched)
 }
 
 #[test]
@@ -52,9 +54,21 @@ fn the_next_compute_fetches_what_was_used_within_its_cache_limit() {
     assert_eq!(prewarmed(&first)["pages_listed"], 0);
     let (rows, fetched) = fetched_by(&first, HOT);
     assert!(fetched >= PAGES, "{fetched}");
+    let before_the_list = format!("--at-lsn={}", first.position());
     // These pages never leave shared buffers before the stop.
     create(&first, "written");
     first.stop();
+    tier.client(&["branch", "create", "past", &before_the_list]);
+    for (branch, options) in [("past", ON), ("main", [ON[0], &before_the_list])] {
+        let earlier = tier.compute_with(branch, &format!("earlier-{branch}"), &options);
+        let status = prewarmed(&earlier);
+        assert!(
+            status["pages_fetched"].as_u64() >= Some(PAGES),
+            "{branch}: {status}"
+        );
+        assert_eq!(earlier.sql(&[HOT]), rows);
+        earlier.stop();
+    }
     // A wake that reads nothing passes the list on.
     tier.compute_with("main", "brief", &ON).stop();
 
@@ -71,7 +85,10 @@ fn the_next_compute_fetches_what_was_used_within_its_cache_limit() {
     );
     for query in [HOT, "select count(*), sum(n) from written"] {
         let (found, fetched) = fetched_by(&second, query);
-        assert!(found == rows && fetched < 50, "{query}: {found}, {fetched} pages");
+        assert!(
+            found == rows && fetched < CATALOG_PAGES,
+            "{query}: {found}, {fetched} pages"
+        );
     }
     assert!(fetched_by(&second, "select count(*) from cold").1 >= PAGES);
     second.stop();
@@ -96,10 +113,11 @@ fn the_next_compute_fetches_what_was_used_within_its_cache_limit() {
     let small = tier.compute_with("main", "small", &[&ON[..], &["--local-cache=8MiB"]].concat());
     let status = prewarmed(&small);
     assert_eq!(status["state"], "cache_full", "{status}");
-    assert!(
-        (500..=800).contains(&metric(&small, "pages_filled_total")),
-        "{status}"
+    let (local, fetched) = (
+        metric(&small, "pages_filled_total"),
+        status["pages_fetched"].as_u64(),
     );
+    assert!(local >= 500 && fetched <= Some(768), "{local}, {status}");
     assert_eq!(small.sql(&[HOT]), "1500|500500");
 }
 
@@ -136,6 +154,6 @@ fn pages_that_were_only_prewarmed_give_way_and_a_crash_keeps_the_last_list() {
 
     let third = tier.compute_with("main", "third", &ON);
     prewarmed(&third);
-    assert!(fetched_by(&third, query).1 < 50);
-    assert!(fetched_by(&third, HOT).1 > 100);
+    assert!(fetched_by(&third, query).1 < CATALOG_PAGES);
+    assert!(fetched_by(&third, HOT).1 > CATALOG_PAGES);
 }

@@ -80,7 +80,7 @@ pub struct ComputeConfig {
     /// After a start, fetch the pages that the branch's previous computes used, and save that list for the next one.
     #[serde(default = "default_prewarm")]
     pub prewarm: bool,
-    /// Interval between saves of that list, which is also saved at a clean stop.
+    /// Longest interval between saves of that list, which is also saved at a clean stop.
     #[serde(default = "default_prewarm_save_s")]
     pub prewarm_save_s: NonZeroU64,
     /// Postgres settings, such as `["shared_buffers=1GB"]`. Settings that would endanger data are refused.

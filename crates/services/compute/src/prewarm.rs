@@ -1,7 +1,7 @@
 //! Prewarming: a compute fetches the pages that its predecessors used, before Postgres asks for them.
 //!
-//! The [list](list) holds block numbers only, so a stale or corrupt one costs at most some reads. It is stored as an auxiliary
-//! file among the statistics, of which shard 0 keeps only the newest version. It therefore reaches any host with the base
+//! The [list](list) holds block numbers only, so a stale or corrupt one costs at most some reads. It is stored as auxiliary
+//! files among the statistics, of which shard 0 keeps only the newest version. It therefore reaches any host with the base
 //! backup, and adds nothing to the retained history.
 //!
 //! A page counts as used if Postgres has read or written it at any time since the start, because a page that stays in shared
@@ -30,16 +30,15 @@ use tokio_util::sync::CancellationToken;
 use crate::config::ComputeConfig;
 use crate::local_cache::Storage;
 use crate::metrics::{encode, gauge};
-use list::{List, Used};
+use list::{List, Part, Used};
 
-/// The list, relative to the data directory.
-const PATH: &str = "pg_stat/lakebed.prewarm";
 /// The connection that woke the compute has the machine to itself for this long.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// Pages in the one request that is under way.
-const BATCH_PAGES: usize = 32;
-/// While Postgres waits for pages too, a request is followed by a pause this many times as long, up to a limit.
-const PAUSE_FACTOR: u32 = 3;
+/// Pages that are under way at a time: 4 MiB.
+const BATCH_PAGES: usize = 512;
+/// The list is first saved after this long, for new branches and replicas. The pause then doubles up to the configured interval.
+const FIRST_SAVE: Duration = Duration::from_secs(60);
+/// While Postgres waits for pages too, a batch is followed by a pause as long as it took, up to this limit.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// Limit on storing the list. A stop waits for it.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -75,12 +74,12 @@ pub struct Prewarm(Arc<Shared>);
 struct Shared {
     enabled: bool,
     version: PgVersion,
-    file: PathBuf,
+    data: PathBuf,
     storage: Storage,
     progress: Mutex<Progress>,
     inherited: OnceCell<List>,
-    /// What this compute stored last. Held during a save.
-    saved: AsyncMutex<Option<List>>,
+    /// The content of each [`Part`] in the tier. Held during a save.
+    saved: AsyncMutex<[Option<Vec<u8>>; 2]>,
     stopping: CancellationToken,
 }
 
@@ -95,7 +94,7 @@ impl Prewarm {
         let prewarm = Prewarm(Arc::new(Shared {
             enabled: config.prewarm,
             version,
-            file: config.data_dir().join(PATH),
+            data: config.data_dir(),
             storage: storage.clone(),
             progress: Mutex::new(Progress {
                 state: if config.prewarm {
@@ -150,7 +149,7 @@ impl Shared {
 
     async fn run(&self, interval: Duration) {
         tokio::time::sleep(HEAD_START).await;
-        // Also when prewarming is off, so that the file does not end up in base backups.
+        // Also when prewarming is off, so that the files do not end up in base backups.
         let list = self.inherited().await;
         if !self.enabled {
             return;
@@ -164,9 +163,15 @@ impl Shared {
         if self.storage.region.control().replica.load(Ordering::Relaxed) {
             return;
         }
-        let pause = || self.stopping.run_until_cancelled(tokio::time::sleep(interval));
-        while pause().await.is_some() {
+        let mut pause = FIRST_SAVE.min(interval);
+        while self
+            .stopping
+            .run_until_cancelled(tokio::time::sleep(pause))
+            .await
+            .is_some()
+        {
             self.save().await;
+            pause = pause.saturating_mul(2).min(interval);
         }
     }
 
@@ -179,12 +184,19 @@ impl Shared {
     /// The list that came with the base backup.
     async fn inherited(&self) -> &List {
         let load = async || {
-            let file = self.file.clone();
-            let taken = async { spawn_blocking(move || take(&file)).await? };
-            taken.await.unwrap_or_else(|error| {
-                self.report(&error.context("ignoring the list of pages to prewarm"));
-                List::default()
-            })
+            let mut list = List::default();
+            for (index, part) in Part::ALL.into_iter().enumerate() {
+                let (file, so_far) = (self.data.join(part.path()), list.clone());
+                let taken = async { spawn_blocking(move || take(&file, so_far)).await? };
+                match taken.await {
+                    Ok((joined, bytes)) => {
+                        list = joined;
+                        self.saved.lock().await[index] = bytes;
+                    }
+                    Err(error) => self.report(&error.context("ignoring a list of pages to prewarm")),
+                }
+            }
+            list
         };
         self.inherited.get_or_init(load).await
     }
@@ -211,30 +223,30 @@ impl Shared {
     }
 
     async fn fetch(&self, list: &List) -> anyhow::Result<Phase> {
-        let pages = list.ranked();
+        let (mut pages, mut remaining) = (list.ranked(), list.pages());
         {
             let mut progress = self.progress();
-            (progress.pages_listed, progress.pages_remaining) = (pages.len() as u64, pages.len() as u64);
+            (progress.pages_listed, progress.pages_remaining) = (remaining, remaining);
         }
         let shim = &self.storage.region.control().counters;
         let waited_for = || shim.blocks_filled.load(Ordering::Relaxed);
-        let (mut rest, mut seen) = (&pages[..], waited_for());
-        while !rest.is_empty() && !self.stopping.is_cancelled() {
-            let (batch, later) = rest.split_at(rest.len().min(BATCH_PAGES).min(self.room()));
+        let mut seen = waited_for();
+        while remaining > 0 && !self.stopping.is_cancelled() {
+            let batch: Vec<_> = pages.by_ref().take(BATCH_PAGES.min(self.room())).collect();
             if batch.is_empty() {
                 return Ok(Phase::CacheFull);
             }
             let began = Instant::now();
-            let fetched = self.storage.files.warm(self.version, batch).await?;
-            rest = later;
+            let fetched = self.storage.files.warm(self.version, &batch).await?;
+            remaining -= batch.len() as u64;
             {
                 let mut progress = self.progress();
                 progress.pages_fetched += fetched as u64;
-                progress.pages_remaining = rest.len() as u64;
+                progress.pages_remaining = remaining;
             }
             let now = waited_for();
             if std::mem::replace(&mut seen, now) != now {
-                tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).min(LONGEST_PAUSE)).await;
+                tokio::time::sleep(began.elapsed().min(LONGEST_PAUSE)).await;
             }
         }
         Ok(Phase::Done)
@@ -249,35 +261,44 @@ impl Shared {
 
     /// Stores the list if it has changed. Each change flushes shard 0.
     async fn store(&self) -> anyhow::Result<()> {
-        let mut saved = self.saved.lock().await;
         let inherited = self.inherited().await;
+        let mut saved = self.saved.lock().await;
         let (files, old, limit) = (self.storage.files.clone(), inherited.clone(), self.limit());
         let hour = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 3600;
-        let list = spawn_blocking(move || {
+        let parts = spawn_blocking(move || {
             let mut used = Used::default();
             files.used_pages(|rel, block| used.add(rel, block));
-            old.updated(used, u32::try_from(hour).unwrap_or(u32::MAX), limit)
+            let list = old.updated(used, u32::try_from(hour).unwrap_or(u32::MAX), limit);
+            Part::ALL.map(|part| list.encode(part))
         });
-        let list = list.await?;
-        if list != *saved.as_ref().unwrap_or(inherited) {
-            self.storage.files.put(PATH, Some(list.encode())).await?;
-            *saved = Some(list);
-            self.progress().lists_saved += 1;
+        let parts = parts.await?;
+        if parts == *saved {
+            return Ok(());
         }
+        for (index, content) in parts.into_iter().enumerate() {
+            if content != saved[index] {
+                self.storage
+                    .files
+                    .put(Part::ALL[index].path(), content.clone())
+                    .await?;
+                saved[index] = content;
+            }
+        }
+        self.progress().lists_saved += 1;
         Ok(())
     }
 }
 
-/// Reads the list and deletes the local file.
-fn take(path: &Path) -> anyhow::Result<List> {
+/// Adds a part to the list and deletes the local file. Also returns the file's content.
+fn take(path: &Path, list: List) -> anyhow::Result<(List, Option<Vec<u8>>)> {
     let file = match std::fs::File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(List::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((list, None)),
         opened => opened?,
     };
     std::fs::remove_file(path)?;
     let mut bytes = Vec::new();
     file.take(list::MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
-    Ok(List::decode(&bytes)?)
+    Ok((list.joined(&List::decode(&bytes)?), Some(bytes)))
 }
 
 impl Collector for Prewarm {
