@@ -5,6 +5,7 @@
 
 use core::sync::atomic::{AtomicU32, Ordering, fence};
 
+use lakebed_shim_abi::demand::{self, MissCost};
 use lakebed_shim_abi::message::{Blocks, Question};
 use lakebed_shim_abi::region::{Region, SlotRef};
 use lakebed_shim_abi::word::{State, Word};
@@ -14,7 +15,7 @@ use libc::{c_int, off_t, ssize_t};
 use crate::interrupt::{self, Call};
 use crate::iov::{MAX_BLOCKS, Transfer, blocks};
 use crate::socket::{Reply, ask_until_interrupt, now_us, tell};
-use crate::{death, errno, fds, real};
+use crate::{death, errno, real};
 
 /// Most blocks of one question.
 const MAX_FILL: usize = 64;
@@ -42,14 +43,22 @@ pub(crate) fn read(file: File, into: &impl Transfer, offset: off_t) -> ssize_t {
     if offset < 0 || first == end || !file.region.is_current(file.of) {
         return transfer_in(file.fd, into, offset);
     }
-    if let Some(ahead) = fds::note_read(file.fd, first, end) {
-        ask_ahead(file, ahead.start, ahead.end - ahead.start);
-    }
+    read_ahead(file, first, end);
     // Nearly every read is of one block: the small array costs nothing to clear.
     if end - first <= 4 {
         read_sized::<4>(file, into, offset)
     } else {
         read_sized::<MAX_BLOCKS>(file, into, offset)
+    }
+}
+
+/// Requests the blocks that a read of `first..end` makes worth fetching.
+fn read_ahead(file: File, first: u32, end: u32) {
+    let cost = || MissCost::new(file.region.control().miss_cost.load(Ordering::Relaxed));
+    if let Some(regions) = demand::around(first..end, with_words(file), |block| load(file, block), cost) {
+        for region in regions {
+            ask_ahead(file, region.start, region.len() as u32);
+        }
     }
 }
 
@@ -185,15 +194,15 @@ pub(crate) fn fill_all(file: File) -> bool {
     !file.region.is_current(file.of) || (0..end.min(get_words(file, end))).all(|block| stays(block).is_ok())
 }
 
-/// Asks the sidecar for blocks that will be read soon, from the first absent one on.
+/// Asks the sidecar for blocks that will be read soon, from the first absent one to the last.
 pub(crate) fn ask_ahead(file: File, first: u32, count: u32) {
     let end = first.saturating_add(count).min(with_words(file));
-    let absent = (first..end).find(|&block| load(file, block).state() == State::Absent);
-    if let Some(first) = absent.filter(|_| file.region.is_current(file.of)) {
+    let mut absent = (first..end).filter(|&block| load(file, block).state() == State::Absent);
+    if let Some(first) = absent.next().filter(|_| file.region.is_current(file.of)) {
         tell(&Question::Prefetch(Blocks {
             of: file.of,
             first,
-            count: end - first,
+            count: absent.next_back().unwrap_or(first) + 1 - first,
         }));
     }
 }

@@ -3,11 +3,9 @@
 //! An entry lives from `open` to `close`. Whoever closes a descriptor clears its entry *first*, so that a number that
 //! the kernel gives to another file never carries the old meaning. A fork copies the table with the descriptors.
 
-use core::ops::Range;
-use core::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use core::sync::atomic::{AtomicU64, Ordering};
 
 use lakebed_shim_abi::path::WalSegment;
-use lakebed_shim_abi::read_ahead::Scan;
 use lakebed_shim_abi::region::SlotRef;
 use libc::c_int;
 
@@ -29,10 +27,6 @@ pub(crate) enum Meaning {
 struct Entry {
     head: AtomicU64,
     tail: AtomicU64,
-    /// These three are a [`Scan`].
-    next: AtomicU32,
-    run: AtomicU32,
-    scanned: AtomicU32,
 }
 
 const KIND_MANAGED: u64 = 1;
@@ -42,9 +36,6 @@ static TABLE: [Entry; MAX_FDS] = [const {
     Entry {
         head: AtomicU64::new(0),
         tail: AtomicU64::new(0),
-        next: AtomicU32::new(0),
-        run: AtomicU32::new(0),
-        scanned: AtomicU32::new(0),
     }
 }; MAX_FDS];
 
@@ -90,9 +81,6 @@ pub(crate) fn set(fd: c_int, meaning: Meaning) -> bool {
             KIND_WAL | u64::from(segment.timeline) << 32
         }
     };
-    entry.next.store(0, Ordering::Relaxed);
-    entry.run.store(0, Ordering::Relaxed);
-    entry.scanned.store(0, Ordering::Relaxed);
     entry.head.store(head, Ordering::Relaxed);
     true
 }
@@ -102,19 +90,4 @@ pub(crate) fn clear(fd: c_int) {
     if let Some(entry) = entry(fd) {
         entry.head.store(0, Ordering::Relaxed);
     }
-}
-
-/// Notes a read of these blocks; returns the blocks to fetch ahead of it, if any.
-pub(crate) fn note_read(fd: c_int, first: u32, end: u32) -> Option<Range<u32>> {
-    let entry = entry(fd)?;
-    let mut scan = Scan {
-        next: entry.next.load(Ordering::Relaxed),
-        run: entry.run.load(Ordering::Relaxed),
-        scanned: entry.scanned.load(Ordering::Relaxed),
-    };
-    let ahead = scan.read(first, end);
-    entry.next.store(scan.next, Ordering::Relaxed);
-    entry.run.store(scan.run, Ordering::Relaxed);
-    entry.scanned.store(scan.scanned, Ordering::Relaxed);
-    ahead
 }

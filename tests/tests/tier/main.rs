@@ -6,6 +6,7 @@ mod branches;
 mod campaign;
 mod clean_stop;
 mod cluster_campaign;
+mod cold_reads;
 mod compaction;
 mod comparison;
 mod console;

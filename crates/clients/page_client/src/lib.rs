@@ -1,6 +1,7 @@
 //! Reads a branch from its pageserver shards, and follows them when they move or split.
 //!
 //! * [`pages`]: pages at an LSN, over one pipelined stream to each shard.
+//! * [`response_times`]: what those reads cost.
 //! * [`catalogue`]: relation sizes, auxiliary files and other metadata, from shard 0.
 //! * [`configuration`]: a branch's Postgres settings, read and changed without a compute.
 //! * [`explain`]: how one page is reconstructed.
@@ -16,3 +17,4 @@ pub mod history_lease;
 pub mod key_watch;
 mod owner;
 pub mod pages;
+pub mod response_times;

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lakebed_proto::stream::pages::PageStream;
@@ -25,6 +25,7 @@ use lakebed_control_client::branch::{Branch, ShardAddress};
 
 use crate::delays::Delays;
 use crate::owner::unless_moved;
+use crate::response_times::ResponseTimes;
 
 /// Questions of one shard under way.
 const PENDING: usize = 1024;
@@ -70,6 +71,7 @@ pub struct PageClient {
     routes: watch::Receiver<Arc<Routes>>,
     at: ReadPosition,
     counters: Arc<PageCounters>,
+    times: Arc<ResponseTimes>,
 }
 
 /// What pages are read as of.
@@ -181,6 +183,7 @@ impl PageClient {
             routes,
             at,
             counters,
+            times: Arc::new(ResponseTimes::new()),
         })
     }
 
@@ -204,6 +207,11 @@ impl PageClient {
         &self.counters
     }
 
+    /// How fast the pageservers respond.
+    pub fn response_times(&self) -> &ResponseTimes {
+        &self.times
+    }
+
     /// Pages, in the order of the keys.
     ///
     /// # Errors
@@ -218,6 +226,7 @@ impl PageClient {
 
     /// Keeps the index of the shard that it waits for in `awaited`.
     async fn fetch(&self, keys: &[PageKey], awaited: &AtomicU8) -> Result<Vec<Bytes>, PageError> {
+        let began = Instant::now();
         let mut pages = vec![Bytes::new(); keys.len()];
         let mut wanted: Vec<usize> = (0..keys.len()).collect();
         while !wanted.is_empty() {
@@ -260,6 +269,7 @@ impl PageClient {
         self.counters
             .pages
             .fetch_add(keys.len() as u64, Ordering::Relaxed);
+        self.times.record(keys.len() as u64, began.elapsed());
         Ok(pages)
     }
 }
@@ -362,6 +372,9 @@ impl ShardStream {
 
     fn message(&self, id: u64, keys: &[PageKey]) -> v1::GetPagesRequest {
         let at = self.at.now().0;
+        // All keys share one buffer.
+        let encoded: Vec<_> = keys.iter().map(PageKey::encode).collect();
+        let mut encoded = Bytes::from(encoded.into_flattened());
         v1::GetPagesRequest {
             request_id: id,
             shard: Some(convert::shard_ref(self.branch.tenant, self.shard)),
@@ -370,7 +383,10 @@ impl ShardStream {
                 lsn: at,
                 not_modified_since: at,
             }),
-            keys: keys.iter().map(|key| key.encode().to_vec().into()).collect(),
+            keys: keys
+                .iter()
+                .map(|_| encoded.split_to(PageKey::ENCODED_BYTES))
+                .collect(),
         }
     }
 

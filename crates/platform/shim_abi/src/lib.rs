@@ -18,6 +18,7 @@
 //! Without [`ENV_SHM`] the shim does nothing at all.
 
 pub mod file_table;
+pub mod demand;
 pub mod frame;
 pub mod hints;
 pub mod message;

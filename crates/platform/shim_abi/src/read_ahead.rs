@@ -1,6 +1,4 @@
-//! Which blocks to fetch ahead of a sequential reader.
-//!
-//! The window grows with the scan, so a short one wastes little and a long one hides the latency of distant pageservers.
+//! The read-ahead of one sequential reader. It remains for callers of the released API; the shim uses [`crate::demand`].
 
 use core::ops::Range;
 

@@ -67,6 +67,8 @@ pub struct Control {
     pub(crate) wal: WalLines,
     /// Counters that the shim keeps for the sidecar to show.
     pub counters: Counters,
+    /// Set by the sidecar: a [`crate::demand::MissCost`].
+    pub miss_cost: AtomicU32,
 }
 
 /// Positions of the WAL ring; see [`crate::ring`].

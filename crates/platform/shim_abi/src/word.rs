@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 0–1 | [`State`] |
 //! | 2–30 | version, raised with every change of state |
-//! | 31 | UNREAD: the block was prewarmed, and Postgres has not used it |
+//! | 31 | UNREAD: the block was fetched ahead, and Postgres has not used it |
 //! | 32–63 | the epoch of the last local write; while BUSY or EVICTING the pid of the owner |
 //!
 //! PRESENT is 0 on purpose: the arena is a sparse file, so a block that nobody has told anything about, such as one
@@ -17,7 +17,7 @@
 //!   write, store PRESENT with the epoch read *after* the write.
 //! * **Evictor** (sidecar): from PRESENT with an epoch that is safe, exchange *exactly that word* for EVICTING, which
 //!   proves that nothing was written since it looked; punch the hole; store ABSENT.
-//! * **Prefetcher** (sidecar): as a reader, with its own pid.
+//! * **Prefetcher** (sidecar): as a reader, with its own pid, and it sets UNREAD.
 
 /// Whether a block's bytes are in the local file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl Word {
         }
     }
 
-    /// Whether the block was prewarmed and Postgres has not used it since.
+    /// Whether the block was fetched ahead and Postgres has not used it since.
     pub const fn is_unread(self) -> bool {
         self.0 & UNREAD != 0
     }

@@ -20,6 +20,7 @@ mod lifecycle;
 pub mod local_cache;
 mod messages;
 pub mod metrics;
+mod miss_cost;
 pub mod old_wal;
 mod prewarm;
 pub mod replica;

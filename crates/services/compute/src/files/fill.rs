@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use lakebed_shim_abi::SEGMENT_BLOCKS;
 use lakebed_shim_abi::message::Blocks;
+use lakebed_shim_abi::region::SlotRef;
 use lakebed_types::{PAGE_SIZE, PageKey};
 use rustix::io::{Errno, pwritev};
 
@@ -19,6 +20,13 @@ pub(super) const PREFETCH_PAGES: usize = 4096;
 /// Prefetched blocks are requested and released in aligned pieces of this many, so a reader waits for one piece only.
 const PIECE_BLOCKS: u32 = 64;
 
+/// Blocks of one file that the sidecar holds for filling, in ascending order.
+pub(super) struct Claim {
+    pub(super) of: SlotRef,
+    pub(super) file: Arc<SlotFile>,
+    pub(super) blocks: Vec<u32>,
+}
+
 impl Files {
     /// Puts pages into a local file; the asker holds their words.
     ///
@@ -28,14 +36,37 @@ impl Files {
         let Some(file) = self.slots.get(blocks.of) else {
             return Ok(()); // Removed meanwhile: what the asker reads does not matter.
         };
-        self.fetch(&file, blocks.first, blocks.count).await
+        let end = blocks.first.saturating_add(blocks.count).min(SEGMENT_BLOCKS);
+        let keys: Vec<PageKey> = (blocks.first..end).map(|block| file.pages.key(block)).collect();
+        self.write_run(&file, blocks.first, &self.read(&keys).await?)
     }
 
-    pub(super) async fn fetch(&self, file: &SlotFile, first: u32, count: u32) -> Result<(), FileError> {
-        let end = first.saturating_add(count).min(SEGMENT_BLOCKS);
-        let keys: Vec<PageKey> = (first..end).map(|block| file.pages.key(block)).collect();
-        let pages = self.read(&keys).await?;
-        write_pages(&file.file, first, &pages).map_err(|source| FileError::Io {
+    /// Fetches claimed blocks as one batch, and releases them whether or not that succeeds. Returns how many there were.
+    pub(super) async fn fill_claimed(&self, claims: &[Claim]) -> Result<usize, FileError> {
+        let mut keys = Vec::new();
+        for claim in claims {
+            keys.extend(claim.blocks.iter().map(|block| claim.file.pages.key(*block)));
+        }
+        let filled = self.read(&keys).await.and_then(|pages| {
+            let mut written = 0;
+            for claim in claims {
+                for run in claim.blocks.chunk_by(|a, b| a + 1 == *b) {
+                    self.write_run(&claim.file, run[0], &pages[written..written + run.len()])?;
+                    written += run.len();
+                }
+            }
+            Ok(written)
+        });
+        for claim in claims {
+            for block in &claim.blocks {
+                self.slots.release(claim.of, *block, filled.is_ok());
+            }
+        }
+        filled
+    }
+
+    fn write_run(&self, file: &SlotFile, first: u32, pages: &[Bytes]) -> Result<(), FileError> {
+        write_pages(&file.file, first, pages).map_err(|source| FileError::Io {
             path: file.pages.key(first).to_string(),
             source,
         })?;
@@ -59,20 +90,21 @@ impl Files {
         let claimed: Vec<u32> = (blocks.first..blocks.first + wanted)
             .filter(|block| self.slots.claim(blocks.of, *block))
             .collect();
-        for run in claimed.chunk_by(|a, b| a + 1 == *b && b % PIECE_BLOCKS != 0) {
-            let (files, file, permit) = (self.clone(), file.clone(), permits.split(run.len()));
-            let (first, count) = (run[0], run.len() as u32);
+        for piece in claimed.chunk_by(|a, b| a / PIECE_BLOCKS == b / PIECE_BLOCKS) {
+            let (files, permit) = (self.clone(), permits.split(piece.len()));
+            let claim = Claim {
+                of: blocks.of,
+                file: file.clone(),
+                blocks: piece.to_vec(),
+            };
             tokio::spawn(async move {
                 let _permit = permit;
-                let fetched = files.fetch(&file, first, count).await.is_ok();
-                if fetched {
+                // After a failure, a process that needs one of the blocks requests it and gets the error.
+                if let Ok(count) = files.fill_claimed(&[claim]).await {
                     files
                         .counters
                         .prefetched
-                        .fetch_add(count.into(), Ordering::Relaxed);
-                }
-                for block in first..first + count {
-                    files.slots.release(blocks.of, block, fetched);
+                        .fetch_add(count as u64, Ordering::Relaxed);
                 }
             });
         }

@@ -243,7 +243,7 @@ impl Slots {
         let place = self.region.word(of.slot, block);
         let word = Word::from_bits(place.load(Ordering::Acquire));
         let state = if filled { State::Present } else { State::Absent };
-        place.store(word.next(state, 0).bits(), Ordering::Release);
+        place.store(word.next(state, 0).with_unread(true).bits(), Ordering::Release);
     }
 }
 

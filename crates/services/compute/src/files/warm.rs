@@ -1,7 +1,7 @@
 //! The local files' part of [prewarming](crate::prewarm): which pages were used, and fetching pages that nobody waits for.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::FileExt;
+
 use std::sync::atomic::Ordering;
 
 use lakebed_shim_abi::region::SlotRef;
@@ -9,6 +9,7 @@ use lakebed_shim_abi::word::{State, Word};
 use lakebed_types::data_directory::{FileKind, RELATION_SEGMENT_BLOCKS, classify, database_directory};
 use lakebed_types::{ForkNumber, PAGE_SIZE, PgVersion, RelTag};
 
+use super::fill::Claim;
 use super::{FileError, Files, init_fork};
 
 /// The suffix of a fork's files, if it is prewarmed. A clean stop writes WAL for each free space map that was opened.
@@ -64,7 +65,15 @@ impl Files {
         self.slots.given() < self.slots.most / 4
     }
 
-    /// Fetches those of the pages that exist and are absent, in one request. Returns how many.
+    /// A lower limit on the size of the files that were opened, local or not. It takes no system call.
+    pub(crate) fn least_open_bytes(&self) -> u64 {
+        // A file gets its words one page of memory at a time.
+        const ROUNDING: u32 = 511;
+        let blocks = |(of, _)| u64::from(self.slots.blocks(of).saturating_sub(ROUNDING));
+        self.slots.all().into_iter().map(blocks).sum::<u64>() * PAGE_SIZE as u64
+    }
+
+    /// Fetches those of the pages that exist and are absent, in one batch. Returns how many.
     ///
     /// Drop the future only when Postgres has exited: it holds the blocks meanwhile.
     pub(crate) async fn warm(&self, version: PgVersion, pages: &[(RelTag, u32)]) -> Result<usize, FileError> {
@@ -80,38 +89,15 @@ impl Files {
             if let Some(of) = self.open_to_warm(version, rel, segment).await?
                 && let Some(file) = self.slots.get(of)
             {
-                wanted.extend(blocks.into_iter().map(|block| (of, file.clone(), block)));
+                wanted.push(Claim { of, file, blocks });
             }
         }
         // Only now, so that no block is held during a lookup.
-        wanted.retain(|(of, _, block)| self.slots.is_current(*of) && self.slots.claim(*of, *block));
-        let keys: Vec<_> = wanted
-            .iter()
-            .map(|(_, file, block)| file.pages.key(*block))
-            .collect();
-        let filled = self.read(&keys).await.and_then(|pages| {
-            wanted.iter().zip(pages).try_for_each(|((_, file, block), page)| {
-                let written = file
-                    .file
-                    .write_all_at(&page, u64::from(*block) * PAGE_SIZE as u64);
-                written.map_err(|error| self.io(&file.path.to_string_lossy())(error))
-            })
-        });
-        let state = if filled.is_ok() {
-            State::Present
-        } else {
-            State::Absent
-        };
-        for (of, _, block) in &wanted {
-            let place = self.slots.word(*of, *block);
-            let word = Word::from_bits(place.load(Ordering::Acquire)).next(state, 0);
-            place.store(word.with_unread(true).bits(), Ordering::Release);
+        for Claim { of, blocks, .. } in &mut wanted {
+            blocks.sort_unstable();
+            blocks.retain(|block| self.slots.is_current(*of) && self.slots.claim(*of, *block));
         }
-        filled?;
-        self.counters
-            .filled
-            .fetch_add(wanted.len() as u64, Ordering::Relaxed);
-        Ok(wanted.len())
+        self.fill_claimed(&wanted).await
     }
 
     /// The slot of a segment, if a logged relation had that segment at the start and still has it.

@@ -197,7 +197,7 @@ impl Instance {
         self.directory.keep();
     }
 
-    /// Starts log rotation, eviction and prewarming.
+    /// Starts log rotation, eviction, the tuning of read-ahead, and prewarming.
     pub(crate) fn start_maintenance(&self, storage: &Storage, writer: PageWriter) -> Prewarm {
         tokio::spawn(log_files::bound(self.config.dir.clone(), self.stop.clone()));
         if self.config.has_cache_limit() {
@@ -210,6 +210,8 @@ impl Instance {
             };
             tokio::spawn(evictor.run(self.stop.clone()));
         }
+        let miss_cost = crate::miss_cost::publish(storage.clone());
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(miss_cost));
         Prewarm::start(&self.config, self.branch.version, storage, &self.stop)
     }
 

@@ -1,0 +1,31 @@
+//! Publishes the cost of a miss, by which the shim [fetches ahead](lakebed_shim_abi::demand).
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use lakebed_shim_abi::demand::MissCost;
+
+use crate::local_cache::Storage;
+
+/// The shortest time between two updates.
+const INTERVAL: Duration = Duration::from_millis(20);
+
+/// Keeps the cost current while pages are fetched. Once the cache has been full, it stays at the lowest.
+pub(crate) async fn publish(storage: Storage) {
+    let (files, times) = (&storage.files, storage.files.pages().response_times());
+    let set = |cost: MissCost| {
+        let shared = &storage.region.control().miss_cost;
+        shared.store(cost.pages(), Ordering::Relaxed);
+    };
+    while files.counters().evicted.load(Ordering::Relaxed) == 0 {
+        let limit = storage.cache.limit();
+        set(match times.page_in_batch() {
+            _ if limit > 0 && files.least_open_bytes() > limit => MissCost::LOWEST,
+            Some(page) => MissCost::measured(times.request(), page),
+            None => MissCost::NEARBY,
+        });
+        tokio::time::sleep(INTERVAL).await;
+        times.recorded().await;
+    }
+    set(MissCost::LOWEST);
+}
