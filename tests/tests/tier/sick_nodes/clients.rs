@@ -175,13 +175,14 @@ impl Client {
         )
     }
 
-    /// Reads another page with each request, in an order that defeats read-ahead. A wrong page stops it, which fails the cell.
+    /// Reads another page with each request, spread so evenly that the first 216 cause no read-ahead.
+    /// A wrong page stops it, which fails the cell.
     pub fn reader(url: String) -> Client {
         Client::start(
             "reader",
             move || Session::psql(&url),
             |session, request| {
-                let page = request * 797 % COLD_PAGES;
+                let page = request * 781 % COLD_PAGES;
                 let found = session.value(&format!("select page from cold where ctid = '({page},1)'"))?;
                 assert_eq!(found, page.to_string());
                 Ok(())
