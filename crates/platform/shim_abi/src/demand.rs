@@ -20,8 +20,9 @@ const MOST_AHEAD: u32 = 512;
 const FEWEST_USED: u32 = 4;
 /// A hit applies the rule only at multiples of this block number, which saves most of the counting.
 const HIT_INTERVAL: u32 = 16;
-/// What a request and each of its pages cost within the compute, in addition to the pageserver's response time.
-const LOCAL_REQUEST: Duration = Duration::from_micros(100);
+/// Estimates of what a miss and a page of a batch cost beyond the pageserver's best response time. On one host, the totals
+/// are about 200 and 25 microseconds.
+const LOCAL_REQUEST: Duration = Duration::from_micros(160);
 const LOCAL_PAGE: Duration = Duration::from_micros(10);
 
 /// The cost of a miss, in pages of a batch.

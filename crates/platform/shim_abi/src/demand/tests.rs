@@ -154,8 +154,8 @@ fn random_reads_of_ten_times_the_cache_fetch_at_most_twice_the_pages() {
 fn distance_raises_the_cost_of_a_miss_and_a_slow_link_lowers_it() {
     let cost =
         |request, page| MissCost::measured(Duration::from_micros(request), Duration::from_micros(page));
-    assert_eq!(cost(105, 15), MissCost::NEARBY);
-    assert_eq!(cost(1100, 27), DISTANT);
+    assert_eq!(cost(45, 15), MissCost::NEARBY);
+    assert_eq!(cost(1040, 27), DISTANT);
     assert_eq!(cost(750, 650), MissCost::LOWEST);
     assert_eq!(cost(u64::MAX, 0), MissCost::HIGHEST);
 }
