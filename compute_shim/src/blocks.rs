@@ -103,6 +103,10 @@ pub(crate) fn write(file: File, from: &impl Transfer, offset: off_t) -> ssize_t 
 fn write_sized<const N: usize>(file: File, from: &impl Transfer, offset: off_t) -> ssize_t {
     let (first, end) = blocks(offset as u64, from.bytes());
     let end = end.min(get_words(file, end));
+    let needs_space = |word: Word| word.bits() == 0 || word.state() != State::Present;
+    if (first..end).any(|block| needs_space(load(file, block))) {
+        crate::backpressure::pages(&file.region, from.bytes());
+    }
     let page = PAGE_SIZE as u64;
     let (begin, stop) = (offset as u64, offset as u64 + from.bytes() as u64);
     // What each block falls back to if the write does not reach its end.

@@ -186,6 +186,12 @@ exports! {
     truncate truncate64: fn(path: *const c_char, len: off_t) -> c_int {
         files::truncate(path, len)
     }
+    posix_fallocate posix_fallocate64: fn(fd: c_int, offset: off_t, len: off_t) -> c_int {
+        if let Some(file) = managed(fd) {
+            crate::backpressure::pages(&file.region, usize::try_from(len).unwrap_or(0));
+        }
+        real::posix_fallocate()(fd, offset, len)
+    }
     posix_fadvise posix_fadvise64: fn(fd: c_int, offset: off_t, len: off_t, advice: c_int) -> c_int {
         match managed(fd) {
             Some(file) if advice == libc::POSIX_FADV_WILLNEED && offset >= 0 && len > 0 => {
@@ -258,7 +264,7 @@ exports! {
     }
 }
 
-/// `lseek`, `fstat` and `posix_fallocate` are absent on purpose: the local file has the right size, and blocks
+/// `lseek` and `fstat` are absent on purpose: the local file has the right size, and blocks
 /// beyond its end are local already.
 fn at_position(fd: c_int, transfer: impl Fn(off_t) -> ssize_t) -> ssize_t {
     // SAFETY: plain calls.

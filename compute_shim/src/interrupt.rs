@@ -171,6 +171,14 @@ impl Server {
     }
 }
 
+/// Whether this process is in a transaction that is neither committing nor aborting.
+pub(crate) fn in_transaction() -> bool {
+    // SAFETY: it reads a variable of this process.
+    SERVER
+        .get()
+        .is_some_and(|server| unsafe { (server.in_transaction)() })
+}
+
 /// Whether an interrupt is pending, and Postgres can recover from an error in this call.
 pub(crate) fn can_abandon(call: Call) -> bool {
     let Some(server) = SERVER.get().filter(|server| server.is_interrupted()) else {

@@ -9,6 +9,7 @@
 //! * *Carried* files: a rename waits until the tier has the file.
 //! * Extension [`libraries`]: loading one that may depend on full page writes waits until they are on.
 //! * A wait for a pageserver ends with an [`interrupt`] of Postgres, such as a query cancel.
+//! * Writes slow down while the disk is nearly full ([`backpressure`]).
 //! * A read [`replica`] publishes no WAL and cannot be promoted.
 //! * Everything else goes through untouched, and without `LAKEBED_SHM` in the environment everything does.
 //!
@@ -21,6 +22,7 @@
 //! locks that a fork could leave held, `errno` kept, and everything process-wide is an atomic. Handlers of Postgres
 //! call `write` and `close` on pipes; those take the untouched path.
 
+mod backpressure;
 mod blocks;
 mod death;
 mod errno;

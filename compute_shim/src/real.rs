@@ -38,6 +38,7 @@ real! {
     write: fn(c_int, *const c_void, size_t) -> ssize_t;
     ftruncate: fn(c_int, off_t) -> c_int;
     truncate: fn(*const c_char, off_t) -> c_int;
+    posix_fallocate: fn(c_int, off_t, off_t) -> c_int;
     posix_fadvise: fn(c_int, off_t, off_t, c_int) -> c_int;
     fsync: fn(c_int) -> c_int;
     fdatasync: fn(c_int) -> c_int;

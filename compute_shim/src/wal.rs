@@ -15,7 +15,7 @@ use lakebed_shim_abi::ring::{Wait, WalWrite};
 use libc::off_t;
 
 use crate::socket::now_us;
-use crate::{death, errno};
+use crate::{backpressure, death, errno};
 
 /// How often a wait looks whether the sidecar still lives.
 const CHECK_NS: i64 = 100_000_000;
@@ -36,6 +36,7 @@ pub(crate) fn written(region: &Region, segment: WalSegment, offset: off_t, len: 
     if let Some(word) = region.wal_publish(sequence, write) {
         wake(word);
     }
+    backpressure::wal(region, len as usize);
 }
 
 /// Returns when a quorum has all that was written before the call; otherwise never.

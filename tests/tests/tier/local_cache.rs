@@ -176,7 +176,7 @@ fn a_database_that_moves_takes_all_its_pages_along() {
     compute.stop();
 }
 
-/// Redo does not know in which order a transaction did things: pages that it wrote must not come from there while it runs.
+/// Redo does not know in which order a transaction did things.
 #[test]
 fn a_transaction_sees_its_own_rows_in_their_order() {
     let tier = Tier::start(&Shape::default());

@@ -41,6 +41,7 @@ mod http_api;
 mod import;
 mod jobs;
 mod lake;
+mod large_transactions;
 mod load;
 mod local_cache;
 mod membership;

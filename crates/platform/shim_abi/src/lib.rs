@@ -19,6 +19,7 @@
 
 pub mod file_table;
 pub mod demand;
+pub mod backpressure;
 pub mod frame;
 pub mod hints;
 pub mod message;

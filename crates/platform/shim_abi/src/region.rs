@@ -22,6 +22,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use crate::file_table::FileTable;
+use crate::backpressure::Backpressure;
 use crate::ring::WalEntry;
 use crate::{MAGIC, SEGMENT_BLOCKS, VERSION};
 
@@ -64,6 +65,8 @@ pub struct Control {
     pub page_images_in_force: AtomicBool,
     /// Set by the sidecar before Postgres starts: this is a read replica.
     pub replica: AtomicBool,
+    /// Set by the sidecar: when writes wait for eviction.
+    pub backpressure: Backpressure,
     pub(crate) wal: WalLines,
     /// Counters that the shim keeps for the sidecar to show.
     pub counters: Counters,

@@ -1,8 +1,7 @@
 //! Taking pages out of local files: the evictor's part of [`lakebed_shim_abi::word`].
 //!
-//! A page may go when the tier would give back one that does as well. [`crate::local_cache`] sees to the time: what was written here in
-//! an epoch that is *safe* was written by transactions that have ended, and the tier is read at a position behind them. Here is what
-//! the page itself must be:
+//! A page may go when the tier would give back one that does as well. [`crate::local_cache`] decides which epochs of writes
+//! the tier has. The page itself must be:
 //!
 //! * of a relation's main fork. The tier's maps of free space and visibility are not the server's own, and SLRUs are small;
 //! * logged. An unlogged relation has a fork `init` beside it. Pages without a position in WAL are new, or of an index that is being
@@ -13,18 +12,23 @@
 //! Relations of a few pages stay: they are read all the time, and sequences would skip numbers, as they do after a crash.
 
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
+use lakebed_redo::page;
 use lakebed_shim_abi::SEGMENT_BLOCKS;
+use lakebed_shim_abi::backpressure::{Consumer, MAX_PAUSES, PAUSE};
 use lakebed_shim_abi::region::SlotRef;
 use lakebed_shim_abi::word::{State, Word};
-use lakebed_types::{ForkNumber, PAGE_SIZE};
+use lakebed_types::{ForkNumber, Lsn, PAGE_SIZE};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::Files;
+use super::command_ids::{CommandIds, HeapPage};
 use super::slots::{Pages, SlotFile, Slots};
+use crate::local_cache::free_bytes;
 
 /// Relations with fewer blocks stay.
 const FEW_BLOCKS: u32 = 32;
@@ -47,6 +51,51 @@ pub struct LocalBytes {
     pub all: u64,
     /// Those of them that never go, such as unlogged tables.
     pub stay: u64,
+}
+
+/// Which written pages may be evicted, by the epoch of their last write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Horizon {
+    /// Up to this epoch, the writing transactions have ended and the tier has their WAL.
+    pub(crate) settled: u32,
+    /// Up to this epoch, the tier has the WAL that preceded the writes. That suffices for heap and B-tree pages. Other access
+    /// methods may write pages first and log them at the end.
+    pub(crate) ingested: u32,
+    /// Where this compute's WAL begins. An older page may be a copy of an unlogged relation that has no init fork yet.
+    pub(crate) boot: Lsn,
+}
+
+/// One pass over the files. Sizes are in bytes, and cover all files only if the pass is short.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Pass {
+    pub(crate) horizon: Horizon,
+    pub(crate) wanted: u64,
+    pub(crate) freed: u64,
+    /// Pages that were written after the horizon.
+    pub(crate) recent: u64,
+    /// Pages of zeros, whose contents are still in shared buffers.
+    pub(crate) unwritten: u64,
+}
+
+impl Horizon {
+    fn settled_at(epoch: u32) -> Horizon {
+        Horizon {
+            settled: epoch,
+            ingested: epoch,
+            ..Horizon::default()
+        }
+    }
+}
+
+impl Pass {
+    pub(crate) fn is_short(&self) -> bool {
+        self.freed < self.wanted
+    }
+
+    /// Whether it is short although the tier has all writes.
+    pub(crate) fn needs_settling(&self) -> bool {
+        self.is_short() && self.recent == 0
+    }
 }
 
 impl Files {
@@ -72,97 +121,170 @@ impl Files {
     /// # Errors
     /// The file system cannot make holes, or the disk fails.
     pub fn evict(&self, safe: u32, wanted: u64, hand: &mut Hand) -> io::Result<u64> {
-        let mut freed = 0;
-        let evicted = self.slots.evict(safe, wanted, hand, &mut freed);
-        let pages = freed / PAGE_SIZE as u64;
+        Ok(self.evict_up_to(Horizon::settled_at(safe), wanted, hand)?.freed)
+    }
+
+    pub(crate) fn evict_up_to(&self, horizon: Horizon, wanted: u64, hand: &mut Hand) -> io::Result<Pass> {
+        let mut sweep = Sweep::new(&self.slots, &self.command_ids, horizon, wanted);
+        let evicted = if wanted > 0 { sweep.run(hand) } else { Ok(()) };
+        let pages = sweep.pass.freed / PAGE_SIZE as u64;
         self.counters.evicted.fetch_add(pages, Ordering::Relaxed);
-        evicted.map(|()| freed)
+        evicted.map(|()| sweep.pass)
+    }
+
+    /// Gives eviction time to catch up before fetched pages are written.
+    pub(super) async fn wait_for_room(&self) {
+        let backpressure = &self.slots.region.control().backpressure;
+        for _ in 0..MAX_PAUSES {
+            if !backpressure.must_pause(Consumer::Fetch, || free_bytes(&self.data)) {
+                return;
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
     }
 }
 
-impl Slots {
-    fn evict(&self, safe: u32, wanted: u64, hand: &mut Hand, freed: &mut u64) -> io::Result<()> {
-        let files = self.all();
+/// A pass in progress.
+struct Sweep<'a> {
+    slots: &'a Slots,
+    command_ids: &'a CommandIds,
+    pass: Pass,
+    /// The current file is neither a heap nor a B-tree, so its unsettled pages need not be read.
+    is_other_method: bool,
+    /// Bytes that were fetched ahead of use, and left in place.
+    spared: u64,
+}
+
+impl<'a> Sweep<'a> {
+    fn new(slots: &'a Slots, command_ids: &'a CommandIds, horizon: Horizon, wanted: u64) -> Sweep<'a> {
+        Sweep {
+            slots,
+            command_ids,
+            pass: Pass {
+                horizon,
+                wanted,
+                ..Pass::default()
+            },
+            is_other_method: false,
+            spared: 0,
+        }
+    }
+
+    fn run(&mut self, hand: &mut Hand) -> io::Result<()> {
+        let files = self.slots.all();
         let begin = files.partition_point(|(of, _)| of.slot < hand.slot);
         let (before, after) = files.split_at(begin);
-        let resumed = after.first().is_some_and(|(of, _)| of.slot == hand.slot);
-        let mut from = if resumed { hand.block } else { 0 };
+        let start = *hand;
+        let from = |of: SlotRef| if of.slot == start.slot { start.block } else { 0 };
+        let ahead = after
+            .iter()
+            .chain(before)
+            .map(|(of, file)| (*of, file, from(*of)..SEGMENT_BLOCKS));
         // The first one comes last as well, for what lies before the hand there.
-        for (of, file) in after.iter().chain(before).chain(after.first()) {
-            if *freed >= wanted {
+        let behind = after.first().map(|(of, file)| (*of, file, 0..from(*of)));
+        for (of, file, blocks) in ahead.chain(behind) {
+            if !self.pass.is_short() {
                 break;
             }
-            let stopped_at = match may_go(file) {
-                true => self.evict_from(*of, file, from, (safe, wanted), freed)?,
-                false => None,
-            };
-            *hand = match stopped_at {
+            *hand = match self.evict_from(of, file, blocks)? {
                 Some(block) => Hand { slot: of.slot, block },
                 None => Hand {
                     slot: of.slot + 1,
                     block: 0,
                 },
             };
-            from = 0;
         }
         Ok(())
     }
 
-    /// Goes through the blocks of a file. Where it stopped, if that is not its end.
-    fn evict_from(
-        &self,
-        of: SlotRef,
-        file: &SlotFile,
-        from: u32,
-        (safe, wanted): (u32, u64),
-        freed: &mut u64,
-    ) -> io::Result<Option<u32>> {
-        let blocks = file.file.metadata()?.len() / PAGE_SIZE as u64;
-        let end = u32::try_from(blocks).unwrap_or(u32::MAX).min(SEGMENT_BLOCKS);
-        if end < FEW_BLOCKS {
+    /// Goes through blocks of a file. Where it stopped, if that is not their end.
+    fn evict_from(&mut self, of: SlotRef, file: &SlotFile, blocks: Range<u32>) -> io::Result<Option<u32>> {
+        let length = u32::try_from(file.file.metadata()?.len() / PAGE_SIZE as u64).unwrap_or(u32::MAX);
+        if length < FEW_BLOCKS || !may_go(file) {
             return Ok(None);
         }
-        let end = end.min(self.blocks(of));
+        self.is_other_method = false;
+        let end = blocks.end.min(length).min(self.slots.blocks(of));
         let mut held = Vec::with_capacity(RUN);
-        for block in from..end {
-            let taken = self.take(of, file, block, safe);
+        for block in blocks.start..end {
+            let taken = self.take(of, file, block);
             held.extend(taken);
-            if taken.is_none() || held.len() == RUN {
-                self.free(of, file, block + u32::from(taken.is_some()), &mut held, freed)?;
-                if *freed >= wanted {
+            if !held.is_empty() && (taken.is_none() || held.len() == RUN) {
+                let after = block + u32::from(taken.is_some());
+                self.slots
+                    .free(of, file, after, &mut held, &mut self.pass.freed)?;
+                if !self.pass.is_short() {
                     return Ok(Some(block + 1));
                 }
             }
         }
-        self.free(of, file, end, &mut held, freed)?;
+        self.slots.free(of, file, end, &mut held, &mut self.pass.freed)?;
         Ok(None)
     }
 
     /// Takes hold of a block that may go; what its state was.
-    fn take(&self, of: SlotRef, file: &SlotFile, block: u32, safe: u32) -> Option<Word> {
+    fn take(&mut self, of: SlotRef, file: &SlotFile, block: u32) -> Option<Word> {
         // A file that was dropped meanwhile has given its words back: to look at one would take memory for it again.
-        if !self.is_current(of) {
+        if !self.slots.is_current(of) {
             return None;
         }
-        let place = self.word(of, block);
+        let place = self.slots.word(of, block);
         let bits = place.load(Ordering::Acquire);
         let word = Word::from_bits(bits);
         // Nobody has written a block whose word is 0, so it has no bytes; or it had no word then, and stays.
-        if bits == 0 || word.state() != State::Present || word.epoch() > safe {
+        // The shim pins a block with the last epoch.
+        if bits == 0 || word.state() != State::Present || word.epoch() == u32::MAX {
+            return None;
+        }
+        // While written pages wait for a round, the writer's own read-ahead would be the first to go.
+        if word.is_unread() && self.spared < self.pass.recent / 4 {
+            self.spared += PAGE_SIZE as u64;
+            return None;
+        }
+        let page = self.read_if_evictable(file, block, word.epoch())?;
+        // Exactly this word: nothing was written since the page was looked at.
+        let evicting = word.next(State::Evicting, self.slots.pid);
+        place
+            .compare_exchange(bits, evicting.bits(), Ordering::AcqRel, Ordering::Relaxed)
+            .ok()?;
+        if !self.command_ids.save(file.pages.key(block), &page) {
+            let kept = evicting
+                .next(State::Present, word.epoch())
+                .with_unread(word.is_unread());
+            place.store(kept.bits(), Ordering::Release);
+            return None;
+        }
+        Some(word)
+    }
+
+    fn read_if_evictable(&mut self, file: &SlotFile, block: u32, epoch: u32) -> Option<[u8; PAGE_SIZE]> {
+        let horizon = self.pass.horizon;
+        if epoch > horizon.ingested {
+            self.pass.recent += PAGE_SIZE as u64;
+            return None;
+        }
+        let is_settled = epoch <= horizon.settled;
+        if !is_settled && self.is_other_method {
             return None;
         }
         let mut page = [0; PAGE_SIZE];
         // What cannot be read stays: the file has been cut meanwhile, or its disk fails, which Postgres will hear of by itself.
         file.file.read_exact_at(&mut page, offset(block)).ok()?;
-        // Exactly this word: nothing was written since the page was looked at.
-        let evicting = word.next(State::Evicting, self.pid);
-        let taken = is_replaceable(&page)
-            && place
-                .compare_exchange(bits, evicting.bits(), Ordering::AcqRel, Ordering::Relaxed)
-                .is_ok();
-        taken.then_some(word)
+        if page::special(&page) == 0 {
+            self.pass.unwritten += PAGE_SIZE as u64;
+            return None;
+        }
+        if !is_settled {
+            self.is_other_method = btree_cycle(&page).is_none() && HeapPage::parse(&page).is_none();
+            if self.is_other_method || page::lsn(&page) <= horizon.boot {
+                return None;
+            }
+        }
+        is_replaceable(&page).then_some(page)
     }
+}
 
+impl Slots {
     /// Makes a hole of the blocks that are held, the last of which is the one before `end`.
     fn free(
         &self,
@@ -210,16 +332,25 @@ fn init_fork(segment: &Path) -> PathBuf {
     segment.with_file_name(super::init_fork(&name))
 }
 
-/// Whether the tier's version of this page does as well, once it has all of its WAL. Offsets are those of `PageHeaderData`
-/// (`storage/bufpage.h`) and `BTPageOpaqueData` (`access/nbtree.h`).
+/// Whether the tier's version of this page does as well, once it has all of its WAL.
 fn is_replaceable(page: &[u8; PAGE_SIZE]) -> bool {
-    let half = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
-    // The position comes in two halves, the higher one first.
-    let is_logged = page[..4] != [0; 4] || page[5..8] != [0; 3] || page[4] > 1;
+    page::lsn(page) > Lsn(1) && btree_cycle(page).is_none_or(|cycle| cycle == 0)
+}
+
+/// The vacuum cycle ID of a B-tree page (`BTPageOpaqueData` in `access/nbtree.h`).
+fn btree_cycle(page: &[u8; PAGE_SIZE]) -> Option<u16> {
+    let last = u16::from_le_bytes([page[PAGE_SIZE - 2], page[PAGE_SIZE - 1]]);
     // Access methods whose special space is as long end theirs with a number above `MAX_BT_CYCLE_ID`.
-    let of_btree = usize::from(half(16)) == PAGE_SIZE - 16;
-    let in_cycle = of_btree && (1..=MAX_BT_CYCLE_ID).contains(&half(PAGE_SIZE - 2));
-    is_logged && !in_cycle
+    (page::special(page) == PAGE_SIZE - 16 && last <= MAX_BT_CYCLE_ID).then_some(last)
+}
+
+/// A pass that saves no command IDs.
+#[cfg(test)]
+fn sweep(slots: &Slots, horizon: Horizon, wanted: u64, hand: &mut Hand) -> Pass {
+    let command_ids = CommandIds::new(PathBuf::new(), Lsn(u64::MAX));
+    let mut sweep = Sweep::new(slots, &command_ids, horizon, wanted);
+    sweep.run(hand).expect("holes");
+    sweep.pass
 }
 
 #[cfg(test)]
@@ -290,9 +421,62 @@ mod tests {
             let written = Word::from_bits(0).next(State::Present, 1);
             slots.word(of, block).store(written.bits(), Ordering::Release);
         }
-        let (mut freed, mut hand) = (0, Hand::default());
-        slots.evict(1, offset(3), &mut hand, &mut freed).expect("holes");
+        let mut hand = Hand::default();
+        let freed = sweep(&slots, Horizon::settled_at(1), offset(3), &mut hand).freed;
         assert_eq!((freed, hand.block), (offset(3), 6));
+    }
+
+    #[test]
+    fn open_transactions_pin_all_but_heap_and_btree_pages_that_this_compute_logged() {
+        let memory =
+            SharedMemory::create(&format!("lakebed-open-{}", std::process::id()), None).expect("memory");
+        let slots = Slots::new(memory.region());
+        let horizon = Horizon {
+            settled: 1,
+            ingested: 2,
+            boot: Lsn(0x1000),
+        };
+        for (page, epoch, expected, what) in [
+            (page(0x5000, 8192, 0), 2, [1, 0, 0], "heap"),
+            (page(0x5000, 8176, 0), 2, [1, 0, 0], "B-tree"),
+            (page(0x5000, 8192, 0), 3, [0, 1, 0], "not ingested"),
+            (page(0x5000, 8176, 3), 2, [0, 0, 0], "split during a vacuum"),
+            (page(0x5000, 8176, 0xFF81), 2, [0, 0, 0], "GiST"),
+            (page(0x5000, 8176, 0xFF81), 1, [1, 0, 0], "settled GiST"),
+            (page(0x500, 8192, 0), 2, [0, 0, 0], "copied"),
+            (page(0, 0, 0), 2, [0, 0, 1], "new"),
+        ] {
+            let file = tempfile::tempfile().expect("a file");
+            let of = slots.give(relation(&file, PathBuf::new()), 64).expect("a slot");
+            file.write_all_at(&page, offset(63)).expect("a page");
+            let written = Word::ABSENT.next(State::Present, epoch);
+            slots.word(of, 63).store(written.bits(), Ordering::Release);
+            let pass = sweep(&slots, horizon, u64::MAX, &mut Hand::default());
+            assert_eq!(
+                [pass.freed, pass.recent, pass.unwritten],
+                expected.map(offset),
+                "{what}"
+            );
+            slots.remove(of);
+        }
+    }
+
+    #[test]
+    fn some_read_ahead_stays_while_written_pages_wait_for_a_round() {
+        let memory =
+            SharedMemory::create(&format!("lakebed-ahead-{}", std::process::id()), None).expect("memory");
+        let (slots, file) = (Slots::new(memory.region()), tempfile::tempfile().expect("a file"));
+        let of = slots.give(relation(&file, PathBuf::new()), 64).expect("a slot");
+        for block in 0..64 {
+            file.write_all_at(&page(0x5000, 8192, 0), offset(block))
+                .expect("a page");
+            let word = Word::ABSENT.next(State::Present, u32::from(block < 40));
+            slots
+                .word(of, block)
+                .store(word.with_unread(block >= 40).bits(), Ordering::Release);
+        }
+        let freed = |epoch| sweep(&slots, Horizon::settled_at(epoch), u64::MAX, &mut Hand::default()).freed;
+        assert_eq!([0, 1].map(freed), [14, 50].map(offset));
     }
 
     #[test]

@@ -27,7 +27,7 @@ use lakebed_types::PAGE_SIZE;
 use rand::{Rng, SeedableRng};
 
 use super::super::slots::Slots;
-use super::{Hand, offset, relation};
+use super::{Hand, Horizon, offset, relation, sweep};
 use crate::shared_memory::SharedMemory;
 
 const BLOCKS: u32 = 64;
@@ -228,9 +228,7 @@ fn a_page_that_was_taken_out_is_never_seen_missing_or_old() {
                 let logged = u32::from_le_bytes(logged.try_into().expect("four bytes"));
                 version.store(logged, Ordering::SeqCst);
             }
-            slots
-                .evict(epoch, u64::MAX, &mut hand, &mut freed)
-                .expect("holes");
+            freed += sweep(&slots, Horizon::settled_at(epoch), u64::MAX, &mut hand).freed;
         }
         File::create_new(home.path().join("enough")).expect("a file");
         let ended: Vec<_> = processes.iter_mut().map(Child::wait).collect();

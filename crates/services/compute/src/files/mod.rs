@@ -13,6 +13,7 @@
 //! whatever this compute changed since, it has locally. So the answers never change while it runs, whatever is ingested meanwhile.
 
 mod carried;
+mod command_ids;
 pub mod evict;
 mod fill;
 mod free_space;
@@ -49,6 +50,7 @@ use crate::lifecycle::data_dir::{Owner, give, make_directories};
 use crate::old_wal::OldWal;
 use carried::Carried;
 use names::{database_of, init_fork, is_carried, possible_files, segment_blocks};
+use command_ids::CommandIds;
 use slots::{Pages, SlotFile, Slots};
 use table::Table;
 
@@ -108,6 +110,7 @@ pub struct FileCounters {
 /// See the module header.
 #[derive(Debug)]
 pub struct Files {
+    pub(crate) command_ids: CommandIds,
     data: PathBuf,
     owner: Owner,
     /// Segments of SLRUs that the basebackup only told of, with their sizes in bytes.
@@ -145,6 +148,7 @@ impl Files {
         old_wal: OldWal,
     ) -> Files {
         Files {
+            command_ids: CommandIds::new(data.with_file_name("command-ids"), pages.read_lsn()),
             data,
             owner,
             on_demand,
@@ -447,16 +451,19 @@ impl Files {
         })
     }
 
-    /// Pages as Postgres gets them.
+    /// Pages as Postgres gets them. Every page of a local file must come from here, after its block was claimed.
     async fn read(&self, keys: &[PageKey]) -> Result<Vec<Bytes>, FileError> {
         let mut pages = self.pages.get(keys).await?;
         for (key, page) in keys.iter().zip(&mut pages) {
+            let restored = self.command_ids.restore(*key, page);
+            restored.map_err(|error| self.io(&key.to_string())(error))?;
             if let PageKey::Rel { rel, block } = *key
                 && rel.fork == ForkNumber::Fsm
             {
                 *page = self.corrected(rel, block, std::mem::take(page)).await?;
             }
         }
+        self.wait_for_room().await;
         Ok(pages)
     }
 

@@ -123,7 +123,7 @@ impl Files {
         }
         let word = Word::from_bits(self.slots.word(segment.slot, block).load(Ordering::Acquire));
         match word.state() {
-            // A word of zero: the file was extended by `posix_fallocate`, which the shim does not see.
+            // A word of zero: the file was extended by `posix_fallocate`, which sets no words.
             State::Present if word.epoch() > 0 || word.bits() == 0 => Block::Written,
             State::Present => Block::Fetched,
             // Busy: a prefetch that outlived Postgres.

@@ -66,7 +66,7 @@ pub struct SlotFile {
 /// All slots.
 #[derive(Debug)]
 pub struct Slots {
-    region: Region,
+    pub(super) region: Region,
     given: Mutex<Given>,
     /// Most that are open at a time.
     pub(super) most: usize,

@@ -1,0 +1,249 @@
+//! Makes written pages evictable, by advancing the LSN at which pages are read. A round on a primary:
+//!
+//! ```text
+//!  1  close the epoch: pages written from now on belong to the next one
+//!  2  take a transaction ID: the transactions that changed those pages have lower ones
+//!  3  wait until no database is being copied
+//!  4  ask which transactions have ended, then for the end of WAL
+//!  5  wait until the pageservers have ingested that
+//!  6  lease that LSN, and read at it from now on
+//! ```
+//!
+//! The epoch is then *ingested*. It is *settled* by the first round that finds all its transactions ended; see [`Horizon`].
+//!
+//! On a replica only replay changes pages, so steps 2 to 4 are: take the end of the WAL that was sent to Postgres, and wait
+//! until it is replayed. Reading at an LSN ahead of replay would make redo skip records.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use lakebed_page_client::history_lease::HistoryLease;
+use lakebed_types::Lsn;
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::session::Session;
+use super::{Evictor, LocalCache, PageWriter, REST};
+use crate::commit::pace::Pace;
+use crate::files::evict::{Horizon, Pass};
+use crate::replica::progress::Progress;
+
+/// The shortest and longest pause between two polls.
+const POLL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
+/// A wait of this length is logged.
+const LONG: Duration = Duration::from_secs(60);
+
+/// Transactions that wrote in `epoch` or up to `lsn` have IDs below `xid`.
+#[derive(Clone, Copy)]
+struct Mark {
+    epoch: u32,
+    lsn: Lsn,
+    xid: u64,
+}
+
+/// See the module header.
+pub(super) struct Rounds<'a> {
+    evictor: &'a Evictor,
+    horizon: watch::Sender<Horizon>,
+    /// The evictor's last pass.
+    passes: watch::Receiver<Pass>,
+    /// The oldest mark that is not settled.
+    open: Option<Mark>,
+    /// Of the LSN at which pages are read.
+    lease: Option<(HistoryLease, DropGuard)>,
+}
+
+impl<'a> Rounds<'a> {
+    pub(super) fn new(
+        evictor: &'a Evictor,
+        horizon: watch::Sender<Horizon>,
+        passes: watch::Receiver<Pass>,
+    ) -> Rounds<'a> {
+        Rounds {
+            evictor,
+            horizon,
+            passes,
+            open: None,
+            lease: None,
+        }
+    }
+
+    /// Runs a round whenever a pass calls for one.
+    pub(super) async fn run(&mut self, stop: &CancellationToken) {
+        let (cache, mut complained) = (&self.evictor.cache, false);
+        while self.passes.changed().await.is_ok() {
+            let done = match self.is_due().await {
+                Ok(true) => self.round(stop).await,
+                other => other.map(drop),
+            };
+            // A timeout or an unavailable pageserver passes, so writes keep waiting. A refusal by Postgres may last.
+            let is_refused = done
+                .as_ref()
+                .is_err_and(|error| error.is::<tokio_postgres::Error>());
+            cache.is_blocked.store(is_refused, Ordering::Relaxed);
+            let problem = done.err().map(|error| format!("{error:#}"));
+            cache.wait_for(problem.clone());
+            if let Some(error) = &problem {
+                if !complained {
+                    tracing::warn!(error, "the local page cache exceeds its size limit");
+                }
+                // New writes may need a round before the pause is over.
+                let was_idle = self.passes.borrow().recent == 0;
+                let written = self.passes.wait_for(|pass| was_idle && pass.recent > 0);
+                let _ = tokio::time::timeout(REST, written).await;
+            }
+            complained = problem.is_some();
+        }
+    }
+
+    pub(super) async fn release(self) {
+        release(self.lease).await;
+    }
+
+    /// If only the end of a transaction can make pages evictable, this waits for it.
+    async fn is_due(&self) -> anyhow::Result<bool> {
+        const PINNED: &str = "no cached page can be evicted at the moment";
+        let pass = *self.passes.borrow();
+        if pass.horizon != *self.horizon.borrow() {
+            return Ok(false);
+        }
+        let PageWriter::Sessions(postgres, pace) = &self.evictor.writer else {
+            anyhow::ensure!(!pass.needs_settling(), PINNED);
+            return Ok(pass.is_short());
+        };
+        if !pass.needs_settling() {
+            // During a load, the next round begins before the evictable pages run out.
+            let written = pace
+                .taken_in()
+                .0
+                .saturating_sub(self.evictor.files.pages().read_lsn().0);
+            return Ok(pass.is_short() || (pass.wanted > 0 && written > self.evictor.cache.limit() / 4));
+        }
+        let xid = self.open.context(PINNED)?.xid;
+        let mut postgres = Session::open(postgres).await?;
+        let mut wait = self.wait(format!("transactions below {xid} to end"));
+        while postgres.oldest().await? <= xid {
+            if !self.passes.borrow().needs_settling() {
+                return Ok(false);
+            }
+            wait.a_moment().await;
+        }
+        Ok(true)
+    }
+
+    async fn round(&mut self, stop: &CancellationToken) -> anyhow::Result<()> {
+        let Evictor {
+            files,
+            region,
+            history,
+            writer,
+            ..
+        } = self.evictor;
+        let epoch = region.control().epoch.fetch_add(1, Ordering::SeqCst);
+        let (end, settled, open) = match writer {
+            PageWriter::Sessions(postgres, pace) => {
+                let (mark, oldest, end) = self.end_of_wal(epoch, postgres, pace).await?;
+                let marks = [Some(mark), self.open].into_iter().flatten();
+                let settled = marks.clone().find(|mark| mark.xid < oldest);
+                if let Some(settled) = settled {
+                    files.command_ids.settle(settled.lsn);
+                }
+                let open = marks.rev().find(|mark| mark.xid >= oldest);
+                (end, settled.map(|mark| mark.epoch), open)
+            }
+            PageWriter::Replay(progress) => (self.end_of_replay(progress).await, Some(epoch), None),
+        };
+        let mut previous = None;
+        if end > files.pages().read_lsn() {
+            let leased = stop.child_token();
+            let renewals = leased.clone().drop_guard();
+            let lease = history.another(end, &leased).await?;
+            files.pages().read_at(end);
+            previous = self.lease.replace((lease, renewals));
+        }
+        self.open = open;
+        self.horizon.send_modify(|horizon| {
+            horizon.ingested = epoch;
+            horizon.settled = settled.unwrap_or(horizon.settled);
+        });
+        release(previous).await;
+        Ok(())
+    }
+
+    async fn end_of_replay(&self, progress: &watch::Receiver<Progress>) -> Lsn {
+        let end = progress.borrow().sent();
+        let mut wait = self.wait(format!("replay to reach {end}"));
+        while progress.borrow().replayed() < end {
+            wait.a_moment().await;
+        }
+        let mut wait = self.wait(format!("pageservers to ingest WAL up to {end}"));
+        while !self.evictor.history.is_ingested(end).await {
+            wait.a_moment().await;
+        }
+        end
+    }
+
+    /// Steps 2 to 5. Returns the epoch's mark, the oldest open transaction and the end of WAL.
+    async fn end_of_wal(
+        &self,
+        epoch: u32,
+        postgres: &tokio_postgres::Config,
+        pace: &Pace,
+    ) -> anyhow::Result<(Mark, u64, Lsn)> {
+        let is_blocked = &self.evictor.cache.is_blocked;
+        let mut postgres = Session::open(postgres).await?;
+        let (lsn, xid) = postgres.mark().await?;
+        let mut wait = self.wait("a database to be copied or moved".to_owned());
+        while postgres.copies_a_database().await? {
+            is_blocked.store(true, Ordering::Relaxed);
+            wait.a_moment().await;
+        }
+        is_blocked.store(false, Ordering::Relaxed);
+        let oldest = postgres.oldest().await?;
+        let (end, _) = postgres.mark().await?;
+        drop(postgres);
+        let mut wait = self.wait(format!("pageservers to ingest WAL up to {end}"));
+        while pace.taken_in() < end {
+            wait.a_moment().await;
+        }
+        Ok((Mark { epoch, lsn, xid }, oldest, end))
+    }
+
+    fn wait(&self, what: String) -> Wait<'a> {
+        Wait {
+            cache: &self.evictor.cache,
+            what,
+            begin: Instant::now(),
+            complained: false,
+        }
+    }
+}
+
+/// A read that is still under way at its LSN is refused, and [retried](lakebed_page_client::pages).
+async fn release(lease: Option<(HistoryLease, DropGuard)>) {
+    if let Some((lease, renewals)) = lease {
+        drop(renewals);
+        lease.release().await;
+    }
+}
+
+/// A wait that the status shows.
+struct Wait<'a> {
+    cache: &'a LocalCache,
+    what: String,
+    begin: Instant,
+    complained: bool,
+}
+
+impl Wait<'_> {
+    async fn a_moment(&mut self) {
+        self.cache.wait_for(Some(self.what.clone()));
+        if !self.complained && self.begin.elapsed() >= LONG {
+            let waits_for = &self.what;
+            tracing::warn!(waits_for, "the local page cache exceeds its size limit");
+            self.complained = true;
+        }
+        tokio::time::sleep((self.begin.elapsed() / 8).clamp(POLL.0, POLL.1)).await;
+    }
+}

@@ -1,0 +1,135 @@
+//! How a compute's disk is divided: what to evict, when to slow writes down, and when to checkpoint. Pure.
+
+use crate::files::evict::LocalBytes;
+
+/// The smallest automatic bound. With less, read-ahead would be evicted before Postgres has read it.
+const SMALLEST_BOUND: u64 = 8 << 20;
+/// Most bytes that are evicted in one pass: a compute that is to stop waits for it, a second or two.
+pub(super) const AT_ONCE: u64 = 512 << 20;
+/// This part of the bound is free after a pass.
+const FREED: u64 = 8;
+/// Writes are never slowed down for lack of space while this much is free.
+const LARGEST_RESERVE: u64 = 1 << 30;
+/// The cache may exceed its bound by a quarter, and at least by this, before transactions are slowed down.
+const SMALLEST_OVERRUN: u64 = 256 << 20;
+
+pub(super) fn automatic_bound(used: u64, free: u64) -> u64 {
+    (used.saturating_add(free) / 2).max(SMALLEST_BOUND)
+}
+
+/// Whether a checkpoint is due that lets this many bytes be freed.
+pub(super) fn needs_checkpoint(frees: u64, free: u64) -> bool {
+    frees > free / 4
+}
+
+/// One measurement, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Space {
+    pub(super) files: LocalBytes,
+    pub(super) free: u64,
+    pub(super) limit: u64,
+}
+
+impl Space {
+    /// A configured limit that does not fit on the disk is lowered, so that eviction begins before the reserve is reached.
+    fn bound(&self) -> u64 {
+        let fits = self
+            .files
+            .all
+            .saturating_add(self.free)
+            .saturating_sub(2 * LARGEST_RESERVE);
+        self.limit
+            .min(fits.max(automatic_bound(self.files.all, self.free)))
+    }
+
+    /// Where large unlogged tables leave nothing of the bound, the others keep a part: otherwise each page would be evicted as
+    /// soon as it was read.
+    fn room(&self) -> u64 {
+        self.bound()
+            .saturating_sub(self.files.stay)
+            .max(self.bound() / FREED)
+    }
+
+    /// Bytes to evict now.
+    pub(super) fn excess(&self) -> u64 {
+        let (others, room) = (self.files.all.saturating_sub(self.files.stay), self.room());
+        match others > room {
+            true => AT_ONCE.min(others - (room - room / FREED)),
+            false => 0,
+        }
+    }
+
+    /// The space to keep free: a third of what is free or will be. Waiting does not free `pinned` bytes, so they may fill the disk.
+    pub(super) fn reserve(&self, pinned: u64, removable_wal: u64) -> u64 {
+        let kept = pinned.max(self.files.stay + SMALLEST_BOUND.max(self.bound() / FREED));
+        let reclaimable = self.files.all.saturating_sub(kept) + removable_wal;
+        LARGEST_RESERVE.min(reclaimable.saturating_add(self.free) / 3)
+    }
+
+    /// Whether the pages that wait for a round are far more than the bound, which may stand for a quota.
+    pub(super) fn is_overfull(&self, recent: u64) -> bool {
+        recent.saturating_sub(self.bound()) > SMALLEST_OVERRUN.max(self.bound() / 4)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn space(all: u64, stay: u64, free: u64, limit: u64) -> Space {
+        Space {
+            files: LocalBytes { all, stay },
+            free,
+            limit,
+        }
+    }
+
+    #[test]
+    fn computes_that_share_a_disk_leave_a_share_free() {
+        const DISK: u64 = 100 << 30;
+        let mut used = [DISK, 0, 0];
+        for turn in 0..60 {
+            used[turn % 3] = automatic_bound(used[turn % 3], DISK - used.iter().sum::<u64>());
+        }
+        assert_eq!(used.map(|bytes| (bytes + (1 << 29)) >> 30), [25; 3]);
+        assert_eq!(automatic_bound(0, 0), SMALLEST_BOUND);
+    }
+
+    #[test]
+    fn what_never_goes_leaves_a_part_to_the_others() {
+        for (all, stay, expected) in [
+            (800, 0, 0),
+            (801, 0, 101),
+            (900, 200, 175),
+            (800, 200, 0),
+            // More stays than there may be.
+            (5100, 5000, 0),
+            (5200, 5000, 112),
+        ] {
+            assert_eq!(space(all, stay, u64::MAX, 800).excess(), expected, "{all} {stay}");
+        }
+    }
+
+    #[test]
+    fn writes_wait_only_while_eviction_or_a_checkpoint_is_due() {
+        let sizes = [0, 1, 7, 30, 100, 900, 3000, 100_000].map(|size| size * MIB);
+        let pairs = || sizes.into_iter().flat_map(|a| sizes.map(|b| (a, b)));
+        for ((others, stay), (free, wal)) in pairs().flat_map(|a| pairs().map(move |b| (a, b))) {
+            for limit in [automatic_bound(others + stay, free), 20 * MIB, 1 << 40] {
+                let space = space(others + stay, stay, free, limit);
+                let is_due = space.excess() > 0 || needs_checkpoint(wal, free);
+                assert!(is_due || free >= space.reserve(0, wal), "{space:?} {wal}");
+                assert!(free >= space.reserve(others + stay, 0), "{space:?}");
+            }
+        }
+        assert!(space(800 * MIB, 0, 200 * MIB, 500 * MIB).reserve(0, 0) > 200 * MIB);
+    }
+
+    #[test]
+    fn a_fixed_limit_slows_writes_on_a_large_disk() {
+        let space = space(6000 * MIB, 0, u64::MAX, 4000 * MIB);
+        assert!(!space.is_overfull(5000 * MIB) && space.is_overfull(5001 * MIB));
+    }
+}
