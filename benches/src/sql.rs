@@ -8,6 +8,7 @@ mod against_stock;
 mod against_tier;
 mod cold;
 mod full_page_writes;
+mod large_load;
 mod page_cache;
 mod plans;
 mod relations;
@@ -152,6 +153,8 @@ pub enum Row {
     StoreQuery,
     /// Rows per second of `pgbench -i` at --large-scale, against --scale.
     LoadScaling,
+    /// One transaction that writes ten times the compute's cache, against an unlimited cache.
+    LargeLoad,
 }
 
 pub async fn run(args: &SqlArgs, tier: &mut PrivateTier, report: &Report) -> anyhow::Result<()> {
@@ -224,6 +227,7 @@ impl Bench<'_> {
             Row::FarBitmapScan => against_tier::far_scan(self, against_tier::Scan::Bitmap),
             Row::StoreQuery => remote_store::first_query(self),
             Row::LoadScaling => against_tier::load_scaling(self),
+            Row::LargeLoad => large_load::measure(self),
         };
         Ok(vec![(name_of(&row), comparison?)])
     }
