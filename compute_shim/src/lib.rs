@@ -11,6 +11,7 @@
 //! * A wait for a pageserver ends with an [`interrupt`] of Postgres, such as a query cancel.
 //! * Writes slow down while the disk is nearly full ([`backpressure`]).
 //! * A read [`replica`] publishes no WAL and cannot be promoted.
+//! * A compute with a [`user`] ID of its own has a Unix socket in place of its [`loopback`] port.
 //! * Everything else goes through untouched, and without `LAKEBED_SHM` in the environment everything does.
 //!
 //! With or without a tier, it also reports the state of each [`session`] to the gateway.
@@ -34,6 +35,7 @@ mod iov;
 mod libraries;
 mod listing;
 mod log;
+mod loopback;
 mod new_relations;
 mod output;
 mod real;
@@ -42,5 +44,6 @@ mod session;
 mod socket;
 mod start;
 mod tablespaces;
+mod user;
 mod wal;
 mod walsender;

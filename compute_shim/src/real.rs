@@ -22,6 +22,13 @@ macro_rules! real {
 }
 
 real! {
+    accept: fn(c_int, *mut libc::sockaddr, *mut libc::socklen_t) -> c_int;
+    connect: fn(c_int, *const libc::sockaddr, libc::socklen_t) -> c_int;
+    getsockname: fn(c_int, *mut libc::sockaddr, *mut libc::socklen_t) -> c_int;
+    getsockopt: fn(c_int, c_int, c_int, *mut c_void, *mut libc::socklen_t) -> c_int;
+    setsockopt: fn(c_int, c_int, c_int, *const c_void, libc::socklen_t) -> c_int;
+    getpwuid: fn(libc::uid_t) -> *mut libc::passwd;
+    getpwuid_r: fn(libc::uid_t, *mut libc::passwd, *mut c_char, size_t, *mut *mut libc::passwd) -> c_int;
     open: fn(*const c_char, c_int; ...) -> c_int;
     openat: fn(c_int, *const c_char, c_int; ...) -> c_int;
     fopen: fn(*const c_char, *const c_char) -> *mut FILE;

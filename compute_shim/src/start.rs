@@ -48,6 +48,10 @@ fn started_as_postgres() -> bool {
 }
 
 extern "C" fn start() {
+    crate::user::install();
+    if crate::loopback::install().is_none() {
+        refuse("LAKEBED_LOOPBACK is not the path of a Postgres socket");
+    }
     let sessions = crate::session::install();
     let Some(shm) = variable(ENV_SHM) else {
         return;
@@ -83,7 +87,7 @@ extern "C" fn start() {
     ACTIVE.store(true, Ordering::Release);
 }
 
-fn variable(name: &str) -> Option<&'static CStr> {
+pub(crate) fn variable(name: &str) -> Option<&'static CStr> {
     let mut zero_ended = [0u8; 32];
     zero_ended[..name.len()].copy_from_slice(name.as_bytes());
     // SAFETY: a C string; the result is used before the environment changes.

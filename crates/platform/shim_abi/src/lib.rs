@@ -40,6 +40,12 @@ pub const ENV_SHM: &str = "LAKEBED_SHM";
 pub const ENV_SOCKET: &str = "LAKEBED_SOCKET";
 /// The data directory as Postgres gets it in `-D`: absolute paths below it are made relative.
 pub const ENV_DATA: &str = "LAKEBED_DATA";
+/// Optional: path of the Unix socket of Postgres that the shim presents as its port on 127.0.0.1.
+pub const ENV_LOOPBACK: &str = "LAKEBED_LOOPBACK";
+/// Optional: the name that the shim reports for the process's user, even without [`ENV_SHM`].
+pub const ENV_USER_NAME: &str = "LAKEBED_USER_NAME";
+/// With [`ENV_USER_NAME`]: that user's home directory.
+pub const ENV_USER_HOME: &str = "LAKEBED_USER_HOME";
 /// Exit status of a process whose shim cannot start, for example because only [`ENV_SHM`] is set.
 pub const EXIT_REFUSED: i32 = 3;
 
