@@ -52,7 +52,7 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels: {app: agent}
-      # Root, so that Postgres, which runs as postgres, cannot read the agent's key. An fsGroup would make it readable.
+      # Root, to give each compute its own user, which cannot read the agent's key. An fsGroup would make it readable.
       securityContext:
         runAsUser: 0
         runAsGroup: 0

@@ -34,6 +34,7 @@ pub fn page() -> String {
         section::<GatewayConfig>("gateway", "services/gateway/src/config.rs"),
         compute_section(),
         section::<lakebed_agent::config::AgentConfig>("agent", "services/agent/src/config.rs"),
+        section::<lakebed_agent::config::IsolationConfig>("agent.isolation", "services/agent/src/config.rs"),
         section::<lakebed_daemon::lake::LakeConfig>("lake", "clients/daemon/src/lake.rs"),
     ]
     .concat()

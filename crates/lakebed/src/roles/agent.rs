@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use lakebed_admin::{AdminServer, Health, telemetry};
 use lakebed_agent::computes::Common;
-use lakebed_agent::config::AgentConfig;
+use lakebed_agent::config::{AgentConfig, IsolationConfig};
 use lakebed_agent::endpoints::Agent;
 use lakebed_auth::Role;
 use lakebed_fs::owner::owner_of;
@@ -15,15 +15,30 @@ use lakebed_fs::{log_files, permissions};
 use lakebed_pghost::directory::check_compute_directory;
 use lakebed_placement::Name;
 use lakebed_proto::v1;
+use lakebed_transport::security::Mode;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use super::{any_local_port, read_config, say_ready, serve_admin, shutdown_on_signals};
+use super::{NodeSettings, any_local_port, read_config, say_ready, serve_admin, shutdown_on_signals};
+
+/// The tables `[node]`, `[agent]` and `[agent.isolation]`.
+pub(super) fn read(path: &Path) -> anyhow::Result<(NodeSettings, AgentConfig, Option<IsolationConfig>)> {
+    let (node, mut table) = read_config::<toml::Table>(path, "agent")?;
+    let place = |table| format!("{}, table [{table}]", path.display());
+    let isolation = table.remove("isolation").map(toml::Value::try_into).transpose();
+    let isolation = isolation.with_context(|| place("agent.isolation"))?;
+    ensure!(
+        isolation.is_none() || node.credentials.is_some() && matches!(node.tls, None | Some(Mode::Require)),
+        "{}: any compute could use the agent's own port; set `credentials` and `tls = \"require\"` in [node], or remove the table",
+        place("agent.isolation")
+    );
+    Ok((node, table.try_into().with_context(|| place("agent"))?, isolation))
+}
 
 /// Runs until a signal.
 pub async fn run(path: &Path) -> anyhow::Result<()> {
-    let (node, config) = read_config::<AgentConfig>(path, "agent")?;
+    let (node, config, isolation) = read(path)?;
     telemetry::init(node.log_format, "info")?;
     ensure!(
         !node.controllers.is_empty(),
@@ -77,7 +92,8 @@ pub async fn run(path: &Path) -> anyhow::Result<()> {
         encrypt_scratch: config.encrypt_scratch,
         settings: config.settings,
     };
-    let (agent, serving) = (Agent::new(info, common)?, CancellationToken::new());
+    let agent = Agent::with_isolation(info, common, isolation.as_ref())?;
+    let serving = CancellationToken::new();
     tokio::spawn(log_files::bound(home.join("log"), serving.clone()));
     let admin = config.admin_listen.unwrap_or_else(any_local_port);
     let admin = serve_admin(admin, admin_server(&agent), serving.clone()).await?;

@@ -17,8 +17,9 @@ use lakebed_transport::Security;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
+use super::compute_admin::AdminAddress;
 use super::compute_config::{self, Resolved};
-use super::{compute_replica, page_images, say_ready_with, serve_admin, shutdown_on_signals};
+use super::{compute_replica, page_images, shutdown_on_signals};
 use crate::cli::ComputeRunArgs;
 use crate::connection::Connection;
 
@@ -85,6 +86,10 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
         )?
         .install();
     }
+    anyhow::ensure!(
+        !lakebed_pghost::own_user::is_assigned() || !rustix::process::geteuid().is_root(),
+        "a compute with a user ID of its own needs credentials from its agent"
+    );
     let target = compute_replica::target(&config)?;
     prepare_directory(&config)?;
     let shutdown = shutdown_on_signals()?;
@@ -111,7 +116,7 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
     let meant = branch.clone();
     let key = KeyWatch::new(&branch, &placement);
     let (admin, if_unused, process) = (
-        config.admin_listen,
+        AdminAddress::of(&config),
         config.if_unused,
         super::compute_process(&config),
     );
@@ -148,8 +153,9 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
     let server = lakebed_admin::AdminServer::new((health, move || status.status_json()), registry)
         .with_process(process)
         .with_routes(page_images::routes(inspect.page_images().clone()));
-    let admin = serve_admin(admin, server, serving.clone()).await?;
-    say_ready_with(address, admin, &inspect.notices());
+    admin
+        .serve(server, address, &inspect.notices(), serving.clone())
+        .await?;
     let renamed = async { drop(followed.await) };
     let began = Instant::now();
     let ended = sidecar.run(shutdown, renamed).await;

@@ -11,7 +11,8 @@ use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use super::compute::unless_revoked;
-use super::{compute_process, say_ready_with, serve_admin};
+use super::compute_admin::AdminAddress;
+use super::compute_process;
 
 /// Context of an error that a new start cures. A replica fences nothing, so a supervisor may always restart it.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +44,11 @@ pub async fn run(
     (named, target): (Named, Target),
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
-    let (admin, name, process) = (config.admin_listen, named.name.clone(), compute_process(&config));
+    let (admin, name, process) = (
+        AdminAddress::of(&config),
+        named.name.clone(),
+        compute_process(&config),
+    );
     let address = format!("{}:{}", config.pg_listen, config.pg_port);
     let key = async { anyhow::Ok(KeyWatch::of(&named.first_answer_as(true).await?.0)) };
     let Some(key) = shutdown.run_until_cancelled(key).await.transpose()? else {
@@ -68,8 +73,7 @@ pub async fn run(
     let serving = CancellationToken::new();
     let source = (|| Health::Ok, move || status.json());
     let server = AdminServer::new(source, registry).with_process(process);
-    let admin = serve_admin(admin, server, serving.clone()).await?;
-    say_ready_with(address, admin, &notices);
+    admin.serve(server, address, &notices, serving.clone()).await?;
     let ended = replica.run(shutdown).await;
     serving.cancel();
     let ended = match ended {

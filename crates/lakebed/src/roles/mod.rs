@@ -3,6 +3,7 @@
 pub mod agent;
 mod compaction;
 pub mod compute;
+mod compute_admin;
 pub mod compute_config;
 pub mod compute_replica;
 pub mod controller;
@@ -81,7 +82,8 @@ mod tests {
         read_config::<PageserverConfig>(&example("pageserver"), "pageserver").unwrap();
         read_config::<lakebed_gateway::GatewayConfig>(&example("gateway"), "gateway").unwrap();
         for path in [example("agent"), example("kubernetes/agent")] {
-            read_config::<lakebed_agent::config::AgentConfig>(&path, "agent").unwrap();
+            let (_, _, isolation) = agent::read(&path).unwrap();
+            assert!(isolation.is_some(), "{}", path.display());
         }
         read_config::<lakebed_gateway::GatewayConfig>(&example("kubernetes/gateway"), "gateway").unwrap();
         for path in [example("lake"), example("kubernetes/lake")] {

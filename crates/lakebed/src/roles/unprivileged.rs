@@ -12,19 +12,26 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use lakebed_compute::ComputeConfig;
 use lakebed_fs::owner::{make_directories, owner_of};
+use lakebed_pghost::own_user::OwnUser;
 
 /// Becomes the user of Postgres. Returns a path at which only this process can still read `credentials`, whose parent is closed to
 /// that user.
 pub fn give_up_root(config: &ComputeConfig, credentials: &Path) -> anyhow::Result<PathBuf> {
-    let Some((uid, gid)) = owner_of(&config.run_as)? else {
+    let (owner, groups) = match OwnUser::assigned()? {
+        Some(user) => (Some((user.id, user.id)), user.groups),
+        None => (owner_of(&config.run_as)?, Vec::new()),
+    };
+    let Some((uid, gid)) = owner else {
         return Ok(credentials.to_owned());
     };
     let opened = File::open(credentials).with_context(|| format!("cannot open {}", credentials.display()))?;
     prepare(&config.dir, (uid, gid)).with_context(|| format!("cannot prepare {}", config.dir.display()))?;
     let parent = rustix::process::getppid();
-    // SAFETY: the calls take no pointer but that of an empty list. libc applies them to all threads.
+    // SAFETY: the calls take no pointer but that of a list of that length. libc applies them to all threads.
     let has_failed = unsafe {
-        libc::setgroups(0, std::ptr::null()) != 0 || libc::setgid(gid) != 0 || libc::setuid(uid) != 0
+        libc::setgroups(groups.len(), groups.as_ptr()) != 0
+            || libc::setgid(gid) != 0
+            || libc::setuid(uid) != 0
     };
     if has_failed {
         return Err(io::Error::last_os_error())

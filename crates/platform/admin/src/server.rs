@@ -13,7 +13,7 @@ use axum::{Json, Router, middleware};
 use lakebed_transport::{Protocol, Security};
 use prometheus_client::registry::Registry;
 use serde::Deserialize;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -191,6 +191,13 @@ impl AdminServer {
         }
     }
 
+    /// Serves every caller that can reach the socket, without the guarded routes.
+    pub async fn serve_socket(self, listener: UnixListener) -> io::Result<()> {
+        let shared = Arc::new(self.shared);
+        let router = reports(&shared).merge(self.more).merge(probes(&shared));
+        axum::serve(listener, router.fallback(no_such_path)).await
+    }
+
     /// Serves until `shutdown`, then lets requests under way finish for at most [`DRAIN_MS`].
     pub async fn serve(self, listener: TcpListener, shutdown: CancellationToken) -> io::Result<()> {
         let (shared, address) = (Arc::new(self.shared), listener.local_addr()?);
@@ -202,18 +209,10 @@ impl AdminServer {
             }
             std::future::pending::<()>().await;
         };
-        let probes = Router::new()
-            .route("/livez", get(async || respond(Health::Ok)))
-            .route("/readyz", get(readyz))
-            .with_state(shared.clone());
-        let router = Router::new()
-            .route("/healthz", get(healthz))
-            .route("/metrics", get(metrics))
-            .route("/v1/status", get(status))
-            .with_state(shared)
+        let router = reports(&shared)
             .merge(self.more)
             .route_layer(middleware::from_fn(authorize))
-            .merge(probes)
+            .merge(probes(&shared))
             .merge(self.guarded)
             .fallback(no_such_path);
         let drained = {
@@ -234,6 +233,21 @@ impl AdminServer {
             () = watching => Ok(()),
         }
     }
+}
+
+fn probes(shared: &Arc<Shared>) -> Router {
+    Router::new()
+        .route("/livez", get(async || respond(Health::Ok)))
+        .route("/readyz", get(readyz))
+        .with_state(shared.clone())
+}
+
+fn reports(shared: &Arc<Shared>) -> Router {
+    Router::new()
+        .route("/healthz", get(healthz))
+        .route("/metrics", get(metrics))
+        .route("/v1/status", get(status))
+        .with_state(shared.clone())
 }
 
 async fn readyz(State(shared): State<Arc<Shared>>) -> Response {

@@ -4,6 +4,7 @@
 pub mod directory;
 pub mod initdb;
 pub mod installed;
+pub mod own_user;
 pub mod programs;
 pub mod settings;
 

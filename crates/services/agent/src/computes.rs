@@ -1,6 +1,9 @@
 //! The computes of this machine, each a child process.
 
+mod access;
 mod files;
+mod leftovers;
+mod users;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,7 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use anyhow::Context;
 use lakebed_control_client::endpoint::{FIRST_XID, PASSWORDS_FROM};
+use lakebed_fs::owner::{Owner, owner_of};
+use lakebed_pghost::own_user::CLIENT_SOCKETS;
 use lakebed_pghost::programs::version_of;
 use lakebed_pghost::{ADMIN_ROLE_VARIABLE, installed};
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
@@ -18,10 +24,13 @@ use tonic::Status;
 
 use crate::cgroup::{self, Cgroup, Limits};
 use crate::child::{COMPUTE_END, Recipe};
+use crate::config::IsolationConfig;
 use crate::endpoints::credentials;
 use crate::lock;
 use crate::ports::{Reservation, usual_port};
 use crate::target::{Target, compute_directory};
+pub(crate) use access::{Access, Stream, as_user};
+use users::{Lease, Users};
 
 /// In the environment of a compute with credentials: it is to run as the user of Postgres.
 pub const GIVE_UP_ROOT: &str = "LAKEBED_GIVE_UP_ROOT";
@@ -94,6 +103,7 @@ pub(crate) struct Process {
     pub key: Key,
     pub port: u16,
     pub directory: PathBuf,
+    pub access: Access,
     pub cgroup: Cgroup,
     /// Those of its endpoint when it started.
     pub options: v1::EndpointOptions,
@@ -109,6 +119,15 @@ pub(crate) struct Process {
 impl Process {
     pub fn info(&self) -> v1::ComputeInfo {
         lock(&self.info).clone()
+    }
+
+    /// The status and body of a response of its admin service.
+    pub async fn admin_get(
+        &self,
+        path: &str,
+        timeout: Duration,
+    ) -> anyhow::Result<(reqwest::StatusCode, Vec<u8>)> {
+        self.access.admin_get(&self.info().admin, path, timeout).await
     }
 
     /// Whether it was started by hand, so that it runs until it is stopped by hand.
@@ -196,19 +215,53 @@ struct Entry {
 #[derive(Debug)]
 pub(crate) struct Computes {
     pub common: Common,
+    /// The user of computes that are not isolated.
+    pub shared_owner: Owner,
+    users: Option<Arc<Users>>,
     entries: Mutex<BTreeMap<Key, Entry>>,
 }
 
 impl Computes {
     /// None runs.
-    pub fn new(common: Common) -> Computes {
+    pub fn new(
+        common: Common,
+        max_computes: u32,
+        isolation: Option<&IsolationConfig>,
+    ) -> anyhow::Result<Computes> {
+        let users = isolation.map(|config| Users::open(config, max_computes, &common.directory));
+        let users = users.transpose().context("cannot apply [agent.isolation]")?;
         if let Err(error) = files::remove_leftovers(&common.directory) {
             eprintln!("warning: cannot remove the files of earlier computes: {error}");
         }
-        Computes {
+        Ok(Computes {
+            shared_owner: owner_of(&common.run_as)?,
+            users,
             common,
             entries: Mutex::default(),
+        })
+    }
+
+    /// A user ID that owns `home`, if computes are isolated. A home of another holder is emptied.
+    pub async fn lease(&self, home: &Path, holder: &str) -> Result<Option<Lease>, Status> {
+        let Some(users) = self.users.clone() else {
+            return Ok(None);
+        };
+        let (home, holder) = (home.to_owned(), holder.to_owned());
+        let lease = async { tokio::task::spawn_blocking(move || users.lease(home, holder)).await? };
+        lease
+            .await
+            .map(Some)
+            .map_err(|error| Status::unavailable(format!("cannot give the compute a user ID: {error:#}")))
+    }
+
+    fn directory(&self, key: &Key) -> PathBuf {
+        let parent = &self.common.directory;
+        if self.users.is_none() {
+            return compute_directory(parent, key.file_name());
         }
+        // The name must leave room for a further directory in the paths of sockets.
+        let longer = compute_directory(&parent.join(CLIENT_SOCKETS), key.file_name());
+        parent.join(longer.file_name().expect("a name was appended"))
     }
 
     fn last(&self, key: &Key) -> Option<Arc<Process>> {
@@ -302,6 +355,16 @@ impl Computes {
             port => Reservation::exactly(port, "--port"),
         });
         let reserved = reserved.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
+        let directory = self.directory(&key);
+        let holder = endpoint.map(|endpoint| format!("endpoint {} {}", endpoint.id, endpoint.name));
+        let lease = self.lease(&directory, &holder.unwrap_or_default()).await?;
+        let access = Access {
+            directory,
+            // A neighbour that listens on the usual port must not attract the compute's connections to itself.
+            port: usual.filter(|_| lease.is_some()).unwrap_or(reserved.port),
+            owner: lease.as_ref().map_or(self.shared_owner, Lease::owner),
+            is_isolated: lease.is_some(),
+        };
         // The branch's previous binaries may have been moved or removed since.
         let had = last
             .and_then(|last| last.pg_bin.clone())
@@ -326,14 +389,15 @@ impl Computes {
         let info = v1::ComputeInfo {
             branch: target.to_string(),
             state: ComputeState::Starting.into(),
-            port: reserved.port.into(),
-            connection: format!("postgresql://postgres@127.0.0.1:{}/postgres", reserved.port),
+            port: access.port.into(),
+            connection: format!("postgresql://postgres@127.0.0.1:{}/postgres", access.port),
             read_only: wanted.read_only,
             ..Default::default()
         };
         let process = Arc::new(Process {
-            port: reserved.port,
-            directory: compute_directory(&self.common.directory, key.file_name()),
+            port: access.port,
+            directory: access.directory.clone(),
+            access,
             key: key.clone(),
             cgroup,
             options,
@@ -345,13 +409,14 @@ impl Computes {
             stop: CancellationToken::new(),
         });
         lock(&self.entries).entry(key).or_default().last = Some(process.clone());
-        let mut running = match self
-            .recipe(target, &process, endpoint)
-            .start_unless(&process.stop)
-            .await
-        {
+        let mut recipe = self.recipe(target, &process, endpoint);
+        recipe.environment.extend(lease.as_ref().map(Lease::variable));
+        let mut running = match recipe.start_unless(&process.stop).await {
             Ok(running) => running,
             Err(error) => {
+                if let Some(lease) = lease {
+                    lease.release_unless_in_use().await;
+                }
                 process.finish(Some(format!("{error:#}")));
                 files::discard_after_exit(&process.directory).await;
                 return Err(Status::unavailable(format!("{error:#}")));
@@ -377,6 +442,9 @@ impl Computes {
                     "the compute of branch {} exited: {failure}",
                     watched.info().branch
                 );
+            }
+            if let Some(lease) = lease {
+                lease.release().await;
             }
             let has_failed = failure.is_some();
             watched.finish(failure);
@@ -506,6 +574,7 @@ impl Computes {
 
     /// Forgets computes that have not run for a long time, since their branches may be gone.
     pub fn sweep(&self) -> std::io::Result<()> {
+        self.users.iter().try_for_each(Users::sweep)?;
         let mut entries = lock(&self.entries);
         let is_busy = |entry: &Entry| {
             Arc::strong_count(&entry.changing) > 1
@@ -516,8 +585,7 @@ impl Computes {
             .filter(|(_, entry)| is_busy(entry))
             .map(|(key, _)| key)
             .collect();
-        let directory = |key: &Key| compute_directory(&self.common.directory, key.file_name());
-        let is_unused = |path: &Path| busy.iter().all(|key| directory(key) != path);
+        let is_unused = |path: &Path| busy.iter().all(|key| self.directory(key) != path);
         // A compute of the previous agent may still have been stopping when this one started.
         for home in files::homes(&self.common.directory)?
             .iter()

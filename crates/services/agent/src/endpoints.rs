@@ -23,7 +23,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use lakebed_fs::owner::{Owner, owner_of};
 use lakebed_page_client::key_watch::KEY_REVOKED;
 use lakebed_proto::health::is_host_failure;
 use lakebed_proto::v1::{self, ComputeState, EndpointState};
@@ -35,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::computes::{Common, Computes, Key, Process, Wanted};
+use crate::config::IsolationConfig;
 use crate::lock;
 use crate::target::Target;
 use controllers::Controllers;
@@ -135,7 +135,6 @@ struct Metrics {
 /// See the module header.
 pub struct Agent {
     info: v1::AgentInfo,
-    owner: Owner,
     computes: Computes,
     controllers: Controllers,
     slots: Mutex<BTreeMap<String, Arc<Slot>>>,
@@ -156,14 +155,25 @@ impl Agent {
     /// # Errors
     /// The user of Postgres does not exist, or scratch files cannot be encrypted as requested.
     pub fn new(info: v1::AgentInfo, common: Common) -> anyhow::Result<Arc<Agent>> {
+        Agent::with_isolation(info, common, None)
+    }
+
+    /// As [`Agent::new`]. With `isolation`, which needs installed credentials, each compute has its own user ID and no TCP port.
+    ///
+    /// # Errors
+    /// Also if this host cannot use those IDs.
+    pub fn with_isolation(
+        info: v1::AgentInfo,
+        common: Common,
+        isolation: Option<&IsolationConfig>,
+    ) -> anyhow::Result<Arc<Agent>> {
         if common.encrypt_scratch {
             lakebed_scratch::check_encryption(&common.directory)?;
         }
         Ok(Arc::new(Agent {
-            info,
-            owner: owner_of(&common.run_as)?,
             controllers: Controllers::new(common.controller.split(',').map(str::to_owned).collect()),
-            computes: Computes::new(common),
+            computes: Computes::new(common, info.max_computes, isolation)?,
+            info,
             slots: Mutex::default(),
             metrics: Metrics::default(),
             trouble: Mutex::new(Some("it has not registered with the controllers yet".to_owned())),
@@ -356,7 +366,7 @@ impl Agent {
         process: Arc<Process>,
     ) -> Arc<Run> {
         tracing::info!(endpoint = endpoint.name, port = process.port, "endpoint started");
-        let run = Run::start(endpoint, process, self.owner).await;
+        let run = Run::start(endpoint, process).await;
         self.metrics.starts.inc();
         self.metrics.running.inc();
         let mut state = lock(&slot.state);

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use lakebed_page_client::history_lease::LeaseHolder;
 pub use lakebed_pghost::directory::check_compute_directory;
+use lakebed_pghost::own_user::{self, CLIENT_SOCKETS};
 pub use lakebed_proposer::config::{ProposerConfig, WireWal};
 use serde::{Deserialize, Serialize};
 
@@ -141,7 +142,12 @@ impl ComputeConfig {
     /// # Errors
     /// Postgres cannot run there.
     pub fn check_directory(&self) -> anyhow::Result<()> {
-        check_compute_directory(&self.dir, self.pg_port)
+        check_compute_directory(self.client_sockets().as_ref().unwrap_or(&self.dir), self.pg_port)
+    }
+
+    /// The directory of the socket that replaces the TCP port, if the compute has a user ID of its own.
+    pub(crate) fn client_sockets(&self) -> Option<PathBuf> {
+        own_user::is_assigned().then(|| self.dir.join(CLIENT_SOCKETS))
     }
 
     /// Whether pages are ever evicted from local files.

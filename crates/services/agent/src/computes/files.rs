@@ -6,16 +6,17 @@ use std::time::Duration;
 use std::{fs, io};
 
 use lakebed_fs::discard::{self, DISCARDED, discard};
-use lakebed_fs::owner::as_owner;
 use lakebed_pghost::directory::wait_for_predecessor;
 use lakebed_scratch::Scratch;
 use lakebed_transport::Security;
+
+use super::as_user;
 
 /// Works in a compute's directory, where a Postgres superuser can put links. If computes give up root, so does this.
 fn inside<T: Send>(home: &Path, work: impl FnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
     let gives_up_root = Security::for_connecting().is_some() && rustix::process::geteuid().is_root();
     let owner = gives_up_root.then(|| home.metadata()).transpose()?;
-    as_owner(owner.map(|home| (home.uid(), home.gid())), work)?
+    as_user(owner.map(|home| (home.uid(), home.gid())), work)?
 }
 
 /// The directories of all computes, including those of deleted branches.

@@ -47,7 +47,7 @@ pub(super) async fn connect(
         )));
     }
     // Not as root: `peer` authentication looks at the user, and Postgres could replace its socket by a link.
-    let stream = run.monitor.connect_as_owner().await;
+    let stream = run.process.access.connect_as_owner().await;
     Ok(Some(Connection {
         stream: stream
             .map_err(|error| Status::unavailable(format!("cannot connect to the compute: {error}")))?,

@@ -3,25 +3,21 @@
 //! It lasts only moments, because a permanent one would block `DROP DATABASE` and `CREATE DATABASE ... TEMPLATE`.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow, ensure};
 use lakebed_control_client::endpoint::{FIRST_XID, is_written_since};
-use lakebed_fs::owner::Owner;
 use lakebed_proto::v1;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
-use rustix::process::Uid;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Config, NoTls};
 
 use super::idle::{Backend, Observation};
+use crate::computes::Access;
 
 /// Limit on logging in and one request.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -108,19 +104,15 @@ impl Passwords {
 }
 
 pub(super) struct Monitor {
-    directory: PathBuf,
-    port: u16,
-    owner: Owner,
+    access: Access,
     session: Arc<tokio::sync::Mutex<Option<Arc<Client>>>>,
     logins: AtomicI64,
 }
 
 impl Monitor {
-    pub fn new(directory: PathBuf, port: u16, owner: Owner) -> Monitor {
+    pub fn new(access: Access) -> Monitor {
         Monitor {
-            directory,
-            port,
-            owner,
+            access,
             session: Arc::default(),
             logins: AtomicI64::new(0),
         }
@@ -154,30 +146,15 @@ impl Monitor {
             .dbname(database)
             .application_name("lakebed")
             .options(OPTIONS);
-        let refusal = match start(&config, UnixStream::connect(self.socket()).await?).await {
+        let refusal = match start(&config, self.access.connect_locally().await?).await {
             Ok(client) => return Ok(client),
             Err(error) => error,
         };
         // `peer` authentication looks at the user who connected.
-        if self.owner.is_some() {
-            return start(&config, self.connect_as_owner().await?).await;
+        if self.access.owner.is_some() {
+            return start(&config, self.access.connect_as_owner().await?).await;
         }
         Err(refusal)
-    }
-
-    fn socket(&self) -> PathBuf {
-        self.directory.join(format!(".s.PGSQL.{}", self.port))
-    }
-
-    /// Connects to the Unix socket as the operating system user of Postgres.
-    pub async fn connect_as_owner(&self) -> io::Result<UnixStream> {
-        let socket = self.socket();
-        let Some((uid, _)) = self.owner else {
-            return UnixStream::connect(socket).await;
-        };
-        let stream = tokio::task::spawn_blocking(move || connect_as(uid, socket)).await??;
-        stream.set_nonblocking(true)?;
-        UnixStream::from_std(stream)
     }
 
     async fn request<T>(
@@ -451,29 +428,12 @@ fn code(error: &anyhow::Error) -> Option<&SqlState> {
     error.downcast_ref::<tokio_postgres::Error>()?.code()
 }
 
-/// Logs in at a loopback port.
-pub(super) async fn log_in_at(config: &Config, port: u16) -> anyhow::Result<Client> {
-    start(config, TcpStream::connect(("127.0.0.1", port)).await?).await
-}
-
 /// The connection ends when the client is dropped.
-async fn start(
+pub(super) async fn start(
     config: &Config,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> anyhow::Result<Client> {
     let (client, connection) = config.connect_raw(stream, NoTls).await?;
     tokio::spawn(connection);
     Ok(client)
-}
-
-/// Linux keeps credentials for each thread, so a thread of its own can take those of another user.
-fn connect_as(uid: u32, socket: PathBuf) -> io::Result<std::os::unix::net::UnixStream> {
-    let connect = move || {
-        rustix::thread::set_thread_uid(Uid::from_raw(uid))?;
-        std::os::unix::net::UnixStream::connect(socket)
-    };
-    let thread = std::thread::Builder::new().spawn(connect)?;
-    thread
-        .join()
-        .map_err(|_| io::Error::other("the connecting thread panicked"))?
 }

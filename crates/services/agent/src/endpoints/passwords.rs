@@ -87,10 +87,6 @@ fn list<'a>(roles: impl Iterator<Item = &'a String>) -> Option<String> {
 }
 
 impl Agent {
-    fn monitor_of(&self, process: &Process) -> Monitor {
-        Monitor::new(process.directory.clone(), process.port, self.owner)
-    }
-
     /// The passwords of the previous state, if they are due. The caller holds `slot.changing`.
     async fn previous_passwords(
         &self,
@@ -140,7 +136,9 @@ impl Agent {
             }
         };
         let role = previous.options.clone().unwrap_or_default().admin_role;
-        let passwords = self.monitor_of(&process).passwords(&role, issuer).await;
+        let passwords = Monitor::new(process.access.clone())
+            .passwords(&role, issuer)
+            .await;
         if slot.run().is_none() && !process.is_pinned() {
             self.computes.stop(&process.key, Some(&process)).await;
             self.computes.forget(&process.key);
@@ -177,7 +175,7 @@ impl Agent {
         process: &Process,
         before: &Passwords,
     ) -> Result<(), Status> {
-        let (monitor, timeline) = (self.monitor_of(process), timeline_of(endpoint)?);
+        let (monitor, timeline) = (Monitor::new(process.access.clone()), timeline_of(endpoint)?);
         let role = endpoint.options.clone().unwrap_or_default().admin_role;
         let after = monitor.passwords(&role, endpoint.id).await.map_err(failed)?;
         let mut kept = before.issued.clone();

@@ -6,7 +6,7 @@
 //! It resets a backend after each transaction, unless the shim has pinned that backend to a client whose state it holds.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -14,14 +14,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use lakebed_control_client::endpoint::random_password;
 use lakebed_fs::atomic;
-use lakebed_fs::owner::{Owner, as_owner};
+use lakebed_pghost::own_user::CLIENT_SOCKETS;
 use lakebed_proto::v1;
+use rustix::fs::{Mode, OFlags};
 use tokio::process::{Child, Command};
 use tokio_postgres::{Client, Config, SimpleQueryMessage};
 
-use super::monitor::{Roles, log_in_at};
+use super::monitor::{self, Roles};
 use crate::child::last_message;
-use crate::computes::Process;
+use crate::computes::{Access, Process, as_user};
 use crate::ports::Reservation;
 use crate::spawner::spawn;
 
@@ -29,6 +30,8 @@ use crate::spawner::spawn;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Postgres reserves role names that begin with `pg_`, so this is nobody else's.
 const ADMIN: &str = "pg_lakebed_agent";
+/// Names the socket of an isolated compute's pooler. No such compute has this port.
+const SOCKET_PORT: u16 = 6432;
 const MAX_CLIENTS: u32 = 10_000;
 /// `DROP DATABASE` and `CREATE DATABASE ... TEMPLATE` wait 5 seconds for other backends to leave the database.
 const SERVER_IDLE_SECONDS: u32 = 2;
@@ -50,9 +53,7 @@ pub(super) struct Pooler {
 }
 
 struct Files {
-    directory: PathBuf,
-    owner: Owner,
-    server_port: u16,
+    access: Access,
     password: String,
     version: Version,
     resets: bool,
@@ -134,19 +135,24 @@ impl Files {
             on_connect = " connect_query='SET lakebed.pool = \"join\"'";
             more += &format!("server_reset_query = {RESET_QUERY}\nserver_reset_query_always = 1\n");
         }
+        let (host, address, sockets) = match self.access.is_isolated {
+            // A host is a directory only if it begins with a slash.
+            true => (format!("/proc/self/cwd/{CLIENT_SOCKETS}"), "", "."),
+            false => ("127.0.0.1".to_owned(), "127.0.0.1", ""),
+        };
         let settings = format!(
-            "[databases]\n* = host=127.0.0.1 port={}{on_connect}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n\
+            "[databases]\n* = host={host} port={}{on_connect}\n[pgbouncer]\nlisten_addr = {address}\nlisten_port = {port}\nunix_socket_dir = {sockets}\n\
              auth_type = scram-sha-256\nauth_file = pgbouncer.users\nadmin_users = {ADMIN}\npool_mode = transaction\n\
              default_pool_size = {size}\nmax_client_conn = {MAX_CLIENTS}\nignore_startup_parameters = extra_float_digits\n\
              server_login_retry = 1\nlog_connections = 0\nlog_disconnections = 0\nlog_stats = 0\n{more}",
-            self.server_port
+            self.access.port
         );
         for (name, text) in [
             ("pgbouncer.ini", settings),
             ("pgbouncer.users", users(roles, &self.password)),
         ] {
-            let path = self.directory.join(name);
-            let written = as_owner(self.owner, || {
+            let path = self.access.directory.join(name);
+            let written = as_user(self.access.owner, || {
                 atomic::replace_with_mode(&path, text.as_bytes(), 0o600)
             })
             .flatten();
@@ -178,18 +184,28 @@ fn users(roles: &Roles, admin_password: &str) -> String {
 }
 
 impl Pooler {
-    pub async fn start(compute: &Process, owner: Owner, size: u32, roles: Roles) -> anyhow::Result<Pooler> {
-        let (program, reserved) = (program()?, Reservation::preferring(0)?);
+    pub async fn start(compute: &Process, size: u32, roles: Roles) -> anyhow::Result<Pooler> {
+        let (program, access, owner) = (program()?, &compute.access, compute.access.owner);
+        let reserved = (!access.is_isolated)
+            .then(|| Reservation::preferring(0))
+            .transpose()?;
+        let port = reserved.as_ref().map_or(SOCKET_PORT, |reserved| reserved.port);
         let files = Files {
-            directory: compute.directory.clone(),
-            owner,
-            server_port: compute.port,
+            access: access.clone(),
             password: random_password()?,
             version: version(&program).await?,
             resets: resets(&compute.options)?,
         };
-        files.write(reserved.port, size, &roles)?;
-        let log = files.directory.join("pgbouncer.log");
+        files.write(port, size, &roles)?;
+        let log = access.directory.join("pgbouncer.log");
+        // Postgres can replace the file by a link or a pipe, so it is opened only once.
+        let flags = OFlags::WRONLY
+            | OFlags::CREATE
+            | OFlags::APPEND
+            | OFlags::CLOEXEC
+            | OFlags::NOFOLLOW
+            | OFlags::NONBLOCK;
+        let opened = as_user(owner, || rustix::fs::open(&log, flags, Mode::RUSR | Mode::WUSR))??;
         // Without the signal it would outlive an agent that is killed.
         let mut command = Command::new("setpriv");
         command
@@ -197,13 +213,11 @@ impl Pooler {
             .arg(program)
             .arg("pgbouncer.ini");
         command
-            .current_dir(&files.directory)
+            .current_dir(&access.directory)
             .stdin(Stdio::null())
             .stdout(Stdio::null());
         command
-            .stderr(as_owner(owner, || {
-                File::options().create(true).append(true).open(&log)
-            })??)
+            .stderr(opened.try_clone()?)
             .process_group(0)
             .kill_on_drop(true);
         if let Some((uid, gid)) = owner {
@@ -215,7 +229,7 @@ impl Pooler {
         compute.cgroup.add(child.id().context("PgBouncer has exited")?)?;
         let (mut pooler, deadline) = (
             Pooler {
-                port: reserved.port,
+                port,
                 size,
                 roles,
                 files,
@@ -223,12 +237,10 @@ impl Pooler {
             },
             Instant::now() + TIMEOUT,
         );
-        while tokio::net::TcpStream::connect(("127.0.0.1", pooler.port))
-            .await
-            .is_err()
-        {
+        while access.connect(port).await.is_err() {
             if !pooler.is_running() {
-                bail!("PgBouncer failed to start: {}", last_message(&log));
+                let log = format!("/proc/self/fd/{}", opened.as_raw_fd());
+                bail!("PgBouncer failed to start: {}", last_message(log.as_ref()));
             }
             ensure!(
                 Instant::now() < deadline,
@@ -251,7 +263,7 @@ impl Pooler {
             .password(&self.files.password)
             .dbname("pgbouncer");
         let answer = async {
-            let client: Client = log_in_at(&config, self.port).await?;
+            let client: Client = monitor::start(&config, self.files.access.connect(self.port).await?).await?;
             anyhow::Ok(client.simple_query(command).await?)
         };
         tokio::time::timeout(TIMEOUT, answer)

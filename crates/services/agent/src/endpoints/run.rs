@@ -4,7 +4,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use lakebed_control_client::endpoint::PASSWORDS_FROM;
-use lakebed_fs::owner::Owner;
 use lakebed_proto::v1::{self, EndpointMode, EndpointState};
 use lakebed_transport::stream::network_id;
 use lakebed_types::Lsn;
@@ -51,25 +50,27 @@ pub(super) struct Run {
     pub pooler: tokio::sync::Mutex<Option<Pooler>>,
     pub monitor: Monitor,
     started_unix_micros: i64,
-    owner: Owner,
     activity: Mutex<Activity>,
     samples: Mutex<Samples>,
 }
 
 impl Run {
-    pub async fn start(mut endpoint: v1::EndpointInfo, process: Arc<Process>, owner: Owner) -> Arc<Run> {
+    pub async fn start(mut endpoint: v1::EndpointInfo, process: Arc<Process>) -> Arc<Run> {
         (endpoint.status, endpoint.gateway) = (None, None);
         let awake = v1::Awake {
             endpoint: Some(endpoint),
             // It only tells one start from another.
             ticket: lakebed_control_client::random::number().unwrap_or_default(),
             port: process.port.into(),
-            network: network_id().unwrap_or_default(),
+            // Without it, gateways use tunnels and do not apply `trust_loopback`.
+            network: network_id()
+                .filter(|_| !process.access.is_isolated)
+                .unwrap_or_default(),
             ..Default::default()
         };
         let started = Instant::now();
         let run = Arc::new(Run {
-            monitor: Monitor::new(process.directory.clone(), process.port, owner),
+            monitor: Monitor::new(process.access.clone()),
             process,
             started,
             started_unix_micros: SystemTime::UNIX_EPOCH
@@ -79,7 +80,6 @@ impl Run {
             gateways: Gateways::default(),
             over: CancellationToken::new(),
             pooler: tokio::sync::Mutex::default(),
-            owner,
             samples: Mutex::default(),
             activity: Mutex::new(Activity {
                 last: started,
@@ -172,8 +172,7 @@ impl Run {
                              remove the `shim` setting or replace its file"
                         );
                     }
-                    *pooler =
-                        Some(Pooler::start(&self.process, self.owner, size, self.roles("").await?).await?)
+                    *pooler = Some(Pooler::start(&self.process, size, self.roles("").await?).await?)
                 }
             }
             anyhow::Ok(())
@@ -288,13 +287,9 @@ impl Run {
 
     /// A path of the compute's admin service.
     async fn admin(&self, path: &str) -> anyhow::Result<String> {
-        let client = reqwest::Client::builder()
-            .no_proxy()
-            .tls_certs_only([])
-            .timeout(UPKEEP)
-            .build()?;
-        let url = format!("http://{}{path}", self.process.info().admin);
-        Ok(client.get(url).send().await?.error_for_status()?.text().await?)
+        let (status, body) = self.process.admin_get(path, UPKEEP).await?;
+        anyhow::ensure!(status.is_success(), "{path} returned {status}");
+        Ok(String::from_utf8(body)?)
     }
 
     /// Records the compute's counters, and returns its LSNs.

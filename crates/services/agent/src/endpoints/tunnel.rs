@@ -1,4 +1,4 @@
-//! Tunnels: they carry the connections of gateways and lake workers to a compute, which listens only on loopback.
+//! Tunnels: they carry the connections of gateways and lake workers to a compute, which listens only on its host.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use lakebed_proto::v1;
 use lakebed_transport::Socket;
 use lakebed_transport::frame::{self, Frame, Inbound};
 use lakebed_transport::stream::door::PATIENCE;
-use lakebed_transport::stream::{connect, part};
+use lakebed_transport::stream::part;
 use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::io::{AsyncWriteExt, copy_bidirectional, copy_bidirectional_with_sizes};
-use tokio::net::TcpStream;
 use tonic::Status;
 
 use super::{Agent, lake, pooler};
+use crate::computes::Stream;
 
 const MAX_REQUEST_BYTES: usize = 1024;
 /// Workers copy whole tables.
@@ -62,7 +62,7 @@ async fn read_request(socket: &mut Socket) -> Result<v1::Tunnel, Status> {
 
 async fn serve_gateway(agent: &Agent, socket: &mut Socket, request: &v1::Tunnel) -> Result<(), Status> {
     let mut compute = open(agent, request).await?;
-    if set_tcp_user_timeout(&compute, 0).is_ok() && accept(socket, &[0]).await {
+    if accept(socket, &[0]).await {
         let _ = copy_bidirectional(socket, &mut compute).await;
     }
     Ok(())
@@ -102,22 +102,18 @@ async fn accept(socket: &mut Socket, answer: &[u8]) -> bool {
         && socket.flush().await.is_ok()
 }
 
-async fn open(agent: &Agent, request: &v1::Tunnel) -> Result<TcpStream, Status> {
-    let awake = agent
-        .known(&request.endpoint)
-        .and_then(|slot| slot.run())
-        .map(|run| run.awake.borrow().clone());
-    let awake =
-        awake.filter(|awake| [awake.ticket, pooler::bypass_ticket(awake.ticket)].contains(&request.ticket));
-    let awake = awake.ok_or_else(|| Status::unavailable("the compute has stopped"))?;
-    match if request.pooler && request.ticket == awake.ticket {
-        awake.pooler_port
-    } else {
-        awake.port
-    } {
-        0 => Err(Status::failed_precondition("the endpoint has no pooler")),
-        port => connect(&format!("127.0.0.1:{port}"))
-            .await
-            .map_err(|error| Status::unavailable(format!("cannot connect to the compute: {error}"))),
+async fn open(agent: &Agent, request: &v1::Tunnel) -> Result<Stream, Status> {
+    let stopped = || Status::unavailable("the compute has stopped");
+    let run = agent.known(&request.endpoint).and_then(|slot| slot.run());
+    let run = run.ok_or_else(stopped)?;
+    let awake = run.awake.borrow().clone();
+    if ![awake.ticket, pooler::bypass_ticket(awake.ticket)].contains(&request.ticket) {
+        return Err(stopped());
     }
+    let is_pooled = request.pooler && request.ticket == awake.ticket;
+    let Ok(port @ 1..) = u16::try_from(if is_pooled { awake.pooler_port } else { awake.port }) else {
+        return Err(Status::failed_precondition("the endpoint has no pooler"));
+    };
+    let stream = run.process.access.connect(port).await;
+    stream.map_err(|error| Status::unavailable(format!("cannot connect to the compute: {error}")))
 }

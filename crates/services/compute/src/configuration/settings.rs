@@ -20,6 +20,7 @@ use crate::configuration::isolation::{self, Isolation};
 use crate::lifecycle::data_dir::OWN_CONFIG;
 
 const ISOLATED: &str = "the branch is isolated";
+const NO_PORT: &str = "the agent isolates its computes, which have only their own Unix sockets";
 const OPTION: &str = "the compute was started with this setting";
 
 /// Parses and checks the `name=value` options of a compute.
@@ -120,6 +121,12 @@ impl Settings {
         }
         for (name, value) in &settings.options {
             pin(name, value, OPTION);
+        }
+        if let Some(clients) = config.client_sockets() {
+            let directories = format!("{},{}", config.dir.display(), clients.display());
+            pin("listen_addresses", "", NO_PORT);
+            pin("port", &config.pg_port.to_string(), NO_PORT);
+            pin("unix_socket_directories", &directories, NO_PORT);
         }
         let cron_host = settings
             .options

@@ -37,7 +37,11 @@ impl Directory {
             format!("{path} is in use by another compute: stop it, or choose another directory")
         })?;
         postgres::wait_for_predecessor(&config.data_dir()).await?;
-        postgres::check_port(config)?;
+        match config.client_sockets() {
+            Some(sockets) => data_dir::make_directories(&sockets, owner)
+                .with_context(|| format!("creating {}", sockets.display()))?,
+            None => postgres::check_port(config)?,
+        }
         postgres::install_shim(config, owner)?;
         Ok(Directory {
             owner,
@@ -56,6 +60,10 @@ impl Directory {
         path.canonicalize()
             .unwrap_or_else(|_| path.clone())
             .hash(&mut hasher);
+        // Another user could take a predictable name first. The agent removes what such a compute leaves.
+        if lakebed_pghost::own_user::is_assigned() {
+            lakebed_control_client::random::number()?.hash(&mut hasher);
+        }
         SharedMemory::create(&format!("lakebed-{:016x}", hasher.finish()), self.owner)
             .context("making the shared memory in /dev/shm")
     }

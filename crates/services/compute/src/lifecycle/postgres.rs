@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 pub use lakebed_pghost::directory::wait_for_predecessor;
-use lakebed_shim_abi::{ENV_DATA, ENV_SHM, ENV_SOCKET, EXIT_REFUSED};
+use lakebed_shim_abi::{
+    ENV_DATA, ENV_LOOPBACK, ENV_SHM, ENV_SOCKET, ENV_USER_HOME, ENV_USER_NAME, EXIT_REFUSED,
+};
 use lakebed_types::PgVersion;
 use lakebed_wal::control::ControlFile;
 use rustix::fs::{FlockOperation, flock};
@@ -143,6 +145,13 @@ fn command(
         .env(ENV_SHM, shm)
         .env(ENV_SOCKET, config.shim_socket())
         .env(ENV_DATA, &data);
+    if let Some(clients) = config.client_sockets() {
+        command
+            .env(ENV_LOOPBACK, clients.join(format!(".s.PGSQL.{}", config.pg_port)))
+            .env(ENV_USER_NAME, &config.run_as)
+            .env(ENV_USER_HOME, &config.dir)
+            .env("HOME", &config.dir);
+    }
     let log = File::options().create(true).append(true).open(config.log_path());
     let log = log.with_context(|| format!("opening {}", config.log_path().display()))?;
     // See `wait_for_log_writers`. Without the lock, only the explanation of a failed start may be incomplete.
