@@ -16,6 +16,7 @@ mod recovery;
 mod safekeepers;
 mod settings;
 mod shards;
+pub(crate) mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,13 +45,24 @@ type Applied = Result<Outcome, Rejection>;
 impl State {
     /// Applies one command. Deterministic, and unchanged but for the clock when the command is rejected.
     pub fn apply(&mut self, stamped: &Stamped) -> Applied {
-        self.clock_unix_micros = self.clock_unix_micros.max(stamped.at_unix_micros);
-        let outcome = self.execute(stamped.command.clone())?;
         // Each revision is backed up whole, and anybody can cause an audit record.
         let is_revision = !matches!(
             stamped.command,
             Command::Change(Change::Audit(AuditChange::Record(_)))
         );
+        self.transition(stamped.at_unix_micros, is_revision, |state| {
+            state.execute(stamped.command.clone())
+        })
+    }
+
+    pub(crate) fn transition(
+        &mut self,
+        at_unix_micros: i64,
+        is_revision: bool,
+        change: impl FnOnce(&mut State) -> Applied,
+    ) -> Applied {
+        self.clock_unix_micros = self.clock_unix_micros.max(at_unix_micros);
+        let outcome = change(self)?;
         if outcome == Outcome::Applied && is_revision {
             self.settle_lake()?;
         }
@@ -440,8 +452,10 @@ impl State {
                 "the cluster must have WAL segments of 1 MiB to 1 GiB, a power of two",
             ));
         }
-        // At most one is: the tenant's first one. Detached branches have no parent either, so that tells nothing.
-        let importing = |timeline: &&mut Timeline| timeline.state == TimelineState::Importing;
+        // At most one is: the tenant's first one. A branch that is being imported has a parent.
+        let importing = |timeline: &&mut Timeline| {
+            timeline.state == TimelineState::Importing && timeline.parent.is_none()
+        };
         let Some(root) = tenant.timelines.values_mut().find(importing) else {
             // Over. A repeat says what made a timeline that is still there.
             let made = |root: &Timeline| {

@@ -12,6 +12,7 @@ use crate::retention::{Horizon, Retention};
 use crate::state::{
     BASE_FORMAT, CLUSTER_FORMAT, ClusterIdentity, DecodeError, NodeRole, RECOVERY_FORMAT, decode_versioned,
 };
+use crate::versions::BRANCH_VERSION_FORMAT;
 
 /// A command with the time at which it was proposed: the only clock that the state machine knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +32,11 @@ impl Stamped {
                 if state.starts_with(&format!("[{RECOVERY_FORMAT},")) =>
             {
                 RECOVERY_FORMAT
+            }
+            Command::Change(Change::Recover { state })
+                if state.starts_with(&format!("[{BRANCH_VERSION_FORMAT},")) =>
+            {
+                BRANCH_VERSION_FORMAT
             }
             Command::Initialize { .. } | Command::Change(_) => CLUSTER_FORMAT,
             _ => BASE_FORMAT,

@@ -1,10 +1,12 @@
-//! The entries of the Raft log: a single command or, since format 6, an atomic update of a tenant's settings.
+//! The entries of the Raft log: a single command, an atomic update of a tenant's settings, or a step of an upgrade.
 
-use lakebed_types::{ImageBounds, TenantId};
+use lakebed_types::{ImageBounds, TenantId, TimelineId};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
+pub use crate::apply::upgrade::UpgradeStep;
 use crate::state::{DecodeError, decode_versioned};
+use crate::versions::BRANCH_VERSION_FORMAT;
 use crate::{Change, Command, Outcome, Rejection, Retention, Stamped, State};
 
 /// The format that a controller must read before it is sent a [`TenantUpdate`].
@@ -73,7 +75,7 @@ impl TenantUpdate {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum LogEntry {
-    /// A command of format 5 or earlier, which is stored without this wrapper.
+    /// A command, which is stored without this wrapper.
     #[serde(skip)]
     Command(Box<Stamped>),
     /// Changes several settings of a tenant.
@@ -85,6 +87,17 @@ pub enum LogEntry {
         /// Its new settings.
         update: TenantUpdate,
     },
+    /// A step of a major-version upgrade.
+    Upgrade {
+        /// As in [`Stamped`].
+        at_unix_micros: i64,
+        /// The tenant.
+        tenant: TenantId,
+        /// The timeline with the new version.
+        timeline: TimelineId,
+        /// What happens to it.
+        step: UpgradeStep,
+    },
 }
 
 impl LogEntry {
@@ -93,6 +106,7 @@ impl LogEntry {
         match self {
             LogEntry::Command(stamped) => stamped.encode(),
             LogEntry::UpdateTenant { .. } => serde_json::to_vec(&(TENANT_UPDATE_FORMAT, self)),
+            LogEntry::Upgrade { .. } => serde_json::to_vec(&(BRANCH_VERSION_FORMAT, self)),
         }
     }
 
@@ -100,7 +114,9 @@ impl LogEntry {
     pub fn decode(bytes: &[u8]) -> Result<LogEntry, DecodeError> {
         match serde_json::from_slice::<(u32, IgnoredAny)>(bytes)?.0 {
             ..TENANT_UPDATE_FORMAT => decode_versioned(bytes).map(LogEntry::Command),
-            _ => decode_versioned(bytes),
+            // A recovery has the format of the state that it installs.
+            _ => decode_versioned(bytes)
+                .or_else(|error| decode_versioned(bytes).map(LogEntry::Command).map_err(|_| error)),
         }
     }
 
@@ -113,6 +129,14 @@ impl LogEntry {
                 tenant,
                 update,
             } => update.apply(state, *tenant, *at_unix_micros),
+            LogEntry::Upgrade {
+                at_unix_micros,
+                tenant,
+                timeline,
+                step,
+            } => state.transition(*at_unix_micros, true, |state| {
+                step.clone().apply(state, *tenant, *timeline)
+            }),
         }
     }
 }

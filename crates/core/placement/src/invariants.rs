@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use lakebed_types::{NodeId, TimelineId};
+use lakebed_types::{NodeId, TenantId, TimelineId};
 
 use crate::{NodeRole, State, Tenant, TenantState, Timeline, TimelineState};
 
@@ -40,7 +40,7 @@ pub fn check(state: &State) -> Checked {
         distinct(state.endpoints().map(|found| found.name)),
         "endpoint names are unique",
     )?;
-    for tenant in state.tenants.values() {
+    for (&tenant_id, tenant) in &state.tenants {
         check_shards(state, tenant)?;
         let exists = |id| tenant.timelines.contains_key(id);
         require(
@@ -54,6 +54,7 @@ pub fn check(state: &State) -> Checked {
         for (&id, timeline) in &tenant.timelines {
             check_lineage(tenant, id, timeline)?;
             check_safekeepers(state, timeline)?;
+            check_version(state, tenant_id, id, timeline)?;
         }
     }
     Ok(())
@@ -108,6 +109,15 @@ fn check_lineage(tenant: &Tenant, id: TimelineId, timeline: &Timeline) -> Checke
     require(
         parent.start_lsn <= timeline.start_lsn,
         "a branch starts within its parent",
+    )
+}
+
+fn check_version(state: &State, tenant: TenantId, id: TimelineId, timeline: &Timeline) -> Checked {
+    let has_gap = state.branch_lsn(id, timeline) < timeline.start_lsn;
+    let differs = |parent| state.cluster_of(tenant, parent) != state.cluster_of(tenant, id);
+    require(
+        timeline.parent.is_none_or(|parent| differs(parent) == has_gap),
+        "exactly the upgrades have another cluster than their parent",
     )
 }
 

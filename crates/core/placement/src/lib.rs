@@ -12,6 +12,7 @@
 //!   nothing. Nothing here panics on a command, however odd.
 //! * [`choose`]: placement policy, run once by the member that proposes; its result is validated by `apply`.
 //! * [`branch_point`]: which timeline holds a position, and how far a quorum has committed.
+//! * [`versions`]: the Postgres version of each timeline.
 //! * [`encryption`]: a tenant's wrapped key.
 //! * [`endpoint`]: the names under which clients reach branches.
 //! * [`lake`]: exports, synced tables and masked copies.
@@ -48,6 +49,7 @@ mod rejection;
 pub mod repair;
 pub mod retention;
 pub mod state;
+pub mod versions;
 
 #[cfg(test)]
 mod fixture;

@@ -235,14 +235,14 @@ impl Planner<'_> {
         let spec = |(_, timeline, t): (usize, TimelineId, &Timeline)| TimelineSpec {
             timeline,
             parent: t.parent,
-            start_lsn: t.start_lsn,
+            start_lsn: self.state.branch_lsn(timeline, t),
             safekeepers: t
                 .safekeepers
                 .members()
                 .iter()
                 .filter_map(|n| self.address(*n))
                 .collect(),
-            cluster,
+            cluster: self.state.cluster_of(self.id, timeline).unwrap_or(cluster),
             kept: self.kept(timeline, t),
             images: self.tenant.images,
         };
@@ -252,9 +252,11 @@ impl Planner<'_> {
     /// The horizon with the branches below it. None is made there any more, so the list is complete for ever.
     fn kept(&self, id: TimelineId, timeline: &Timeline) -> Kept {
         let horizon = timeline.horizon.lsn;
-        let below = |child: &&TimelineId| {
-            let child = self.tenant.timelines.get(child);
-            child.is_some_and(|child| child.state != TimelineState::Deleting && child.start_lsn < horizon)
+        let below = |id: &&TimelineId| {
+            let child = self.tenant.timelines.get(id);
+            child.is_some_and(|child| {
+                child.state != TimelineState::Deleting && self.state.branch_lsn(**id, child) < horizon
+            })
         };
         Kept {
             horizon,
@@ -302,9 +304,6 @@ impl Planner<'_> {
     }
 
     fn live(&mut self, id: TimelineId, timeline: &Timeline) {
-        let Some(cluster) = self.tenant.cluster else {
-            return;
-        };
         let is_steady = timeline.state == TimelineState::Active
             && !timeline.is_changing()
             && !timeline.detaching
@@ -313,6 +312,9 @@ impl Planner<'_> {
         if is_steady {
             return;
         }
+        let Some(cluster) = self.state.cluster_of(self.id, id) else {
+            return;
+        };
         let mut created_on = timeline.created_on.clone();
         for node in timeline.keepers() {
             if !created_on.contains(&node) && self.observed.created.contains(&(id, node)) {

@@ -301,6 +301,15 @@ pub fn reads_beyond(endpoint: &Endpoint, end: Lsn) -> bool {
 /// Records that a restored timeline ends at `end`. Branches that start later have lost their base and are deleted with their
 /// descendants; returns those timelines.
 pub fn end_at(state: &mut State, (id, timeline): (TenantId, TimelineId), end: Lsn) -> Vec<TimelineId> {
+    let children = state
+        .tenants
+        .get(&id)
+        .into_iter()
+        .flat_map(|tenant| tenant.children(timeline));
+    let beyond: Vec<TimelineId> = children
+        .filter(|(child, found)| state.branch_lsn(*child, found) > end)
+        .map(|(child, _)| child)
+        .collect();
     let Some(tenant) = state.tenants.get_mut(&id) else {
         return Vec::new();
     };
@@ -308,11 +317,6 @@ pub fn end_at(state: &mut State, (id, timeline): (TenantId, TimelineId), end: Ls
         found.horizon.lsn = found.horizon.lsn.min(end);
         found.endpoints.retain(|_, endpoint| !reads_beyond(endpoint, end));
     }
-    let beyond: Vec<TimelineId> = tenant
-        .children(timeline)
-        .filter(|(_, child)| child.start_lsn > end)
-        .map(|(child, _)| child)
-        .collect();
     if beyond.is_empty() {
         return beyond;
     }

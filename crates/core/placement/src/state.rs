@@ -24,7 +24,8 @@ use crate::retention::{Horizon, Retention};
 /// 4: [`State::cluster`] and everything that needs it: zones, members, deletions that can be undone, endpoints.
 /// 5: generations that name an epoch, and the leases of [`aftermath`]. Only a recovery introduces them.
 /// 6: [`TenantUpdate`](crate::entry::TenantUpdate), only in the log.
-pub const FORMAT: u32 = 6;
+/// 7: [branches of another Postgres version](crate::versions). A state has it only while one exists.
+pub const FORMAT: u32 = 7;
 /// The format of a recovered cluster.
 pub(crate) const RECOVERY_FORMAT: u32 = 5;
 /// The format of an initialized cluster until it is recovered.
@@ -104,7 +105,7 @@ pub struct Tenant {
     pub name: Name,
     /// Where it is in its life.
     pub state: TenantState,
-    /// Known once the import is finished.
+    /// The cluster that it was created from, known once the import is finished. For a branch, see [`State::cluster_of`].
     pub cluster: Option<ClusterIdentity>,
     /// Owner of each shard, by shard index. Never empty, at most [`ShardCount::MAX`].
     pub shards: Vec<ShardPlacement>,
@@ -194,12 +195,12 @@ pub struct FormerShard {
 pub struct Timeline {
     /// Where it is in its life.
     pub state: TimelineState,
-    /// The timeline it branches from, at [`start_lsn`](Self::start_lsn). None: the tenant's first one, or detached.
+    /// The timeline it branches from, at [`State::branch_lsn`]. None: the tenant's first one, or detached.
     pub parent: Option<TimelineId>,
     /// Shards copy what it reads from its parent. Once all have it, it has no parent any more.
     #[serde(default)]
     pub detaching: bool,
-    /// Where its own WAL starts, always a record boundary; invalid while importing.
+    /// Where its own WAL starts, always a record boundary; while importing, the branch point or invalid.
     pub start_lsn: Lsn,
     /// Start of the record that ends at `start_lsn`: the `xl_prev` of the first record.
     pub start_last_record: Lsn,
@@ -554,7 +555,7 @@ impl State {
                 ..*tenant
             }
         };
-        State {
+        let mut lineage = State {
             nodes: self.nodes.clone(),
             tenants: self
                 .tenants
@@ -563,13 +564,17 @@ impl State {
                 .into_iter()
                 .collect(),
             ..State::default()
-        }
+        };
+        lineage.take_origins(&self.leases);
+        lineage
     }
 
     /// The format in which it is stored.
     pub fn format(&self) -> u32 {
         if self.cluster.is_none() {
             BASE_FORMAT
+        } else if self.has_branch_versions() {
+            crate::versions::BRANCH_VERSION_FORMAT
         } else if relocation::uses_epochs(self) || self.leases.keys().any(aftermath::is_reserved) {
             RECOVERY_FORMAT
         } else {

@@ -69,7 +69,9 @@ fn deadline(tenant: &Tenant, timeline: &Timeline) -> Option<i64> {
     match (timeline.state, &timeline.deleted) {
         (TimelineState::Deleting, _) => None,
         (_, Some(deleted)) => Some(deleted.purge_unix_micros),
-        (TimelineState::Active, None) if may_expire => timeline.expires_unix_micros,
+        (TimelineState::Active | TimelineState::Importing, None) if may_expire => {
+            timeline.expires_unix_micros
+        }
         _ => None,
     }
 }

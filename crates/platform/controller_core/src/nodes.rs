@@ -7,7 +7,9 @@ use lakebed_placement::liveness::{Heartbeat, Timeouts};
 use lakebed_placement::recovery::relocation::uses_epochs;
 use lakebed_placement::{Command, Condition, Conditions, NodeRole, State, StateVersion};
 use lakebed_proto::v1::{self, RegisterNodeRequest};
-use lakebed_transport::version::{CLUSTER_PROTOCOL, EPOCH_PROTOCOL, OLDEST_PROTOCOL, negotiate};
+use lakebed_transport::version::{
+    BRANCH_VERSION_PROTOCOL, CLUSTER_PROTOCOL, EPOCH_PROTOCOL, OLDEST_PROTOCOL, negotiate,
+};
 use lakebed_types::NodeId;
 use tonic::Status;
 
@@ -60,6 +62,11 @@ impl Nodes {
         seen: Option<&StateVersion>,
         needs_recovery: bool,
     ) -> Result<Admission, Status> {
+        if report.protocol < BRANCH_VERSION_PROTOCOL && state.has_branch_versions() {
+            return Err(Status::failed_precondition(
+                "that release does not support this cluster's branches of another Postgres version; upgrade the node",
+            ));
+        }
         if report.protocol < EPOCH_PROTOCOL && protocol_in_use(state) >= EPOCH_PROTOCOL {
             return Err(Status::failed_precondition(
                 "a recovery has moved this cluster's objects to where that release does not look; upgrade the node",
@@ -211,6 +218,11 @@ impl Nodes {
 
     /// The registered nodes that are not known to work with an initialized cluster. Those that are gone do not count.
     pub fn not_upgraded(&self, state: &State) -> Vec<NodeId> {
+        self.older_than(state, CLUSTER_PROTOCOL)
+    }
+
+    /// The registered nodes that are not known to speak a protocol version. Those that are gone do not count.
+    pub fn older_than(&self, state: &State, version: u32) -> Vec<NodeId> {
         let protocol = |node| {
             self.report(node)
                 .and_then(|report| negotiate(report.oldest_protocol, report.protocol))
@@ -218,7 +230,7 @@ impl Nodes {
         let nodes = state.nodes.keys().copied();
         nodes
             .filter(|node| state.address(*node).is_some() && self.condition(*node) != Condition::Gone)
-            .filter(|node| protocol(*node) < Some(CLUSTER_PROTOCOL))
+            .filter(|node| protocol(*node) < Some(version))
             .collect()
     }
 }
@@ -234,6 +246,7 @@ fn role_of(report: &RegisterNodeRequest) -> NodeRole {
 pub fn protocol_in_use(state: &State) -> u32 {
     match state.version() {
         None => OLDEST_PROTOCOL,
+        Some(_) if state.has_branch_versions() => BRANCH_VERSION_PROTOCOL,
         Some(version) if version.epoch > 0 && uses_epochs(state) => EPOCH_PROTOCOL,
         Some(_) => CLUSTER_PROTOCOL,
     }

@@ -27,6 +27,7 @@ impl State {
         let tenant = self.tenant_mut(id)?;
         tenant.timelines.insert(timeline, child);
         tenant.branches.insert(name, timeline);
+        self.inherit_origin(timeline, from.0, from.1);
         self.add_default_endpoints(Some((id, timeline)), Some(from.0));
         Ok(Outcome::Applied)
     }
@@ -53,12 +54,13 @@ impl State {
         tenant.timelines.insert(timeline, child);
         tenant.branches.insert(name, timeline);
         tenant.branches.insert(keep_as, of);
+        self.inherit_origin(timeline, from.0, from.1);
         self.move_jobs(of, timeline)?;
         self.move_endpoints(id, of, timeline)
     }
 
     /// A timeline that branches from another, which is checked to be possible.
-    fn new_child(
+    pub(super) fn new_child(
         &mut self,
         id: TenantId,
         timeline: TimelineId,
@@ -254,6 +256,7 @@ impl State {
             return Err(Rejection::NotEmpty);
         }
         tenant.timelines.remove(&timeline_id);
+        self.leases.remove(&crate::versions::lease_name(timeline_id));
         Ok(Outcome::Applied)
     }
 }

@@ -30,6 +30,10 @@ impl State {
         timeline: TimelineId,
         purge_unix_micros: i64,
     ) -> Applied {
+        // An unfinished import has nothing to restore.
+        if super::upgrade::abort(self, id, timeline)? == Outcome::Applied {
+            return Ok(Outcome::Applied);
+        }
         let tenant = self.tenant_mut(id)?;
         let name = tenant
             .name_of(timeline)

@@ -18,7 +18,8 @@ struct Addition {
 impl Change {
     /// The command that adds those tenants of `part` that are still left out.
     pub fn recover_tenants(part: State) -> Result<Change, serde_json::Error> {
-        let state = serde_json::to_string(&(RECOVERY_FORMAT, Addition { add_tenants: part }))?;
+        let state =
+            serde_json::to_string(&(part.format().max(RECOVERY_FORMAT), Addition { add_tenants: part }))?;
         Ok(Change::Recover { state })
     }
 }
@@ -39,6 +40,8 @@ pub(super) fn apply(state: &mut State, encoded: &str) -> Applied {
     theirs.group.clone_from(&own.group);
     theirs.controllers.clone_from(&own.controllers);
     recovered.clock_unix_micros = recovered.clock_unix_micros.max(state.clock_unix_micros);
+    // The recovery may have discarded timelines.
+    recovered.take_origins(&recovered.leases.clone());
     *state = recovered;
     Ok(Outcome::Applied)
 }
@@ -73,6 +76,8 @@ fn add(state: &mut State, mut part: State) -> Applied {
             }
         }
     }
+    part.leases.extend(state.leases.clone());
+    state.take_origins(&part.leases);
     Ok(changed(is_new))
 }
 

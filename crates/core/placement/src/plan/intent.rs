@@ -172,7 +172,7 @@ pub struct TimelineSpec {
     pub timeline: TimelineId,
     /// Where it branches from, if it does.
     pub parent: Option<TimelineId>,
-    /// Where its own WAL starts.
+    /// The branch point, or where a timeline without a parent starts.
     pub start_lsn: Lsn,
     /// Addresses of its safekeepers.
     pub safekeepers: Vec<String>,

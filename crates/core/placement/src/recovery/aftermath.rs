@@ -20,9 +20,9 @@ fn lease_name(text: &str) -> Name {
     text.parse().expect("reserved names are valid")
 }
 
-/// Whether only a recovery may take this lease.
+/// Whether this lease is part of the state: no client may take it, and a recovery keeps it.
 pub fn is_reserved(name: &Name) -> bool {
-    name.as_str() == HOLD || name.as_str().starts_with(LEFT_OUT)
+    name.as_str() == HOLD || name.as_str().starts_with(LEFT_OUT) || crate::versions::is_origin(name)
 }
 
 /// The lease that stands for a tenant that was left out.
@@ -94,6 +94,8 @@ pub fn leave_out(state: &mut State, tenants: &BTreeSet<TenantId>) -> State {
             .collect(),
         ..State::default()
     };
+    part.take_origins(&state.leases);
+    state.leases.retain(|name, _| !part.leases.contains_key(name));
     if let Some(cluster) = &mut state.cluster {
         let moved = part.cluster.insert(Cluster {
             tokens: Default::default(),
