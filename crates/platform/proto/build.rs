@@ -5,6 +5,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = "../../../proto";
     let files = [
         "access",
+        "branch_import",
         "common",
         "safekeeper",
         "pageserver",

@@ -9,12 +9,13 @@
 //! * [`tenant`]: atomic changes of a tenant's settings.
 //! * [`registration`]: how a safekeeper or pageserver announces itself. [`health`]: the checks that nodes report.
 //! * [`trust`]: how a node learns the keys that verify tokens.
-//! * [`bootstrap`]: imports a Postgres cluster as a tenant.
+//! * [`bootstrap`]: imports a Postgres cluster as a tenant. [`branch_import`]: imports an upgraded one as a branch.
 #![forbid(unsafe_code)]
 
 pub mod backups;
 pub mod bootstrap;
 pub mod branch;
+pub mod branch_import;
 pub mod controller;
 pub mod controllers;
 pub mod endpoint;

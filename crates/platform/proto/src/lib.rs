@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+pub mod branch_import;
 pub mod canned;
 pub mod convert;
 pub mod differences;

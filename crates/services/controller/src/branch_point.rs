@@ -80,7 +80,7 @@ pub(crate) async fn find(
             known
         }
         // Often what `pg_current_wal_insert_lsn()` told, which may lie behind the header of a page that is not written yet.
-        At::Lsn(lsn) => match &tenant.cluster {
+        At::Lsn(lsn) => match state.cluster_of(tenant_id, timeline) {
             Some(cluster) => boundary_before(lsn, cluster.wal_segment_bytes),
             None => lsn,
         },
@@ -89,6 +89,9 @@ pub(crate) async fn find(
         }
         At::Time(micros) => by_time(&ask, timeline, micros).await?,
     };
+    if let Some((from, to)) = state.gap_around(tenant, timeline, lsn) {
+        return Err(BranchPointError::InUpgrade { lsn, from, to });
+    }
     let parent = holder(tenant, timeline, lsn).ok_or_else(|| BranchPointError::BeforeHistory {
         lsn,
         start: history_start(tenant, timeline),
@@ -257,7 +260,12 @@ async fn by_time(ask: &Ask<'_>, timeline: TimelineId, micros: i64) -> Result<Lsn
                 })
             };
         };
-        (id, end) = (parent, end.min(this.start_lsn));
+        let branch_lsn = ask.state.branch_lsn(id, this);
+        // An upgrade counts as a commit.
+        if branch_lsn < this.start_lsn && micros >= this.created_unix_micros {
+            return Ok(this.start_lsn);
+        }
+        (id, end) = (parent, end.min(branch_lsn));
     }
     Err(BranchPointError::NoTimeline(id))
 }

@@ -29,9 +29,9 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use lakebed_placement::entry::{LogEntry, TenantUpdate};
+use lakebed_placement::entry::{LogEntry, TenantUpdate, UpgradeStep};
 use lakebed_placement::{Change, Command, Outcome, Rejection, Stamped, State};
-use lakebed_types::TenantId;
+use lakebed_types::{TenantId, TimelineId};
 use raft::eraftpb::Message;
 use tokio::sync::{oneshot, watch};
 
@@ -268,6 +268,24 @@ impl RaftNode {
             update,
         };
         self.append(Some(term), entry, MAX_COMMAND_BYTES, timeout).await
+    }
+
+    /// As [`propose_in`](Self::propose_in). Every member must read the format of the step.
+    pub(crate) async fn upgrade_step(
+        &self,
+        term: Option<u64>,
+        (tenant, timeline): (TenantId, TimelineId),
+        step: UpgradeStep,
+        timeout: Duration,
+    ) -> Result<Outcome, ProposeError> {
+        let at_unix_micros = self.stamps.next(self.state().clock_unix_micros, unix_micros());
+        let entry = LogEntry::Upgrade {
+            at_unix_micros,
+            tenant,
+            timeline,
+            step,
+        };
+        self.append(term, entry, MAX_COMMAND_BYTES, timeout).await
     }
 
     async fn append(

@@ -2,6 +2,7 @@
 
 mod agents;
 mod audit;
+mod branch_import;
 mod branches;
 mod deletion;
 mod encryption;

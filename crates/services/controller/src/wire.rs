@@ -264,11 +264,15 @@ pub fn tenant_info(state: &State, id: TenantId, tenant: &Tenant) -> v1::TenantIn
         TenantState::Active => v1::TenantState::Active,
         TenantState::Deleting => v1::TenantState::Deleting,
     };
+    let main = branch_name("").ok().and_then(|name| tenant.branches.get(&name));
+    let cluster = main
+        .and_then(|main| state.cluster_of(id, *main))
+        .or(tenant.cluster);
     v1::TenantInfo {
         tenant: id.0.to_vec().into(),
         name: tenant.name.to_string(),
         state: wire_state.into(),
-        cluster: tenant.cluster.map(cluster_to_wire),
+        cluster: cluster.map(cluster_to_wire),
         shards: shards(state, tenant, tenant.shards_in_force()),
         retention: Some(retention_to_wire(tenant.retention)),
         split: shards(state, tenant, tenant.shards_to_be()),
@@ -339,7 +343,10 @@ pub fn named_branch_info<'a>(
         parent_name: text(timeline.parent.and_then(&name_of)),
         start_lsn: timeline.start_lsn.0,
         last_record_start: timeline.start_last_record.0,
-        cluster: tenant.cluster.map(cluster_to_wire),
+        cluster: state
+            .cluster_of(tenant_id, id)
+            .or(tenant.cluster)
+            .map(cluster_to_wire),
         membership: Some(membership_to_wire(&timeline.safekeepers)),
         safekeepers: timeline
             .safekeepers

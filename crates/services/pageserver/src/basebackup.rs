@@ -226,7 +226,7 @@ fn database_directories(timeline: &Timeline, lsn: Lsn) -> Vec<String> {
 }
 
 /// The last clean stop at or before `lsn`: a compute's, or that of the cluster whose control file was `imported`.
-fn last_clean_stop(
+pub(crate) fn last_clean_stop(
     timeline: &Timeline,
     lsn: Lsn,
     imported: &ControlFile,

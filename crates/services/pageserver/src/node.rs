@@ -49,6 +49,7 @@ use crate::timeline::detach::Detached;
 use crate::timeline::{Identity, Timeline, TimelineError};
 use crate::write::feed::lag::Lags;
 use crate::write::feed::watches::Watches;
+use crate::write::import::branch::Inheritance;
 use crate::write::import::{Circumstances, Import};
 use crate::write::spool_cipher::SpoolCipher;
 use attachments::AttachmentFile;
@@ -61,6 +62,7 @@ use table::ShardTable;
 
 mod attach;
 mod attachments;
+mod branch_import;
 mod encryption;
 mod error;
 mod open_queue;
@@ -407,11 +409,11 @@ impl Node {
         circumstances: Circumstances,
     ) -> Result<Taken, NodeError> {
         let files = (directory, Arc::default());
-        self.import_spool(key, generation, timeline, files, circumstances)
+        self.import_spool(key, generation, timeline, files, circumstances, None)
             .await
     }
 
-    /// As [`Node::import`], for files that were written through `cipher`.
+    /// As [`Node::import`], for files that were written through `cipher`. With an `inheritance`, the timeline is a branch.
     pub(crate) async fn import_spool(
         self: &Arc<Self>,
         key: ShardKey,
@@ -419,8 +421,9 @@ impl Node {
         timeline: TimelineId,
         (directory, cipher): (&Path, Arc<SpoolCipher>),
         circumstances: Circumstances,
+        inheritance: Option<Inheritance>,
     ) -> Result<Taken, NodeError> {
-        {
+        if inheritance.is_none() {
             // Only for this: an import may take hours, in which other shards come and go.
             let _one = self.table.turn(key).await;
             self.claim(key, generation)?;
@@ -433,6 +436,10 @@ impl Node {
             last_record_start: import.last_record_start,
             consistent: import.consistent,
         };
+        if let Some(from) = inheritance {
+            branch_import::store(self, (key, generation), timeline, import, from).await?;
+            return Ok(taken);
+        }
         let current = Place::new(&self.storage.store(generation), key.0, key.1, timeline)
             .current(generation)
             .await;

@@ -264,7 +264,7 @@ impl Pageserver for PageService {
             Access::Plain => SpoolCipher::default(),
             Access::Encrypted { .. } => SpoolCipher::ephemeral(),
         };
-        let circumstances = receive_directory(&spool, &mut cipher, messages).await?;
+        let (circumstances, inheritance) = receive_directory(&spool, &mut cipher, messages).await?;
         let generation = Generation(start.generation);
         let imported = self.node.import_spool(
             key,
@@ -272,6 +272,7 @@ impl Pageserver for PageService {
             timeline,
             (spool.path(), Arc::new(cipher)),
             circumstances,
+            inheritance,
         );
         let Taken {
             cluster,

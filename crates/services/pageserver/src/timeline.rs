@@ -110,7 +110,8 @@ pub struct Identity {
     /// First LSN of its own history.
     pub start: Lsn,
     /// First LSN that may be read: `start`, but for a timeline that was made of a base backup of a running server,
-    /// which is consistent only once the WAL up to the backup's end is replayed.
+    /// which is consistent only once the WAL up to the backup's end is replayed. For a major-version upgrade, it is
+    /// where the new version's WAL starts.
     pub consistent: Lsn,
 }
 
@@ -277,7 +278,12 @@ impl Timeline {
             timeline: parent.identity.timeline,
             lsn: *lsn,
         });
-        let manifests = ManifestWriter::new(&identity, &storage.store, link);
+        let mut manifests = ManifestWriter::new(&identity, &storage.store, link);
+        if parent.as_ref().is_some_and(|(parent, _)| {
+            parent.identity.cluster.postgres_major != identity.cluster.postgres_major
+        }) {
+            manifests.mark_upgraded();
+        }
         Self::assemble(identity, parent, storage, manifests, History::default(), None)
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use futures::future::try_join_all;
 use lakebed_proto::v1::import_message::Message;
-use lakebed_proto::v1::{FileChunk, ImportResponse, ImportRunning};
+use lakebed_proto::v1::{FileChunk, ImportParent, ImportResponse, ImportRunning};
 use lakebed_types::data_directory::{FileKind, RELATION_SEGMENT_BLOCKS, classify, tablespace_directory};
 use lakebed_types::shard::shard_of;
 use lakebed_types::{PAGE_SIZE, PageKey, ShardCount};
@@ -68,6 +68,16 @@ impl ClusterUpload {
             uploads,
             count,
         })
+    }
+
+    /// Makes it the import of a branch.
+    pub(super) async fn parent(&mut self, parent: ImportParent) -> Result<(), BootstrapError> {
+        for chunk in lakebed_proto::branch_import::parent_chunks(parent) {
+            for shard in 0..self.count.get() {
+                self.send(shard, Message::Chunk(chunk.clone())).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Declares a tablespace, whose files are sent below `pg_tblspc/OID`. A relative location means an in-place tablespace.

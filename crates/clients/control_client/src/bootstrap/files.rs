@@ -2,13 +2,15 @@
 //!
 //! [`DataDirectory::open`] lists and checks everything, so that most problems are found before a tenant exists.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use lakebed_proto::v1::ImportResponse;
-use lakebed_types::data_directory::{check_size, classify, tablespace_of};
+use lakebed_proto::v1::{ImportParent, ImportResponse};
+use lakebed_types::RelTag;
+use lakebed_types::data_directory::{FileKind, check_size, classify, tablespace_of};
 use lakebed_wal::control::ControlFile;
 use lakebed_wal::segment::file_name;
 use tokio::io::AsyncReadExt;
@@ -198,9 +200,55 @@ impl DataDirectory {
         Ok(())
     }
 
-    async fn send_files(&self, target: &ImportTarget) -> Result<ClusterUpload, BootstrapError> {
+    /// Leaves out the files of some forks. Also returns the forks that remain.
+    pub(crate) fn without(mut self, forks: &BTreeSet<RelTag>) -> (DataDirectory, BTreeSet<RelTag>) {
+        let fork_of = |path: &String| match classify(path) {
+            FileKind::Relation { rel, .. } => Some(rel),
+            _ => None,
+        };
+        self.files
+            .retain(|path| fork_of(path).is_none_or(|rel| !forks.contains(&rel)));
+        let remaining = self.files.iter().filter_map(fork_of).collect();
+        (self, remaining)
+    }
+
+    /// Imports it as a tenant's first timeline, or as a branch of `parent`.
+    pub(crate) async fn import_onto(
+        &self,
+        target: &ImportTarget,
+        parent: Option<ImportParent>,
+    ) -> Result<ImportResponse, BootstrapError> {
+        let sent = self.send_files(target, parent).await;
+        // Every start rewrites the control file. systemd, Patroni or a container runtime may start the server unasked,
+        // which is then also the cause of files that vanished.
+        if read_control(&self.root)? != self.control {
+            let reason = "its server was started during the import; stop it and retry";
+            return Err(BootstrapError::unsuitable(&self.root, reason));
+        }
+        let stored = sent?
+            .finish(&self.configuration.files, &self.control, None)
+            .await?;
+        let identifier = stored.cluster.map(|cluster| cluster.system_identifier);
+        if identifier != Some(self.control.system_identifier())
+            || stored.last_record_start != self.control.checkpoint_lsn().0
+        {
+            return Err(BootstrapError::ShardsDiffer {
+                tenant: target.tenant,
+            });
+        }
+        Ok(stored)
+    }
+
+    async fn send_files(
+        &self,
+        target: &ImportTarget,
+        parent: Option<ImportParent>,
+    ) -> Result<ClusterUpload, BootstrapError> {
         self.sent_bytes.store(0, Ordering::Relaxed);
         let mut upload = ClusterUpload::start(target).await?;
+        if let Some(parent) = parent {
+            upload.parent(parent).await?;
+        }
         for (oid, location) in &self.tablespaces {
             upload.tablespace(*oid, location.as_os_str().as_bytes()).await?;
         }
@@ -241,24 +289,6 @@ fn read_control(root: &Path) -> Result<ControlFile, BootstrapError> {
 
 impl ImportSource for DataDirectory {
     async fn import(&self, target: &ImportTarget) -> Result<ImportResponse, BootstrapError> {
-        let sent = self.send_files(target).await;
-        // Every start rewrites the control file. systemd, Patroni or a container runtime may start the server unasked,
-        // which is then also the cause of files that vanished.
-        if read_control(&self.root)? != self.control {
-            let reason = "its server was started during the import; stop it and retry";
-            return Err(BootstrapError::unsuitable(&self.root, reason));
-        }
-        let stored = sent?
-            .finish(&self.configuration.files, &self.control, None)
-            .await?;
-        let identifier = stored.cluster.map(|cluster| cluster.system_identifier);
-        if identifier != Some(self.control.system_identifier())
-            || stored.last_record_start != self.control.checkpoint_lsn().0
-        {
-            return Err(BootstrapError::ShardsDiffer {
-                tenant: target.tenant,
-            });
-        }
-        Ok(stored)
+        self.import_onto(target, None).await
     }
 }

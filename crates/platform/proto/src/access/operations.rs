@@ -149,6 +149,16 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
             { Once, CONTROLLERS, After, |r| cluster(), node_id, address }
         RecordAudit(AuditRecord) -> RecordAuditResponse { Resend, CONTROLLERS }
     }
+    BranchImports {
+        BeginBranchImport(BeginBranchImportRequest) -> BranchInfo
+            { Once, &[Admin, Agent], Before, |r| named(&r.tenant, ""), tenant, name, parent }
+        FinishBranchImport(FinishBranchImportRequest) -> BranchInfo
+            { Resend, &[Admin, Agent], Before, |r| named(&r.tenant, ""), tenant, ttl_seconds }
+        AbortBranchImport(AbortBranchImportRequest) -> AbortBranchImportResponse
+            { Resend, &[Admin, Agent], Before, |r| named(&r.tenant, ""), tenant }
+        SwitchBranch(SwitchBranchRequest) -> RestoreBranchResponse
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, branch, to, keep_as }
+    }
     NodeHealth {
         ReportHealth(HealthReport) -> HealthOrders
             { Resend, &[Safekeeper, Pageserver, Agent, Gateway], Never, |r| cluster()

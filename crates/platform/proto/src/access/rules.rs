@@ -157,8 +157,8 @@ fn pageserver_calls(method: &str) -> Option<Rule> {
         )),
         // For `lakebed recover` and `lakebed tenant create`.
         "ListShards" | "ReleaseShard" => rule!(ADMINS),
-        // A lake worker imports the new tenant of a masked copy.
-        "ImportTimeline" => rule!(&[Admin, Lake]),
+        // A lake worker imports the new tenant of a masked copy, and an agent an upgraded branch.
+        "ImportTimeline" => rule!(&[Admin, Lake, Agent]),
         "ExplainPage" => rule!(MANAGERS, Never, |r: ExplainPageRequest| shard(
             &r.shard,
             &r.timeline

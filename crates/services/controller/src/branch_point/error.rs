@@ -42,6 +42,18 @@ pub(crate) enum BranchPointError {
         /// The first position.
         start: Lsn,
     },
+    /// Between the two versions of an upgrade.
+    #[error(
+        "{lsn} lies within a major-version upgrade; use {from} for the old version, or {to} for the new one"
+    )]
+    InUpgrade {
+        /// Asked for.
+        lsn: Lsn,
+        /// The last LSN of the old version.
+        from: Lsn,
+        /// The first LSN of the new version.
+        to: Lsn,
+    },
     /// In history that was given up.
     #[error(
         "{lsn} is older than the retained history of this branch, which begins at {horizon}, the last commit of {}",
@@ -103,9 +115,12 @@ impl From<BranchPointError> for Status {
             NoTimeline(_) => Status::not_found(text),
             NoQuorum { .. } | NoCatalogue | Node(_) => Status::unavailable(text),
             CommitNotTold { .. } => Status::failed_precondition(text),
-            BeforeHistory { .. } | NotKept { .. } | BeyondEnd { .. } | TimeBeforeHistory { .. } | Future => {
-                Status::out_of_range(text)
-            }
+            BeforeHistory { .. }
+            | InUpgrade { .. }
+            | NotKept { .. }
+            | BeyondEnd { .. }
+            | TimeBeforeHistory { .. }
+            | Future => Status::out_of_range(text),
             Nonsense { .. } => Status::internal(text),
         }
     }

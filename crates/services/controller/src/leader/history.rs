@@ -12,7 +12,7 @@ use futures::StreamExt;
 use lakebed_controller_core::expiry::{self, Due};
 use lakebed_controller_core::horizons::Horizons;
 use lakebed_placement::recovery::aftermath;
-use lakebed_placement::{Command, Horizon, Retention};
+use lakebed_placement::{Command, Horizon, Retention, Tenant, TimelineState};
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, TenantId, TimelineId};
@@ -154,12 +154,21 @@ impl Round<'_> {
             Command::ExpireBranch { timeline, .. } => ("ExpireBranch", Some(timeline)),
             _ => ("Purge", None),
         };
-        let found = self.find(tenant, expired, Retention::default()).await?;
+        // No node runs a timeline that is being imported.
+        let running = expired.filter(|id| {
+            controller
+                .raft
+                .state()
+                .tenants
+                .get(&tenant)
+                .is_some_and(|found| is_imported(found, id))
+        });
+        let found = self.find(tenant, running, Retention::default()).await?;
         ensure!(
             due.unix_micros <= found.now_unix_micros,
             "it is not due by the pageserver's clock"
         );
-        if let Some(timeline) = expired {
+        if let Some(timeline) = running {
             let members = Members::find(&controller.raft.state(), tenant, timeline).context("it is gone")?;
             let is_used = members.have_proposer(&controller.nodes).await;
             ensure!(
@@ -193,7 +202,10 @@ impl Round<'_> {
             let state = self.controller.raft.state();
             let found = state.tenants.get(&tenant)?;
             let address = state.address(found.shards.first()?.node)?.to_owned();
-            Some((address, timeline.or(found.branches.values().next().copied())?))
+            Some((
+                address,
+                timeline.or(found.branches.values().copied().find(|id| is_imported(found, id)))?,
+            ))
         };
         let (address, timeline) = locate().context("shard 0 has no pageserver")?;
         ensure!(!lock(&self.silent).contains(&address), "{address} is unavailable");
@@ -214,6 +226,13 @@ impl Round<'_> {
         }
         Ok(found?)
     }
+}
+
+fn is_imported(tenant: &Tenant, timeline: &TimelineId) -> bool {
+    tenant
+        .timelines
+        .get(timeline)
+        .is_some_and(|found| found.state != TimelineState::Importing)
 }
 
 #[cfg(test)]

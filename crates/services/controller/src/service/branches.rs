@@ -285,7 +285,7 @@ pub(super) fn request_tag(id: &str, arguments: &impl prost::Message) -> Option<R
 }
 
 /// When a branch of this many seconds may be deleted; 0 is for ever.
-fn expires(ttl_seconds: u64) -> Option<i64> {
+pub(super) fn expires(ttl_seconds: u64) -> Option<i64> {
     let micros = i64::try_from(ttl_seconds)
         .unwrap_or(i64::MAX)
         .saturating_mul(1_000_000);

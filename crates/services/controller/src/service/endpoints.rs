@@ -64,7 +64,7 @@ impl Service {
         });
         let (lineage, tenant, timeline, inherited) = found.await?;
         let options = endpoints::changed(inherited, request.options.clone().unwrap_or_default())?;
-        self.check_settings(tenant, &options.settings).await?;
+        self.check_settings((tenant, timeline), &options.settings).await?;
         let mode = match (v1::EndpointMode::try_from(request.mode), request.at) {
             (Ok(v1::EndpointMode::Unspecified | v1::EndpointMode::Primary), None) => Mode::Primary,
             (Ok(v1::EndpointMode::Replica), None) => Mode::Replica,
@@ -111,20 +111,18 @@ impl Service {
         Ok(created)
     }
 
-    /// A setting that Postgres refuses would fail the next wake or failover. Without the tenant's version of Postgres on this
+    /// A setting that Postgres refuses would fail the next wake or failover. Without the branch's version of Postgres on this
     /// host, only that start can tell.
     async fn check_settings(
         &self,
-        tenant: TenantId,
+        (tenant, timeline): (TenantId, TimelineId),
         settings: &BTreeMap<String, String>,
     ) -> Result<(), Status> {
         let version = self
             .0
             .raft
             .state()
-            .tenants
-            .get(&tenant)
-            .and_then(|found| found.cluster)
+            .cluster_of(tenant, timeline)
             .map(|cluster| cluster.postgres_major);
         let (Some(version), false) = (version, settings.is_empty()) else {
             return Ok(());
@@ -211,13 +209,17 @@ impl Service {
     ) -> Result<v1::EndpointInfo, Status> {
         let found = self.look(|state| {
             let found = self.0.find_endpoint(state, &request.name)?;
-            Ok((found.name.clone(), found.tenant.0, found.endpoint.options()))
+            Ok((
+                found.name.clone(),
+                (found.tenant.0, found.timeline.0),
+                found.endpoint.options(),
+            ))
         });
-        let (name, tenant, before) = found.await?;
+        let (name, branch, before) = found.await?;
         let options = endpoints::changed(before.clone(), request.change.unwrap_or_default())?;
         let mut new = options.settings.clone();
         new.retain(|name, value| before.settings.get(name) != Some(value));
-        self.check_settings(tenant, &new).await?;
+        self.check_settings(branch, &new).await?;
         self.commit(EndpointChange::Configure {
             name,
             before: Box::new(before),

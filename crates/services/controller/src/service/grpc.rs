@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use lakebed_proto::v1;
+use lakebed_proto::v1::branch_imports_server::BranchImportsServer;
 use lakebed_proto::v1::controller_server::ControllerServer;
 use lakebed_proto::v1::node_health_server::NodeHealthServer;
 use lakebed_proto::v1::tenant_settings_server::TenantSettingsServer;
@@ -18,6 +19,9 @@ impl Service {
     pub(crate) fn into_routes(self) -> Routes {
         let service = Arc::new(self);
         Routes::new(ControllerServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(
+                BranchImportsServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
+            )
             .add_service(
                 NodeHealthServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
             )

@@ -39,6 +39,9 @@ impl Service {
         request: v1::ReleaseLeaseRequest,
     ) -> Result<v1::ReleaseLeaseResponse, Status> {
         let name = wire::name(&request.name)?;
+        if lakebed_placement::versions::is_origin(&name) {
+            return Err(Status::invalid_argument(format!("the name {name} is reserved")));
+        }
         self.propose(Command::ReleaseLease {
             name,
             holder: request.holder,

@@ -219,6 +219,17 @@ impl Service {
             .0
             .edit_primary(tenant, of, |_, options| handover.write(options, timeline));
         recorded.await.map_err(wire::not_proposed)?;
+        let major = |timeline| {
+            Some(
+                self.0
+                    .raft
+                    .state()
+                    .cluster_of(tenant, timeline)?
+                    .postgres_major
+                    .major(),
+            )
+        };
+        let old = major(of);
         let switched = switch(handover.passwords).await;
         if switched.as_ref().is_err_and(|status| !is_transient(status)) {
             // A record that stays behind has no effect, and the next handover drops it.
@@ -227,12 +238,18 @@ impl Service {
                 .edit_primary(tenant, of, |_, options| Handover::remove(options, timeline))
                 .await;
         }
-        Ok((switched?, problems))
+        let timeline = switched?;
+        if let Some((old, new)) = old.zip(major(timeline)).filter(|(old, new)| old != new) {
+            problems.push(format!(
+                "branch '{name}' now runs Postgres {new} instead of {old}"
+            ));
+        }
+        Ok((timeline, problems))
     }
 
     /// Stops a branch's endpoints and keeps them from waking. Refuses while any other compute runs on it; one that starts after
     /// this asks for the name once more.
-    async fn vacate(
+    pub(super) async fn vacate(
         &self,
         (tenant, name): (TenantId, &Name),
         timeline: TimelineId,
@@ -292,7 +309,7 @@ impl Service {
 }
 
 /// The name of what a branch was until now.
-fn before(name: &Name, now_unix_micros: i64) -> Result<Name, Status> {
+pub(super) fn before(name: &Name, now_unix_micros: i64) -> Result<Name, Status> {
     let time: String = rfc3339::format(now_unix_micros)
         .chars()
         .filter(|c| c.is_ascii_alphanumeric())

@@ -19,7 +19,7 @@ use crate::timeline::{Identity, Timeline, TimelineError, warm_up};
 use crate::write::feed;
 
 /// How long a branch waits for the parent to ingest the branch point.
-const BRANCH_WAIT: Duration = Duration::from_secs(30);
+pub(super) const BRANCH_WAIT: Duration = Duration::from_secs(30);
 /// The work of a new branch begins so much after it was made: who waits for the answer has the processors first.
 const AFTER_ANSWER: Duration = Duration::from_millis(5);
 /// Timelines of a shard that are opened side by side.
@@ -262,7 +262,10 @@ impl Opener<'_> {
                 let opened = Timeline::open(identity, parent, storage, current).await?;
                 (opened, Duration::ZERO)
             }
-            (None, Some((parent, lsn))) => {
+            // Only an import can create a branch of another version.
+            (None, Some((parent, lsn)))
+                if parent.identity.cluster.postgres_major == spec.cluster.postgres_major =>
+            {
                 parent.begin_branch(spec.timeline, lsn);
                 let timeline = Timeline::create(identity, Some((parent.clone(), lsn)), storage);
                 // At the same time, since each takes some durable writes. Whoever finds the branch stored opens it, and has
@@ -271,7 +274,7 @@ impl Opener<'_> {
                 noted.and(stored)?;
                 (timeline, AFTER_ANSWER)
             }
-            (None, None) => return Err(NodeError::NeverStored(spec.timeline)),
+            (None, _) => return Err(NodeError::NeverStored(spec.timeline)),
         };
         timeline.copy_manifests_to(copy).await;
         node.provisional.close(key, spec.timeline);

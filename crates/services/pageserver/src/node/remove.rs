@@ -124,9 +124,9 @@ impl Node {
         Ok(())
     }
 
-    /// Runs a removal in the shard's turn, even if the caller is cancelled. Otherwise a timeline could keep running outside
+    /// Runs a change in the shard's turn, even if the caller is cancelled. Otherwise a timeline could keep running outside
     /// the table, and store objects after its deletion.
-    async fn complete(
+    pub(super) async fn complete(
         &self,
         key: ShardKey,
         change: impl Future<Output = Result<(), NodeError>> + Send + 'static,
@@ -137,7 +137,7 @@ impl Node {
             change.await
         });
         done.await
-            .map_err(|error| TimelineError::Internal(format!("a deletion: {error}")))?
+            .map_err(|error| TimelineError::Internal(format!("a change of a shard: {error}")))?
     }
 
     /// Ends the work on a shard whose timelines were taken out of the table. Nothing is stored after this returns.

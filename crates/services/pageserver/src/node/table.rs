@@ -1,6 +1,6 @@
 //! The shards that a node holds, with their generations and open timelines. Nothing here does I/O.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use lakebed_layer::ImagePolicy;
@@ -27,6 +27,8 @@ struct Shard {
     timelines: HashMap<TimelineId, Running>,
     /// Attached timelines that are not open yet, or cannot be opened.
     unopened: HashMap<TimelineId, TimelineSpec>,
+    /// Timelines that were deleted without being open, whose import may still arrive.
+    aborted: HashSet<TimelineId>,
     /// The shards that it is split into are about to replace it.
     retired: bool,
     /// It has replaced the shard that it was split from.
@@ -44,6 +46,7 @@ impl Shard {
             timelines: Default::default(),
             retired: false,
             unopened: Default::default(),
+            aborted: HashSet::new(),
             took_over: false,
             dropped: false,
             released: false,
@@ -318,7 +321,24 @@ impl ShardTable {
         }
         found.unopened.remove(&timeline);
         let running = found.timelines.remove(&timeline);
+        found.aborted.extend(running.is_none().then_some(timeline));
         Ok((running, found.open_timelines().collect()))
+    }
+
+    /// Refuses the import of a timeline that was deleted, or into a shard that is not owned at `generation`.
+    pub fn check_importable(
+        &self,
+        key: ShardKey,
+        generation: Generation,
+        timeline: TimelineId,
+    ) -> Result<(), NodeError> {
+        match owned(&mut self.write(), key, generation)?
+            .aborted
+            .contains(&timeline)
+        {
+            true => Err(NodeError::NoTimeline(timeline)),
+            false => Ok(()),
+        }
     }
 
     /// Marks a shard as retired, and returns the timelines that are open already.

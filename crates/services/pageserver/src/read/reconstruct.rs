@@ -29,9 +29,20 @@ pub fn replay<'a>(
     page: &mut PageBytes,
     values: impl Iterator<Item = Stored<'a>> + Clone,
 ) -> Result<(), ReconstructError> {
+    replay_by(|_| cluster, managers, key, page, values)
+}
+
+/// As [`replay`], for a chain that may cross upgrades.
+pub(crate) fn replay_by<'a, 'c>(
+    cluster_at: impl Fn(Lsn) -> &'c Cluster,
+    managers: &Managers,
+    key: &PageKey,
+    page: &mut PageBytes,
+    values: impl Iterator<Item = Stored<'a>> + Clone,
+) -> Result<(), ReconstructError> {
     fetch(values.clone());
     for value in values {
-        apply(cluster, managers, key, page, value)?;
+        apply(cluster_at(value.lsn), managers, key, page, value)?;
     }
     Ok(())
 }

@@ -44,7 +44,7 @@ pub(super) fn check_consistent(timeline: &Timeline, lsn: Lsn) -> Result<(), Stat
     timeline.check_kept(lsn).map_err(|error| status(error.into()))?;
     if lsn < consistent {
         return Err(Status::out_of_range(format!(
-            "{lsn} is before {consistent}, the end of the base backup that this timeline was made of: there is no \
+            "{lsn} is before {consistent}, the end of the base backup or upgrade that this timeline was made of: there is no \
              consistent state before it"
         )));
     }

@@ -248,7 +248,7 @@ fn first_manifest(source: Manifest, have: impl Iterator<Item = LayerId>, version
         since: version,
     });
     Manifest {
-        format: FORMAT,
+        format: source.format.max(FORMAT),
         gone: gone.collect(),
         // Below its own generation are copies only.
         map: Arc::new(Arc::unwrap_or_clone(source.map).of_split(Generation(version.0.0.saturating_sub(1)))),

@@ -74,7 +74,7 @@ impl Timeline {
 
     /// Builds a page as a read does, and reports each step.
     pub fn explain(&self, key: &PageKey, lsn: Lsn) -> Result<Explained, TimelineError> {
-        explain(&self.reader, &self.identity.cluster, key, lsn)
+        explain(&self.reader, key, lsn)
     }
 
     /// Queries the catalogue.

@@ -14,7 +14,6 @@ use lakebed_types::{Lsn, PageKey, TimelineId};
 use super::read::{Reader, Watch, copied};
 use super::{Identity, TimelineError};
 use crate::read::reconstruct;
-use crate::storage::manifest::Cluster;
 
 /// Where values were looked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,12 +129,7 @@ impl Watch for Watched<'_> {
     }
 }
 
-pub(super) fn explain(
-    reader: &Reader,
-    cluster: &Cluster,
-    key: &PageKey,
-    lsn: Lsn,
-) -> Result<Explained, TimelineError> {
+pub(super) fn explain(reader: &Reader, key: &PageKey, lsn: Lsn) -> Result<Explained, TimelineError> {
     reader.check_shard(key)?;
     let begin = Instant::now();
     let mut explained = Explained {
@@ -146,14 +140,13 @@ pub(super) fn explain(
         page: reconstruct::zeros(),
         took: Duration::ZERO,
     };
-    reader.if_kept(lsn, || explain_life(reader, cluster, key, lsn, &mut explained))?;
+    reader.if_kept(lsn, || explain_life(reader, key, lsn, &mut explained))?;
     explained.took = begin.elapsed();
     Ok(explained)
 }
 
 fn explain_life(
     reader: &Reader,
-    cluster: &Cluster,
     key: &PageKey,
     lsn: Lsn,
     explained: &mut Explained,
@@ -176,7 +169,7 @@ fn explain_life(
         .collect();
     if let Some(source) = copied(key, &life).filter(|_| !chain.has_base()) {
         explained.copied_from.get_or_insert(source);
-        explain_life(reader, cluster, &source, life.floor, explained)?;
+        explain_life(reader, &source, life.floor, explained)?;
     }
     for value in chain.values() {
         let begin = Instant::now();
@@ -186,7 +179,7 @@ fn explain_life(
             step: found_by.pop().unwrap_or(first),
             lsn: value.lsn,
             kind: value.kind,
-            record: record_name(reader, cluster, key, value),
+            record: record_name(reader, key, value),
             bytes: value.body.len(),
             took,
         });
@@ -194,11 +187,11 @@ fn explain_life(
     Ok(())
 }
 
-fn record_name(reader: &Reader, cluster: &Cluster, key: &PageKey, value: Stored<'_>) -> Option<String> {
+fn record_name(reader: &Reader, key: &PageKey, value: Stored<'_>) -> Option<String> {
     let (PageKey::Rel { rel, block }, ValueKind::Base | ValueKind::Delta) = (*key, value.kind) else {
         return None;
     };
-    let version = cluster.postgres_major;
+    let version = reader.cluster_at(value.lsn).postgres_major;
     let place = StoredPlace {
         version,
         end: value.lsn,

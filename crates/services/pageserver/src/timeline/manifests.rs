@@ -29,6 +29,7 @@ pub(super) struct Header {
 #[derive(Debug)]
 pub(super) struct ManifestWriter {
     identity: Identity,
+    format: u32,
     place: Place,
     /// Sequence number of the last manifest that may have been stored.
     sequence: u64,
@@ -49,6 +50,7 @@ impl ManifestWriter {
     pub fn new(identity: &Identity, store: &BlobStore, parent: Option<Parent>) -> Self {
         ManifestWriter {
             identity: identity.clone(),
+            format: manifest::FORMAT,
             place: Place::new(store, identity.tenant, identity.shard, identity.timeline),
             sequence: 0,
             log: None,
@@ -73,12 +75,24 @@ impl ManifestWriter {
         sequence: u64,
     ) -> Result<Self, ManifestError> {
         let new = Self::new(identity, store, None);
+        let is_partial =
+            manifest.format == manifest::UPGRADE_FORMAT && manifest.disk_consistent < manifest.consistent;
+        if is_partial || manifest.cluster.postgres_major != identity.cluster.postgres_major {
+            return Err(ManifestError::Damaged {
+                path: new.place.path((identity.generation, sequence)),
+                reason: format!(
+                    "it is not of a complete timeline of Postgres {}",
+                    identity.cluster.postgres_major.major()
+                ),
+            });
+        }
         let as_opened = Manifest {
             start: identity.start,
             ..manifest.clone()
         };
         manifest::check_lsns(&new.place.path((identity.generation, sequence)), &as_opened)?;
         Ok(ManifestWriter {
+            format: manifest.format.max(new.format),
             sequence,
             log: Some(Log::claimed((identity.generation, sequence), manifest)?),
             gone: manifest.gone.clone(),
@@ -136,6 +150,11 @@ impl ManifestWriter {
         }
     }
 
+    /// Makes releases that know only one Postgres version per tenant refuse the timeline.
+    pub fn mark_upgraded(&mut self) {
+        self.format = manifest::UPGRADE_FORMAT;
+    }
+
     pub fn mark_deleted(&mut self) {
         self.deleted = true;
     }
@@ -185,7 +204,7 @@ impl ManifestWriter {
         });
         let gone: Vec<Gone> = self.gone.iter().copied().chain(newly).collect();
         let manifest = Manifest {
-            format: manifest::FORMAT,
+            format: self.format,
             cluster: identity.cluster,
             parent: header.parent,
             start: identity.start,

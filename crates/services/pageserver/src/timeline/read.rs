@@ -21,6 +21,7 @@ use crate::catalogue::{Catalogue, Life};
 use crate::read::page_cache::PageCache;
 use crate::read::reconstruct;
 use crate::storage::layer_store::Layer;
+use crate::storage::manifest::Cluster;
 
 /// What a read cost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -138,11 +139,21 @@ pub(super) struct Reader {
     managers: Managers,
     index_cache: IndexCache,
     replays: Replays,
+    /// The clusters before each upgrade among the ancestors, with their last LSNs, oldest first. Stored records do not say
+    /// which version wrote them. A detach copies only images, so nothing of this has to be stored.
+    earlier: Vec<(Lsn, Cluster)>,
 }
 
 impl Reader {
     pub fn new(common: &Arc<Common>, retention: &Arc<Retention>, storage: &Storage) -> Arc<Self> {
+        let mut earlier = Vec::new();
+        if let Some(link) = common.parent() {
+            earlier.clone_from(&link.timeline.reader.earlier);
+            let cluster = link.timeline.identity.cluster;
+            earlier.extend((cluster != common.identity.cluster).then_some((link.lsn, cluster)));
+        }
         Arc::new(Reader {
+            earlier,
             common: common.clone(),
             retention: retention.clone(),
             keyring: storage.disk.keyring().clone(),
@@ -150,6 +161,13 @@ impl Reader {
             index_cache: IndexCache::new(storage.thresholds.index_cache_bytes),
             replays: Replays::default(),
         })
+    }
+
+    /// The cluster that wrote the value at `lsn`.
+    #[inline]
+    pub fn cluster_at(&self, lsn: Lsn) -> &Cluster {
+        let earlier = self.earlier.iter().find(|(last, _)| lsn <= *last);
+        earlier.map_or(&self.common.identity.cluster, |(_, cluster)| cluster)
     }
 
     pub fn managers(&self) -> &Managers {
@@ -456,7 +474,7 @@ impl Reader {
         page: &mut PageBytes,
         values: impl Iterator<Item = Stored<'a>> + Clone,
     ) -> Result<(), TimelineError> {
-        reconstruct::replay(&self.common.identity.cluster, &self.managers, key, page, values)
+        reconstruct::replay_by(|lsn| self.cluster_at(lsn), &self.managers, key, page, values)
             .map_err(|source| TimelineError::Reconstruct { key: *key, source })
     }
 

@@ -9,6 +9,8 @@
 //! wrote a full image of each page before its first change after that LSN (it does during every backup), so replay to
 //! the backup's end repairs what is newer or torn, as Postgres recovery does. Before that end nothing is read.
 
+pub(crate) mod branch;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -166,7 +168,18 @@ impl Import {
         portion_bytes: usize,
         store: &mut impl FnMut(Memtable) -> Result<SpareMemory, TimelineError>,
     ) -> Result<(Memtable, Changes), ImportError> {
+        self.read_from(None, portion_bytes, store)
+    }
+
+    /// As [`Import::read`]. The portions of a [`branch`] have consecutive LSNs from `portion_lsn` on.
+    fn read_from(
+        &self,
+        portion_lsn: Option<Lsn>,
+        portion_bytes: usize,
+        store: &mut impl FnMut(Memtable) -> Result<SpareMemory, TimelineError>,
+    ) -> Result<(Memtable, Changes), ImportError> {
         let mut reading = Reading {
+            portion_lsn,
             import: self,
             images: empty_table(),
             changes: Changes::default(),
@@ -174,7 +187,8 @@ impl Import {
         };
         visit_spool(&self.root, &self.cipher, &mut |item| {
             reading.take(item)?;
-            if reading.images.bytes() >= portion_bytes {
+            if reading.images.bytes() >= portion_bytes && reading.portion_lsn < Some(self.last_record_start) {
+                reading.portion_lsn = reading.portion_lsn.map(|lsn| Lsn(lsn.0 + 1));
                 let full = std::mem::replace(&mut reading.images, empty_table());
                 reading.images.replace_spare(store(full)?);
             }
@@ -200,6 +214,8 @@ impl Import {
 /// An import under way.
 struct Reading<'a> {
     import: &'a Import,
+    /// The LSN of the images, if this is a branch.
+    portion_lsn: Option<Lsn>,
     /// Those that are not stored yet.
     images: Memtable,
     /// What is no page.
@@ -219,8 +235,10 @@ impl Reading<'_> {
                 if let (PageKey::Slru { kind, page }, true) = (key, keeps) {
                     self.entry(Entry::SlruPage(kind, page, true));
                 }
-                if self.import.shard.owns(&key) && bytes.iter().any(|&byte| byte != 0) {
-                    let taken = self.images.push(key, self.import.start, ValueKind::Image, bytes);
+                let hides_parent = self.portion_lsn.is_some() && matches!(key, PageKey::Slru { .. });
+                if self.import.shard.owns(&key) && (hides_parent || bytes.iter().any(|&byte| byte != 0)) {
+                    let lsn = self.portion_lsn.unwrap_or(self.import.start);
+                    let taken = self.images.push(key, lsn, ValueKind::Image, bytes);
                     taken.map_err(|error| TimelineError::Internal(error.to_string()))?;
                 }
             }

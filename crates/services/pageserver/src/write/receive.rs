@@ -4,11 +4,15 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use lakebed_proto::branch_import::PARENT_PATH;
+use lakebed_proto::convert;
 use lakebed_proto::v1::{self, import_message};
-use lakebed_types::Lsn;
 use lakebed_types::data_directory::{is_inside, tablespace_of};
+use lakebed_types::{Lsn, TimelineId};
+use prost::Message;
 use tonic::{Status, Streaming};
 
+use crate::write::import::branch::Inheritance;
 use crate::write::import::{Circumstances, Running};
 use crate::write::spool_cipher::SpoolCipher;
 
@@ -16,6 +20,8 @@ use crate::write::spool_cipher::SpoolCipher;
 const PREFIX: &str = "import-";
 /// Most tablespaces of a cluster.
 const MAX_TABLESPACES: usize = 10_000;
+/// Most forks that the import of a branch inherits and drops.
+const MAX_FORKS: usize = 10_000_000;
 /// Longest path of a tablespace, in bytes (`MAXPGPATH`).
 const MAX_PLACE_BYTES: usize = 1024;
 
@@ -72,10 +78,18 @@ pub(crate) async fn receive_directory(
     spool: &Spool,
     cipher: &mut SpoolCipher,
     mut messages: Streaming<v1::ImportMessage>,
-) -> Result<Circumstances, Status> {
+) -> Result<(Circumstances, Option<Inheritance>), Status> {
+    let mut parent: Option<v1::ImportParent> = None;
     let mut told = Circumstances::default();
     while let Some(message) = messages.message().await? {
         match message.message {
+            Some(import_message::Message::Chunk(chunk)) if chunk.path == PARENT_PATH => {
+                let parent = parent.get_or_insert_default();
+                parent.merge(chunk.data).map_err(invalid_parent)?;
+                if parent.inherited.len() + parent.dropped.len() > MAX_FORKS {
+                    return Err(invalid_parent(format!("it has more than {MAX_FORKS} forks")));
+                }
+            }
             Some(import_message::Message::Chunk(chunk)) if told.running.is_none() => {
                 if chunk.link_target.is_empty() {
                     write(spool.path(), cipher, &chunk)?;
@@ -101,7 +115,22 @@ pub(crate) async fn receive_directory(
             }
         }
     }
-    Ok(told)
+    Ok((told, parent.as_ref().map(inheritance).transpose()?))
+}
+
+fn invalid_parent(error: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(format!("the parent of the import is invalid: {error}"))
+}
+
+fn inheritance(wire: &v1::ImportParent) -> Result<Inheritance, Status> {
+    let fork = |wire| convert::relation(Some(wire)).map_err(invalid_parent);
+    Ok(Inheritance {
+        parent: TimelineId::from_slice(&wire.timeline).map_err(invalid_parent)?,
+        lsn: Lsn(wire.lsn),
+        last_record_start: Lsn(wire.last_record_start),
+        inherited: wire.inherited.iter().map(fork).collect::<Result<_, _>>()?,
+        dropped: wire.dropped.iter().map(fork).collect::<Result<_, _>>()?,
+    })
 }
 
 /// Oid and place of a tablespace. Its files come as those of a directory of the link's name. A place that is relative is

@@ -1,0 +1,190 @@
+//! The import of a branch with a newer major version, and the switch to it.
+
+use lakebed_placement::entry::UpgradeStep;
+use lakebed_placement::versions::BRANCH_VERSION_FORMAT;
+use lakebed_placement::{Name, Rejection, State, TimelineState};
+use lakebed_proto::v1;
+use lakebed_transport::version::BRANCH_VERSION_PROTOCOL;
+use lakebed_types::{Generation, Lsn, TenantId, TimelineId};
+use tonic::Status;
+
+use super::Service;
+use super::branches::expires;
+use super::restore::before;
+use super::tenants::random_id;
+use crate::branch_point::At;
+use crate::controller::PROPOSE_TIMEOUT;
+use crate::raft_node::unix_micros;
+use crate::wire;
+
+impl Service {
+    /// Refuses unless every controller and storage node can handle a branch with its own version.
+    pub(crate) fn check_branch_versions(&self) -> Result<(), Status> {
+        let raft = self.0.raft_status();
+        let controllers = raft.voters.iter().chain(&raft.learners);
+        let controllers = controllers
+            .filter(|id| {
+                **id != self.0.config.node_id && self.0.peers.format(**id) < Some(BRANCH_VERSION_FORMAT)
+            })
+            .map(|id| format!("controller {id}"));
+        let nodes = self
+            .0
+            .decide(|core, state| core.nodes.older_than(state, BRANCH_VERSION_PROTOCOL));
+        let old: Vec<String> = controllers
+            .chain(nodes.iter().map(|id| format!("node {id}")))
+            .collect();
+        if old.is_empty() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "not known to support branches of another Postgres version: {}; upgrade, start or remove each, and try again",
+            old.join(", ")
+        )))
+    }
+
+    async fn propose_step(
+        &self,
+        term: Option<u64>,
+        of: (TenantId, TimelineId),
+        step: UpgradeStep,
+    ) -> Result<(), Status> {
+        self.0.active().await?;
+        let _members = self.0.changing_members.lock().await;
+        // Once the feature is in use, older controllers and pageservers are not admitted.
+        if !self.0.raft.state().has_branch_versions() {
+            self.check_branch_versions()?;
+        }
+        let proposed = self.0.raft.upgrade_step(term, of, step, PROPOSE_TIMEOUT).await;
+        proposed.map(drop).map_err(wire::not_proposed)
+    }
+
+    async fn import_of(&self, tenant: &str, timeline: &[u8]) -> Result<(TenantId, TimelineId), Status> {
+        let timeline = TimelineId::from_slice(timeline)
+            .map_err(|error| Status::invalid_argument(format!("timeline_id: {error}")))?;
+        self.look(|state| Ok((wire::tenant(state, tenant)?.0, timeline)))
+            .await
+    }
+
+    pub(crate) async fn begin_branch_import(
+        &self,
+        request: v1::BeginBranchImportRequest,
+    ) -> Result<v1::BranchInfo, Status> {
+        let (name, from) = (wire::name(&request.name)?, wire::name(&request.parent)?);
+        let found = self.look(|state| {
+            let (tenant, parent) = active(state, &request.tenant, &from)?;
+            Ok((state.lineage(tenant, parent), tenant, parent))
+        });
+        let (lineage, tenant, parent) = found.await?;
+        let lsn = Lsn(request.parent_lsn);
+        let point = self.branch_point(&lineage, tenant, parent, At::Lsn(lsn)).await?;
+        if (point.parent, point.lsn) != (parent, lsn) {
+            return Err(Status::invalid_argument(format!(
+                "{lsn} is not a record boundary in the WAL of branch '{from}'"
+            )));
+        }
+        let timeline = TimelineId(random_id()?);
+        let step = UpgradeStep::Begin {
+            name,
+            parent,
+            lsn,
+            last_record: point.last_record,
+            safekeepers: self.branch_safekeepers(tenant, parent).await?,
+        };
+        self.propose_step(None, (tenant, timeline), step).await?;
+        self.timeline_info(tenant, timeline).await
+    }
+
+    pub(crate) async fn finish_branch_import(
+        &self,
+        request: v1::FinishBranchImportRequest,
+    ) -> Result<v1::BranchInfo, Status> {
+        let (tenant, timeline) = self.import_of(&request.tenant, &request.timeline_id).await?;
+        let imported = request.imported.unwrap_or_default();
+        let step = UpgradeStep::Finish {
+            cluster: wire::cluster(imported.cluster.as_ref())?,
+            start_lsn: Lsn(imported.start_lsn),
+            last_record: Lsn(imported.last_record_start),
+            shards: request.shards,
+            generation: Generation(request.generation),
+            expires_unix_micros: expires(request.ttl_seconds),
+        };
+        self.propose_step(None, (tenant, timeline), step).await?;
+        tracing::info!(%tenant, %timeline, "branch imported");
+        self.active_branch(tenant, timeline).await
+    }
+
+    pub(crate) async fn abort_branch_import(
+        &self,
+        request: v1::AbortBranchImportRequest,
+    ) -> Result<v1::AbortBranchImportResponse, Status> {
+        let import = self.import_of(&request.tenant, &request.timeline_id).await?;
+        self.propose_step(None, import, UpgradeStep::Abort).await?;
+        Ok(v1::AbortBranchImportResponse {})
+    }
+
+    pub(crate) async fn switch_branch(
+        &self,
+        request: v1::SwitchBranchRequest,
+    ) -> Result<v1::RestoreBranchResponse, Status> {
+        self.0.active().await?;
+        self.switch_branch_in(Some(self.0.raft_status().term), request)
+            .await
+    }
+
+    /// Switches only as the leader of `term`, because no other leader keeps the endpoints from waking.
+    pub(crate) async fn switch_branch_in(
+        &self,
+        term: Option<u64>,
+        request: v1::SwitchBranchRequest,
+    ) -> Result<v1::RestoreBranchResponse, Status> {
+        let (name, to) = (wire::name(&request.branch)?, wire::name(&request.to)?);
+        if name == to {
+            return Err(Status::invalid_argument(format!(
+                "branch '{name}' cannot replace itself"
+            )));
+        }
+        let keep_as = match request.keep_as.as_str() {
+            "" => before(&name, unix_micros())?,
+            given => wire::name(given)?,
+        };
+        let found = self.look(|state| {
+            let (tenant, of) = active(state, &request.tenant, &name)?;
+            let (_, timeline) = active(state, &request.tenant, &to)?;
+            if state.tenants[&tenant].branches.contains_key(&keep_as) {
+                return Err(wire::rejected(&Rejection::BranchExists(keep_as.clone())));
+            }
+            Ok((state.lineage(tenant, of), tenant, of, timeline))
+        });
+        let (lineage, tenant, of, timeline) = found.await?;
+        if let Some(failure) = self.finish_earlier_handover(tenant, of, &mut Vec::new()).await? {
+            return Err(failure);
+        }
+        let holds = (
+            self.vacate((tenant, &to), timeline).await?,
+            self.vacate((tenant, &name), of).await?,
+        );
+        let head = self.branch_point(&lineage, tenant, of, At::Head).await?.lsn;
+        let step = UpgradeStep::Switch {
+            name,
+            of,
+            head,
+            keep_as,
+        };
+        self.propose_step(term, (tenant, timeline), step).await?;
+        drop(holds);
+        tracing::info!(%tenant, branch = request.branch, %timeline, "branch switched");
+        Ok(v1::RestoreBranchResponse {
+            branch: Some(self.active_branch(tenant, timeline).await?),
+            before: Some(self.timeline_info(tenant, of).await?),
+        })
+    }
+}
+
+fn active(state: &State, tenant: &str, branch: &Name) -> Result<(TenantId, TimelineId), Status> {
+    let (id, tenant) = wire::tenant(state, tenant)?;
+    let (timeline, found) = wire::branch(tenant, branch)?;
+    match found.state {
+        TimelineState::Active => Ok((id, timeline)),
+        state => Err(wire::rejected(&Rejection::TimelineIs { timeline, state })),
+    }
+}
