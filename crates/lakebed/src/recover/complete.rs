@@ -112,8 +112,8 @@ async fn create(
     address: &str,
 ) -> anyhow::Result<()> {
     let (cluster, known) = (
-        state.tenants[&tenant]
-            .cluster
+        state
+            .cluster_of(tenant, timeline)
             .context("its tenant was never imported")?,
         &state.tenants[&tenant].timelines[&timeline],
     );

@@ -129,7 +129,7 @@ async fn store_manifest(
     target: Target<'_>,
 ) -> anyhow::Result<()> {
     let mut manifest = sound.manifest.clone();
-    manifest.format = manifest::FORMAT;
+    manifest.format = manifest.format.max(manifest::FORMAT);
     manifest.gone.clear();
     // No controller would ever remove a branch that is lost or unknown.
     manifest.branches.retain(|child, _| {

@@ -36,9 +36,9 @@ pub fn replays_from(start: Lsn, lsn: Lsn) -> Lsn {
     Lsn(lsn.0.saturating_sub(1)).max(start)
 }
 
-/// Whether `wal` can be replayed onto a manifest at `lsn`.
+/// Whether `wal` can be replayed onto a manifest at `lsn`. One before `start` has only a part of an imported branch.
 pub fn covers(wal: &Range<Lsn>, start: Lsn, lsn: Lsn) -> bool {
-    wal.start <= replays_from(start, lsn) && lsn <= wal.end
+    wal.start <= replays_from(start, lsn) && (start..=wal.end).contains(&lsn)
 }
 
 /// The latest cut of a timeline that begins at `start`. `shards` has the LSNs of each shard's manifests, oldest first.

@@ -17,7 +17,7 @@ use lakebed_fs::owner::owner_of;
 use lakebed_keys::BucketKeys;
 use lakebed_placement::endpoint::Mode;
 use lakebed_placement::recovery::aftermath;
-use lakebed_placement::{Node, NodeRole, State, Tenant};
+use lakebed_placement::{Node, NodeRole, State};
 use lakebed_types::{Lsn, NodeId, PgVersion, TenantId};
 use serde::Serialize;
 use serde_json::json;
@@ -173,12 +173,12 @@ impl Drill<'_> {
         checked.extend(during("verifying checksums", scrub(&copy, &local)).await?);
         self.recover(&copy, &local).await?;
         for branch in report.branches.iter().filter(|branch| !branch.deleted) {
-            let (_, tenant) = state
+            let (tenant, _) = state
                 .find_tenant(&branch.tenant)
                 .context("the tenant was surveyed")?;
             let read = during(
                 format!("reading {}/{}", branch.tenant, branch.branch),
-                self.read(tenant, branch),
+                self.read(state, tenant, branch),
             )
             .await;
             let (tables, rows) = read.as_ref().ok().copied().unzip();
@@ -222,18 +222,20 @@ impl Drill<'_> {
     }
 
     /// The numbers of a branch's tables and rows.
-    async fn read(&self, tenant: &Tenant, branch: &Branch) -> anyhow::Result<(u64, u64)> {
+    async fn read(&self, state: &State, tenant: TenantId, branch: &Branch) -> anyhow::Result<(u64, u64)> {
         // A recovery can work around some missing objects, but the operator must hear of them.
         ensure!(
             branch.wal != Source::Lost && branch.notes.is_empty(),
             "{}",
             branch.notes.join("; ")
         );
-        let version = tenant
-            .cluster
+        let version = state
+            .cluster_of(tenant, branch.timeline)
             .context("the tenant was never imported")?
             .postgres_major;
-        let mut endpoints = tenant.timelines[&branch.timeline].endpoints.values();
+        let mut endpoints = state.tenants[&tenant].timelines[&branch.timeline]
+            .endpoints
+            .values();
         let primary = endpoints.find(|endpoint| endpoint.mode == Mode::Primary);
         let mut check = BranchCheck::new(&self.directory, &self.args.run_as, version);
         check.options = primary.map(|endpoint| endpoint.options()).unwrap_or_default();
@@ -257,7 +259,9 @@ impl Drill<'_> {
 fn detached(state: &State, skipped: &BTreeSet<TenantId>) -> State {
     let mut state = state.clone();
     state.tenants.retain(|id, _| !skipped.contains(id));
-    state.leases.clear();
+    state
+        .leases
+        .retain(|name, _| lakebed_placement::versions::is_origin(name));
     let node = |role| Node {
         role,
         address: String::new(),

@@ -11,7 +11,7 @@ use lakebed_placement::recovery::Obstacle;
 use lakebed_placement::{Node, NodeRole, StateVersion};
 use lakebed_proto::v1;
 use lakebed_storage_format::recovery::Scope;
-use lakebed_transport::version::EPOCH_PROTOCOL;
+use lakebed_transport::version::{BRANCH_VERSION_PROTOCOL, EPOCH_PROTOCOL};
 use lakebed_types::{NodeId, TenantId};
 
 use super::attempt::Placement;
@@ -65,6 +65,14 @@ pub async fn meet(
                         .all(|(id, node)| node.lost || running.contains_key(id));
                 match Placement::new(backup, without, &running, &lost) {
                     Ok(mut placement) if has_heard_all => {
+                        ensure!(
+                            !placement.state.has_branch_versions()
+                                || status
+                                    .waiting_nodes
+                                    .iter()
+                                    .all(|node| node.protocol >= BRANCH_VERSION_PROTOCOL),
+                            "a node's release does not support this cluster's branches of another Postgres version; upgrade all nodes. Nothing was changed"
+                        );
                         let store = check_nodes(&args.from, &status, !placement.restored.is_empty())?;
                         placement
                             .state

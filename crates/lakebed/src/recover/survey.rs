@@ -98,7 +98,7 @@ impl Survey<'_> {
         });
         let mut plan: TenantPlan = surveys.buffer_unordered(AT_A_TIME).try_collect().await?;
         if self.moves(id) {
-            lose_orphans(tenant, &mut plan);
+            lose_orphans(self.backup, tenant, &mut plan);
         }
         let remains = |id| {
             plan.get(id)
@@ -132,6 +132,7 @@ impl Survey<'_> {
     async fn branch(&self, id: TenantId, report: Branch) -> anyhow::Result<BranchPlan> {
         let (tenant, name) = (&self.backup.tenants[&id], (id, report.timeline));
         let known = &tenant.timelines[&name.1];
+        let is_upgrade = self.backup.branch_lsn(name.1, known) < known.start_lsn;
         let layers = self.store.in_epoch(layer_epoch(tenant));
         let directories = tenant
             .shards_in_force()
@@ -154,7 +155,7 @@ impl Survey<'_> {
                     "its archive reached {seen} when the tenant was left out, but that WAL has been deleted since"
                 ));
             }
-            in_store(known, &mut shards, wal, &mut plan).await?;
+            in_store(known, is_upgrade, &mut shards, wal, &mut plan).await?;
             if plan.report.incomplete {
                 try_join_all(shards.iter().map(|shard| shard.check_unchanged(&layers))).await?;
             }
@@ -164,7 +165,7 @@ impl Survey<'_> {
         let stored = shards.iter().map(ShardObjects::reach).fold(wal.reach, Lsn::max);
         let held = safekeepers::held(self.adapted, name, stored).await?;
         (plan.report.last_lsn, plan.membership) = (Some(held.commit), Some(held.membership));
-        match current_manifests(known, shards, &wal, held.local_start) {
+        match current_manifests(known, is_upgrade, shards, &wal, held.local_start) {
             Ok(manifests) => plan.manifests = manifests,
             Err(error) if self.moves(id) => return Err(error),
             // The recovery does not touch this tenant's objects, and its pageservers may have the only copy.
@@ -180,6 +181,7 @@ impl Survey<'_> {
 /// The manifests of a timeline whose safekeepers have the WAL from `local_start` on.
 fn current_manifests(
     known: &Timeline,
+    is_upgrade: bool,
     shards: Vec<ShardObjects>,
     wal: &ArchivedWal,
     local_start: Lsn,
@@ -195,7 +197,7 @@ fn current_manifests(
         }
         let Some(sound) = sound else {
             ensure!(
-                known.state == TimelineState::Creating,
+                known.state == TimelineState::Creating && !is_upgrade,
                 "{} has no manifest",
                 shard.location
             );
@@ -214,13 +216,14 @@ fn current_manifests(
 /// Plans the restore of a timeline from object storage. Each round rejects an object, or ends.
 async fn in_store(
     known: &Timeline,
+    is_upgrade: bool,
     shards: &mut [ShardObjects],
     mut wal: ArchivedWal,
     plan: &mut BranchPlan,
 ) -> anyhow::Result<()> {
     let (start, has_parent) = (known.start_lsn, known.parent.is_some());
-    // A shard without a manifest creates the branch again from its parent.
-    let lsns = |shard: &ShardObjects| match shard.candidates.is_empty() && has_parent {
+    // A shard without a manifest creates the branch again from its parent, unless it was imported.
+    let lsns = |shard: &ShardObjects| match shard.candidates.is_empty() && has_parent && !is_upgrade {
         true => vec![start],
         false => shard.candidates.iter().map(|(_, lsn)| *lsn).collect(),
     };
@@ -356,11 +359,11 @@ fn why_unsound(shards: &[ShardObjects], wal: &ArchivedWal) -> String {
 }
 
 /// Gives up the branches whose parent cannot be read at the branch point, with their descendants.
-fn lose_orphans(tenant: &Tenant, plan: &mut TenantPlan) {
+fn lose_orphans(state: &State, tenant: &Tenant, plan: &mut TenantPlan) {
     // With whether that needs the operator's consent.
     let cause = |plan: &TenantPlan, id: &TimelineId| {
         let (start, parent) = (
-            tenant.timelines[id].start_lsn,
+            state.branch_lsn(*id, &tenant.timelines[id]),
             plan.get(&tenant.timelines[id].parent?)?,
         );
         let keeps =
