@@ -9,6 +9,7 @@ use lakebed_control_client::unanswered::Unanswered;
 use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_page_client::pages::Placement;
 use lakebed_proposer::quorum::Safekeepers;
+use lakebed_proto::v1::BranchInfo;
 use lakebed_types::{Lsn, TimelineId};
 use lakebed_wal::page::boundary_before;
 use tokio::sync::watch;
@@ -74,8 +75,10 @@ async fn find(mut named: Named, target: Target) -> anyhow::Result<Position> {
             Target::Lsn(lsn) => Some(boundary_before(lsn, branch.segment_bytes)),
             Target::Time(micros) => {
                 let found = lsn_by_time(&branch, commits.highest().min(limit), micros).await?;
-                let existed = parent.is_none() && micros >= info.created_unix_micros;
                 let own = found.filter(|found| *found >= branch.start);
+                let existed = own.is_none()
+                    && micros >= info.created_unix_micros
+                    && (parent.is_none() || is_upgrade(&named, &info).await?);
                 own.or(existed.then_some(branch.start)).map(|lsn| lsn.min(limit))
             }
         };
@@ -86,6 +89,13 @@ async fn find(mut named: Named, target: Target) -> anyhow::Result<Position> {
                     branch.name, branch.start
                 )
             })?;
+            // Only the controller knows where the old version's part of this history ends.
+            ensure!(
+                !is_upgrade(&named, &info).await?,
+                "the requested point is before the major-version upgrade of {}; read it on {}, or create a branch at that point",
+                branch.name,
+                info.parent_name
+            );
             (named.name, limit) = (parent.to_string(), limit.min(branch.start));
             continue;
         };
@@ -110,6 +120,13 @@ async fn find(mut named: Named, target: Target) -> anyhow::Result<Position> {
             began,
         });
     }
+}
+
+/// Whether a branch has another Postgres cluster than its parent.
+async fn is_upgrade(named: &Named, info: &BranchInfo) -> anyhow::Result<bool> {
+    let mut parent = named.clone();
+    parent.name = TimelineId::from_slice(&info.parent)?.to_string();
+    Ok(parent.first_answer_as(true).await?.1.cluster != info.cluster)
 }
 
 async fn lsn_by_time(branch: &Branch, head: Lsn, micros: i64) -> anyhow::Result<Option<Lsn>> {
