@@ -2,7 +2,7 @@
 
 use lakebed_placement::entry::UpgradeStep;
 use lakebed_placement::versions::BRANCH_VERSION_FORMAT;
-use lakebed_placement::{Name, Rejection, State, TimelineState};
+use lakebed_placement::{Rejection, State, TimelineState};
 use lakebed_proto::v1;
 use lakebed_transport::version::BRANCH_VERSION_PROTOCOL;
 use lakebed_types::{Generation, Lsn, TenantId, TimelineId};
@@ -69,9 +69,9 @@ impl Service {
         &self,
         request: v1::BeginBranchImportRequest,
     ) -> Result<v1::BranchInfo, Status> {
-        let (name, from) = (wire::name(&request.name)?, wire::name(&request.parent)?);
+        let (name, from) = (wire::name(&request.name)?, &request.parent);
         let found = self.look(|state| {
-            let (tenant, parent) = active(state, &request.tenant, &from)?;
+            let (tenant, parent) = active(state, &request.tenant, from)?;
             Ok((state.lineage(tenant, parent), tenant, parent))
         });
         let (lineage, tenant, parent) = found.await?;
@@ -148,8 +148,8 @@ impl Service {
             given => wire::name(given)?,
         };
         let found = self.look(|state| {
-            let (tenant, of) = active(state, &request.tenant, &name)?;
-            let (_, timeline) = active(state, &request.tenant, &to)?;
+            let (tenant, of) = active(state, &request.tenant, name.as_str())?;
+            let (_, timeline) = active(state, &request.tenant, to.as_str())?;
             if state.tenants[&tenant].branches.contains_key(&keep_as) {
                 return Err(wire::rejected(&Rejection::BranchExists(keep_as.clone())));
             }
@@ -180,9 +180,17 @@ impl Service {
     }
 }
 
-fn active(state: &State, tenant: &str, branch: &Name) -> Result<(TenantId, TimelineId), Status> {
+/// An active branch, by name or timeline ID.
+fn active(state: &State, tenant: &str, branch: &str) -> Result<(TenantId, TimelineId), Status> {
     let (id, tenant) = wire::tenant(state, tenant)?;
-    let (timeline, found) = wire::branch(tenant, branch)?;
+    let name = match branch.parse() {
+        Ok(timeline) => tenant
+            .name_of(timeline)
+            .cloned()
+            .ok_or_else(|| wire::rejected(&Rejection::NoTimeline(timeline)))?,
+        Err(_) => wire::name(branch)?,
+    };
+    let (timeline, found) = wire::branch(tenant, &name)?;
     match found.state {
         TimelineState::Active => Ok((id, timeline)),
         state => Err(wire::rejected(&Rejection::TimelineIs { timeline, state })),

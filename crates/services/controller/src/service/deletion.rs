@@ -97,7 +97,8 @@ impl Service {
                     request.name
                 )));
             }
-            let until = self.purge_time(state, request.purge);
+            let is_unfinished = known.state == lakebed_placement::TimelineState::Importing;
+            let until = self.purge_time(state, request.purge || is_unfinished);
             let command = match (&known.deleted, until) {
                 (Some(deleted), _) => Change::Purge {
                     tenant,
