@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use lakebed_blobstore::{BlobError, BlobStore, paths};
-use lakebed_placement::Tenant;
 use lakebed_placement::recovery::relocation::layer_epoch;
+use lakebed_placement::{Tenant, TimelineState};
 use lakebed_storage_format::recovery::Scope;
 use lakebed_types::TenantId;
 
@@ -57,7 +57,9 @@ async fn timelines(store: &BlobStore, id: TenantId, tenant: &Tenant) -> Result<O
         let listed = store.list(&paths::shard(id, shard)).await?;
         let manifests = listed.iter().filter(|path| path.contains(paths::MANIFESTS));
         for timeline in manifests.filter_map(|path| paths::timeline_in(path)) {
-            if !tenant.timelines.contains_key(&timeline) {
+            // The backup may have missed the end of a branch's import, and commits after it.
+            let known = tenant.timelines.get(&timeline);
+            if known.is_none_or(|known| known.state == TimelineState::Importing && known.parent.is_some()) {
                 found.insert(format!(
                     "the controllers' backup does not know the branch or restore of tenant {} in {}, so it is not recovered",
                     tenant.name,
