@@ -103,6 +103,18 @@ fn manifest_4_after_compaction() {
 }
 
 #[test]
+fn manifest_5() {
+    let upgrade = manifests("manifest-5").remove(0);
+    assert_eq!(upgrade.format, manifest::UPGRADE_FORMAT);
+    assert_eq!(upgrade.parent.map(|parent| parent.lsn), Some(upgrade.start));
+    assert!(upgrade.start < upgrade.consistent);
+    golden(
+        "manifest-5/0000000000000001-0000000000000001",
+        &lakebed_storage_format::manifest::encode("", &upgrade).unwrap(),
+    );
+}
+
+#[test]
 fn controller_commands_3() {
     let lines = String::from_utf8(read("controller-commands-3.jsonl")).unwrap();
     assert_eq!(lines.lines().count(), 32);

@@ -2,6 +2,7 @@
 
 mod back_pressure;
 mod branch_isolation;
+mod branch_versions;
 mod branches;
 mod campaign;
 mod clean_stop;

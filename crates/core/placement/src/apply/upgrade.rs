@@ -235,3 +235,6 @@ fn switch(
     state.move_jobs(of, timeline)?;
     state.move_endpoints(id, of, timeline)
 }
+
+#[cfg(test)]
+mod tests;
