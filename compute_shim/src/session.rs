@@ -13,6 +13,7 @@ mod modules;
 mod outdated;
 mod placeholders;
 mod pool;
+mod sequences;
 mod server;
 mod startup;
 mod state;
@@ -73,6 +74,7 @@ fn begin() {
     literals::begin();
     state::begin();
     modules::begin();
+    sequences::begin();
     pool::begin();
 }
 
@@ -108,6 +110,7 @@ fn send_parameter(name: &[u8], value: &[u8]) {
 unsafe extern "C" fn on_access(access: c_int, class: u32, object: u32, part: c_int, argument: *mut c_void) {
     // The OIDs of built-in functions are the same in every version.
     match (access, object) {
+        (OAT_FUNCTION_EXECUTE, sequences::CURRVAL | sequences::LASTVAL) => sequences::note_read(),
         // setseed
         (OAT_FUNCTION_EXECUTE, 1599) => state::note_seed(),
         // pg_advisory_lock and pg_try_advisory_lock, also shared

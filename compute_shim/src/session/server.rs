@@ -21,7 +21,7 @@ pub(super) const PGC_S_DYNAMIC_DEFAULT: c_int = 1;
 const PGC_S_FILE: c_int = 3;
 const PGC_S_ARGV: c_int = 4;
 pub(super) const PGC_S_CLIENT: c_int = 9;
-const PGC_S_SESSION: c_int = 13;
+pub(super) const PGC_S_SESSION: c_int = 13;
 /// `config_real` has its check hook within this many words.
 const MAX_HOOK_OFFSET: usize = 24;
 
@@ -183,6 +183,21 @@ symbols! {
     begin_error = c"errstart": unsafe extern "C" fn(c_int, Text) -> bool;
     error_message = c"errmsg_internal": unsafe extern "C" fn(Text, ...) -> c_int;
     finish_error = c"errfinish": unsafe extern "C" fn(Text, c_int, Text) -> !;
+    top_memory = c"TopMemoryContext": *const *const super::sequences::Memory;
+    count_entries = c"hash_get_num_entries": unsafe extern "C" fn(Opaque) -> usize;
+    begin_scan = c"hash_seq_init": unsafe extern "C" fn(Opaque, Opaque);
+    next_entry = c"hash_seq_search": unsafe extern "C" fn(Opaque) -> Opaque;
+    find_entry = c"hash_search": unsafe extern "C" fn(Opaque, *const u32, c_int, *mut bool) -> Opaque;
+    relation_kind = c"get_rel_relkind": unsafe extern "C" fn(u32) -> u8;
+    check_privileges = c"pg_class_aclcheck": unsafe extern "C" fn(u32, u32, u64) -> c_int;
+    login_role = c"GetAuthenticatedUserId": unsafe extern "C" fn() -> u32;
+    get_role = c"GetUserIdAndSecContext": unsafe extern "C" fn(*mut u32, *mut c_int);
+    set_role = c"SetUserIdAndSecContext": unsafe extern "C" fn(u32, c_int);
+    find_function = c"fmgr_info": unsafe extern "C" fn(u32, Opaque);
+    next_value = c"nextval_internal": unsafe extern "C" fn(u32, bool) -> i64;
+    is_in_transaction = c"IsTransactionState": unsafe extern "C" fn() -> bool;
+    is_parallel = c"IsInParallelMode": unsafe extern "C" fn() -> bool;
+    is_read_only = c"XactReadOnly": *mut bool;
     replication_origin = c"replorigin_session_origin": *const u16;
     backup_status = c"get_backup_status": unsafe extern "C" fn() -> c_int;
 }

@@ -10,7 +10,7 @@ use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering::Relaxed};
 use libc::{c_char, c_int};
 
 use super::server::{self, Context, Opaque, Setting, Text, server};
-use super::{is_listed, literals, modules, placeholders, pool};
+use super::{is_listed, literals, modules, placeholders, pool, sequences};
 
 /// Libraries that keep only caches and settings between transactions.
 const STATELESS: &[u8] = b"_int amcheck autoinc bloom btree_gin btree_gist citext cube dict_int dict_snowball dict_xsyn \
@@ -23,7 +23,7 @@ const STATEFUL: &[u8] = b"dblink pg_variables plperl plpython3 pltcl plv8";
 /// Settings that describe one transaction, or are commands.
 const TRANSIENT: &[u8] =
     b"transaction_isolation transaction_read_only transaction_deferrable seed lakebed.pool lakebed.literals \
-lakebed.libraries";
+lakebed.libraries lakebed.sequences";
 
 static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 static PRELOADED_LIBRARIES: AtomicUsize = AtomicUsize::new(0);
@@ -140,12 +140,20 @@ extern "C" fn show_settings() -> Text {
     // First, so that the libraries check the values of their settings.
     let libraries =
         (!pool::is_member() && modules::loaded().next().is_some()).then_some(modules::SETTING.to_bytes());
-    let ordered = libraries.into_iter().chain(ordered);
+    let sequences = (!pool::is_member() && sequences::are_used()).then_some(sequences::SETTING.to_bytes());
+    let ordered = libraries.into_iter().chain(sequences).chain(ordered);
     concatenate(ordered.flat_map(|name| [&b","[..], name]).skip(1))
 }
 
 extern "C" fn show_held() -> Text {
-    concatenate(held().into_iter().flatten())
+    let stuck = || {
+        let what: [&[u8]; 2] = [
+            b"currval() of a sequence on which the login role lacks USAGE",
+            b"",
+        ];
+        (!pool::is_member() && sequences::are_stuck()).then_some(what)
+    };
+    concatenate(held().or_else(stuck).into_iter().flatten())
 }
 
 pub(super) fn concatenate<'a>(parts: impl Iterator<Item = &'a [u8]> + Clone) -> Text {
