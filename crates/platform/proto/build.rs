@@ -17,6 +17,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "passwords",
         "controller",
         "raft",
+        "restart",
         "supervisor",
         "vitals",
     ]

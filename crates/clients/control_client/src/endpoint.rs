@@ -4,7 +4,10 @@ use std::io;
 
 use lakebed_placement::endpoint::POOLER_SUFFIX;
 use lakebed_proto::v1;
+use lakebed_proto::v1::endpoint_restarts_client::EndpointRestartsClient;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use crate::random;
 
@@ -18,6 +21,25 @@ pub const FORCE_ISOLATION: &str = "lakebed.force_isolation";
 pub const FIRST_XID: &str = "lakebed.first_xid";
 /// How the controllers' temporary refusal of a claim ends. Released controllers use the same words.
 pub const BRANCH_NOT_READY: &str = "is being created or restored";
+
+/// Restarts or moves an endpoint's compute, keeping its connections.
+///
+/// # Errors
+/// Sessions block it, the new compute fails to start, or the call fails.
+pub async fn hand_over(
+    channel: Channel,
+    request: v1::HandOverRequest,
+) -> Result<v1::HandOverResponse, Status> {
+    match EndpointRestartsClient::new(channel)
+        .hand_over_endpoint(request)
+        .await
+    {
+        Err(status) if status.code() == Code::Unimplemented => Err(Status::failed_precondition(
+            "the controllers are too old for a handover; upgrade them first",
+        )),
+        response => Ok(response?.into_inner()),
+    }
+}
 
 /// An SQL condition: the row was committed on the timeline that began with the transaction ID `first`.
 pub fn is_written_since(first: u64) -> String {

@@ -42,6 +42,7 @@ pub struct Defaults {
     settings: Vec<(&'static str, String)>,
     /// Identifies all other defaults.
     stamp: String,
+    was_granted: bool,
 }
 
 /// A backend's response to a claim.
@@ -98,6 +99,7 @@ impl Defaults {
         let settings = self
             .settings
             .iter()
+            .filter(|(name, _)| !self.was_granted || *name == "IntervalStyle")
             .map(|(name, value)| format!("SET {name}=E'{value}';"));
         Script::simple(&format!(
             "{}SET lakebed.pool=E'claim {}{}';SHOW lakebed.pool",
@@ -109,7 +111,24 @@ impl Defaults {
 
     /// After the first claim PgBouncer applies the settings, except for one that it tracks only since 1.20.
     pub fn note_granted(&mut self) {
-        self.settings.retain(|(name, _)| *name == "IntervalStyle");
+        self.was_granted = true;
+    }
+
+    /// Whether two logins differ only in what the server's configuration gave them.
+    pub fn are_like(&self, other: &Defaults) -> bool {
+        self.unconfigured() == other.unconfigured()
+    }
+
+    /// The stamp's hash, and the startup settings that it does not flag as configured.
+    fn unconfigured(&self) -> Vec<Option<&str>> {
+        let word = |index| self.stamp.split(' ').nth(index);
+        let (hash, flags, float_digits) = (word(0), word(3).unwrap_or_default(), word(4));
+        let value = |name| Some(self.settings.iter().find(|(own, _)| *own == name)?.1.as_str());
+        let values = CARRIED.into_iter().map(value).chain([float_digits]);
+        let own = values
+            .zip(flags.chars())
+            .map(|(value, flag)| value.filter(|_| flag == '0'));
+        own.chain([hash]).collect()
     }
 }
 

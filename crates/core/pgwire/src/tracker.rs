@@ -111,6 +111,7 @@ pub struct Tracker {
     /// The body of the Parse that defined the unnamed statement.
     unnamed: Vec<u8>,
     recording: bool,
+    awaits_long_bind: bool,
     mentions: Mentions,
     ignores_text: bool,
     is_pinned: bool,
@@ -202,6 +203,11 @@ impl Tracker {
             b'X' => self.ended = true,
             _ => (self.unsynced, self.syncs_since_command) = (true, 0),
         }
+        self.awaits_long_bind = match (piece.kind, piece.bytes) {
+            (b'P', [0, ..]) => piece.length > MAX_UNNAMED_BYTES,
+            (b'B' | b'Q', _) | (b'C', [b'S', 0]) => false,
+            _ => self.awaits_long_bind,
+        };
         match (piece.kind, piece.bytes) {
             (b'Q', _) | (b'C', [b'S', 0]) => self.unnamed.clear(),
             (b'P', [0, ..]) => {
@@ -280,7 +286,7 @@ impl Tracker {
                 }
                 // The recorded Parse may have failed or been skipped.
                 self.unnamed.clear();
-                self.recording = false;
+                (self.recording, self.awaits_long_bind) = (false, false);
             }
             _ => {}
         }
@@ -294,6 +300,11 @@ impl Tracker {
     /// Notes that the session's backend lacks the unnamed statement.
     pub fn forget_unnamed(&mut self) {
         self.unnamed.clear();
+    }
+
+    /// Whether the session is idle, and not between the Parse and the Bind of a statement that is too long to record.
+    pub fn is_at_boundary(&self) -> bool {
+        self.activity() == Activity::Idle && !self.awaits_long_bind
     }
 
     /// What the session is doing.
@@ -411,6 +422,17 @@ mod tests {
             assert_eq!(&bytes, b"D\0\0\0\x0aZ\0\0\0\x05PS\0\0\0\x08a\0\xe1\0Z\0\0\0\x05I");
             assert!(tracker.is_pinned() && tracker.activity() == Activity::Idle);
         }
+    }
+
+    #[test]
+    fn a_long_unnamed_statement_defers_the_boundary_until_its_bind() {
+        let mut tracker = Tracker::default();
+        tracker.client_sent(&[&b"P\0\0\x40\x04"[..], &[0; 0x4000], b"S\0\0\0\x04"].concat());
+        tracker.server_sent(b"Z\0\0\0\x05I");
+        assert!(tracker.activity() == Activity::Idle && !tracker.is_at_boundary());
+        tracker.client_sent(b"B\0\0\0\x04S\0\0\0\x04");
+        tracker.server_sent(b"Z\0\0\0\x05I");
+        assert!(tracker.is_at_boundary());
     }
 
     #[test]

@@ -47,6 +47,7 @@ pub mod reconcile;
 pub mod recovery;
 mod rejection;
 pub mod repair;
+pub mod restart;
 pub mod retention;
 pub mod state;
 pub mod versions;

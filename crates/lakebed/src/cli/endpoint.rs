@@ -1,6 +1,7 @@
 //! Arguments of `lakebed endpoint` and `lakebed psql`.
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use lakebed_controller::http::EndpointOptions;
@@ -77,8 +78,30 @@ pub enum EndpointCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Restart an endpoint's compute, ending all its sessions.
-    Restart(EndpointTarget),
+    /// Restart an endpoint's compute. Without --handover, this ends all its sessions.
+    #[command(after_help = examples(&[
+        "endpoint restart acme-main --handover",
+        "endpoint restart acme-main --handover --to-agent host2 --force",
+    ]))]
+    Restart {
+        #[command(flatten)]
+        target: EndpointTarget,
+        /// Keep the connections: clients wait between transactions and continue on the new compute.
+        #[arg(long)]
+        handover: bool,
+        /// Move the endpoint to this agent.
+        #[arg(long, requires = "handover", value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        to_agent: Option<String>,
+        /// End the sessions that cannot be carried over, instead of failing.
+        #[arg(long, requires = "handover")]
+        force: bool,
+        /// How long each attempt waits for open transactions, up to 20s. Default: 2s.
+        #[arg(long, requires = "handover", value_name = "DURATION", value_parser = lakebed_input::duration)]
+        wait: Option<Duration>,
+        /// How long to repeat blocked attempts, up to 10m. Default: 10s.
+        #[arg(long, requires = "handover", value_name = "DURATION", value_parser = lakebed_input::duration)]
+        retry_for: Option<Duration>,
+    },
     /// Give a role a password, and print a connection string that contains it.
     ///
     /// Remote clients of the gateway always need one. This is ALTER ROLE, so it replaces the role's password on the

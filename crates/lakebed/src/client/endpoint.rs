@@ -119,7 +119,30 @@ pub async fn run(command: EndpointCommand, as_json: bool) -> anyhow::Result<()> 
         EndpointCommand::Start(target) => act(target, EndpointAction::Start).await?,
         EndpointCommand::Suspend { target, force: false } => act(target, EndpointAction::Suspend).await?,
         EndpointCommand::Suspend { target, force: true } => act(target, EndpointAction::ForceSuspend).await?,
-        EndpointCommand::Restart(target) => act(target, EndpointAction::Restart).await?,
+        EndpointCommand::Restart {
+            target,
+            handover: false,
+            ..
+        } => act(target, EndpointAction::Restart).await?,
+        EndpointCommand::Restart {
+            target,
+            handover: true,
+            to_agent,
+            force,
+            wait,
+            retry_for,
+        } => {
+            // Zero would select the default.
+            let millis = |given: Duration| u32::try_from(given.as_millis()).unwrap_or(u32::MAX).max(1);
+            let request = v1::HandOverRequest {
+                endpoint: target.name,
+                to_agent: to_agent.unwrap_or_default(),
+                force,
+                wait_ms: wait.map_or(0, millis),
+                timeout_ms: retry_for.map_or(0, millis),
+            };
+            return hand_over(&target.client, request, as_json).await;
+        }
         EndpointCommand::Password { target, role, stdin } => {
             return set_password(target, role, stdin, as_json).await;
         }
@@ -141,6 +164,25 @@ pub async fn run(command: EndpointCommand, as_json: bool) -> anyhow::Result<()> 
         &with_gateway(answer.map_err(told)?.into_inner(), &client),
         as_json,
     );
+    Ok(())
+}
+
+async fn hand_over(client: &ClientArgs, request: v1::HandOverRequest, as_json: bool) -> anyhow::Result<()> {
+    let channel = lakebed_transport::connect_lazy(&controller(client).await?.0)?;
+    let progress = Progress::begin(format!("handing over endpoint {}", request.endpoint));
+    let done = endpoints::hand_over(channel, request).await.map_err(told)?;
+    drop(progress);
+    let endpoint = with_gateway(done.endpoint.unwrap_or_default(), client);
+    if as_json {
+        let mut row = json_of(&endpoint);
+        row["ended"] = json!(done.ended);
+        println!("{row}");
+    } else {
+        show(&endpoint, false);
+        for ended in done.ended {
+            println!("ended: {ended}");
+        }
+    }
     Ok(())
 }
 

@@ -12,6 +12,7 @@ mod monitor;
 mod monitoring;
 mod passwords;
 mod pooler;
+mod restart;
 mod run;
 mod samples;
 mod service;
@@ -75,6 +76,7 @@ struct SlotState {
     snapshot: Option<((u64, u64), Roles)>,
     changed: Option<Instant>,
     passwords: passwords::Handover,
+    succession: restart::Succession,
 }
 
 impl Slot {
@@ -294,9 +296,11 @@ impl Agent {
             return Ok(run);
         }
         self.stop_run(slot).await;
+        let by_hand = by_hand.or_else(|| lock(&slot.state).succession.by_hand.clone());
         let may_move = by_hand.is_none();
         let started = async {
             let endpoint = self.claim(name).await?;
+            lock(&slot.state).succession.admit(&endpoint)?;
             self.write_credentials(&endpoint.name).await?;
             lock(&slot.state).starting = true;
             let target = Target::new(&endpoint.tenant_name, &endpoint.branch);
@@ -372,6 +376,7 @@ impl Agent {
         let mut state = lock(&slot.state);
         (state.run, state.failure, state.snapshot) = (Some(run.clone()), None, None);
         state.starts += 1;
+        state.succession = restart::Succession::default();
         self.spawn_watcher(slot.clone(), run.clone());
         run
     }

@@ -315,13 +315,28 @@ impl Endpoint {
                 .because("the gateway is waking too many endpoints; try again later")
                 .into());
         };
+        let handed_over = lock(&self.state)
+            .link
+            .as_ref()
+            .and_then(|link| link.handed_over());
+        let is_handover = handed_over.is_some_and(|at| at.elapsed() < environment.config.wake_timeout());
         loop {
             let attempt = async {
+                if is_handover {
+                    // A cached route would prolong the pause of a move.
+                    self.current_route().await;
+                }
                 let route = self.route().await?;
                 let agent = environment.agent(&route.agent_address)?;
                 let attaching = Link::attach(environment.clone(), agent, route.clone());
-                let attaching =
-                    attaching.map(|link| link.map_err(|status| self.agent_failure(&route, &status)));
+                let failure = |status: Status| match status.code() {
+                    // The controllers are about to roll back.
+                    Code::Aborted if is_handover => {
+                        Failure::Transient(format!("it failed to start: {}", status.message()))
+                    }
+                    _ => self.agent_failure(&route, &status),
+                };
+                let attaching = attaching.map(|link| link.map_err(failure));
                 self.guard(&route, retry.deadline, attaching).await
             };
             match attempt.await {

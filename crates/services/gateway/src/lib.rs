@@ -15,6 +15,7 @@ mod backend;
 mod cancel;
 mod config;
 mod directory;
+mod drain;
 mod endpoint;
 mod endpoints;
 mod handshake;

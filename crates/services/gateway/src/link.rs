@@ -8,11 +8,15 @@
 //!
 //! Every connection to the compute belongs to a [`Member`]. None joins outside `Open`, and a member that has consented
 //! forwards nothing of its client until the round is over. So no statement can reach a compute that is being suspended.
+//!
+//! A handover has `Draining` in place of `Quiescing`: each member answers at its next transaction boundary, and a waiting
+//! client does not end the round. Members may join during a survey, which never leads to `Suspending`.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use lakebed_proto::round::{EXAMINE_TIME, HANDOVER_HEADER, HOLD_TIME, Handover, Kind};
 use lakebed_proto::v1;
 use lakebed_proto::v1::agent_client::AgentClient;
 use lakebed_proto::v1::agent_message::Message as FromAgent;
@@ -45,6 +49,7 @@ const PINNING_HEADER: &str = "lakebed-pinning";
 pub enum Phase {
     Open,
     Quiescing(u64),
+    Draining(u64, Handover),
     Suspending,
     /// With the error for sessions that remain.
     Ended(Arc<Refusal>),
@@ -65,6 +70,8 @@ struct Members {
     round: u64,
     unanswered: HashSet<u64>,
     blockers: Vec<String>,
+    /// Blockers beyond the limit, or with the same description as another.
+    unlisted: usize,
     /// A client is being held back.
     disturbed: bool,
 }
@@ -78,11 +85,35 @@ impl Members {
         };
         if self.blockers.len() < MAX_BLOCKERS && !self.blockers.contains(&blocker) {
             self.blockers.push(blocker);
+        } else {
+            self.unlisted += 1;
+        }
+    }
+
+    fn block_unanswered(&mut self) {
+        for id in std::mem::take(&mut self.unanswered) {
+            self.block(id, "a session that was not examined in time");
+        }
+    }
+
+    /// Ends the collection of answers.
+    fn report(&mut self, round: u64) -> v1::Quiesced {
+        self.unanswered.clear();
+        v1::Quiesced {
+            round,
+            blockers: std::mem::take(&mut self.blockers),
+            backend_pids: self
+                .all
+                .values()
+                .flatten()
+                .filter_map(|session| session.pid)
+                .collect(),
         }
     }
 }
 
 const MAX_ADMISSIONS: usize = 4;
+const MAX_SURVEYS: usize = 4;
 
 pub struct Link {
     /// The latest Awake, and its endpoint with the agent's address.
@@ -93,6 +124,9 @@ pub struct Link {
     changed: Notify,
     /// Limits the direct logins of pooled clients, so that a burst does not exhaust `max_connections`.
     pub admissions: tokio::sync::Semaphore,
+    /// Limits the idle sessions that a survey examines at once.
+    pub surveys: Arc<tokio::sync::Semaphore>,
+    handed_over: OnceLock<Instant>,
 }
 
 fn describe(mut awake: v1::Awake, resolved: &v1::EndpointInfo) -> (Arc<v1::Awake>, Route) {
@@ -111,9 +145,11 @@ impl Link {
         let (requests, receiver) = mpsc::channel(16);
         send(&requests, ToAgent::Open(route.name.clone()));
         let mut request = Request::new(ReceiverStream::new(receiver));
-        request
-            .metadata_mut()
-            .insert(PINNING_HEADER, MetadataValue::from_static("1"));
+        for header in [PINNING_HEADER, HANDOVER_HEADER] {
+            request
+                .metadata_mut()
+                .insert(header, MetadataValue::from_static("1"));
+        }
         let mut responses = agent.attach(request).await?.into_inner();
         let Some(FromAgent::Awake(awake)) = responses.message().await?.and_then(|first| first.message) else {
             return Err(Status::unavailable("the compute stopped while it was starting"));
@@ -123,6 +159,8 @@ impl Link {
             phase: watch::Sender::new(Phase::Open),
             members: Mutex::default(),
             admissions: tokio::sync::Semaphore::new(MAX_ADMISSIONS),
+            surveys: Arc::new(tokio::sync::Semaphore::new(MAX_SURVEYS)),
+            handed_over: OnceLock::new(),
             changed: Notify::new(),
         });
         let driver = Driver {
@@ -171,8 +209,25 @@ impl Link {
         });
     }
 
+    /// When the sessions were parked for a handover.
+    pub fn handed_over(&self) -> Option<Instant> {
+        self.handed_over.get().copied()
+    }
+
+    /// The error for a session that a handover closes.
+    pub fn restarted(&self, blocker: &str) -> Refusal {
+        let message = format!(
+            "terminating connection because endpoint \"{}\" is restarting and cannot carry over {blocker}",
+            self.route().name
+        );
+        Reason::Shutdown.because(message).hint("Connect again.")
+    }
+
     /// The error for a session that a suspension closes.
     pub fn suspended(&self) -> Refusal {
+        if self.handed_over().is_some() {
+            return self.restarted("this session");
+        }
         let message = format!(
             "terminating connection because endpoint \"{}\" is being suspended",
             self.route().name
@@ -190,7 +245,13 @@ impl Link {
                 let mut members = lock(&self.members);
                 let current = phase.borrow_and_update().clone();
                 match current {
-                    Phase::Open => {
+                    Phase::Open
+                    | Phase::Draining(
+                        _,
+                        Handover {
+                            kind: Kind::Survey, ..
+                        },
+                    ) => {
                         members.next_id += 1;
                         let id = members.next_id;
                         members.all.insert(id, None);
@@ -201,7 +262,7 @@ impl Link {
                         });
                     }
                     Phase::Ended(_) => return None,
-                    Phase::Quiescing(_) | Phase::Suspending => members.disturbed = true,
+                    Phase::Quiescing(_) | Phase::Draining(..) | Phase::Suspending => members.disturbed = true,
                 }
             }
             self.changed.notify_one();
@@ -324,7 +385,7 @@ impl Driver {
                     {
                         self.reopen("resumed");
                     }
-                    Some(FromAgent::Suspend(_)) => break self.suspend().await,
+                    Some(FromAgent::Suspend(number)) => break self.suspend(number).await,
                     Some(FromAgent::Resume(_)) | None => {}
                 },
                 Some(Ok(None)) => {
@@ -357,6 +418,18 @@ impl Driver {
         members.round += 1;
         members.disturbed = false;
         members.blockers.clear();
+        members.unlisted = 0;
+        if let Some(handover) = Handover::decode(number) {
+            // A member that is logging in answers afterwards.
+            members.unanswered = members.all.keys().copied().collect();
+            self.link.enter(Phase::Draining(members.round, handover));
+            self.round = Some(Round {
+                number,
+                step: Step::Collecting,
+                deadline: Instant::now() + handover.wait + EXAMINE_TIME,
+            });
+            return;
+        }
         members.unanswered = members
             .all
             .iter()
@@ -378,27 +451,22 @@ impl Driver {
     fn advance(&mut self) {
         let Some(round) = self.round else { return };
         let is_late = Instant::now() >= round.deadline;
+        match Handover::decode(round.number) {
+            Some(handover) if round.step == Step::Collecting => {
+                return self.collect(round, handover.kind, is_late);
+            }
+            Some(_) if !is_late => return,
+            _ => {}
+        }
         let mut members = lock(&self.link.members);
         match round.step {
             Step::Collecting if members.unanswered.is_empty() || members.disturbed || is_late => {
-                let unanswered = std::mem::take(&mut members.unanswered);
                 if members.disturbed {
                     members.block(0, "a client that has just become active");
                 } else {
-                    unanswered
-                        .into_iter()
-                        .for_each(|id| members.block(id, "a session that was not examined in time"));
+                    members.block_unanswered();
                 }
-                let quiesced = v1::Quiesced {
-                    round: round.number,
-                    blockers: std::mem::take(&mut members.blockers),
-                    backend_pids: members
-                        .all
-                        .values()
-                        .flatten()
-                        .filter_map(|session| session.pid)
-                        .collect(),
-                };
+                let quiesced = members.report(round.number);
                 drop(members);
                 let is_blocked = !quiesced.blockers.is_empty();
                 send(&self.requests, ToAgent::Quiesced(quiesced));
@@ -430,14 +498,50 @@ impl Driver {
         }
     }
 
+    /// Answers the round of a handover once its result is known.
+    fn collect(&mut self, round: Round, kind: Kind, is_late: bool) {
+        let mut members = lock(&self.link.members);
+        if is_late {
+            members.block_unanswered();
+        }
+        let is_blocked = kind == Kind::Hold && !members.blockers.is_empty();
+        if !is_blocked && !members.unanswered.is_empty() {
+            return;
+        }
+        let mut quiesced = members.report(round.number);
+        quiesced
+            .blockers
+            .extend((members.unlisted > 0).then(|| format!("{} more", members.unlisted)));
+        drop(members);
+        send(&self.requests, ToAgent::Quiesced(quiesced));
+        match kind {
+            Kind::Survey => self.reopen("surveyed"),
+            _ if is_blocked => self.reopen("blocked"),
+            // Another gateway may need all its time.
+            _ => {
+                self.round = Some(Round {
+                    step: Step::Consented,
+                    deadline: round.deadline + HOLD_TIME,
+                    ..round
+                });
+            }
+        }
+    }
+
     fn reopen(&mut self, outcome: &'static str) {
         self.environment.metrics.rounds.count(outcome);
         self.round = None;
         self.link.enter(Phase::Open);
     }
 
-    async fn suspend(&self) -> Refusal {
-        self.environment.metrics.rounds.count("suspended");
+    async fn suspend(&self, round: u64) -> Refusal {
+        let rounds = &self.environment.metrics.rounds;
+        if Handover::decode(round).is_some() {
+            self.link.handed_over.get_or_init(Instant::now);
+            rounds.count("handed_over");
+        } else {
+            rounds.count("suspended");
+        }
         self.link.enter(Phase::Suspending);
         let left = async {
             while self.link.connections() > 0 {

@@ -603,7 +603,9 @@ impl Login<'_> {
             })?;
         let (wire, request) = self.dial_at(link, false, Startup::encode).await?;
         let mut wire = self.answer(link, wire, request).await?;
-        reply::authentication_ok(&mut self.client.wire.output);
+        if !self.is_resuming {
+            reply::authentication_ok(&mut self.client.wire.output);
+        }
         let mut defaults = Defaults::default();
         let mut note = |message: &RawMessage| {
             defaults.read(message);

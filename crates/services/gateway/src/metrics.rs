@@ -78,7 +78,10 @@ impl Metrics {
             logins: outcomes("logins", "Logins, and refusals by their reason"),
             wakes: outcomes("wakes", "Attachments to an endpoint, which wake it if necessary"),
             wake_seconds: Histogram::new(exponential_buckets(0.005, 2.0, 14)),
-            rounds: outcomes("quiesce_rounds", "Requests of agents to suspend an endpoint"),
+            rounds: outcomes(
+                "quiesce_rounds",
+                "Requests of agents to suspend or hand over an endpoint",
+            ),
             probes: Counter::default(),
             resumes: outcomes("resumes", "Parked sessions that were resumed"),
             cancels: outcomes("cancels", "Cancel requests"),

@@ -51,41 +51,49 @@ impl Pinning {
         self.saved.is_some()
     }
 
-    /// Returns the idle, pinned backend to the pool if all its state can be saved.
+    /// Returns the idle, pinned backend to the pool if all its state can be saved. Otherwise the result says why not.
     pub async fn release(
         &mut self,
         relay: &mut Relay,
         wire: &mut BackendWire,
         user: &[u8],
-    ) -> io::Result<()> {
+    ) -> io::Result<Vec<String>> {
         assert!(self.saved.is_none(), "a session without a backend is not pinned");
         (self.due, self.is_stuck) = (None, true);
         let examined = relay.run(wire, Script::examine_pinned()).await?;
-        if examined.error().is_some() {
+        if let Some(error) = examined.error() {
             // A cancel request or a timeout can hit the probe.
             self.schedule();
-            return Ok(());
+            return Ok(vec![format!(
+                "a session that cannot be examined: {}",
+                error.message
+            )]);
         }
         let state = examined.state(user);
         if !state.held.is_empty() {
-            return Ok(());
+            return Ok(state.held);
         }
-        let Ok(statements) = Statements::examine(relay, wire, &state).await? else {
-            return Ok(());
+        let statements = match Statements::examine(relay, wire, &state).await? {
+            Ok(statements) => statements,
+            Err(obstacle) => return Ok(vec![obstacle.reason()]),
         };
         relay.run(wire, Script::release()).await?;
         if relay.tracker.is_pinned() {
             self.schedule();
-        } else {
-            self.is_stuck = false;
-            self.saved = Some(Box::new((state, statements)));
+            return Ok(vec!["a backend that did not return to the pool".to_owned()]);
         }
-        Ok(())
+        self.is_stuck = false;
+        self.saved = Some(Box::new((state, statements)));
+        Ok(Vec::new())
     }
 
     /// Claims a backend, and gives it any saved state. After an error the session must end.
     pub async fn restore(&mut self, relay: &mut Relay, wire: &mut BackendWire) -> io::Result<()> {
+        let had_claims = relay.defaults.is_some();
         claim(relay, wire).await?;
+        if had_claims && relay.defaults.is_none() && self.has_saved() {
+            return Err(io::Error::other("the pool no longer keeps session state"));
+        }
         // The backend must be released even if the request is cancelled.
         relay.has_forwarded = true;
         let Some(saved) = self.saved.take() else {

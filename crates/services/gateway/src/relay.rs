@@ -27,6 +27,8 @@ pub enum Event {
     Forwarded,
     /// A request has ended in a pinned backend, or the next one has begun.
     PinChanged,
+    /// The session has stopped at a transaction boundary, as [`Relay::stops`] asks.
+    Stopped,
     ClientGone,
     BackendGone,
 }
@@ -45,6 +47,8 @@ pub struct Relay {
     pub defaults: Option<Defaults>,
     /// Something was forwarded to the backend since this was last reset.
     pub has_forwarded: bool,
+    /// Nothing is forwarded after the next transaction boundary.
+    pub stops: bool,
     /// Nothing more goes to the backend, but its responses are still delivered.
     is_half_closed: bool,
     is_pooled: bool,
@@ -58,6 +62,7 @@ impl Relay {
             defaults: None,
             tracker: Tracker::ignoring_text(),
             has_forwarded: false,
+            stops: false,
             is_half_closed: false,
             is_pooled,
         }
@@ -73,6 +78,16 @@ impl Relay {
             true => Activity::Busy,
             false => self.tracker.activity(),
         }
+    }
+
+    /// Whether the client is held back because of [`Relay::stops`].
+    pub fn is_stopping(&self) -> bool {
+        self.stops && self.tracker.is_at_boundary() && !self.tracker.has_ended()
+    }
+
+    /// Whether the client also has all its responses.
+    pub fn has_stopped(&self, backend: &BackendWire) -> bool {
+        self.is_stopping() && self.activity(backend) == Activity::Idle
     }
 
     pub fn is_idle_and_pinned(&self, backend: &BackendWire) -> bool {
@@ -151,6 +166,7 @@ impl Relay {
                     _ if is_pipelined && self.tracker.activity() == Activity::Idle => {
                         return Poll::Ready(Event::Held);
                     }
+                    _ if self.has_stopped(backend) => return Poll::Ready(Event::Stopped),
                     _ if was_pinned != self.is_idle_and_pinned(backend) => {
                         return Poll::Ready(Event::PinChanged);
                     }
@@ -167,7 +183,7 @@ impl Relay {
         backend: &mut BackendWire,
         hold: bool,
     ) -> Poll<Option<Event>> {
-        let hold = hold || self.needs_claim();
+        let hold = hold || self.needs_claim() || self.is_stopping();
         let client = &mut self.client.wire;
         if self.is_half_closed || hold && !client.input.is_empty() {
             return Poll::Pending;

@@ -8,11 +8,13 @@ use bytes::BytesMut;
 use lakebed_pgwire::probe::{Script, SessionState};
 use lakebed_pgwire::tracker::Activity;
 use lakebed_pgwire::{frontend, reply};
+use lakebed_proto::round::Kind;
 use lakebed_proto::v1::{self, IdlePolicy};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use crate::cancel::Target;
+use crate::drain::Drain;
 use crate::endpoint::Route;
 use crate::handshake::Client;
 use crate::link::{Member, Phase};
@@ -29,8 +31,6 @@ use crate::wire::BackendWire;
 const LAST_WORDS: Duration = Duration::from_secs(1);
 /// The time for a probe during a forced suspension.
 const LATE_PROBE: Duration = Duration::from_secs(1);
-const CHANGING_LITERAL: &str =
-    "a statement whose literals would change, such as 'now' or a date prepared under another time zone";
 
 /// A probe's result. It is valid until the client sends something.
 struct Probe {
@@ -44,7 +44,8 @@ struct Probe {
 enum Parting {
     /// With an error for the client, if the gateway has one.
     Close(Option<Refusal>),
-    Park(Box<Probe>),
+    /// A pooled session has no probe, because [`Pinning`] has its state.
+    Park(Option<Box<Probe>>),
 }
 
 pub struct Session {
@@ -106,7 +107,7 @@ impl Session {
                 Parting::Close(error) => break error,
                 Parting::Park(probe) => probe,
             };
-            match self.park(&route, &probe).await {
+            match self.park(&route, probe.as_deref()).await {
                 Ok(resumed) => backend = resumed,
                 Err(error) => break error,
             }
@@ -136,7 +137,27 @@ impl Session {
             key,
         }));
         let mut hold = false;
+        let mut drain: Option<Box<Drain>> = None;
+        // The blockers with which the session has answered the hold of a handover.
+        let mut answered: Option<Vec<String>> = None;
         loop {
+            self.relay.stops = drain.as_ref().is_some_and(|drain| drain.has_turn());
+            let has_stopped = self.relay.has_stopped(wire);
+            // The departure of a closing session answers the round.
+            if let Some(due) =
+                drain.take_if(|drain| has_stopped || drain.is_overdue() || self.relay.is_closing())
+            {
+                if !self.relay.is_closing() {
+                    let blockers = match Box::pin(self.handover_blockers(wire, member)).await {
+                        Ok(blockers) => blockers,
+                        Err(parting) => return parting,
+                    };
+                    member.answer(due.round, &blockers);
+                    answered = (due.handover.kind != Kind::Survey).then_some(blockers);
+                    hold = has_stopped && answered.is_some();
+                }
+                continue;
+            }
             // While an earlier request of a pipeline runs, cancel requests are for that one.
             let holds_request = self.relay.holds_request() && self.relay.tracker.activity() == Activity::Idle;
             // A waiting request goes first, or a slow restore would be undone before it is used.
@@ -149,7 +170,8 @@ impl Session {
                 self.pinning.schedule();
             }
             let has_saved = self.pinning.has_saved();
-            if (has_saved || self.relay.needs_claim()) && !hold && holds_request {
+            if (has_saved || self.relay.needs_claim()) && !hold && holds_request && !self.relay.is_stopping()
+            {
                 if self.relay.wants_to_leave() {
                     return Parting::Close(None);
                 }
@@ -159,7 +181,7 @@ impl Session {
                 }
             }
             if holds_request && self.relay.cancel.is_requested() {
-                let is_answered = pooler
+                let is_answered = (pooler || answered.is_some())
                     && tokio::select! {
                         answered = self.relay.cancel_held() => answered.is_ok(),
                         _ = member.stopping() => false,
@@ -174,9 +196,10 @@ impl Session {
                 () = self.relay.cancel.requested(), if holds_request => continue,
                 phase = member.next_phase() => phase,
                 () = self.pinning.due(), if may_release => match Box::pin(self.release_pooled(wire, member)).await {
-                    Ok(()) => continue,
+                    Ok(_) => continue,
                     Err(parting) => return parting,
                 },
+                () = Drain::changed(drain.as_deref_mut()) => continue,
                 event = self.relay.pump(wire, hold || has_saved) => match event {
                     Event::Held if self.relay.wants_to_leave() => return Parting::Close(None),
                     Event::Held => {
@@ -186,14 +209,28 @@ impl Session {
                         }
                         continue;
                     }
-                    Event::PinChanged | Event::Forwarded => continue,
+                    Event::PinChanged | Event::Forwarded | Event::Stopped => continue,
                     Event::ClientGone => return Parting::Close(None),
                     Event::BackendGone => return self.lost(),
                 },
             };
             let route = member.link.route();
+            (drain, self.relay.stops) = (None, false);
+            if let (Some(blockers), Phase::Suspending | Phase::Ended(_)) = (answered.take(), &phase) {
+                return match blockers.is_empty() {
+                    true => Parting::Park(self.probe.take().filter(|_| !pooler)),
+                    false => Parting::Close(Some(member.link.restarted(&blockers.join(", ")))),
+                };
+            }
             match phase {
                 Phase::Open => hold = false,
+                // It never reaches a boundary. The agent reports its end.
+                Phase::Draining(round, _) if self.account.startup.is_replication() => {
+                    member.answer(round, &[])
+                }
+                Phase::Draining(round, handover) => {
+                    (hold, drain) = (false, Some(Drain::new(&member.link, round, handover)))
+                }
                 // Its departure answers the round.
                 Phase::Quiescing(_) if self.relay.is_closing() => hold = false,
                 Phase::Quiescing(round) => {
@@ -241,9 +278,48 @@ impl Session {
         }
     }
 
-    async fn release_pooled(&mut self, wire: &mut BackendWire, member: &Member) -> Result<(), Parting> {
+    /// Why the session cannot continue on another compute. Without a blocker, its state is saved.
+    async fn handover_blockers(
+        &mut self,
+        wire: &mut BackendWire,
+        member: &Member,
+    ) -> Result<Vec<String>, Parting> {
+        let pooler = self.account.pooler;
+        let reason = match self.relay.activity(wire) {
+            Activity::Busy => "a running statement",
+            Activity::InTransaction => "an open transaction",
+            _ if !self.relay.tracker.is_at_boundary() => "an unnamed statement of more than 8 KiB",
+            _ if self.account.was_relayed => "a login without SCRAM, which the gateway cannot repeat",
+            _ if pooler && self.relay.defaults.is_none() => "a session of a pool that does not track state",
+            // Other sessions may need its backend to reach their own boundaries.
+            _ if pooler && self.relay.tracker.is_pinned() => return self.release_pooled(wire, member).await,
+            _ if pooler => return Ok(Vec::new()),
+            Activity::Idle => {
+                let mut blockers = tokio::select! {
+                    biased;
+                    blockers = self.probe(wire, true) => blockers.map_err(|_| self.lost())?,
+                    why = member.stopping() => return Err(Parting::Close(Some(why))),
+                };
+                if blockers.is_empty() && self.probe.as_ref().is_none_or(|probe| probe.statements.is_none()) {
+                    // The next attempt looks again, because another session can make it valid.
+                    self.probe = None;
+                    blockers.push(Obstacle::Invalid.reason());
+                }
+                return Ok(blockers);
+            }
+        };
+        Ok(vec![reason.to_owned()])
+    }
+
+    async fn release_pooled(
+        &mut self,
+        wire: &mut BackendWire,
+        member: &Member,
+    ) -> Result<Vec<String>, Parting> {
         self.shared.environment.metrics.probes.inc();
-        self.relay.cancel.clear();
+        if !self.relay.holds_request() {
+            self.relay.cancel.clear();
+        }
         tokio::select! {
             released = self.pinning.release(&mut self.relay, wire, self.account.startup.user()) => released.map_err(|_| self.lost()),
             why = member.stopping() => Err(Parting::Close(Some(why))),
@@ -274,7 +350,7 @@ impl Session {
         self.probe
             .take()
             .filter(|probe| is_quiescent && probe.statements.is_some())
-            .map(Parting::Park)
+            .map(|probe| Parting::Park(Some(probe)))
     }
 
     fn parks(&self, route: &v1::EndpointInfo) -> bool {
@@ -333,7 +409,7 @@ impl Session {
             match Statements::examine(&mut self.relay, wire, &state).await? {
                 Ok(movable) => statements = Some(movable),
                 Err(Obstacle::Invalid) => {}
-                Err(Obstacle::Literal) => state.held.push(CHANGING_LITERAL.to_owned()),
+                Err(literal) => state.held.push(literal.reason()),
             }
         }
         let held = state.held.clone();
@@ -346,7 +422,7 @@ impl Session {
     }
 
     /// Waits for the client's next message, and returns a backend with the session's state.
-    async fn park(&mut self, route: &Route, probe: &Probe) -> Result<Backend, Option<Refusal>> {
+    async fn park(&mut self, route: &Route, probe: Option<&Probe>) -> Result<Backend, Option<Refusal>> {
         let environment = self.shared.environment.clone();
         let parked = Counted::new(&environment.metrics.parked);
         let waiting = async {
@@ -383,7 +459,7 @@ impl Session {
             .unwrap_or_else(|| Err(Some(Refusal::stopping())))
     }
 
-    async fn resume(&mut self, parked_on: &Route, probe: &Probe) -> Result<Backend, Failure> {
+    async fn resume(&mut self, parked_on: &Route, probe: Option<&Probe>) -> Result<Backend, Failure> {
         let mut backend = Login::run(&self.shared, &mut self.account, &mut self.relay.client, true).await?;
         let route = backend.member.link.route();
         if (route.id, &route.timeline) != (parked_on.id, &parked_on.timeline) {
@@ -391,6 +467,14 @@ impl Session {
                 "the endpoint was replaced, or its branch was reset or restored".to_owned(),
             ));
         }
+        let Some(probe) = probe else {
+            return match (&self.relay.defaults, &backend.defaults) {
+                (Some(old), Some(new)) if old.are_like(new) => Ok(backend),
+                _ => Err(Failure::Transient(
+                    "a default of the database or role has changed, or a login trigger was added".to_owned(),
+                )),
+            };
+        };
         let limit = self.shared.environment.config.wake_timeout();
         let restoring = async {
             let statements = probe

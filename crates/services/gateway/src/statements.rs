@@ -16,6 +16,18 @@ pub enum Obstacle {
     Literal,
 }
 
+impl Obstacle {
+    pub fn reason(&self) -> String {
+        match self {
+            Obstacle::Invalid => "a prepared statement that is no longer valid",
+            Obstacle::Literal => {
+                "a statement whose literals would change, such as 'now' or a date prepared under another time zone"
+            }
+        }
+        .to_owned()
+    }
+}
+
 /// A session's statements as its client knows them.
 pub struct Statements {
     named: Vec<Meaning>,

@@ -27,7 +27,7 @@ const FILTERED: &str = "GetMember GetStatus ListTenants";
 const TENANT_READS: &str = "GetTenant ListBranches GetSafekeepers ResolveBranch GetEndpoint ListEndpoints ListAudit GetLakeJob ListLakeJobs";
 const TENANT_CHANGES: &str = "SetRetention CreateBranch RestoreBranch ResetBranch DetachBranch DeleteBranch UndeleteBranch \
     ProtectBranch ChangeSettings CreateEndpoint UpdateEndpoint DeleteEndpoint ControlEndpoint ControlLakeJob DeleteLakeJob \
-    UpdateTenant";
+    UpdateTenant HandOverEndpoint";
 const BRANCH_READS: &str = "GetMember ResolveBranch GetTimelineStatus ReadWal FollowWal FindBoundary GetRelation ListRelations \
     GetLsnByTime LeaseHistory GetConfiguration GetKeyCondition ReportXmin PAGES";
 const BRANCH_WRITES: &str =
@@ -144,13 +144,13 @@ impl Victim {
     fn nodes(service: &str) -> &'static [&'static str] {
         match service {
             // One of them forwards to the leader.
-            "BranchImports" | "Controller" | "NodeHealth" | "TenantSettings" => &["c1", "c2"],
+"BranchImports" | "Controller" | "EndpointRestarts" | "NodeHealth" | "TenantSettings" => &["c1", "c2"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],
             "Pageserver" | "StandbyFeedback" => &["p101"],
             "TenantKeys" => &["s1", "p101"],
             // Only `lakebed up` has a supervisor, but an agent's port checks the call all the same.
-            "Agent" | "EndpointPasswords" | "Supervisor" => &["a1"],
+            "Agent" | "ComputeRestarts" | "EndpointPasswords" | "Supervisor" => &["a1"],
             other => panic!("no node is known for the service {other}"),
         }
     }

@@ -159,6 +159,11 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
         SwitchBranch(SwitchBranchRequest) -> RestoreBranchResponse
             { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, branch, to, keep_as }
     }
+    EndpointRestarts {
+        HandOverEndpoint(HandOverRequest) -> HandOverResponse
+            { Once, MANAGERS, Before, |r| endpoint(&r.endpoint).only_if(!r.to_agent.is_empty(), ADMINS), endpoint,
+              to_agent, force }
+    }
     NodeHealth {
         ReportHealth(HealthReport) -> HealthOrders
             { Resend, &[Safekeeper, Pageserver, Agent, Gateway], Never, |r| cluster()

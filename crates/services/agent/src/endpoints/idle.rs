@@ -85,6 +85,21 @@ impl Observation {
         all.into_iter().take(MAX_REASONS).collect()
     }
 
+    /// The work outside sessions that a restart interrupts, except what Postgres resumes automatically.
+    pub fn jobs(&self) -> impl Iterator<Item = String> {
+        self.backends.iter().filter_map(|backend| {
+            let what = match (backend.kind.as_str(), backend.state.as_str()) {
+                ("walsender", _) => "a replication connection".to_owned(),
+                ("client backend" | "autovacuum worker" | "parallel worker", _) => return None,
+                (kind, "active") if !kind.starts_with("logical replication") => {
+                    format!("the background worker {kind:?}")
+                }
+                _ => return None,
+            };
+            Some(format!("{what} (role {}, pid {})", backend.role, backend.pid))
+        })
+    }
+
     /// Connections that no gateway has examined: nobody knows what state they hold.
     pub fn unexamined(&self, examined: &BTreeSet<u32>) -> impl Iterator<Item = String> {
         let others = self.clients().filter(|client| !examined.contains(&client.pid));

@@ -220,6 +220,28 @@ impl Monitor {
         .await
     }
 
+    pub async fn major_version(&self, role: &str) -> anyhow::Result<u32> {
+        self.request(role, WRITE_TIMEOUT, async |client| {
+            let query = "select current_setting('server_version_num')::int / 10000";
+            let rows = client.query_typed(query, &[]).await?;
+            Ok(rows
+                .first()
+                .context("no version")?
+                .try_get::<_, i32>(0)?
+                .try_into()?)
+        })
+        .await
+    }
+
+    pub async fn checkpoint(&self, role: &str) -> anyhow::Result<()> {
+        self.request(role, WRITE_TIMEOUT, async |client| {
+            // The password lookups of logins must not queue behind it.
+            self.session.lock().await.take();
+            Ok(client.batch_execute("checkpoint").await?)
+        })
+        .await
+    }
+
     /// The number of block accesses so far, and the WAL insert LSN, which is 0 on a replica.
     pub async fn statistics(&self, role: &str) -> anyhow::Result<(u64, u64)> {
         self.request(role, TIMEOUT, async |client| {

@@ -5,7 +5,9 @@ use std::time::SystemTime;
 
 use lakebed_control_client::health::Checks;
 use lakebed_proto::access::protect;
+use lakebed_proto::round::HANDOVER_HEADER;
 use lakebed_proto::v1::agent_server::AgentServer;
+use lakebed_proto::v1::compute_restarts_server::ComputeRestartsServer;
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::endpoint_passwords_server::EndpointPasswordsServer;
 use lakebed_proto::v1::gateway_message::Message;
@@ -49,6 +51,7 @@ impl Agent {
         );
         let connections = door.admit(listener, move |socket| tunnel::serve(agent.clone(), socket));
         let mut routes = Routes::new(AgentServer::new(Service(self.clone())))
+            .add_service(ComputeRestartsServer::new(Service(self.clone())))
             .add_service(EndpointPasswordsServer::new(Service(self.clone())));
         if by_hand {
             routes = routes.add_service(SupervisorServer::new(Service(self.clone())));
@@ -134,6 +137,7 @@ impl Agent {
                 self.stop_run(&slot).await;
                 let mut state = lock(&slot.state);
                 (state.failure, state.snapshot) = (None, None);
+                state.succession = Default::default();
             }
         }
         Ok(())
@@ -165,6 +169,7 @@ impl v1::agent_server::Agent for Service {
         request: Request<Streaming<v1::GatewayMessage>>,
     ) -> Result<Response<Orders>, Status> {
         let can_pin = request.metadata().contains_key(PINNING_HEADER);
+        let can_hand_over = request.metadata().contains_key(HANDOVER_HEADER);
         let mut inbound = request.into_inner();
         let first = tokio::time::timeout(PATIENCE, inbound.message())
             .await
@@ -175,7 +180,9 @@ impl v1::agent_server::Agent for Service {
             ));
         };
         self.0
-            .wake(&name, move |run| suspend::attach(run, inbound, can_pin))
+            .wake(&name, move |run| {
+                suspend::attach(run, inbound, can_pin, can_hand_over)
+            })
             .await
             .map(Response::new)
     }

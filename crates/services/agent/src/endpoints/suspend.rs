@@ -33,7 +33,8 @@ const QUEUE: usize = 8;
 pub(super) type Orders = ReceiverStream<Result<AgentMessage, Status>>;
 
 #[derive(Clone)]
-struct Link {
+pub(super) struct Link {
+    pub can_hand_over: bool,
     orders: mpsc::Sender<Order>,
     /// The last reply; closed with the stream.
     replies: watch::Receiver<Option<Reply>>,
@@ -47,7 +48,11 @@ pub(super) struct Gateways {
 }
 
 impl Gateways {
-    fn links(&self) -> Vec<Link> {
+    pub fn next_round(&self) -> u64 {
+        self.rounds.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    pub fn links(&self) -> Vec<Link> {
         let mut links = lock(&self.links);
         links.retain(|link| !link.orders.is_closed());
         links.clone()
@@ -55,13 +60,22 @@ impl Gateways {
 }
 
 /// Serves a gateway's stream until either side ends it.
-pub(super) fn attach(run: Arc<Run>, mut inbound: Streaming<GatewayMessage>, can_pin: bool) -> Orders {
+pub(super) fn attach(
+    run: Arc<Run>,
+    mut inbound: Streaming<GatewayMessage>,
+    can_pin: bool,
+    can_hand_over: bool,
+) -> Orders {
     let bypasses = !can_pin && pooler::resets(&run.process.options).unwrap_or(true);
     let ((out, stream), (orders, mut queue), (tell, replies)) =
         (mpsc::channel(QUEUE), mpsc::channel(QUEUE), watch::channel(None));
     run.touch();
     run.gateways.links();
-    lock(&run.gateways.links).push(Link { orders, replies });
+    lock(&run.gateways.links).push(Link {
+        can_hand_over,
+        orders,
+        replies,
+    });
     let (over, mut awake) = (run.over.clone(), run.awake.subscribe());
     awake.mark_changed();
     tokio::spawn(over.run_until_cancelled_owned(async move {
@@ -97,26 +111,32 @@ pub(super) fn attach(run: Arc<Run>, mut inbound: Streaming<GatewayMessage>, can_
 }
 
 impl Link {
-    fn send(&self, order: Order) {
+    pub fn send(&self, order: Order) {
         let _ = self.orders.try_send(order);
     }
 
-    /// The sessions that a gateway holds back, or why it does not.
-    async fn quiesce(&self, round: u64) -> Result<Vec<u32>, Vec<String>> {
+    pub async fn closed(&self) {
+        self.orders.closed().await;
+    }
+
+    /// Whether the gateway has withdrawn its consent.
+    pub fn has_objected(&self, round: u64) -> bool {
+        *self.replies.borrow() == Some(Reply::Busy(round))
+    }
+
+    /// Begins a round, and returns the gateway's answer.
+    pub async fn ask(&self, round: u64, limit: Duration) -> Result<v1::Quiesced, &'static str> {
         self.send(Order::Quiesce(round));
         let mut replies = self.replies.clone();
         let reply = replies.wait_for(|reply| {
             matches!(reply, Some(Reply::Quiesced(v1::Quiesced { round: of, .. }) | Reply::Busy(of)) if *of == round)
         });
-        match tokio::time::timeout(ANSWER_TIMEOUT, async { reply.await.map(|reply| reply.clone()) }).await {
-            Ok(Ok(Some(Reply::Quiesced(quiesced)))) if quiesced.blockers.is_empty() => {
-                Ok(quiesced.backend_pids)
-            }
-            Ok(Ok(Some(Reply::Quiesced(quiesced)))) => Err(quiesced.blockers),
-            Ok(Ok(_)) => Err(vec![BUSY.to_owned()]),
+        match tokio::time::timeout(limit, async { reply.await.map(|reply| reply.clone()) }).await {
+            Ok(Ok(Some(Reply::Quiesced(quiesced)))) => Ok(quiesced),
+            Ok(Ok(_)) => Err(BUSY),
             // Sessions that outlive its stream count as direct connections.
-            Ok(Err(_)) => Ok(Vec::new()),
-            Err(_) => Err(vec!["a gateway that does not respond".to_owned()]),
+            Ok(Err(_)) => Ok(v1::Quiesced::default()),
+            Err(_) => Err("a gateway that does not respond"),
         }
     }
 }
@@ -126,10 +146,13 @@ const BUSY: &str = "a client that has just become active";
 /// What keeps the compute awake; nothing if the gateways hold all its sessions back.
 async fn examine(run: &Run, links: &[Link], round: u64) -> Vec<String> {
     let (mut examined, mut blockers) = (BTreeSet::new(), Vec::new());
-    for answer in join_all(links.iter().map(|link| link.quiesce(round))).await {
+    for answer in join_all(links.iter().map(|link| link.ask(round, ANSWER_TIMEOUT))).await {
         match answer {
-            Ok(pids) => examined.extend(pids),
-            Err(reasons) => blockers.extend(reasons),
+            Ok(answer) => {
+                examined.extend(answer.backend_pids);
+                blockers.extend(answer.blockers);
+            }
+            Err(reason) => blockers.push(reason.to_owned()),
         }
     }
     if !blockers.is_empty() {
@@ -149,10 +172,7 @@ async fn examine(run: &Run, links: &[Link], round: u64) -> Vec<String> {
     if blockers.is_empty() {
         blockers.extend(seen.unexamined(&examined));
     }
-    if links
-        .iter()
-        .any(|link| *link.replies.borrow() == Some(Reply::Busy(round)))
-    {
+    if links.iter().any(|link| link.has_objected(round)) {
         blockers.push(BUSY.to_owned());
     }
     blockers
@@ -161,10 +181,7 @@ async fn examine(run: &Run, links: &[Link], round: u64) -> Vec<String> {
 impl Agent {
     /// Suspends the endpoint, or says what keeps it awake. The caller holds `slot.changing`.
     pub(super) async fn suspend(&self, slot: &Slot, run: &Run) -> Result<(), Vec<String>> {
-        let (links, round) = (
-            run.gateways.links(),
-            run.gateways.rounds.fetch_add(1, Ordering::Relaxed) + 1,
-        );
+        let (links, round) = (run.gateways.links(), run.gateways.next_round());
         let examined = tokio::time::timeout(ROUND_TIMEOUT, examine(run, &links, round)).await;
         let mut blockers =
             examined.unwrap_or_else(|_| vec!["its sessions could not be checked in time".to_owned()]);
@@ -175,10 +192,7 @@ impl Agent {
             return Err(blockers);
         }
         links.iter().for_each(|link| link.send(Order::Suspend(round)));
-        let closed = tokio::time::timeout(
-            CLOSE_TIMEOUT,
-            join_all(links.iter().map(|link| link.orders.closed())),
-        );
+        let closed = tokio::time::timeout(CLOSE_TIMEOUT, join_all(links.iter().map(Link::closed)));
         let (roles, _) = tokio::join!(run.roles(""), closed);
         self.stop_run(slot).await;
         let endpoint = run.endpoint();

@@ -3,7 +3,9 @@
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use lakebed_control_client::endpoint::{Login, connection_string, control, random_password, set_password};
+use lakebed_control_client::endpoint::{
+    Login, connection_string, control, hand_over, random_password, set_password,
+};
 use lakebed_placement::endpoint::EndpointName;
 use lakebed_proto::v1::create_endpoint_request::At;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
@@ -26,6 +28,7 @@ super::rules::routes! {
     start_endpoint: ControlEndpoint,
     suspend_endpoint: ControlEndpoint,
     restart_endpoint: ControlEndpoint,
+    hand_over_endpoint: HandOverEndpoint,
     set_role_password: ControlEndpoint,
 }
 
@@ -308,6 +311,54 @@ async fn suspend_endpoint(
         },
     )
     .await
+}
+
+/// How to hand an endpoint's sessions over.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Handover {
+    /// Move it to this agent. Only an admin may.
+    to_agent: Option<String>,
+    /// End the sessions that cannot be carried over.
+    force: Option<bool>,
+    /// How long each attempt waits for open transactions. Default, or 0: 2000.
+    #[schema(maximum = 20_000)]
+    wait_ms: Option<u32>,
+    /// How long to repeat blocked attempts. Default, or 0: 10000.
+    #[schema(maximum = 600_000)]
+    timeout_ms: Option<u32>,
+}
+
+/// The result of a handover.
+#[derive(Serialize, ToSchema)]
+struct HandedOver {
+    endpoint: Endpoint,
+    /// The sessions and jobs that were not carried over.
+    ended: Vec<String>,
+}
+
+/// Restart or move an endpoint's compute, keeping its connections.
+///
+/// An error names the sessions that block it. If the new compute fails to start, the previous options are restored.
+#[utoipa::path(post, path = "/v1/endpoints/{endpoint}/handover", request_body = Option<Handover>, tag = "endpoints", params(EndpointPath), responses((status = 200, description = "Done", body = HandedOver)))]
+async fn hand_over_endpoint(
+    State(api): State<Api>,
+    Path(path): Path<EndpointPath>,
+    body: Option<Json<Handover>>,
+) -> Answer<HandedOver> {
+    let Json(body) = body.unwrap_or_default();
+    let request = v1::HandOverRequest {
+        endpoint: path.endpoint,
+        to_agent: body.to_agent.unwrap_or_default(),
+        force: body.force.unwrap_or_default(),
+        wait_ms: body.wait_ms.unwrap_or_default(),
+        timeout_ms: body.timeout_ms.unwrap_or_default(),
+    };
+    let done = hand_over(api.channel().await?, request).await?;
+    Ok(Json(HandedOver {
+        endpoint: done.endpoint.unwrap_or_default().into(),
+        ended: done.ended,
+    }))
 }
 
 /// A password to set.

@@ -1,6 +1,7 @@
 //! Endpoints, as users manage them.
 
 pub(super) mod handover;
+mod restart;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

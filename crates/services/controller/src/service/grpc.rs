@@ -6,6 +6,7 @@ use futures::future::BoxFuture;
 use lakebed_proto::v1;
 use lakebed_proto::v1::branch_imports_server::BranchImportsServer;
 use lakebed_proto::v1::controller_server::ControllerServer;
+use lakebed_proto::v1::endpoint_restarts_server::EndpointRestartsServer;
 use lakebed_proto::v1::node_health_server::NodeHealthServer;
 use lakebed_proto::v1::tenant_settings_server::TenantSettingsServer;
 use tonic::service::Routes;
@@ -21,6 +22,10 @@ impl Service {
         Routes::new(ControllerServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(
                 BranchImportsServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
+            )
+            .add_service(
+                EndpointRestartsServer::from_arc(service.clone())
+                    .max_decoding_message_size(MAX_REQUEST_BYTES),
             )
             .add_service(
                 NodeHealthServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),

@@ -1,0 +1,305 @@
+//! Replaces a compute while the gateways keep its sessions. [`lakebed_placement::restart`] makes the decisions.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use futures::future::join_all;
+use lakebed_pghost::programs::version_of;
+use lakebed_pghost::{installed, settings};
+use lakebed_placement::restart::{Findings, Restart, Step};
+use lakebed_proto::round::{EXAMINE_TIME, HOLD_TIME, Handover, Kind};
+use lakebed_proto::v1;
+use lakebed_proto::v1::agent_message::Message as Order;
+use lakebed_proto::v1::compute_restarts_server::ComputeRestarts;
+use lakebed_types::PgVersion;
+use tokio::time::{sleep, timeout};
+use tonic::{Request, Response, Status};
+
+use super::idle::MAX_REASONS;
+use super::run::Run;
+use super::service::Service;
+use super::suspend::Link;
+use super::{Agent, Slot, detached};
+use crate::computes::Wanted;
+use crate::lock;
+
+/// How long the controllers may take to reassign an endpoint, before this agent starts it again.
+const REASSIGN_TIME: Duration = Duration::from_secs(15);
+/// Allowance for a gateway's answer to arrive.
+const TRANSIT_TIME: Duration = Duration::from_secs(2);
+/// How long the backend of a client that has left may take to exit, before it counts as a direct connection.
+const EXIT_TIME: Duration = Duration::from_millis(200);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+const EXPIRED: &str = "the sessions of a gateway that could hold them no longer";
+
+/// What a handover leaves for the endpoint's next start.
+#[derive(Default)]
+pub(super) struct Succession {
+    /// The compute was started by hand, and so is its successor.
+    pub by_hand: Option<Wanted>,
+    /// The generation that is about to be reassigned, and since when.
+    leaving: Option<(u64, Instant)>,
+}
+
+impl Succession {
+    /// The parked sessions would otherwise wake the endpoint on the agent that it is leaving.
+    pub fn admit(&self, endpoint: &v1::EndpointInfo) -> Result<(), Status> {
+        match self.leaving {
+            Some((generation, since))
+                if generation == endpoint.generation && since.elapsed() < REASSIGN_TIME =>
+            {
+                Err(Status::failed_precondition(format!(
+                    "endpoint {} is moving to another agent",
+                    endpoint.name
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// One survey or hold of all gateways.
+struct Round {
+    id: u64,
+    links: Vec<Link>,
+    /// What a stop interrupts although it is no blocker.
+    interrupted: Vec<String>,
+}
+
+impl Round {
+    async fn run(run: &Run, kind: Kind, wait: Duration) -> (Round, Findings) {
+        let (links, outdated): (Vec<_>, Vec<_>) = run
+            .gateways
+            .links()
+            .into_iter()
+            .partition(|link| link.can_hand_over);
+        let mut round = Round {
+            id: Handover::encode(kind, wait, run.gateways.next_round()),
+            links,
+            interrupted: Vec::new(),
+        };
+        let (mut findings, mut examined) = (Findings::default(), BTreeSet::new());
+        if !outdated.is_empty() {
+            findings
+                .blockers
+                .push("the sessions of a gateway that needs an upgrade".to_owned());
+        }
+        // Clients keep connecting during a survey, so it judges only the backends that are older.
+        let older = match kind {
+            Kind::Survey => Some(
+                run.observe()
+                    .await
+                    .unwrap_or_default()
+                    .clients()
+                    .map(|client| client.pid)
+                    .collect(),
+            ),
+            _ => None,
+        };
+        let limit = wait + EXAMINE_TIME + TRANSIT_TIME;
+        for answer in join_all(round.links.iter().map(|link| link.ask(round.id, limit))).await {
+            match answer {
+                Ok(answer) => {
+                    examined.extend(answer.backend_pids);
+                    findings.blockers.extend(answer.blockers);
+                }
+                Err(doubt) => findings.doubts.push(doubt.to_owned()),
+            }
+        }
+        // A gateway with a blocker has already released its clients.
+        if findings.doubts.is_empty() && (kind != Kind::Hold || findings.blockers.is_empty()) {
+            match round.direct_connections(run, examined, older).await {
+                Ok(direct) => findings.blockers.extend(direct),
+                Err(doubt) => findings.doubts.push(doubt),
+            }
+        }
+        findings.doubts.extend(round.expiry());
+        (round, findings)
+    }
+
+    async fn direct_connections(
+        &mut self,
+        run: &Run,
+        mut examined: BTreeSet<u32>,
+        among: Option<BTreeSet<u32>>,
+    ) -> Result<Vec<String>, String> {
+        let began = Instant::now();
+        loop {
+            let is_last = began.elapsed() >= EXIT_TIME;
+            let mut seen = run.observe().await?;
+            self.interrupted = abridge(seen.jobs());
+            if let Some(pooler) = &*run.pooler.lock().await {
+                let pooled = pooler.backends().await;
+                examined.extend(pooled.map_err(|error| format!("its pooler cannot be checked: {error:#}"))?);
+            }
+            seen.backends
+                .retain(|backend| among.as_ref().is_none_or(|among| among.contains(&backend.pid)));
+            let direct = abridge(seen.unexamined(&examined));
+            if direct.is_empty() || is_last {
+                return Ok(direct);
+            }
+            sleep(EXIT_TIME / 20).await;
+        }
+    }
+
+    fn expiry(&self) -> Option<String> {
+        self.links
+            .iter()
+            .any(|link| link.has_objected(self.id))
+            .then(|| EXPIRED.to_owned())
+    }
+
+    fn release(&self) {
+        self.links
+            .iter()
+            .for_each(|link| link.send(Order::Resume(self.id)));
+    }
+
+    /// Returns what else the stop ends.
+    async fn park(self) -> Vec<String> {
+        self.links
+            .iter()
+            .for_each(|link| link.send(Order::Suspend(self.id)));
+        let doubt = match timeout(HOLD_TIME, join_all(self.links.iter().map(Link::closed))).await {
+            Ok(_) => self.expiry(),
+            Err(_) => Some("the sessions of a gateway that does not respond".to_owned()),
+        };
+        self.interrupted.into_iter().chain(doubt).collect()
+    }
+}
+
+fn abridge(mut all: impl Iterator<Item = String>) -> Vec<String> {
+    let mut named: Vec<_> = all.by_ref().take(MAX_REASONS).collect();
+    let more = all.count();
+    named.extend((more > 0).then(|| format!("{more} more")));
+    named
+}
+
+/// Tries the binaries and settings of the next compute. Binaries that were replaced in place cannot be rolled back.
+async fn check_successor(run: &Run, options: v1::EndpointOptions) -> anyhow::Result<()> {
+    let major = run.monitor.major_version(&options.admin_role).await?;
+    let (version, pg_bin) = (PgVersion::try_from(major)?, run.process.wanted().pg_bin);
+    let check = tokio::task::spawn_blocking(move || {
+        let pg_bin = pg_bin.or_else(|| installed::of_version(version));
+        let pg_bin = pg_bin.with_context(|| format!("Postgres {major} is no longer installed"))?;
+        anyhow::ensure!(
+            version_of(&pg_bin)? == version,
+            "{} no longer has Postgres {major}",
+            pg_bin.display()
+        );
+        match settings::refusal(&pg_bin, &options.settings.into_iter().collect()) {
+            Some(refusal) => anyhow::bail!("Postgres would not start: {refusal}"),
+            None => Ok(()),
+        }
+    });
+    timeout(CHECK_TIMEOUT, check)
+        .await
+        .context("the Postgres binaries do not respond")??
+}
+
+/// Does the slow work while the clients are still running.
+async fn prepare(run: &Run, endpoint: &v1::EndpointInfo, is_move: bool) -> anyhow::Result<()> {
+    if !is_move {
+        check_successor(run, endpoint.options.clone().unwrap_or_default()).await?;
+    }
+    // It only shortens the stop.
+    if let Err(error) = run.monitor.checkpoint(&run.options().admin_role).await {
+        tracing::warn!(
+            endpoint = endpoint.name,
+            error = format!("{error:#}"),
+            "the checkpoint before a handover failed"
+        );
+    }
+    Ok(())
+}
+
+/// Parks the sessions, unless the result is a retry or a refusal. The caller holds `slot.changing`.
+async fn attempt(run: &Run, restart: &mut Restart, hold: Kind, began: Instant) -> Step {
+    let mut kind = Kind::Survey;
+    loop {
+        let (round, findings) = Round::run(run, kind, restart.wait()).await;
+        match restart.next(began.elapsed(), findings) {
+            Step::Hold => kind = hold,
+            Step::Stop(ended) => return Step::Stop([ended, round.park().await].concat()),
+            step => {
+                round.release();
+                return step;
+            }
+        }
+    }
+}
+
+async fn replace(
+    agent: Arc<Agent>,
+    slot: Arc<Slot>,
+    request: v1::HandOverRequest,
+) -> Result<v1::ComputeReplacement, Status> {
+    let (name, is_move) = (&request.endpoint, !request.to_agent.is_empty());
+    let refuse = |why: &str| Status::failed_precondition(format!("cannot hand over endpoint {name}: {why}"));
+    let mut restart =
+        Restart::new(request.force, request.wait_ms, request.timeout_ms).map_err(Status::invalid_argument)?;
+    let hold = if request.force { Kind::Force } else { Kind::Hold };
+    let endpoint = agent.controllers.resolve(name).await?;
+    if let Some(run) = slot.run() {
+        prepare(&run, &endpoint, is_move)
+            .await
+            .map_err(|error| refuse(&format!("{error:#}")))?;
+    }
+    let (began, mut replacement) = (Instant::now(), v1::ComputeReplacement::default());
+    let _changing = loop {
+        let changing = slot.changing.lock().await;
+        let Some(run) = slot.run() else { break changing };
+        let by_hand = run.process.is_pinned().then(|| run.process.wanted());
+        if is_move && by_hand.is_some() {
+            return Err(refuse(
+                "a compute of `lakebed up` or `lakebed compute start` cannot move",
+            ));
+        }
+        match attempt(&run, &mut restart, hold, began).await {
+            Step::Stop(ended) => {
+                tracing::info!(endpoint = name, ?ended, "sessions parked for a handover");
+                (replacement.ended, replacement.previous) = (ended, Some(run.process.options.clone()));
+                agent.stop_run(&slot).await;
+                lock(&slot.state).succession.by_hand = by_hand;
+                break changing;
+            }
+            Step::Retry(delay) => {
+                drop(changing);
+                sleep(delay).await;
+            }
+            Step::Refuse(blockers) => {
+                return Err(refuse(&format!(
+                    "it is blocked by {}; --force ends only these sessions",
+                    blockers.join(", ")
+                )));
+            }
+            Step::Hold => unreachable!("an attempt ends after its hold"),
+        }
+    };
+    if is_move {
+        lock(&slot.state).succession.leaving = Some((endpoint.generation, Instant::now()));
+    } else if replacement.previous.is_some() {
+        // The controller repeats a start that failed for another reason than the compute.
+        let failure = agent.ensure_running(name, &slot, None).await.err();
+        replacement.failure = failure
+            .filter(|status| status.code() == tonic::Code::Aborted)
+            .map(|status| status.message().to_owned());
+    }
+    Ok(replacement)
+}
+
+#[tonic::async_trait]
+impl ComputeRestarts for Service {
+    async fn replace_compute(
+        &self,
+        request: Request<v1::HandOverRequest>,
+    ) -> Result<Response<v1::ComputeReplacement>, Status> {
+        let request = request.into_inner();
+        let slot = self.0.slot(&request.endpoint);
+        detached(replace(self.0.clone(), slot, request))
+            .await
+            .map(Response::new)
+    }
+}
