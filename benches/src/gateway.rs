@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
@@ -60,6 +61,27 @@ pub async fn run(args: &GatewayArgs, tier: &PrivateTier, report: &Report) -> any
         args.pgbouncer.display()
     );
     tier.start().await?;
+    let (agent, port) = start_agent(tier, Vec::new()).await?;
+    let measured = async {
+        wakes(args.runs, port, tier, report).await?;
+        let compute = agent
+            .start_by_hand(first_branch(), Wanted::default())
+            .await
+            .map_err(told)?;
+        block_in_place(|| selects(args, (port, compute.port.try_into()?), tier, report))?;
+        act(tier, EndpointAction::ForceSuspend).await?;
+        idle_connections(args.connections, port, tier, report).await
+    };
+    let measured = measured.await;
+    agent.stop().await;
+    measured
+}
+
+/// Also starts the gateway, and returns its port.
+pub(crate) async fn start_agent(
+    tier: &PrivateTier,
+    settings: Vec<String>,
+) -> anyhow::Result<(Arc<Agent>, u16)> {
     let layout = &tier.directory.layout;
     let info = v1::AgentInfo {
         name: "local".to_owned(),
@@ -76,7 +98,7 @@ pub async fn run(args: &GatewayArgs, tier: &PrivateTier, report: &Report) -> any
         shim: None,
         local_cache_bytes: None,
         encrypt_scratch: false,
-        settings: Vec::new(),
+        settings,
     };
     let agent = Agent::new(info, common)?;
     tokio::spawn(
@@ -86,22 +108,10 @@ pub async fn run(args: &GatewayArgs, tier: &PrivateTier, report: &Report) -> any
     );
     tier.start_gateway().await?;
     let [port, _] = layout.gateway_ports.context("no gateway")?;
-    let measured = async {
-        wakes(args.runs, port, tier, report).await?;
-        let compute = agent
-            .start_by_hand(first_branch(), Wanted::default())
-            .await
-            .map_err(told)?;
-        block_in_place(|| selects(args, (port, compute.port.try_into()?), tier, report))?;
-        act(tier, EndpointAction::ForceSuspend).await?;
-        idle_connections(args.connections, port, tier, report).await
-    };
-    let measured = measured.await;
-    agent.stop().await;
-    measured
+    Ok((agent, port))
 }
 
-async fn act(tier: &PrivateTier, action: EndpointAction) -> anyhow::Result<()> {
+pub(crate) async fn act(tier: &PrivateTier, action: EndpointAction) -> anyhow::Result<()> {
     let mut controller = tier.controller().await?;
     controller
         .control_endpoint(control(BRANCH, action))

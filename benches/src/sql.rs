@@ -9,6 +9,7 @@ mod against_tier;
 mod cold;
 mod full_page_writes;
 mod large_load;
+mod handover;
 mod page_cache;
 mod plans;
 mod relations;
@@ -155,6 +156,8 @@ pub enum Row {
     LoadScaling,
     /// One transaction that writes ten times the compute's cache, against an unlimited cache.
     LargeLoad,
+    /// The longest pause in a restart with 16 clients and ten idle connections per unit of --scale, against a wake.
+    Handover,
 }
 
 pub async fn run(args: &SqlArgs, tier: &mut PrivateTier, report: &Report) -> anyhow::Result<()> {
@@ -226,6 +229,7 @@ impl Bench<'_> {
             Row::FarScan => against_tier::far_scan(self, against_tier::Scan::Sequential),
             Row::FarBitmapScan => against_tier::far_scan(self, against_tier::Scan::Bitmap),
             Row::StoreQuery => remote_store::first_query(self),
+            Row::Handover => handover::pause(self),
             Row::LoadScaling => against_tier::load_scaling(self),
             Row::LargeLoad => large_load::measure(self),
         };
