@@ -10,6 +10,7 @@
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use lakebed_pgwire::claim::Defaults;
@@ -39,6 +40,8 @@ const MAX_TOKEN_BYTES: usize = 65_535;
 const MAX_GREETING_BYTES: usize = 1 << 20;
 /// Messages in a relayed authentication. SCRAM needs three.
 const MAX_CHALLENGES: usize = 8;
+/// Longer than the agent's own limit on reading a verifier.
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Who a session is; enough to log in again after parking.
 pub struct Account {
@@ -96,6 +99,21 @@ impl Account {
             address,
             key: None,
             was_relayed: false,
+        })
+    }
+
+    /// Whether the role is known to accept the session's password no longer.
+    pub async fn has_stale_password(&self, route: &v1::EndpointInfo) -> bool {
+        let (Some(key), Ok(role)) = (&self.key, str::from_utf8(self.startup.user())) else {
+            return false;
+        };
+        let current = self
+            .endpoint
+            .verifier(route, role, Instant::now() + RECHECK_TIMEOUT)
+            .await;
+        current.is_ok_and(|current| {
+            current.source() == Source::Live
+                && !Verifier::parse(&current.scram).is_some_and(|verifier| verifier.accepts(key))
         })
     }
 }

@@ -54,6 +54,8 @@ pub struct Session {
     relay: Relay,
     probe: Option<Box<Probe>>,
     pinning: Pinning,
+    /// As of the last survey, so that the check does not prolong the hold.
+    has_stale_password: bool,
     _place: (OwnedSemaphorePermit, Counted),
 }
 
@@ -86,6 +88,7 @@ impl Session {
             account,
             probe: None,
             pinning: Pinning::default(),
+            has_stale_password: false,
             _place,
         }
     }
@@ -148,10 +151,11 @@ impl Session {
                 drain.take_if(|drain| has_stopped || drain.is_overdue() || self.relay.is_closing())
             {
                 if !self.relay.is_closing() {
-                    let blockers = match Box::pin(self.handover_blockers(wire, member)).await {
-                        Ok(blockers) => blockers,
-                        Err(parting) => return parting,
-                    };
+                    let blockers =
+                        match Box::pin(self.handover_blockers(wire, member, due.handover.kind)).await {
+                            Ok(blockers) => blockers,
+                            Err(parting) => return parting,
+                        };
                     member.answer(due.round, &blockers);
                     answered = (due.handover.kind != Kind::Survey).then_some(blockers);
                     hold = has_stopped && answered.is_some();
@@ -283,12 +287,17 @@ impl Session {
         &mut self,
         wire: &mut BackendWire,
         member: &Member,
+        kind: Kind,
     ) -> Result<Vec<String>, Parting> {
         let pooler = self.account.pooler;
+        if kind == Kind::Survey && self.relay.has_stopped(wire) {
+            self.has_stale_password = self.account.has_stale_password(&member.link.route()).await;
+        }
         let reason = match self.relay.activity(wire) {
             Activity::Busy => "a running statement",
             Activity::InTransaction => "an open transaction",
             _ if !self.relay.tracker.is_at_boundary() => "an unnamed statement of more than 8 KiB",
+            _ if self.has_stale_password => "a login whose password is no longer valid",
             _ if self.account.was_relayed => "a login without SCRAM, which the gateway cannot repeat",
             _ if pooler && self.relay.defaults.is_none() => "a session of a pool that does not track state",
             // Other sessions may need its backend to reach their own boundaries.
