@@ -1,9 +1,10 @@
 //! The gateway in front of stock Postgres. Controller and agent are scripted, so that each race happens on demand.
-//! `pooling`, `differential` and `suites` use a whole cluster instead.
+//! `pooling`, `differential`, `handover` and `suites` use a whole cluster instead.
 
 mod agent;
 mod connecting;
 mod differential;
+mod handover;
 mod idle;
 mod logins;
 mod pooling;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use lakebed_gateway::Directory;
 use lakebed_pgtest::wait_until;
+use lakebed_proto::round::{Handover, Kind};
 use lakebed_proto::v1;
 use lakebed_proto::v1::agent_message::Message as FromAgent;
 use lakebed_proto::v1::agent_server::{Agent, AgentServer};
@@ -145,6 +146,16 @@ impl Script {
         state.round += 1;
         state.send(FromAgent::Quiesce(state.round));
         drop(state);
+        self.answer()
+    }
+
+    pub fn begin_handover(&self, kind: Kind, wait: std::time::Duration) {
+        let mut state = self.state();
+        state.round = Handover::encode(kind, wait, state.round + 1);
+        state.send(FromAgent::Quiesce(state.round));
+    }
+
+    pub fn answer(&self) -> v1::Quiesced {
         loop {
             // A statement that overtakes Resume causes a Busy.
             if let ToAgent::Quiesced(quiesced) = self.receive() {

@@ -1,0 +1,361 @@
+//! Restarts and moves that keep connections.
+
+use std::os::unix::fs::symlink;
+use std::process::Stdio;
+use std::time::Duration;
+
+use lakebed_pgtest::{Installation, program, run, temp_dir, wait_until};
+use lakebed_proto::round::Kind;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use super::pooling::{DIRECT, POOLED, hosted, log_in, port};
+use super::rig::{Raw, Rig, assert_has};
+use crate::endpoints::Hosted;
+use crate::http_api::Api;
+
+const PATIENT: &[&str] = &["--wait=20s", "--retry-for=2m"];
+
+fn handover<'a>(options: &[&[&'a str]]) -> Vec<&'a str> {
+    [
+        &["endpoint", "restart", DIRECT, "--handover"][..],
+        &options.concat(),
+    ]
+    .concat()
+}
+
+/// Checks that the compute was replaced and that no session was ended.
+#[track_caller]
+fn hand_over(cluster: &Hosted, options: &[&str]) -> Value {
+    let before = cluster.show(DIRECT);
+    let after = cluster.json(&handover(&[PATIENT, options])).remove(0);
+    assert_eq!(
+        (&after["state"], &after["ended"]),
+        (&json!("running"), &json!([]))
+    );
+    assert_ne!(after["started"], before["started"]);
+    after
+}
+
+fn session(cluster: &Hosted, endpoint: &str, setup: &str) -> Raw {
+    let mut session = log_in(port(cluster), &format!("postgres@{endpoint}"));
+    let responses = session.query(setup);
+    assert!(!responses.contains('['), "{setup}: {responses}");
+    session
+}
+
+#[test]
+fn pgbench_and_idle_connections_pass_through_ten_restarts_and_a_drain() {
+    let mut cluster = hosted(&Installation::default_15());
+    cluster.update(DIRECT, &["--pool-size=4", "--set=max_connections=250"]);
+    cluster.run(&["endpoint", "restart", DIRECT]);
+    cluster.0.add(&["a2"]);
+    run(program("pgbench")
+        .current_dir("/")
+        .args(["-i", &cluster.url_at("g1", DIRECT)]));
+    let mut idle: Vec<_> = (0..200)
+        .map(|index| {
+            session(
+                &cluster,
+                [DIRECT, POOLED][index % 2],
+                &format!("set app.index = {index}"),
+            )
+        })
+        .collect();
+    // Without the gateway, which ends with the cluster, pgbench exits.
+    let loads = [DIRECT, POOLED].map(|endpoint| {
+        let mut pgbench = program("pgbench");
+        pgbench.args([
+            "-n",
+            "-c8",
+            "-j8",
+            "-T3600",
+            "-Mprepared",
+            &cluster.url_at("g1", endpoint),
+        ]);
+        pgbench.current_dir("/").stdout(Stdio::piped()).spawn().unwrap()
+    });
+    let committed = || {
+        cluster
+            .sql(DIRECT, "select count(*) from pgbench_history")
+            .parse::<u64>()
+            .unwrap()
+    };
+    let progress = || {
+        let before = committed();
+        wait_until("more transactions", || committed() > before + 32);
+    };
+    for round in 10..20 {
+        progress();
+        cluster.update(DIRECT, &[&format!("--set=shared_buffers={round}MB")]);
+        hand_over(&cluster, &[]);
+        assert_has(&idle[round].query("show shared_buffers"), &format!("({round}MB)"));
+    }
+    progress();
+    hand_over(&cluster, &["--to-agent=a2"]);
+    assert_eq!(cluster.show(DIRECT)["agent"], "a2");
+    progress();
+
+    let counted = loads.map(|pgbench| {
+        // It takes this for the end of its time.
+        kill_process(Pid::from_child(&pgbench), Signal::ALARM).unwrap();
+        let output = pgbench.wait_with_output().unwrap();
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success(), "{report}");
+        assert_has(&report, "number of failed transactions: 0 ");
+        let count = report
+            .lines()
+            .find_map(|line| line.strip_prefix("number of transactions actually processed: "));
+        count.unwrap().parse::<u64>().unwrap()
+    });
+    assert_eq!(committed(), counted[0] + counted[1]);
+    for (index, session) in idle.iter_mut().enumerate() {
+        assert_has(&session.query("show app.index"), &format!("({index})"));
+    }
+}
+
+#[test]
+fn a_hold_waits_for_transactions_but_not_for_ever() {
+    let rig = Rig::start_with(&Installation::default_15(), "host all all 127.0.0.1/32 trust");
+    let (script, gateway) = (&rig.script, rig.gateway(json!({ "trust_loopback": true })));
+    let (mut open, mut other) = (Raw::log_in(&gateway, "app"), Raw::log_in(&gateway, "app"));
+    open.query("begin");
+
+    // The application commits only after its other connection has answered.
+    script.begin_handover(Kind::Hold, Duration::from_millis(200));
+    assert_has(&script.answer().blockers.concat(), "an open transaction");
+    assert_has(&other.query("select 1"), "(1)");
+
+    let probes = gateway.metric("probes_total");
+    script.begin_handover(Kind::Hold, Duration::from_secs(60));
+    wait_until("the idle session to stop", || {
+        gateway.metric("probes_total") > probes
+    });
+    other.begin("select 2");
+    assert_eq!(open.query("commit"), "C Z");
+    assert_eq!(script.answer().blockers, [""; 0]);
+    assert!(!other.has_response());
+    script.finish();
+    assert_has(&other.responses(), "(2)");
+    assert_eq!(gateway.metric("resumes_total{outcome=\"ok\"}"), 1);
+}
+
+#[test]
+fn blockers_are_named_and_force_ends_only_them() {
+    let cluster = hosted(&Installation::default_15());
+    cluster.update(DIRECT, &["--pool-size=3"]);
+    cluster.sql(DIRECT, "create table t (a int); create table gone ()");
+    let mut blockers = [
+        (DIRECT, "listen jobs", "LISTEN"),
+        (POOLED, "select pg_advisory_lock(1)", "an advisory lock"),
+        (DIRECT, "create temp table scratch ()", "temporary objects"),
+        (DIRECT, "declare c cursor with hold for select 1", "a held cursor"),
+        (
+            DIRECT,
+            "prepare p as select 1",
+            "a statement prepared with PREPARE",
+        ),
+        (POOLED, "begin; insert into t values (1)", "an open transaction"),
+        (DIRECT, "select", "a prepared statement that is no longer valid"),
+    ]
+    .map(|(endpoint, setup, reason)| (session(&cluster, endpoint, setup), reason));
+    blockers[6].0.prepare("s", "table gone");
+    cluster.sql(DIRECT, "create role rotated login password 'secret'");
+    let mut rotated = Raw::open(
+        port(&cluster),
+        &Raw::startup(0, "rotated", &format!("postgres@{POOLED}")),
+    );
+    rotated.responses();
+    assert_eq!(rotated.query("alter role rotated password 'new'"), "C Z");
+    let mut startup = bytes::BytesMut::new();
+    lakebed_pgwire::frontend::startup(
+        &mut startup,
+        &[
+            ("user", "app"),
+            ("database", "postgres"),
+            ("replication", "database"),
+        ],
+    );
+    let mut replication = Raw::open(port(&cluster), &startup);
+    assert_eq!(replication.responses(), "R K Z");
+    let own_port = cluster.sql(DIRECT, "drop table gone; show port");
+    let outsider = log_in(own_port.parse().unwrap(), "postgres");
+    let outsider_reason = format!("a direct connection (role app, pid {})", outsider.process());
+    let mut healthy = [DIRECT, POOLED].map(|endpoint| session(&cluster, endpoint, "set work_mem = '7MB'"));
+
+    let started = cluster.show(DIRECT)["started"].clone();
+    wait_until("a refusal that names all blockers", || {
+        let refusal = cluster.refusal(&handover(&[&["--wait=50ms", "--retry-for=1ms"]]));
+        assert!(!refusal.contains("replication"), "{refusal}");
+        refusal.contains(&outsider_reason)
+            && blockers
+                .iter()
+                .all(|(_, reason)| refusal.contains(&format!("{reason} (role app")))
+    });
+    assert_eq!(cluster.show(DIRECT)["started"], started);
+    for (session, _) in &mut blockers {
+        assert_has(&session.query("select 1"), "(1)");
+    }
+
+    let api = Api(cluster.process("c1").admin.clone());
+    let route = format!("POST /v1/endpoints/{DIRECT}/handover");
+    api.expect(422, &route, json!({ "wait_ms": 20_001 }));
+    api.expect(409, &route, json!({ "to_agent": "nowhere", "force": true }));
+    let ended = api.expect(
+        200,
+        &route,
+        json!({ "force": true, "wait_ms": 50, "timeout_ms": 120_000 }),
+    )["ended"]
+        .to_string();
+    assert_has(&ended, &outsider_reason);
+    assert_has(&ended, "password is no longer valid (role rotated");
+    assert_has(&ended, "a replication connection (role app");
+    assert_has(&replication.responses(), "[57P01");
+    for (session, reason) in &mut blockers {
+        assert_has(&ended, reason);
+        assert_has(&session.responses(), &format!("cannot carry over {reason}"));
+    }
+    for session in &mut healthy {
+        assert_has(
+            &session.query("select current_setting('work_mem'), count(*) from t"),
+            "(7MB,0)",
+        );
+    }
+
+    // A session does not silently get the defaults of a new login.
+    hand_over(&cluster, &[]);
+    cluster.sql(DIRECT, "alter role app set timezone = 'Asia/Tokyo'");
+    for session in &mut healthy {
+        assert_has(
+            &session.query("show timezone"),
+            "a default of the database or role",
+        );
+    }
+}
+
+#[test]
+fn sessions_survive_a_minor_upgrade_and_computes_that_fail_to_start() {
+    let (old, new, directory) = (Installation::need(18, 4), Installation::newest(), temp_dir());
+    assert_ne!(old.minor, new.minor);
+    let link = directory.path().join("postgres");
+    symlink(old.bin_dir.parent().unwrap(), &link).unwrap();
+    let mut cluster = hosted(&Installation {
+        bin_dir: link.join("bin"),
+        ..old
+    });
+    cluster.update(DIRECT, &["--pool-size=1", "--set=work_mem=7MB"]);
+    let mut sessions = [DIRECT, POOLED].map(|endpoint| session(&cluster, endpoint, "set app.tenant = acme"));
+    for session in &mut sessions {
+        session.prepare("s", "select current_setting('app.tenant'), current_setting('work_mem'), current_setting('server_version_num')");
+    }
+    let expected = format!("2 (acme,7MB,18{:04}) C Z", new.minor);
+    let mut check = || {
+        for session in &mut sessions {
+            assert_eq!(session.execute("s"), expected);
+        }
+    };
+    std::fs::remove_file(&link).unwrap();
+    cluster.refuses(&handover(&[PATIENT]), "cannot hand over");
+    symlink(new.bin_dir.parent().unwrap(), &link).unwrap();
+    hand_over(&cluster, &[]);
+    check();
+
+    // The clients keep sending requests while the start fails.
+    let mut fail = |cluster: &Hosted, options: &[&str], text: &str| {
+        let mut command = cluster.command(&handover(&[PATIENT, options]));
+        let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+        wait_until("the handover to fail", || {
+            check();
+            child.try_wait().unwrap().is_some()
+        });
+        assert_has(
+            &String::from_utf8_lossy(&child.wait_with_output().unwrap().stderr),
+            text,
+        );
+        check();
+    };
+    cluster.update(
+        DIRECT,
+        &["--set=shared_preload_libraries=missing", "--set=work_mem=8MB"],
+    );
+    fail(
+        &cluster,
+        &[],
+        "runs again on agent a1 with the previous shared_preload_libraries, work_mem",
+    );
+    assert_eq!(cluster.show(DIRECT)["settings"], json!({ "work_mem": "7MB" }));
+
+    cluster.0.settings.agent = format!("pg_bin = '{}'", Installation::default_15().bin_dir.display());
+    cluster.0.add(&["a2"]);
+    wait_until("the agent to register", || {
+        cluster.process("a2").health().0 == 200
+    });
+    fail(&cluster, &["--to-agent=a2"], "runs again on agent a1");
+}
+
+#[test]
+fn currval_and_lastval_are_carried_over_or_block() {
+    Installation::each(|installation| {
+        let cluster = hosted(installation);
+        cluster.sql(DIRECT, "create sequence a; create sequence b increment 5 cache 2; create sequence c; create sequence d;
+            create sequence secret; create role plain login;
+            create function draw() returns int8 security definer return nextval('secret') + currval('secret')");
+        let undefined = "[55000";
+        let mut cases = [
+            // Both values are 1, so only a change shows which sequence `lastval()` reads.
+            (
+                "select nextval('a'), nextval('b')",
+                "select currval('a'), currval('b'), setval('a', 70), lastval(), nextval('b'), nextval('b')",
+                "(1,1,70,1,11,16)",
+            ),
+            (
+                "select nextval('c'); set default_transaction_read_only = on",
+                "select lastval()",
+                "(1)",
+            ),
+            (
+                "select setval('c', 40)",
+                "select currval('c'); select lastval()",
+                "(40) C T [55000",
+            ),
+            (
+                "select nextval('c'), nextval('d'); drop sequence d",
+                "select currval('c'); select lastval()",
+                "(41) C T [55000",
+            ),
+            (
+                "select nextval('c'); set role plain",
+                "reset role; select lastval()",
+                "(42)",
+            ),
+            (
+                "select nextval('c'); discard sequences",
+                "select currval('c')",
+                undefined,
+            ),
+        ]
+        .map(|(setup, query, expected)| (session(&cluster, DIRECT, setup), query, expected));
+
+        let mut plain = Raw::open(port(&cluster), &Raw::startup(0, "plain", "postgres"));
+        plain.responses();
+        assert_has(
+            &plain.query("select draw(), current_setting('lakebed.sequences')"),
+            "(2,)",
+        );
+        let forged = "select set_config('lakebed.sequences', 'secret'::regclass::oid || '=9', false)";
+        assert_has(&plain.query(forged), "permission denied");
+        assert_has(&plain.query("set lakebed.sequences = nonsense"), "[22023");
+        cluster.refuses(&handover(&[&["--retry-for=1ms"]]), "lacks USAGE (role plain");
+        drop(plain);
+
+        hand_over(&cluster, &[]);
+        for (session, ..) in &mut cases {
+            assert_has(&session.query("select 1"), "(1)");
+        }
+        hand_over(&cluster, &[]);
+        for (session, query, expected) in &mut cases {
+            assert_has(&session.query(query), expected);
+        }
+        assert_eq!(cluster.sql(DIRECT, "select nextval('c')"), "44");
+    });
+}
