@@ -102,19 +102,13 @@ impl Account {
         })
     }
 
-    /// Whether the role is known to accept the session's password no longer.
-    pub async fn has_stale_password(&self, route: &v1::EndpointInfo) -> bool {
-        let (Some(key), Ok(role)) = (&self.key, str::from_utf8(self.startup.user())) else {
-            return false;
-        };
-        let current = self
-            .endpoint
-            .verifier(route, role, Instant::now() + RECHECK_TIMEOUT)
-            .await;
-        current.is_ok_and(|current| {
-            current.source() == Source::Live
-                && !Verifier::parse(&current.scram).is_some_and(|verifier| verifier.accepts(key))
-        })
+    /// Whether the role accepts the session's password no longer. `None`: it has none, or the agent cannot tell.
+    pub async fn has_stale_password(&self, route: &v1::EndpointInfo) -> Option<bool> {
+        let (key, role) = (self.key.as_ref()?, str::from_utf8(self.startup.user()).ok()?);
+        let deadline = Instant::now() + RECHECK_TIMEOUT;
+        let current = self.endpoint.verifier(route, role, deadline).await.ok()?;
+        let is_valid = Verifier::parse(&current.scram).is_some_and(|verifier| verifier.accepts(key));
+        (current.source() == Source::Live).then_some(!is_valid)
     }
 }
 

@@ -290,8 +290,11 @@ impl Session {
         kind: Kind,
     ) -> Result<Vec<String>, Parting> {
         let pooler = self.account.pooler;
-        if kind == Kind::Survey && self.relay.has_stopped(wire) {
-            self.has_stale_password = self.account.has_stale_password(&member.link.route()).await;
+        if kind == Kind::Survey
+            && self.relay.has_stopped(wire)
+            && let Some(is_stale) = self.account.has_stale_password(&member.link.route()).await
+        {
+            self.has_stale_password = is_stale;
         }
         let reason = match self.relay.activity(wire) {
             Activity::Busy => "a running statement",

@@ -188,6 +188,7 @@ fn blockers_are_named_and_force_ends_only_them() {
         let refusal = cluster.refusal(&handover(&[&["--wait=50ms", "--retry-for=1ms"]]));
         assert!(!refusal.contains("replication"), "{refusal}");
         refusal.contains(&outsider_reason)
+            && refusal.contains("role rotated")
             && blockers
                 .iter()
                 .all(|(_, reason)| refusal.contains(&format!("{reason} (role app")))
