@@ -2,9 +2,11 @@
 
 mod api;
 mod continuity;
+mod drain;
 mod lifecycle;
 mod options;
 mod planned_stops;
+mod resize;
 
 use lakebed_pgtest::wait_until;
 use lakebed_tests::deployment::{Deployment, Settings};

@@ -52,10 +52,14 @@ pub enum NodeCommand {
     #[command(after_help = examples(&[
         "node drain 101",
         "node drain 101 --undo",
+        "node drain agent-host3",
     ]))]
     Drain {
-        /// ID, name or address of a safekeeper or pageserver. It does not have to be running.
+        /// ID, name or address of a safekeeper or pageserver, which does not have to be running, or of an agent.
         node: String,
+        /// For an agent: end the sessions that block the move of an endpoint.
+        #[arg(long, conflicts_with = "undo")]
+        force: bool,
         /// End a drain or a decommissioning, so that the node is used again.
         #[arg(long)]
         undo: bool,

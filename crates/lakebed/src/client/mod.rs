@@ -1,5 +1,6 @@
 //! Client commands. Data goes to standard output, everything else to standard error.
 
+mod agent;
 pub mod audit;
 pub mod branch;
 pub mod compute;

@@ -8,7 +8,7 @@ use lakebed_proto::v1;
 use serde_json::json;
 
 use super::status::{self, node_json};
-use super::{controller, table, told};
+use super::{agent, controller, table, told};
 use crate::cli::{ClientArgs, NodeCommand};
 use crate::names;
 use crate::progress::Progress;
@@ -33,11 +33,25 @@ pub async fn run(command: NodeCommand, as_json: bool) -> anyhow::Result<()> {
         }
         NodeCommand::Drain {
             node,
+            force,
             undo,
             wait,
             client,
         } => {
-            let node = names::node(&client, STORAGE_ROLES, node).await?;
+            // A host may have both; its name has always meant the storage node.
+            let node = match names::node(&client, STORAGE_ROLES, node.clone()).await {
+                Ok(id) => id,
+                Err(error) => {
+                    let name = agent::find(&client, &node).await.ok_or(error)?;
+                    let request = v1::DrainAgentRequest {
+                        name,
+                        draining: !undo,
+                        force,
+                    };
+                    return agent::drain(&client, request, wait, as_json).await;
+                }
+            };
+            ensure!(!force, "--force applies only to an agent; name it as agent-NAME");
             let (_, mut grpc) = controller(&client).await?;
             let begun = grpc
                 .drain_node(v1::DrainNodeRequest {
@@ -121,7 +135,7 @@ fn report(node: &v1::RegisteredNode, done: &str, as_json: bool) {
 }
 
 /// Polls for up to `seconds` while `look` says what it is waiting for. Controllers may fail meanwhile.
-async fn poll(
+pub(super) async fn poll(
     args: &ClientArgs,
     seconds: u64,
     mut look: impl AsyncFnMut(Client) -> anyhow::Result<Option<String>>,

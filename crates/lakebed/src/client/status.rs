@@ -4,10 +4,11 @@ use indicatif::HumanBytes;
 use lakebed_agent::layout;
 use lakebed_control_client::controller::Client;
 use lakebed_control_client::listing;
+use lakebed_proto::resources::Resources;
 use lakebed_proto::v1::{self, ComputeState, Liveness, NodeRole};
 use serde_json::{Value, json};
 
-use super::{addresses, branch, compute, controller, table, tenant, told};
+use super::{addresses, agent, branch, compute, controller, table, tenant, told};
 use crate::cli::ClientArgs;
 
 /// Tenants in the table for people.
@@ -25,8 +26,9 @@ pub async fn get(client: &mut Client) -> anyhow::Result<v1::ControllerStatus> {
 /// Prints it.
 pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
     let named = addresses(&args)?.1;
-    let (_, mut controller) = controller(&args).await?;
+    let (address, mut controller) = controller(&args).await?;
     let status = get(&mut controller).await?;
+    let agents = agent::list(&address, &status).await;
     if status.limited {
         eprintln!("this credential is limited to tenants, so controllers, nodes and problems are not shown");
     }
@@ -53,7 +55,6 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
         let member = |member: &v1::ControllerMember| json!({ "node_id": member.node_id, "address": member.address, "zone": text(&member.zone), "voter": member.voter, "liveness": liveness(member.liveness()) });
         let problem =
             |problem: &v1::Problem| json!({ "what": problem.what, "action": text(&problem.action) });
-        let agent = |agent: &v1::AgentInfo| json!({ "name": agent.name, "address": agent.address, "zone": text(&agent.zone), "liveness": if agent.alive { "up" } else { "down" }, "computes": agent.running, "max_computes": agent.max_computes, "version": agent.version });
         let gateway = |gateway: &v1::GatewayInfo| json!({ "address": gateway.address, "public_address": gateway.public_address, "zone": text(&gateway.zone), "tls": gateway.tls });
         let worker = |worker: &v1::LakeWorkerInfo| json!({ "name": worker.name, "zone": text(&worker.zone), "liveness": if worker.alive { "up" } else { "down" }, "jobs": worker.jobs, "max_jobs": worker.max_jobs, "version": worker.version });
         let out = json!({
@@ -65,7 +66,7 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
             "backup": { "store": text(&status.store), "revision": status.state.as_ref().map(|state| state.revision), "stored_revision": status.stored_revision },
             "api": api,
             "nodes": status.nodes.iter().map(node_json).collect::<Vec<_>>(),
-            "agents": status.agents.iter().map(agent).collect::<Vec<_>>(),
+            "agents": agents.iter().map(agent::json_of).collect::<Vec<_>>(),
             "gateways": status.gateways.iter().map(gateway).collect::<Vec<_>>(),
             "lake_workers": status.lake_workers.iter().map(worker).collect::<Vec<_>>(),
             "lake_problems": status.lake_problems.iter().map(problem).collect::<Vec<_>>(),
@@ -80,8 +81,8 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
     }
     println!("{}\n", controller_table(&status));
     println!("{}\n", node_table(&status.nodes));
-    if !status.agents.is_empty() || !status.gateways.is_empty() {
-        println!("{}\n", host_table(&status));
+    if !agents.is_empty() || !status.gateways.is_empty() {
+        println!("{}\n", host_table(&status, &agents));
     }
     if !status.lake_workers.is_empty() {
         let mut list = table(&["LAKE WORKER", "ZONE", "STATE", "JOBS"]);
@@ -142,18 +143,29 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn host_table(status: &v1::ControllerStatus) -> comfy_table::Table {
+fn host_table(status: &v1::ControllerStatus, agents: &[v1::AgentLoad]) -> comfy_table::Table {
     let mut out = table(&["SERVICE", "ADDRESS", "ZONE", "STATE", "COMPUTES"]);
-    for agent in &status.agents {
-        let (name, computes) = (
+    for load in agents {
+        let agent = load.agent.clone().unwrap_or_default();
+        let (name, mut computes) = (
             format!("agent {}", agent.name),
             format!("{} of {}", agent.running, agent.max_computes),
         );
+        let reserved = Resources::new(load.reserved_cpu_millis, load.reserved_memory_bytes);
+        if reserved != Resources::NONE {
+            let capacity = Resources::new(load.cpu_millis, load.memory_bytes);
+            computes += &format!(", reserving {reserved} of {capacity}");
+        }
+        let drain = match (load.draining, load.drained) {
+            (_, true) => ", drained",
+            (true, _) => ", draining",
+            _ => "",
+        };
         out.add_row([
             name.as_str(),
             &agent.address,
             text(&agent.zone).unwrap_or("-"),
-            if agent.alive { "up" } else { "down" },
+            &format!("{}{drain}", if agent.alive { "up" } else { "down" }),
             &computes,
         ]);
     }

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use lakebed_placement::Name;
 use lakebed_placement::liveness::{Heartbeat, Timeouts};
+use lakebed_proto::resources::Resources;
 use lakebed_proto::v1::{self, EndpointState};
 use tonic::Status;
 
+use crate::drain::Drains;
 use crate::peers::{MEMORY, Peers};
 
 const MAX_AGENTS: usize = 10_000;
@@ -23,14 +25,36 @@ pub(crate) struct Agent {
     process: u64,
     /// By endpoint; suspended ones are absent.
     reports: BTreeMap<String, v1::EndpointStatus>,
-    /// The endpoints whose computes run or are about to.
-    active: BTreeSet<String>,
-    claims: BTreeMap<String, Duration>,
+    /// The endpoints whose computes run or are about to, with their minimums.
+    active: BTreeMap<String, Resources>,
+    claims: BTreeMap<String, (Duration, Resources)>,
+    capacity: Resources,
 }
 
 impl Agent {
     fn has_room(&self) -> bool {
         self.active.len() < self.info.max_computes as usize
+    }
+
+    fn reserved(&self) -> Resources {
+        let minimums = self.active.values();
+        minimums.fold(Resources::NONE, |sum, own| sum.combine(*own, u64::saturating_add))
+    }
+
+    /// What the other endpoints leave.
+    fn room_for(&self, endpoint: &str) -> Resources {
+        let own = self.active.get(endpoint).copied().unwrap_or_default();
+        let others = self.reserved().combine(own, u64::saturating_sub);
+        self.capacity.combine(others, u64::saturating_sub)
+    }
+
+    fn can_reserve(&self, endpoint: &str, minimum: Resources) -> bool {
+        minimum == Resources::NONE || minimum.fits(self.room_for(endpoint))
+    }
+
+    /// Concurrent decisions on one endpoint share its reservation.
+    fn can_take(&self, endpoint: &str, minimum: Resources) -> bool {
+        (self.has_room() || self.active.contains_key(endpoint)) && self.can_reserve(endpoint, minimum)
     }
 }
 
@@ -47,6 +71,9 @@ pub struct Agents {
     pub(crate) host_failures: BTreeMap<String, BTreeMap<Name, Duration>>,
     /// What each agent is told to start.
     pub(crate) due: BTreeMap<Name, Vec<String>>,
+    /// Why endpoints that have a minimum and should run have no agent.
+    pub(crate) unplaced: Vec<String>,
+    pub(crate) drains: Drains,
 }
 
 impl Agents {
@@ -56,6 +83,8 @@ impl Agents {
             orphans: BTreeMap::new(),
             host_failures: BTreeMap::new(),
             due: BTreeMap::new(),
+            unplaced: Vec::new(),
+            drains: Drains::default(),
         }
     }
 
@@ -80,13 +109,18 @@ impl Agents {
         let now = self.peers.now();
         if let Some(agent) = self.peers.get_mut(name) {
             self.orphans
-                .extend(agent.active.iter().map(|name| (name.clone(), now)));
+                .extend(agent.active.keys().map(|name| (name.clone(), now)));
             (agent.reports, agent.active, agent.claims) = Default::default();
         }
     }
 
-    /// Records a heartbeat that reports only the agent's own endpoints.
-    pub(crate) fn record(&mut self, name: &Name, request: v1::RegisterAgentRequest) -> Result<(), Status> {
+    /// Records a heartbeat that reports only the agent's own endpoints, which have these `minimums`.
+    pub(crate) fn record(
+        &mut self,
+        name: &Name,
+        request: v1::RegisterAgentRequest,
+        minimums: &BTreeMap<&str, Resources>,
+    ) -> Result<(), Status> {
         self.peers.check_room(name, MAX_AGENTS, "agents")?;
         let (info, mut claims) = (request.agent.unwrap_or_default(), BTreeMap::new());
         match self.peers.get(name) {
@@ -99,12 +133,19 @@ impl Agents {
             }
             _ => self.orphan_all(name),
         }
-        claims.retain(|_, at| self.peers.now() - *at < CLAIM_TIME);
+        claims.retain(|_, (at, _)| self.peers.now() - *at < CLAIM_TIME);
         let mut agent = Agent {
             info,
             process: request.process,
             reports: BTreeMap::new(),
-            active: claims.keys().cloned().collect(),
+            active: claims
+                .iter()
+                .map(|(name, (_, minimum))| (name.clone(), *minimum))
+                .collect(),
+            capacity: self
+                .peers
+                .get(name)
+                .map_or(Resources::NONE, |known| known.capacity),
             claims,
         };
         let own = name;
@@ -119,9 +160,15 @@ impl Agents {
                     .or_default()
                     .insert(own.clone(), self.peers.now());
             }
+            let [stored, claimed] = [minimums.get(name.as_str()), agent.active.get(&name)]
+                .map(|minimum| minimum.copied().unwrap_or_default());
             match status.state() {
+                // An agent reports the last failure until its next attempt has begun.
+                EndpointState::Failed if claimed != Resources::NONE && !is_host_failure(&status) => None,
                 EndpointState::Failed => agent.active.remove(&name),
-                _ => agent.active.insert(name.clone()),
+                _ => agent
+                    .active
+                    .insert(name.clone(), stored.combine(claimed, u64::max)),
             };
             agent.reports.insert(name, status);
         }
@@ -135,7 +182,67 @@ impl Agents {
 
     /// The endpoints that an agent runs or is about to.
     pub(crate) fn active(&self, agent: &Name) -> impl Iterator<Item = &String> {
-        self.peers.get(agent).into_iter().flat_map(|agent| &agent.active)
+        self.peers
+            .get(agent)
+            .into_iter()
+            .flat_map(|agent| agent.active.keys())
+    }
+
+    /// Whether an agent runs the endpoint or is about to.
+    pub(crate) fn is_active(&self, agent: &Name, endpoint: &str) -> bool {
+        self.peers
+            .get(agent)
+            .is_some_and(|known| known.active.contains_key(endpoint))
+    }
+
+    /// Records the capacity that came with an agent's heartbeat. Without one, it gets no endpoint that has a minimum.
+    pub fn set_capacity(&mut self, agent: &Name, capacity: Resources) {
+        if let Some(agent) = self.peers.get_mut(agent) {
+            agent.capacity = capacity;
+        }
+    }
+
+    /// An agent's capacity, and the sum of the minimums of its active endpoints.
+    pub(crate) fn usage(&self, agent: &Name) -> (Resources, Resources) {
+        let known = self.peers.get(agent);
+        known
+            .map(|known| (known.capacity, known.reserved()))
+            .unwrap_or_default()
+    }
+
+    /// The largest minimum that an endpoint can have on an agent.
+    pub(crate) fn room_for(&self, agent: &Name, endpoint: &str) -> Resources {
+        self.peers
+            .get(agent)
+            .map_or(Resources::NONE, |known| known.room_for(endpoint))
+    }
+
+    /// How long this leader must wait before it reserves `minimum`: the starts that its predecessor granted may be unreported.
+    pub fn reservation_delay(&self, minimum: Resources) -> Duration {
+        match minimum == Resources::NONE {
+            true => Duration::ZERO,
+            false => CLAIM_TIME.saturating_sub(self.peers.now()),
+        }
+    }
+
+    /// The minimums that are not met.
+    pub fn shortages(&self) -> impl Iterator<Item = v1::Problem> {
+        let short = self
+            .peers
+            .iter()
+            .filter(|(_, agent)| !agent.reserved().fits(agent.capacity));
+        let short = short.map(|(name, agent)| v1::Problem {
+            what: format!(
+                "the endpoints on agent {name} have minimums of {}, but it has {}",
+                agent.reserved(),
+                agent.capacity
+            ),
+            action: "lower a minimum, suspend an endpoint, or drain the agent".to_owned(),
+        });
+        short.chain(self.unplaced.iter().map(|reason| v1::Problem {
+            what: reason.clone(),
+            action: String::new(),
+        }))
     }
 
     /// Whether the agent's last heartbeat blames its host for the endpoint's failure, and it has not tried again since.
@@ -143,7 +250,7 @@ impl Agents {
         let agent = self
             .peers
             .get(agent)
-            .filter(|agent| !agent.active.contains(endpoint));
+            .filter(|agent| !agent.active.contains_key(endpoint));
         agent
             .and_then(|agent| agent.reports.get(endpoint))
             .is_some_and(is_host_failure)
@@ -161,7 +268,7 @@ impl Agents {
         if self
             .peers
             .get(agent)
-            .is_some_and(|known| known.active.contains(endpoint))
+            .is_some_and(|known| known.active.contains_key(endpoint))
             || self.cannot_start(agent, endpoint)
         {
             self.orphans.insert(endpoint.to_owned(), self.peers.now());
@@ -169,17 +276,20 @@ impl Agents {
     }
 
     /// Counts an endpoint as running on an agent that is about to start it.
-    pub(crate) fn expect(&mut self, agent: &Name, endpoint: &str) {
+    pub(crate) fn expect(&mut self, agent: &Name, endpoint: &str, minimum: Resources) {
         let now = self.peers.now();
         if let Some(agent) = self.peers.get_mut(agent) {
-            agent.claims.insert(endpoint.to_owned(), now);
-            agent.active.insert(endpoint.to_owned());
+            let reserved = agent.active.entry(endpoint.to_owned()).or_default();
+            *reserved = reserved.combine(minimum, u64::max);
+            // A higher minimum may be reserved but not stored yet.
+            let claim = agent.claims.entry(endpoint.to_owned()).or_default();
+            *claim = (now, claim.1.combine(minimum, u64::max));
         }
     }
 
     /// An agent is starting the endpoint, which thus needs no restart.
-    pub(crate) fn claimed(&mut self, agent: &Name, endpoint: &str) {
-        self.expect(agent, endpoint);
+    pub(crate) fn claimed(&mut self, agent: &Name, endpoint: &str, minimum: Resources) {
+        self.expect(agent, endpoint, minimum);
         self.orphans.remove(endpoint);
         if let Some(due) = self.due.get_mut(agent) {
             due.retain(|name| name != endpoint);
@@ -202,26 +312,33 @@ impl Agents {
             || self
                 .peers
                 .get(agent)
-                .is_none_or(|agent| agent.active.contains(endpoint))
+                .is_none_or(|agent| agent.active.contains_key(endpoint))
     }
 
     /// Whether an agent is alive, and runs the endpoint or has room for it.
-    pub(crate) fn can_serve(&self, agent: &Name, endpoint: &str) -> bool {
-        self.peers
-            .alive(agent)
-            .is_some_and(|known| known.has_room() || self.may_run(agent, endpoint))
+    pub(crate) fn can_serve(&self, agent: &Name, endpoint: &str, minimum: Resources) -> bool {
+        self.peers.alive(agent).is_some_and(|known| {
+            known.active.contains_key(endpoint)
+                || known.can_take(endpoint, minimum)
+                || known.can_reserve(endpoint, minimum) && self.may_run(agent, endpoint)
+        })
     }
 
     /// The least loaded of the agents with room that have the lowest `rank`, if possible none of `siblings` and outside their zones.
-    pub(crate) fn choose<R: Ord>(&self, siblings: &[&Name], rank: impl Fn(&Name) -> R) -> Option<Name> {
+    pub(crate) fn choose<R: Ord>(
+        &self,
+        siblings: &[&Name],
+        endpoint: &str,
+        minimum: Resources,
+        rank: impl Fn(&Name) -> R,
+    ) -> Option<Name> {
         let zones: Vec<&String> = siblings
             .iter()
             .filter_map(|name| Some(&self.peers.get(name)?.info.zone))
             .collect();
-        let usable = self
-            .peers
-            .iter()
-            .filter(|(name, agent)| self.peers.is_fresh(name) && agent.has_room());
+        let usable = self.peers.iter().filter(|(name, agent)| {
+            self.peers.is_fresh(name) && !self.drains.contains(name) && agent.can_take(endpoint, minimum)
+        });
         let best = usable.min_by_key(|(name, agent)| {
             let load = agent.active.len() * 1_000_000 / agent.info.max_computes as usize;
             (
@@ -306,7 +423,7 @@ mod tests {
             endpoints: endpoints.iter().map(report).collect(),
             ..Default::default()
         };
-        agents.record(&name(agent), request)
+        agents.record(&name(agent), request, &BTreeMap::new())
     }
 
     #[test]
@@ -315,7 +432,7 @@ mod tests {
         assert!(agents.peers.is_awaited(&name("a")));
         beat(&mut agents, "a", 1, &["main", "failed"]).unwrap();
         assert!(agents.failed().map(|(name, _)| name).eq(["failed"]));
-        agents.expect(&name("a"), "waking");
+        agents.expect(&name("a"), "waking", Resources::NONE);
         wait(&mut agents.peers, 4);
         assert!(agents.orphans().is_empty());
         wait(&mut agents.peers, 5);
@@ -323,7 +440,7 @@ mod tests {
         assert_eq!(agents.address(&name("a")), None);
         assert!(agents.may_run(&name("a"), "main") && !agents.may_run(&name("a"), "idle"));
         assert!(agents.may_run(&name("never-heard"), "idle"));
-        assert_eq!(agents.choose(&[], |_| ()), None);
+        assert_eq!(agents.choose(&[], "new", Resources::NONE, |_| ()), None);
     }
 
     #[test]
@@ -334,7 +451,7 @@ mod tests {
         assert!(agents.orphans().is_empty());
         assert_eq!(agents.address(&name("a")), Some("a:1"));
         assert!(
-            agents.is_new() && agents.choose(&[], |_| ()).is_none(),
+            agents.is_new() && agents.choose(&[], "new", Resources::NONE, |_| ()).is_none(),
             "it may have died meanwhile"
         );
     }
@@ -355,7 +472,13 @@ mod tests {
         for (agent, running) in [("a", &["1", "2"][..]), ("b", &["3"]), ("c", &[])] {
             beat(&mut agents, agent, 1, running).unwrap();
         }
-        assert_eq!(agents.choose(&[], |_| ()), Some(name("c")));
-        assert_eq!(agents.choose(&[&name("c")], |_| ()), Some(name("b")));
+        assert_eq!(
+            agents.choose(&[], "new", Resources::NONE, |_| ()),
+            Some(name("c"))
+        );
+        assert_eq!(
+            agents.choose(&[&name("c")], "new", Resources::NONE, |_| ()),
+            Some(name("b"))
+        );
     }
 }

@@ -2,11 +2,14 @@
 //!
 //! An endpoint gets an agent on demand, and at once if it is always on or has lost its agent while running. It leaves an agent
 //! that cannot run it for one that can.
+//!
+//! The minimums of an agent's endpoints must fit its capacity. Each decision that adds to their sum also reserves the amount.
 
 use std::collections::BTreeSet;
 
 use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
 use lakebed_placement::{Name, State, TimelineState};
+use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
 use tonic::Status;
 
@@ -35,31 +38,45 @@ pub enum Step {
 /// Decides where an endpoint runs.
 pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
     let (name, owner) = (found.name.as_str(), found.endpoint.agent.as_ref());
+    let minimum = minimum(found);
+    if let Some(agent) =
+        owner.filter(|agent| core.agents.address(agent).is_some() && !core.agents.may_run(agent, name))
+    {
+        match redirect(core, found, agent) {
+            Step::Done => {}
+            step => return Ok(step),
+        }
+    }
     let chosen = match owner {
-        Some(agent) if core.agents.can_serve(agent, name) => match replacement(core, found, agent) {
+        Some(agent) if core.agents.can_serve(agent, name, minimum) => match replacement(core, found, agent) {
             None => return Ok(Step::Done),
             other => other,
         },
         Some(agent) if core.agents.peers.is_awaited(agent) => return Ok(Step::Wait),
         // An agent that has just started is as good as a proven one: it is usually the emptiest.
-        _ => core.agents.choose(&siblings(found), |agent| {
+        _ => core.agents.choose(&siblings(found), name, minimum, |agent| {
             fitness(core, agent, found).max(Fitness::Unknown)
         }),
     };
     let agents = &mut core.agents;
     let take_over = owner.is_some_and(|agent| agents.may_run(agent, name));
     match chosen {
-        Some(agent) => {
-            agents.expect(&agent, name);
-            let (name, generation) = (found.name.clone(), found.endpoint.generation);
-            Ok(Step::Assign(Box::new(EndpointChange::Assign {
-                name,
-                generation,
-                agent,
-                take_over,
-            })))
-        }
+        Some(agent) => Ok(assign(agents, found, agent, take_over)),
         None if agents.is_new() => Ok(Step::Wait),
+        None if agents
+            .drains
+            .names()
+            .any(|agent| agents.can_serve(agent, name, minimum)) =>
+        {
+            Err(Status::unavailable(format!(
+                "only a drained agent has room for endpoint {name}: start another agent, or run `lakebed node drain --undo`"
+            )))
+        }
+        None if agents.choose(&[], name, Resources::NONE, |_| ()).is_some() => {
+            Err(Status::unavailable(format!(
+                "no agent has room for endpoint {name}, whose minimum is {minimum}: lower it, or start another agent"
+            )))
+        }
         None if agents.list().iter().any(|agent| agent.alive) => Err(Status::unavailable(format!(
             "no agent has room for endpoint {name}: start another agent, or raise `max_computes`"
         ))),
@@ -67,6 +84,87 @@ pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
             "no agent is running to start endpoint {name}: start one with `lakebed agent`"
         ))),
     }
+}
+
+fn assign(agents: &mut Agents, found: Located<'_>, agent: Name, take_over: bool) -> Step {
+    agents.expect(&agent, found.name.as_str(), minimum(found));
+    Step::Assign(Box::new(EndpointChange::Assign {
+        name: found.name.clone(),
+        generation: found.endpoint.generation,
+        agent,
+        take_over,
+    }))
+}
+
+/// Moves an endpoint off a draining agent that does not run it, as a request to start it proves. If no other agent can take the
+/// endpoint, it stays: a drain must not cause an outage.
+pub fn redirect(core: &mut Leader, found: Located<'_>, agent: &Name) -> Step {
+    if found.endpoint.agent.as_ref() != Some(agent)
+        || !core.agents.drains.turns_away(agent, found.name.as_str())
+    {
+        return Step::Done;
+    }
+    match successor(core, found) {
+        Some(other) => assign(&mut core.agents, found, other, false),
+        None if core.agents.is_new() => Step::Wait,
+        None => Step::Done,
+    }
+}
+
+/// A healthy agent that can take an endpoint from a draining one.
+pub(crate) fn successor(core: &Leader, found: Located<'_>) -> Option<Name> {
+    let rank = |agent: &Name| fitness(core, agent, found).max(Fitness::Unknown);
+    let best = core
+        .agents
+        .choose(&siblings(found), found.name.as_str(), minimum(found), rank);
+    best.filter(|agent| rank(agent) == Fitness::Unknown)
+}
+
+/// What an endpoint reserves while it runs.
+pub fn minimum(found: Located<'_>) -> Resources {
+    Resources::minimum(|name| found.endpoint.options.as_ref()?.settings.get(name))
+}
+
+fn check_room(agents: &Agents, found: Located<'_>, agent: &Name, minimum: Resources) -> Result<(), Status> {
+    let (name, room) = (found.name, agents.room_for(agent, found.name.as_str()));
+    let is_early = !agents.reservation_delay(minimum).is_zero();
+    match minimum.fits(room) && !is_early {
+        true => Ok(()),
+        false if is_early || agents.peers.is_awaited(agent) => Err(Status::unavailable(format!(
+            "the new leader does not know the load of agent {agent} yet; try again"
+        ))),
+        false => Err(Status::failed_precondition(format!(
+            "agent {agent} has only {room} left for endpoint {name}, not {minimum}: lower a minimum, or suspend the \
+             endpoint so that it can start on another agent"
+        ))),
+    }
+}
+
+/// Reserves room on the target of a move, before the compute is stopped.
+pub fn reserve_move(agents: &mut Agents, found: Located<'_>, to: &Name) -> Result<(), Status> {
+    if agents.drains.contains(to) {
+        return Err(Status::failed_precondition(format!(
+            "agent {to} is draining; choose another, or run `lakebed node drain agent-{to} --undo`"
+        )));
+    }
+    if agents.address(to).is_some() {
+        check_room(agents, found, to, minimum(found))?;
+        agents.expect(to, found.name.as_str(), minimum(found));
+    }
+    Ok(())
+}
+
+/// Reserves a higher minimum for a running endpoint, before that is stored.
+pub fn resize(agents: &mut Agents, found: Located<'_>, wanted: Resources) -> Result<(), Status> {
+    let name = found.name.as_str();
+    if let Some(agent) = &found.endpoint.agent
+        && !wanted.fits(minimum(found))
+        && (agents.is_active(agent, name) || agents.peers.is_awaited(agent))
+    {
+        check_room(agents, found, agent, wanted)?;
+        agents.expect(agent, name, wanted);
+    }
+    Ok(())
 }
 
 /// The agents of the branch's other endpoints.
@@ -110,7 +208,7 @@ fn replacement(core: &mut Leader, found: Located<'_>, owner: &Name) -> Option<Na
     let rank = |agent: &Name| fitness(core, agent, found);
     let other = core
         .agents
-        .choose(&siblings(found), rank)
+        .choose(&siblings(found), name, minimum(found), rank)
         .filter(|agent| rank(agent) <= worst)?;
     if is_unfit {
         core.health.hold(owner);
@@ -134,6 +232,8 @@ pub fn plan(core: &mut Leader, state: &State) -> Vec<EndpointChange> {
     };
     wanted.extend(index.always_on.iter().filter(is_always_on).cloned());
     agents.due.clear();
+    agents.unplaced.clear();
+    agents.drains.read(state);
     let mut troubled = BTreeSet::new();
     for finding in health.findings() {
         if let Process::Agent(agent) = &finding.process {
@@ -160,6 +260,9 @@ pub fn plan(core: &mut Leader, state: &State) -> Vec<EndpointChange> {
                 .or_default()
                 .push(name.clone()),
             (Ok(Step::Assign(change)), _) => changes.push(*change),
+            (Err(status), _) if minimum(found) != Resources::NONE => {
+                core.agents.unplaced.push(status.message().to_owned())
+            }
             _ => {}
         }
     }
@@ -182,7 +285,7 @@ pub fn heartbeat<'a>(
     agent: &Name,
     mut request: v1::RegisterAgentRequest,
 ) -> Result<Orders<'a>, Status> {
-    let mut keep = Vec::new();
+    let mut keep: Vec<Located<'a>> = Vec::new();
     request.endpoints.retain(|report| {
         let found = index.find(state, &report.name).ok();
         let own = found.filter(|found| found.endpoint.agent.as_ref() == Some(agent));
@@ -192,7 +295,10 @@ pub fn heartbeat<'a>(
         keep.extend(own);
         own.is_some()
     });
-    agents.record(agent, request)?;
+    let minimums = keep.iter().map(|found| (found.name.as_str(), minimum(*found)));
+    agents.record(agent, request, &minimums.collect())?;
+    // A new leader must not know an agent without knowing that it is draining.
+    agents.drains.read(state);
     let start = agents.due.get(agent).cloned().unwrap_or_default();
     Ok(Orders { keep, start })
 }
@@ -232,7 +338,8 @@ pub fn claim(
              controllers, or reset or restore the branch and set its passwords again"
         )));
     }
-    agents.claimed(agent, name.as_str());
+    check_room(agents, found, agent, minimum(found))?;
+    agents.claimed(agent, name.as_str(), minimum(found));
     Ok(match endpoint.taken_over_unix_micros {
         Some(at) if unix_micros - at < FENCE_MICROS => Claim::Granted,
         _ if endpoint.mode == Mode::Primary => Claim::IfUnused,

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod agents;
+pub mod drain;
 pub mod endpoints;
 pub mod expiry;
 pub mod fitness;
@@ -71,6 +72,8 @@ impl Leader {
     /// Call it when the standing becomes active. Until then, only nodes could be heard.
     pub fn activate(&mut self) {
         self.agents.peers.listen_again();
+        // The moves of an earlier active period were cancelled with it.
+        self.agents.drains.forget_moves();
         self.workers.peers.listen_again();
     }
 

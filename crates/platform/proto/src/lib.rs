@@ -16,6 +16,7 @@ pub mod fence;
 pub mod health;
 pub mod outbound;
 pub mod quorum;
+pub mod resources;
 pub mod round;
 pub mod stream;
 

@@ -5,6 +5,7 @@
 
 mod access;
 mod activity;
+mod agents;
 mod branches;
 mod cluster;
 mod console;
@@ -38,6 +39,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 use crate::controller::Controller;
 pub use crate::wire::endpoints::options::EndpointOptions;
+pub use agents::AgentLoad;
 pub use branches::Branch;
 pub use endpoints::Endpoint;
 pub use lake::view::{CreatedLakeJob, LakeJob, LakeTable};
@@ -102,6 +104,7 @@ struct Document;
 fn api() -> (OpenApiRouter<Api>, Rules) {
     let all = [
         cluster::routes(),
+        agents::routes(),
         tenants::routes(),
         encryption::routes(),
         branches::routes(),

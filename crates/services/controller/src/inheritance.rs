@@ -4,6 +4,7 @@
 
 use lakebed_placement::endpoint::{Endpoint, EndpointChange, EndpointName, Options};
 use lakebed_placement::{Rejection, State, TimelineState};
+use lakebed_proto::resources::is_minimum;
 use lakebed_types::{TenantId, TimelineId};
 
 use crate::controller::{Controller, PROPOSE_TIMEOUT};
@@ -51,7 +52,7 @@ pub(crate) fn options_of(state: &State, tenant: TenantId, timeline: TimelineId) 
 /// Adds the Postgres settings that `own` does not have.
 pub(crate) fn settings(mut own: Options, source: Options) -> Options {
     for (name, value) in source.settings {
-        if !NOT_INHERITED.contains(&name.as_str()) && !handover::is_reserved(&name) {
+        if !NOT_INHERITED.contains(&name.as_str()) && !handover::is_reserved(&name) && !is_minimum(&name) {
             own.settings.entry(name).or_insert(value);
         }
     }

@@ -56,7 +56,12 @@ impl Controller {
             tokio::spawn(access::follow_trust(self.clone())),
             tokio::spawn(access::problems::report(self.clone())),
             tokio::spawn(leader::run(self.clone(), |controller| {
-                Box::pin(Service::resume_handovers(controller))
+                Box::pin(async move {
+                    tokio::join!(
+                        Service::drain_agents(controller.clone()),
+                        Service::resume_handovers(controller)
+                    );
+                })
             })),
         ];
         tracing::info!(%address, node_id = self.config.node_id, "controller ready");

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use lakebed_controller_core::endpoints::{self, Claim, Step};
 use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
 use lakebed_placement::{Name, State};
+use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
 use lakebed_types::{NodeId, TimelineId};
 use rand::Rng;
@@ -17,6 +18,7 @@ use crate::log::Log;
 use crate::network::{Link, Message, Network};
 
 pub const AGENTS: [NodeId; 3] = [NodeId(21), NodeId(22), NodeId(23)];
+pub const CAPACITY: Resources = Resources::new(4000, 4 << 30);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Compute {
@@ -57,6 +59,8 @@ pub enum Exchange {
 pub struct Agents {
     running: BTreeMap<Process, BTreeSet<Compute>>,
     starts: u64,
+    /// What each agent reports. It has [`CAPACITY`].
+    pub reported_capacity: Resources,
     /// A timeline with a compute that no agent started.
     pub by_hand: Option<TimelineId>,
     /// The endpoint for which a client is waiting.
@@ -106,6 +110,7 @@ impl Agents {
         Agents {
             running: AGENTS.map(|agent| ((agent, 0), BTreeSet::new())).into(),
             starts: 0,
+            reported_capacity: CAPACITY,
             by_hand: None,
             waking: None,
             names: BTreeSet::new(),
@@ -148,6 +153,29 @@ impl Agents {
             _ => self.waking = self.names.iter().choose(random).cloned(),
         }
         self.names.insert(compute.name);
+    }
+
+    /// The minimums of the endpoints that an agent runs never exceed its capacity.
+    pub fn check_minimums(&self, state: &State) -> Result<(), String> {
+        for process in self.running.keys() {
+            let own = state
+                .endpoints()
+                .filter(|found| self.owner(*found) == Some(*process) && self.runs(*found));
+            let sum = own
+                .map(endpoints::minimum)
+                .fold(Resources::NONE, |sum, one| sum.combine(one, u64::saturating_add));
+            if !sum.fits(CAPACITY) {
+                return Err(format!("agent {} is overcommitted with {sum}", process.0));
+            }
+        }
+        Ok(())
+    }
+
+    #[cfg(test)]
+    pub fn stop(&mut self, endpoint: &str) {
+        self.running
+            .values_mut()
+            .for_each(|own| own.retain(|compute| compute.name != endpoint));
     }
 
     fn has_writer(&self, timeline: TimelineId) -> bool {
@@ -228,6 +256,7 @@ impl Agents {
                     .values_mut()
                     .for_each(|own| own.retain(|other| !is_fenced(other)));
                 self.running.entry(process).or_default().insert(compute);
+                self.check_minimums(&log.state)?;
             }
             (request, _) if leader.is_active(log) => {
                 if let Some(answer) = self.answer(process, request, leader, log, network)? {
@@ -262,6 +291,7 @@ impl Agents {
                 request.stopping = stopping;
                 let orders = endpoints::heartbeat(core, state, &agent, request)
                     .map_err(|refusal| refusal.to_string())?;
+                core.agents.set_capacity(&agent, self.reported_capacity);
                 for found in orders.keep {
                     running.remove(&Compute::of(found));
                 }
@@ -288,6 +318,14 @@ impl Agents {
                     return Ok(None);
                 };
                 let compute = Compute::of(found);
+                match endpoints::redirect(core, found, &agent) {
+                    Step::Done => {}
+                    Step::Assign(change) => {
+                        network.deliver(Message::Request((*change).into()), log.now);
+                        return Ok(None);
+                    }
+                    _ => return Ok(None),
+                }
                 let is_granted =
                     match endpoints::claim(&mut core.agents, found, &agent, false, log.unix_micros()) {
                         Ok(Claim::IfUnused) => {

@@ -344,4 +344,6 @@ impl World {
 }
 
 #[cfg(test)]
+mod capacity;
+#[cfg(test)]
 mod sick_nodes;

@@ -144,7 +144,7 @@ impl Victim {
     fn nodes(service: &str) -> &'static [&'static str] {
         match service {
             // One of them forwards to the leader.
-"BranchImports" | "Controller" | "EndpointRestarts" | "NodeHealth" | "TenantSettings" => &["c1", "c2"],
+"AgentPlacement" | "BranchImports" | "Controller" | "EndpointRestarts" | "NodeHealth" | "TenantSettings" => &["c1", "c2"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],
             "Pageserver" | "StandbyFeedback" => &["p101"],
@@ -365,7 +365,12 @@ fn nothing_opens_without_the_right_credential() {
             &["GetMember GetKeyCondition"],
             "",
         ),
-        case("a viewer", &observer.directory, &[FILTERED, TENANT_READS], ""),
+        case(
+            "a viewer",
+            &observer.directory,
+            &[FILTERED, TENANT_READS, "ListAgents"],
+            "",
+        ),
         case(
             "the tenant's viewer",
             &viewer.directory,

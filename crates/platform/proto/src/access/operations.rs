@@ -164,6 +164,11 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
             { Once, MANAGERS, Before, |r| endpoint(&r.endpoint).only_if(!r.to_agent.is_empty(), ADMINS), endpoint,
               to_agent, force }
     }
+    AgentPlacement {
+        DrainAgent(DrainAgentRequest) -> AgentLoad
+            { Once, ADMINS, Before, |r| cluster(), name, draining, force }
+        ListAgents(ListAgentsRequest) -> ListAgentsResponse { Resend, &[Admin, Viewer] }
+    }
     NodeHealth {
         ReportHealth(HealthReport) -> HealthOrders
             { Resend, &[Safekeeper, Pageserver, Agent, Gateway], Never, |r| cluster()

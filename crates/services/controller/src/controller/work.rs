@@ -40,6 +40,8 @@ pub(crate) struct Endpoints {
     held: Mutex<BTreeMap<TimelineId, usize>>,
     /// New timelines whose handover a request is carrying out.
     attended: Mutex<BTreeMap<TimelineId, usize>>,
+    /// Held to change them, so that a renewal cannot revive a drain that was just undone.
+    pub drain_leases: tokio::sync::Mutex<()>,
     /// Connections to agents.
     pub connections: Nodes,
 }

@@ -55,7 +55,7 @@ impl Controller {
         }
     }
 
-    async fn assign_endpoint(&self, change: EndpointChange) -> Result<(), Status> {
+    pub(crate) async fn assign_endpoint(&self, change: EndpointChange) -> Result<(), Status> {
         let outcome = self.change(Change::Endpoint(change.clone())).await?;
         if let (
             Outcome::Applied,

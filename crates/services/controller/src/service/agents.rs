@@ -1,10 +1,11 @@
 //! What agents and gateways ask of the controllers.
 
 use lakebed_control_client::endpoint::BRANCH_NOT_READY;
-use lakebed_controller_core::endpoints::{self, Claim};
+use lakebed_controller_core::endpoints::{self, Claim, Step};
 use lakebed_controller_core::roster;
 use lakebed_placement::Name;
 use lakebed_placement::endpoint::EndpointChange;
+use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
 use tonic::Status;
 
@@ -17,7 +18,7 @@ use crate::wire;
 impl Service {
     pub(super) async fn register_agent(
         &self,
-        mut request: v1::RegisterAgentRequest,
+        (mut request, capacity): (v1::RegisterAgentRequest, Resources),
     ) -> Result<v1::RegisterAgentResponse, Status> {
         let (vitals, received) = (request.vitals.take(), unix_micros());
         let info = request.agent.clone().unwrap_or_default();
@@ -34,6 +35,7 @@ impl Service {
                 tracing::info!(agent = %name, address = info.address, "agent registered");
             }
             let orders = endpoints::heartbeat(&mut core, state, &name, request)?;
+            core.agents.set_capacity(&name, capacity);
             core.roster.record(roster::name("agent", &name), vitals, received);
             drop(core);
             Ok(v1::RegisterAgentResponse {
@@ -64,6 +66,8 @@ impl Service {
         self.settle_settings(&request.name).await?;
         if request.running {
             self.assign_to(&request.name, &agent).await?;
+        } else {
+            self.leave_draining(&request.name, &agent).await?;
         }
         let found = self.look(|state| {
             let found = self.0.find_endpoint(state, &request.name)?;
@@ -105,6 +109,21 @@ impl Service {
             )));
         }
         self.0.place_endpoint(name).await
+    }
+
+    /// Reassigns an endpoint that a draining agent wants to start. Its claim then fails, and gateways resolve the name again.
+    async fn leave_draining(&self, name: &str, agent: &Name) -> Result<(), Status> {
+        let step = self.0.decide(|core, state| {
+            let found = core.index.find(state, name).ok()?;
+            Some(endpoints::redirect(core, found, agent))
+        });
+        match step {
+            Some(Step::Assign(change)) => self.0.assign_endpoint(*change).await,
+            Some(Step::Wait) => Err(Status::unavailable(format!(
+                "agent {agent} is draining, and the other agents have not reported yet; try again"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     async fn assign_to(&self, name: &str, agent: &Name) -> Result<(), Status> {

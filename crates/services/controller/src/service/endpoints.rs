@@ -1,5 +1,6 @@
 //! Endpoints, as users manage them.
 
+mod drain;
 pub(super) mod handover;
 mod restart;
 
@@ -7,18 +8,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lakebed_auth::Principal;
+use lakebed_controller_core::endpoints::resize;
 use lakebed_pghost::installed;
 use lakebed_pghost::programs::version_of;
 use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
 use lakebed_placement::{Rejection, State, TimelineState};
 use lakebed_proto::health::is_host_failure;
+use lakebed_proto::resources::Resources;
 use lakebed_proto::v1::agent_client::AgentClient;
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::create_endpoint_request::At as WireAt;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
 use lakebed_types::{Lsn, TenantId, TimelineId};
 use tonic::transport::Channel;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use super::{Service, lists};
 use crate::branch_point::At;
@@ -221,6 +224,11 @@ impl Service {
         let mut new = options.settings.clone();
         new.retain(|name, value| before.settings.get(name) != Some(value));
         self.check_settings(branch, &new).await?;
+        let minimum = Resources::minimum(|name| options.settings.get(name));
+        self.await_reservations(minimum).await;
+        self.0.decide(|core, state| {
+            resize(&mut core.agents, core.index.find(state, &request.name)?, minimum)
+        })?;
         self.commit(EndpointChange::Configure {
             name,
             before: Box::new(before),
@@ -228,6 +236,11 @@ impl Service {
         })
         .await?;
         self.get_endpoint(&request.name).await
+    }
+
+    async fn await_reservations(&self, minimum: Resources) {
+        let delay = self.0.core().agents.reservation_delay(minimum);
+        tokio::time::sleep(delay).await;
     }
 
     pub(super) async fn delete_endpoint(&self, name: &str) -> Result<(), Status> {
@@ -277,6 +290,10 @@ impl Service {
         ];
         let mut info = self.endpoint_info(&request.endpoint).await?;
         if !stops.iter().any(|stop| action == Action::Run((*stop).into())) {
+            self.await_reservations(Resources::minimum(|name| {
+                info.options.as_ref()?.settings.get(name)
+            }))
+            .await;
             self.0.core().agents.try_hosts_again(&info.name, &info.agent);
             info = self.0.place_endpoint(&request.endpoint).await?;
         } else if info
@@ -295,11 +312,10 @@ impl Service {
             };
         }
         let mut result = self.tell_agent(&info, action.clone(), CONTROL_TIMEOUT).await;
-        // The core limits how many hosts are tried.
-        while result
-            .as_ref()
-            .is_err_and(|status| is_host_failure(status.message()))
-        {
+        // The core limits how many hosts are tried. An agent that is draining or full refuses.
+        while result.as_ref().is_err_and(|status| {
+            is_host_failure(status.message()) || status.code() == Code::FailedPrecondition
+        }) {
             match self.endpoint_info(&request.endpoint).await {
                 Ok(moved) if moved.agent != info.agent && has_agent(&moved) => info = moved,
                 _ => break,

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
 use lakebed_proto::v1::branch_imports_server::BranchImportsServer;
+use lakebed_proto::v1::agent_placement_server::AgentPlacementServer;
 use lakebed_proto::v1::controller_server::ControllerServer;
 use lakebed_proto::v1::endpoint_restarts_server::EndpointRestartsServer;
 use lakebed_proto::v1::node_health_server::NodeHealthServer;
@@ -26,6 +28,9 @@ impl Service {
             .add_service(
                 EndpointRestartsServer::from_arc(service.clone())
                     .max_decoding_message_size(MAX_REQUEST_BYTES),
+            )
+            .add_service(
+                AgentPlacementServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
             )
             .add_service(
                 NodeHealthServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
@@ -75,12 +80,19 @@ macro_rules! handle {
     ($method:ident, $s:tt, $c:tt, $r:tt) => { $s.$method($r).await? };
 }
 
-/// Checks the metadata of the request `$r`, which its handler does not get.
-macro_rules! check_metadata {
-    (resolve_lake_endpoint, $r:tt) => {
-        super::workers::check_epoch(&$r)?
+/// What the handler gets of the request `$r`: by default its message, without the metadata.
+macro_rules! unpack {
+    (register_agent, $r:tt) => {{
+        let capacity = Resources::read_capacity($r.metadata());
+        ($r.into_inner(), capacity)
+    }};
+    (resolve_lake_endpoint, $r:tt) => {{
+        super::workers::check_epoch(&$r)?;
+        $r.into_inner()
+    }};
+    ($method:ident, $r:tt) => {
+        $r.into_inner()
     };
-    ($method:ident, $r:tt) => {};
 }
 
 macro_rules! implement {
@@ -90,8 +102,7 @@ macro_rules! implement {
                 // Under the trait's lifetime bounds, the compiler would prove `Send` again for every RPC, which is slow.
                 fn start(service: &Service, request: Request<v1::$request>) -> BoxFuture<'_, Answer<v1::$response>> {
                     Box::pin(async move {
-                        check_metadata!([<$rpc:snake>], request);
-                        let (_caller, _request) = (caller(&request)?, request.into_inner());
+                        let (_caller, _request) = (caller(&request)?, unpack!([<$rpc:snake>], request));
                         // A handler returns a message or a whole response.
                         #[allow(clippy::useless_conversion)]
                         Ok(Response::<v1::$response>::from(handle!([<$rpc:snake>], service, _caller, _request)))

@@ -16,7 +16,9 @@ impl Service {
         request: v1::AcquireLeaseRequest,
     ) -> Result<v1::AcquireLeaseResponse, Status> {
         let name = wire::name(&request.name)?;
-        if lakebed_placement::recovery::aftermath::is_reserved(&name) {
+        if lakebed_placement::recovery::aftermath::is_reserved(&name)
+            || lakebed_controller_core::drain::is_reserved(&name)
+        {
             return Err(Status::invalid_argument(format!("the name {name} is reserved")));
         }
         if !(1..=MAX_LEASE_MS).contains(&request.duration_ms) {

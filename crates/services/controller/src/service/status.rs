@@ -161,7 +161,12 @@ impl Service {
                 status.needs_recovery = reason;
             }
             Standing::Active(_) => {
-                let core = controller.core();
+                let mut core = controller.core();
+                let loads = lakebed_controller_core::drain::list(&mut core, &state).into_iter();
+                status
+                    .waiting_for
+                    .extend(loads.flat_map(|load| load.waiting_for).take(MAX_FAILED_ENDPOINTS));
+                problems.extend(core.agents.shortages().take(MAX_FAILED_ENDPOINTS));
                 (status.agents, status.gateways) =
                     (core.agents.list(), core.gateways.list().cloned().collect());
                 problems.extend(

@@ -23,10 +23,10 @@ const AGENT: NodeId = AGENTS[0];
 const PAGESERVER: NodeId = PAGESERVERS[0];
 
 /// Tenants `t0` and `t1` have their shards on the first two pageservers, and both run on the first agent.
-struct Cluster(World);
+pub(super) struct Cluster(pub World);
 
 impl Cluster {
-    fn start(seed: u64) -> Cluster {
+    pub fn start(seed: u64) -> Cluster {
         let mut world = World::new(seed, None, false);
         world.network.trouble = 0.0;
         current(&mut world.leaders).core = lakebed_controller_core::Leader::new(DEFAULTS);
@@ -87,11 +87,11 @@ impl Cluster {
         cluster
     }
 
-    fn apply(&mut self, command: impl Into<Command>) {
+    pub fn apply(&mut self, command: impl Into<Command>) {
         assert_eq!(self.0.log.apply(command.into()), Ok(true));
     }
 
-    fn wait(&mut self, seconds: u64) {
+    pub fn wait(&mut self, seconds: u64) {
         (0..seconds).for_each(|_| self.0.second().unwrap());
     }
 

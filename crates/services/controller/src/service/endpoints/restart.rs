@@ -5,8 +5,10 @@
 use std::time::{Duration, Instant};
 
 use lakebed_control_client::endpoint::control;
+use lakebed_controller_core::endpoints::reserve_move;
 use lakebed_placement::endpoint::EndpointChange;
 use lakebed_placement::restart::Restart;
+use lakebed_proto::resources::{Resources, is_minimum};
 use lakebed_proto::v1::compute_restarts_client::ComputeRestartsClient;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
 use tonic::{Code, Status};
@@ -36,6 +38,17 @@ impl Service {
 async fn hand_over(service: &Service, request: v1::HandOverRequest) -> Result<v1::HandOverResponse, Status> {
     let before = service.endpoint_info(&request.endpoint).await?;
     let target = request.to_agent.clone();
+    if !target.is_empty() && target != before.agent {
+        let agent = wire::name(&target)?;
+        service
+            .await_reservations(Resources::minimum(|name| {
+                before.options.as_ref()?.settings.get(name)
+            }))
+            .await;
+        service.0.decide(|core, state| {
+            reserve_move(&mut core.agents, core.index.find(state, &before.name)?, &agent)
+        })?;
+    }
     let replacement = replace(service, &before, request).await?;
     let started = match (&replacement.previous, replacement.failure) {
         (None, _) => service.get_endpoint(&before.name).await,
@@ -180,7 +193,6 @@ async fn roll_back(
     let mut reverted: Vec<_> = change.set.keys().chain(&change.unset).cloned().collect();
     reverted.sort();
     reverted.extend(change.memory_bytes.map(|_| "memory limit".to_owned()));
-    reverted.extend(change.cpu_millis.map(|_| "processor limit".to_owned()));
     let mut options = String::new();
     if !reverted.is_empty() {
         options = format!(" with the previous {}", reverted.join(", "));
@@ -204,15 +216,18 @@ async fn roll_back(
 
 /// Undoes the changes that apply at a start.
 fn reversal(current: v1::EndpointOptions, previous: v1::EndpointOptions) -> v1::EndpointChange {
-    let is_new = |name: &&String| !is_reserved(name) && !previous.settings.contains_key(*name);
+    // Limits also change while a compute runs, and only too little memory can have failed the start.
+    let was_lowered =
+        current.memory_bytes != 0 && !(1..=current.memory_bytes).contains(&previous.memory_bytes);
+    let is_new =
+        |name: &&String| !is_reserved(name) && !is_minimum(name) && !previous.settings.contains_key(*name);
     let unset = current.settings.keys().filter(is_new).cloned().collect();
     let mut set = previous.settings;
     set.retain(|name, value| !is_reserved(name) && current.settings.get(name) != Some(value));
     v1::EndpointChange {
         set,
         unset,
-        memory_bytes: (previous.memory_bytes != current.memory_bytes).then_some(previous.memory_bytes),
-        cpu_millis: (previous.cpu_millis != current.cpu_millis).then_some(previous.cpu_millis),
+        memory_bytes: was_lowered.then_some(previous.memory_bytes),
         ..Default::default()
     }
 }

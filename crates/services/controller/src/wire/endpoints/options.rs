@@ -17,6 +17,7 @@ use indicatif::HumanBytes;
 use lakebed_input::{Bound, Bytes, Seconds, retention_text};
 use lakebed_pgconf::{canonical, managed};
 use lakebed_placement::endpoint::{self as stored, Options};
+use lakebed_proto::resources::{MIN_CPU_MILLIS, MIN_MEMORY_BYTES, Resources, is_minimum};
 use lakebed_proto::v1::{self, endpoint_change::List};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
@@ -28,7 +29,7 @@ use crate::wire::fields::{positive, present};
 const MAX_ITEMS: usize = 100;
 const MAX_VALUE_BYTES: usize = 1024;
 const MAX_IDLE_TIMEOUT_MS: u64 = 30 * 86_400_000;
-const MIN_MEMORY_BYTES: u64 = 64 << 20;
+const LOWEST_MEMORY_LIMIT: u64 = 64 << 20;
 
 /// None for `none` in a flag and null in JSON. Without the alias, clap would make the flag's value optional.
 type Limit<T> = Option<T>;
@@ -53,18 +54,30 @@ pub struct EndpointOptions {
     #[arg(skip)]
     #[serde(default)]
     settings: BTreeMap<String, Option<String>>,
-    /// Applied at the next start.
+    /// Limit on memory and swap together. Applied to a running compute.
     #[arg(long = "memory", value_name = "SIZE", value_parser = limit(|Bytes(bytes)| bytes))]
     #[arg(help = "Memory limit of its compute, such as 4GiB, or `none`")]
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<u64>, minimum = 1)]
     memory_bytes: Option<Limit<u64>>,
-    /// Applied at the next start.
+    /// Applied to a running compute.
     #[arg(long, value_name = "N", value_parser = limit(|cpus: f64| cpus))]
     #[arg(help = "Processor limit of its compute, such as 0.5 or 4, or `none`")]
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<f64>, minimum = 0.01)]
     cpus: Option<Limit<f64>>,
+    /// Reserved on its agent while it runs.
+    #[arg(long = "min-memory", value_name = "SIZE", value_parser = limit(|Bytes(bytes)| bytes))]
+    #[arg(help = "Memory that is reserved for its compute, such as 1GiB, or `none`")]
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    min_memory_bytes: Option<Limit<u64>>,
+    /// Reserved on its agent while it runs.
+    #[arg(long, value_name = "N", value_parser = limit(|cpus: f64| cpus))]
+    #[arg(help = "Processors that are reserved for its compute, such as 0.25, or `none`")]
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<f64>, minimum = 0.01)]
+    min_cpus: Option<Limit<f64>>,
     /// PgBouncer's server connections for each role and database.
     #[arg(long, value_name = "N", value_parser = limit(NonZeroU32::get))]
     #[arg(help = "Run PgBouncer with this many server connections for each role and database, or `none`")]
@@ -128,9 +141,21 @@ impl EndpointOptions {
         self.into_change().map_err(anyhow::Error::msg)
     }
 
-    pub(crate) fn into_change(self) -> Result<v1::EndpointChange, String> {
+    pub(crate) fn into_change(mut self) -> Result<v1::EndpointChange, String> {
         if self.cpus.flatten().is_some_and(|cpus| cpus < 0.01) {
             return Err("`cpus` must be at least 0.01".to_owned());
+        }
+        let min_millis = self
+            .min_cpus
+            .map(|limit| limit.map(|cpus| (cpus * 1000.0).round() as u64));
+        for (name, change) in [
+            (MIN_CPU_MILLIS, min_millis),
+            (MIN_MEMORY_BYTES, self.min_memory_bytes),
+        ] {
+            if let Some(minimum) = change {
+                self.settings
+                    .insert(name.to_owned(), minimum.map(|number| number.to_string()));
+            }
         }
         let seconds = self
             .idle_timeout_seconds
@@ -180,6 +205,8 @@ pub struct OptionsView {
     settings: BTreeMap<String, String>,
     memory_bytes: Option<u64>,
     cpus: Option<f64>,
+    min_memory_bytes: Option<u64>,
+    min_cpus: Option<f64>,
     pool_size: Option<u32>,
     allowed_networks: Vec<String>,
     custom_settings: Vec<String>,
@@ -187,7 +214,9 @@ pub struct OptionsView {
 }
 
 impl From<v1::EndpointOptions> for OptionsView {
-    fn from(options: v1::EndpointOptions) -> OptionsView {
+    fn from(mut options: v1::EndpointOptions) -> OptionsView {
+        let minimum = Resources::minimum(|name| options.settings.get(name));
+        options.settings.retain(|name, _| !is_minimum(name));
         OptionsView {
             idle_timeout_seconds: (options.idle_timeout_ms != 0)
                 .then_some(options.idle_timeout_ms.div_ceil(1000)),
@@ -199,6 +228,8 @@ impl From<v1::EndpointOptions> for OptionsView {
             settings: options.settings.into_iter().collect(),
             memory_bytes: (options.memory_bytes != 0).then_some(options.memory_bytes),
             cpus: (options.cpu_millis != 0).then_some(f64::from(options.cpu_millis) / 1000.0),
+            min_memory_bytes: (minimum.memory_bytes != 0).then_some(minimum.memory_bytes),
+            min_cpus: (minimum.cpu_millis != 0).then_some(minimum.cpu_millis as f64 / 1000.0),
             pool_size: (options.pool_size != 0).then_some(options.pool_size),
             allowed_networks: options.allowed_networks,
             custom_settings: options.custom_settings,
@@ -228,6 +259,8 @@ impl OptionsView {
             ("settings", settings.join(", ")),
             ("memory", text(self.memory_bytes.map(HumanBytes))),
             ("cpus", text(self.cpus.map(|cpus| format!("{cpus:?}")))),
+            ("min memory", text(self.min_memory_bytes.map(HumanBytes))),
+            ("min cpus", text(self.min_cpus.map(|cpus| format!("{cpus:?}")))),
             ("pool size", text(self.pool_size)),
             ("allowed networks", self.allowed_networks.join(", ")),
             ("custom settings", self.custom_settings.join(", ")),
@@ -315,18 +348,33 @@ fn check(options: &Options) -> Result<(), String> {
         options.allowed_networks.len(),
         options.custom_settings.len(),
     ];
+    let is_within = |name: &str, lowest: u64, limit: u64, highest: u64| {
+        let range = lowest..=if limit == 0 { highest } else { limit };
+        options
+            .settings
+            .get(name)
+            .is_none_or(|text| text.parse().is_ok_and(|number: u64| range.contains(&number)))
+    };
     let rules = [
         (
             options.idle_timeout_ms == 0 || (1000..=MAX_IDLE_TIMEOUT_MS).contains(&options.idle_timeout_ms),
             "the idle timeout must be between 1 second and 30 days, or none",
         ),
         (
-            options.memory_bytes == 0 || (MIN_MEMORY_BYTES..=1 << 50).contains(&options.memory_bytes),
+            options.memory_bytes == 0 || (LOWEST_MEMORY_LIMIT..=1 << 50).contains(&options.memory_bytes),
             "the memory limit must be between 64 MiB and 1 PiB, or none",
         ),
         (
             options.cpu_millis == 0 || (10..=4_096_000).contains(&options.cpu_millis),
             "the processor limit must be between 0.01 and 4096, or none",
+        ),
+        (
+            is_within(MIN_MEMORY_BYTES, 1 << 20, options.memory_bytes, 1 << 50),
+            "the memory minimum must be between 1 MiB and the memory limit, or none",
+        ),
+        (
+            is_within(MIN_CPU_MILLIS, 10, options.cpu_millis.into(), 4_096_000),
+            "the processor minimum must be between 0.01 and the processor limit, or none",
         ),
         (options.pool_size <= 10_000, "the pool size must be at most 10000"),
         (
@@ -427,6 +475,7 @@ mod tests {
     fn flags_and_json_make_the_same_change_and_every_option_is_shown_again() {
         let all = json!({
             "idle_timeout_seconds": 60, "idle_policy": "park", "settings": { "work_mem": "8MB" },
+            "min_memory_bytes": 1 << 29, "min_cpus": 0.25,
             "memory_bytes": 1 << 30, "cpus": 0.5, "pool_size": 20, "allowed_networks": ["10.0.0.0/8", "::1/128"],
             "custom_settings": ["app.tenant"], "admin_role": "owner",
         });
@@ -438,12 +487,14 @@ mod tests {
             "add the new option to this test"
         );
         let set = "--idle-timeout 1m --idle-policy park --set work_mem=8MB --memory 1GiB --cpus 0.5 --pool-size 20 \
+                   --min-memory 512MiB --min-cpus 0.25 \
                    --allow 10.0.0.0/8,::1/128 --custom-settings app.tenant --admin-role owner";
         let none = json!({
             "idle_timeout_seconds": null, "memory_bytes": null, "cpus": null, "pool_size": null,
-            "allowed_networks": [], "custom_settings": [],
+            "allowed_networks": [], "custom_settings": [], "min_memory_bytes": null, "min_cpus": null,
         });
-        let remove = "--idle-timeout none --memory none --cpus none --pool-size none --allow all --custom-settings none";
+        let remove = "--idle-timeout none --memory none --cpus none --pool-size none --allow all --custom-settings none \
+                      --min-memory none --min-cpus none";
         let (mut options, mut expected) = (Options::default(), serde_json::Map::new());
         for (flags, body) in [(set, all), ("", json!({})), (remove, none)] {
             let change = from_json(&body).unwrap();
@@ -509,6 +560,11 @@ mod tests {
             network("10.0.0.0/33"),
             network("host/8"),
             short,
+            from_flags("--cpus 1 --min-cpus 2").unwrap(),
+            from_flags("--memory 1GiB --min-memory 2GiB").unwrap(),
+            from_flags("--min-cpus NaN").unwrap(),
+            from_flags("--min-cpus 0").unwrap(),
+            set(MIN_MEMORY_BYTES, "much"),
         ] {
             assert!(changed(second.clone(), refused.clone()).is_err(), "{refused:?}");
         }

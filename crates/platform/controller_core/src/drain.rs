@@ -1,0 +1,276 @@
+//! Draining an agent: it gets no new endpoints, and its running ones are moved one at a time. Suspended ones move
+//! [at their next start](crate::endpoints::redirect).
+//!
+//! Agents are not in the replicated state, so a drain is stored as a lease, which controllers of every release replicate.
+//! It is in force as long as it is stored. The leader renews it, because acquiring any lease deletes the expired ones.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use lakebed_placement::{Command, Name, State};
+use lakebed_proto::v1::{self, EndpointState};
+use tonic::{Code, Status};
+
+use crate::Leader;
+use crate::endpoints::{minimum, successor};
+
+/// A lease is named after its agent, which is also its holder. A forced drain has both.
+const DRAIN: &str = ".lakebed-drain";
+const FORCE: &str = ".lakebed-drain-force";
+const LEASE_MICROS: u32 = 3_600_000_000;
+const RENEWAL_MICROS: i64 = 600_000_000;
+/// Pause between two attempts on one endpoint, each of which delays its clients.
+const RETRY: Duration = Duration::from_secs(10);
+/// The same after a failed start, which has cost a restart.
+const RETRY_START: Duration = Duration::from_secs(300);
+const MAX_REASONS: usize = 16;
+
+#[derive(Default)]
+struct Drain {
+    force: bool,
+    moving: Option<Move>,
+    /// By endpoint: when its next attempt is due, and why the last failed.
+    attempts: BTreeMap<String, (Duration, Option<String>)>,
+}
+
+/// The drains by agent.
+#[derive(Default)]
+pub(crate) struct Drains(BTreeMap<Name, Drain>);
+
+impl Drains {
+    /// Follows the stored drains.
+    pub fn read(&mut self, state: &State) {
+        let stored = state
+            .leases
+            .iter()
+            .filter(|(name, _)| name.as_str().ends_with(DRAIN));
+        let mut before = std::mem::take(&mut self.0);
+        for agent in stored.filter_map(|(_, lease)| lease.holder.parse::<Name>().ok()) {
+            let force = state.leases.contains_key(&lease(&agent, FORCE));
+            let mut drain = before.remove(&agent).unwrap_or_default();
+            if std::mem::replace(&mut drain.force, force) != force {
+                drain.attempts.clear();
+            }
+            self.0.insert(agent, drain);
+        }
+    }
+
+    pub fn forget_moves(&mut self) {
+        self.0.values_mut().for_each(|drain| drain.moving = None);
+    }
+
+    pub fn contains(&self, agent: &Name) -> bool {
+        self.0.contains_key(agent)
+    }
+
+    /// An endpoint whose move fails may return.
+    pub fn turns_away(&self, agent: &Name, endpoint: &str) -> bool {
+        self.0.get(agent).is_some_and(|drain| {
+            drain
+                .moving
+                .as_ref()
+                .is_none_or(|order| order.endpoint != endpoint)
+        })
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &Name> {
+        self.0.keys()
+    }
+}
+
+fn lease(agent: &Name, suffix: &str) -> Name {
+    agent.with_suffix(suffix).expect("the suffixes are valid")
+}
+
+/// Whether a lease stands for a drain.
+pub fn is_reserved(lease: &Name) -> bool {
+    [DRAIN, FORCE]
+        .iter()
+        .any(|suffix| lease.as_str().ends_with(suffix))
+}
+
+/// The commands that start or end a drain, in their order. They must not be interleaved with [`renewals`].
+pub fn commands(
+    core: &Leader,
+    state: &State,
+    agent: &Name,
+    draining: bool,
+    force: bool,
+) -> Result<[Command; 2], Status> {
+    if core.agents.peers.get(agent).is_none() && !state.leases.contains_key(&lease(agent, DRAIN)) {
+        return Err(match core.agents.is_new() {
+            true => Status::unavailable(format!(
+                "the new leader has not heard from agent {agent} yet; try again"
+            )),
+            false => Status::not_found(format!("there is no agent {agent}; see `lakebed status`")),
+        });
+    }
+    Ok(
+        [(FORCE, draining && force), (DRAIN, draining)].map(|(suffix, is_held)| {
+            let (name, holder) = (lease(agent, suffix), agent.to_string());
+            match is_held {
+                true => Command::AcquireLease {
+                    name,
+                    holder,
+                    micros: LEASE_MICROS,
+                },
+                false => Command::ReleaseLease { name, holder },
+            }
+        }),
+    )
+}
+
+/// The commands that keep the drains from expiring.
+pub fn renewals(state: &State, unix_micros: i64) -> Vec<Command> {
+    let due = unix_micros.max(state.clock_unix_micros) + i64::from(LEASE_MICROS) - RENEWAL_MICROS;
+    let leases = state.leases.iter();
+    leases
+        .filter(|(name, lease)| is_reserved(name) && lease.expires_unix_micros < due)
+        .map(|(name, lease)| Command::AcquireLease {
+            name: name.clone(),
+            holder: lease.holder.clone(),
+            micros: LEASE_MICROS,
+        })
+        .collect()
+}
+
+/// An order to move a running endpoint.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Move {
+    /// The draining agent.
+    pub agent: Name,
+    /// The agent that has room reserved for it.
+    pub to: Name,
+    /// The endpoint.
+    pub endpoint: String,
+    /// Sessions that block the move are ended.
+    pub force: bool,
+}
+
+fn has_successor(core: &Leader, state: &State, endpoint: &str) -> bool {
+    core.index
+        .find(state, endpoint)
+        .is_ok_and(|found| successor(core, found).is_some())
+}
+
+/// The moves to begin now. Report the end of each to [`finished`].
+pub fn plan(core: &mut Leader, state: &State) -> Vec<Move> {
+    core.agents.drains.read(state);
+    let (draining, mut moves): (Vec<Name>, _) = (core.agents.drains.names().cloned().collect(), Vec::new());
+    for agent in draining {
+        let current = core.agents.drains.0[&agent].moving.clone();
+        let order =
+            current.or_else(|| next_move(core, state, &agent).inspect(|next| moves.push(next.clone())));
+        // A reservation expires unless it is renewed.
+        if let Some(order) = &order
+            && let Ok(found) = core.index.find(state, &order.endpoint)
+            && minimum(found).fits(core.agents.room_for(&order.to, &order.endpoint))
+        {
+            core.agents.expect(&order.to, &order.endpoint, minimum(found));
+        }
+        core.agents.drains.0.entry(agent).or_default().moving = order;
+    }
+    moves
+}
+
+fn next_move(core: &Leader, state: &State, agent: &Name) -> Option<Move> {
+    let (agents, drain) = (&core.agents, &core.agents.drains.0[agent]);
+    let due = |name: &String| drain.attempts.get(name).map_or(Duration::ZERO, |(at, _)| *at);
+    let mut ready: Vec<&String> = agents
+        .active(agent)
+        .filter(|name| {
+            due(name) <= agents.peers.now()
+                && agents.status(Some(agent), name).state() == EndpointState::Running
+        })
+        .collect();
+    ready.sort_by_key(|name| due(name));
+    ready.into_iter().find_map(|name| {
+        let found = core
+            .index
+            .find(state, name)
+            .ok()
+            .filter(|found| found.endpoint.agent.as_ref() == Some(agent))?;
+        agents
+            .reservation_delay(minimum(found))
+            .is_zero()
+            .then_some(Move {
+                agent: agent.clone(),
+                to: successor(core, found)?,
+                endpoint: name.clone(),
+                force: drain.force,
+            })
+    })
+}
+
+/// Records the end of a move.
+pub fn finished(core: &mut Leader, ended: Move, failure: Option<Status>) {
+    let now = core.agents.peers.now();
+    if let Some(drain) = core.agents.drains.0.get_mut(&ended.agent) {
+        drain.moving = None;
+        let pause = match &failure {
+            Some(status) if status.code() == Code::Aborted => RETRY_START,
+            _ => RETRY,
+        };
+        let reason = failure.map(|status| status.message().to_owned());
+        drain.attempts.insert(ended.endpoint, (now + pause, reason));
+    }
+}
+
+fn waiting_for(core: &Leader, state: &State, agent: &Name, drain: &Drain) -> Vec<String> {
+    if core.agents.peers.is_awaited(agent) {
+        return vec![format!("agent {agent} has not reported to the new leader yet")];
+    }
+    let starting = drain
+        .moving
+        .iter()
+        .map(|order| &order.endpoint)
+        .filter(|name| !core.agents.is_active(agent, name));
+    let reason = |name: &String| match drain.attempts.get(name) {
+        _ if !has_successor(core, state, name) => {
+            format!("endpoint {name} cannot leave agent {agent}: no other healthy agent has room")
+        }
+        Some((_, Some(failure))) => format!("endpoint {name} cannot leave agent {agent}: {failure}"),
+        _ => format!("endpoint {name} is leaving agent {agent}"),
+    };
+    core.agents
+        .active(agent)
+        .chain(starting)
+        .take(MAX_REASONS)
+        .map(reason)
+        .collect()
+}
+
+/// The load of all agents, including drained ones that have stopped.
+pub fn list(core: &mut Leader, state: &State) -> Vec<v1::AgentLoad> {
+    core.agents.drains.read(state);
+    let agents = &core.agents;
+    let mut all: BTreeMap<&Name, v1::AgentInfo> = agents
+        .peers
+        .iter()
+        .map(|(name, _)| name)
+        .zip(agents.list())
+        .collect();
+    for name in agents.drains.names() {
+        all.entry(name).or_default().name = name.to_string();
+    }
+    let describe = |(name, info)| {
+        let (capacity, reserved) = agents.usage(name);
+        let waiting = agents
+            .drains
+            .0
+            .get(name)
+            .map(|drain| waiting_for(core, state, name, drain));
+        v1::AgentLoad {
+            agent: Some(info),
+            draining: waiting.is_some(),
+            drained: waiting.as_ref().is_some_and(Vec::is_empty),
+            waiting_for: waiting.unwrap_or_default(),
+            cpu_millis: capacity.cpu_millis,
+            memory_bytes: capacity.memory_bytes,
+            reserved_cpu_millis: reserved.cpu_millis,
+            reserved_memory_bytes: reserved.memory_bytes,
+        }
+    };
+    all.into_iter().map(describe).collect()
+}
