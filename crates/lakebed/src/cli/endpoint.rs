@@ -54,7 +54,7 @@ pub enum EndpointCommand {
     Show(EndpointTarget),
     /// Change an endpoint's options.
     ///
-    /// Postgres settings and limits apply at the next start, the others at once.
+    /// Postgres settings apply at the next start, the others at once.
     #[command(after_help = examples(&[
         "endpoint update dev --idle-timeout 1m --idle-policy park",
         "endpoint update acme-main --idle-timeout none --memory 8GiB --set shared_buffers=2GB --pool-size 20",

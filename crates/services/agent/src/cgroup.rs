@@ -1,30 +1,67 @@
-//! Memory and processor limits of a compute, as a control group below that of the agent.
+//! Memory and processor limits of a compute, as control groups below those of the agent.
 //!
-//! The compute enters the group itself before it starts anything, so that no process of Postgres escapes.
+//! The compute enters its groups itself before it starts anything, so that no process of Postgres escapes. If the agent shares
+//! its groups with other programs, a compute gets its own only with its first limit, and is then moved there: no service manager
+//! would remove them after a crash.
 
+mod hierarchy;
+mod limits;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
+use lakebed_proto::resources::Resources;
+use lakebed_proto::v1;
+
+use crate::lock;
+pub(crate) use hierarchy::capacity;
+use hierarchy::{Group, enter, is_exclusive};
 
 /// Holds the directories of the groups that a child process is to enter, one on each line.
 pub(crate) const VARIABLE: &str = "LAKEBED_CGROUPS";
-const PERIOD_MICROS: u64 = 100_000;
-/// Under cgroup v2, the agent moves itself here: a group that has processes cannot limit its children.
-const OWN_LEAF: &str = "lakebed-agent";
+const MEMORY: &str = "memory";
+const CPU: &str = "cpu";
 
 /// The limits of one compute; 0 for none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Limits {
-    pub memory_bytes: u64,
-    pub cpu_millis: u32,
+    minimum: Resources,
+    maximum: Resources,
+}
+
+impl Limits {
+    pub fn of(options: &v1::EndpointOptions) -> Limits {
+        Limits {
+            minimum: Resources::minimum(|name| options.settings.get(name)),
+            maximum: Resources::new(options.cpu_millis.into(), options.memory_bytes),
+        }
+    }
 }
 
 /// The groups of one compute.
 #[derive(Debug, Default)]
 pub(crate) struct Cgroup {
-    directories: Vec<PathBuf>,
+    name: String,
+    /// The groups that all its processes are in, by controller. Held during a resize, which can take long, and before `state`.
+    groups: Mutex<BTreeMap<&'static str, Group>>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    directories: BTreeSet<PathBuf>,
+    compute: Option<u32>,
+    pooler: Option<u32>,
+    /// The compute started in its memory group. The kernel does not move charges with a process.
+    counts_all_memory: bool,
+    is_removed: bool,
+    /// The last attempt, and its result.
+    attempted: Limits,
+    has_failed: bool,
+    notices: Vec<String>,
 }
 
 /// Enters the groups that the parent process has named.
@@ -38,69 +75,95 @@ pub fn enter_inherited() -> anyhow::Result<()> {
         .try_for_each(|directory| enter(Path::new(directory), std::process::id()))
 }
 
-fn enter(directory: &Path, pid: u32) -> anyhow::Result<()> {
-    write(directory, "cgroup.procs", &pid.to_string())
-}
-
-fn write(directory: &Path, file: &str, value: &str) -> anyhow::Result<()> {
-    let path = directory.join(file);
-    fs::write(&path, value).with_context(|| format!("cannot write {}", path.display()))
-}
-
 impl Cgroup {
-    /// Creates the groups that the limits need.
-    pub fn create(name: &str, limits: Limits) -> anyhow::Result<Cgroup> {
-        if limits == Limits::default() {
-            return Ok(Cgroup::default());
+    /// Prepares the groups of a compute that is about to start. Failures become [notices](Self::notices).
+    pub fn create(name: &str, limits: Limits) -> Cgroup {
+        let cgroup = Cgroup {
+            name: name.to_owned(),
+            ..Cgroup::default()
+        };
+        let is_own = |controller| Group::own(controller).is_ok_and(|own| is_exclusive(&own.directory));
+        if limits != Limits::default() || is_own(CPU) && is_own(MEMORY) {
+            cgroup.apply(limits, false);
         }
-        let own = fs::read_to_string("/proc/self/cgroup").context("cannot read /proc/self/cgroup")?;
-        Cgroup::create_in(Path::new("/sys/fs/cgroup"), &own, name, limits)
+        cgroup
     }
 
-    fn create_in(root: &Path, own: &str, name: &str, limits: Limits) -> anyhow::Result<Cgroup> {
-        let (memory, quota) = (
-            limits.memory_bytes.to_string(),
-            u64::from(limits.cpu_millis) * PERIOD_MICROS / 1000,
-        );
-        let wanted = [
-            (
-                "memory",
-                limits.memory_bytes != 0,
-                ("memory.limit_in_bytes", memory.clone()),
-                ("memory.max", memory),
-            ),
-            (
-                "cpu",
-                quota != 0,
-                ("cpu.cfs_quota_us", quota.to_string()),
-                ("cpu.max", format!("{quota} {PERIOD_MICROS}")),
-            ),
-        ];
-        let mut group = Cgroup::default();
-        for (controller, _, version_1, version_2) in wanted.into_iter().filter(|wanted| wanted.1) {
-            let (parent, (file, value)) = match path_of(own, controller) {
-                Some(path) => (root.join(controller).join(path), version_1),
-                None => {
-                    let own = root.join(path_of(own, "").context("this process is in no control group")?);
-                    (delegate(&own, controller)?, version_2)
-                }
+    /// Records the process that was given [`variable`](Self::variable).
+    pub fn started(&self, pid: Option<u32>) {
+        lock(&self.state).compute = pid;
+    }
+
+    /// Whether [`resize`](Self::resize) has nothing to do.
+    pub fn has(&self, limits: Limits) -> bool {
+        let state = lock(&self.state);
+        state.attempted == limits && !state.has_failed
+    }
+
+    /// Changes the limits of the running compute, unless a change is in progress. Blocks while the kernel reclaims memory.
+    pub fn resize(&self, limits: Limits) {
+        self.apply(limits, true);
+    }
+
+    fn apply(&self, limits: Limits, is_running: bool) {
+        let Ok(mut groups) = self.groups.try_lock() else {
+            return;
+        };
+        let wanted = limits.minimum.combine(limits.maximum, u64::max);
+        let (mut notices, mut has_failed) = (Vec::new(), false);
+        for (controller, noun, amount) in [
+            (CPU, "processor", wanted.cpu_millis),
+            (MEMORY, "memory", wanted.memory_bytes),
+        ] {
+            let known = groups.get(controller).cloned();
+            let result = match known.map_or_else(|| self.open(controller), Ok) {
+                Err(_) if amount == 0 => continue,
+                Err(error) => Err(error),
+                Ok(group) => match groups.entry(controller).or_insert(group) {
+                    group if controller == CPU => limits::set_cpu(group, limits).map(|()| Vec::new()),
+                    group => limits::set_memory(group, limits, is_running.then_some(limits::needed)),
+                },
             };
-            let directory = parent.join(format!("lakebed-{}-{name}", std::process::id()));
-            match fs::create_dir(&directory) {
-                Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-                    return Err(error).with_context(|| format!("cannot create {}", directory.display()));
-                }
-                _ if group.directories.contains(&directory) => {}
-                _ => group.directories.push(directory.clone()),
-            }
-            write(&directory, file, &value).inspect_err(|_| group.remove())?;
+            has_failed |= result.is_err();
+            notices.extend(
+                result.unwrap_or_else(|error| vec![format!("the {noun} limits are not applied: {error:#}")]),
+            );
+        }
+        let mut state = lock(&self.state);
+        state.counts_all_memory |= !is_running && groups.contains_key(MEMORY);
+        if wanted.memory_bytes != 0 && groups.contains_key(MEMORY) && !state.counts_all_memory {
+            notices.push("memory that the compute allocated before its first limit is not counted until its next start".to_owned());
+        }
+        (state.attempted, state.has_failed, state.notices) = (limits, has_failed, notices);
+    }
+
+    /// Creates a group, and moves the processes that already run into it.
+    fn open(&self, controller: &'static str) -> anyhow::Result<Group> {
+        let mut state = lock(&self.state);
+        ensure!(!state.is_removed, "the compute has stopped");
+        let group = Group::own(controller)?.create_child(&self.name)?;
+        state.directories.insert(group.directory.clone());
+        let running: Vec<u32> = state.compute.into_iter().chain(state.pooler).collect();
+        drop(state);
+        if !running.is_empty() {
+            group.adopt(&running)?;
         }
         Ok(group)
     }
 
+    /// Which of these limits are not in force, and why.
+    pub fn notices(&self, limits: Limits) -> Vec<String> {
+        let state = lock(&self.state);
+        match state.attempted == limits {
+            true => state.notices.clone(),
+            false => vec!["the changed limits are being applied".to_owned()],
+        }
+    }
+
     /// The value of [`VARIABLE`].
     pub fn variable(&self) -> String {
-        let lines: Vec<_> = self
+        let state = lock(&self.state);
+        let lines: Vec<_> = state
             .directories
             .iter()
             .map(|directory| directory.to_string_lossy())
@@ -108,127 +171,23 @@ impl Cgroup {
         lines.join("\n")
     }
 
-    /// Moves a process that starts no others into the groups.
+    /// Moves the pooler into the groups.
     pub fn add(&self, pid: u32) -> anyhow::Result<()> {
-        self.directories
+        let mut state = lock(&self.state);
+        state.pooler = Some(pid);
+        state
+            .directories
             .iter()
             .try_for_each(|directory| enter(directory, pid))
     }
 
     /// Removes the groups, unless processes are left in them.
     pub fn remove(&self) {
-        for directory in &self.directories {
-            let _ = fs::remove_dir(directory);
-        }
-    }
-}
-
-/// This process's group for a controller of cgroup v1, or for cgroup v2 if the name is empty.
-fn path_of<'a>(own: &'a str, controller: &str) -> Option<&'a str> {
-    own.lines().find_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        controllers
-            .split(',')
-            .any(|name| name == controller)
-            .then(|| path.trim_start_matches('/'))
-    })
-}
-
-/// Makes a controller of cgroup v2 available to new groups, and returns their parent.
-fn delegate(own: &Path, controller: &str) -> anyhow::Result<PathBuf> {
-    let parent = own.parent().filter(|_| own.ends_with(OWN_LEAF)).unwrap_or(own);
-    let read = |file| fs::read_to_string(parent.join(file)).unwrap_or_default();
-    let has = |file| read(file).split_whitespace().any(|name| name == controller);
-    ensure!(
-        has("cgroup.controllers"),
-        "the {controller} controller is not delegated to {}; systemd needs Delegate=yes",
-        parent.display()
-    );
-    if has("cgroup.subtree_control") {
-        return Ok(parent.to_owned());
-    }
-    let members: Vec<u32> = read("cgroup.procs")
-        .lines()
-        .filter_map(|pid| pid.parse().ok())
-        .collect();
-    ensure!(
-        members.iter().all(|pid| is_own_or_gone(*pid)),
-        "{} is shared with other programs; run lakebed in a control group of its own, as a service with Delegate=yes",
-        parent.display()
-    );
-    let leaf = parent.join(OWN_LEAF);
-    fs::create_dir_all(&leaf).with_context(|| format!("cannot create {}", leaf.display()))?;
-    // One that has exited is no obstacle, and any other failure shows in the next step.
-    members.into_iter().for_each(|pid| drop(enter(&leaf, pid)));
-    write(parent, "cgroup.subtree_control", &format!("+{controller}"))?;
-    Ok(parent.to_owned())
-}
-
-/// Whether a process is this one or descends from it.
-fn is_own_or_gone(mut pid: u32) -> bool {
-    while pid != std::process::id() {
-        let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) else {
-            return true;
-        };
-        match status
-            .lines()
-            .find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok())
-        {
-            Some(0) | None => return false,
-            Some(parent) => pid = parent,
-        }
-    }
-    true
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const LIMITS: Limits = Limits {
-        memory_bytes: 1 << 30,
-        cpu_millis: 1500,
-    };
-
-    fn service(processes: &str) -> tempfile::TempDir {
-        let root = tempfile::tempdir().unwrap();
-        fs::create_dir(root.path().join("a.service")).unwrap();
-        write(
-            &root.path().join("a.service"),
-            "cgroup.controllers",
-            "cpu io memory",
-        )
-        .unwrap();
-        write(&root.path().join("a.service"), "cgroup.procs", processes).unwrap();
-        root
-    }
-
-    #[test]
-    fn under_version_2_the_agent_steps_aside_and_one_group_has_both_limits() {
-        let own = std::process::id().to_string();
-        let root = service(&own);
-        let group = Cgroup::create_in(root.path(), "0::/a.service\n", "dev", LIMITS).unwrap();
-        let [directory] = &group.directories[..] else {
-            panic!("{group:?}")
-        };
-        let read = |path: PathBuf| fs::read_to_string(path).unwrap();
-        assert_eq!(read(directory.join("memory.max")), "1073741824");
-        assert_eq!(read(directory.join("cpu.max")), "150000 100000");
-        assert_eq!(
-            read(root.path().join("a.service/lakebed-agent/cgroup.procs")),
-            own
-        );
-        let next = Cgroup::create_in(root.path(), "0::/a.service/lakebed-agent\n", "dev", LIMITS).unwrap();
-        assert_eq!(next.directories, group.directories);
-    }
-
-    #[test]
-    fn the_processes_of_other_programs_are_not_moved() {
-        let root = service(&std::os::unix::process::parent_id().to_string());
-        let error = Cgroup::create_in(root.path(), "0::/a.service\n", "dev", LIMITS).unwrap_err();
-        assert!(
-            error.to_string().contains("shared with other programs"),
-            "{error}"
-        );
+        let mut state = lock(&self.state);
+        state.is_removed = true;
+        // The next compute uses the same names.
+        state
+            .directories
+            .retain(|directory| fs::remove_dir(directory).is_err());
     }
 }

@@ -157,6 +157,10 @@ impl Recipe {
 }
 
 impl Running {
+    pub(crate) fn id(&self) -> Option<u32> {
+        self.child.id()
+    }
+
     /// Waits for its end; says how it ended and why.
     pub async fn ended(&mut self) -> String {
         match self.child.wait().await {

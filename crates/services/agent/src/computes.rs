@@ -17,6 +17,7 @@ use lakebed_fs::owner::{Owner, owner_of};
 use lakebed_pghost::own_user::CLIENT_SOCKETS;
 use lakebed_pghost::programs::version_of;
 use lakebed_pghost::{ADMIN_ROLE_VARIABLE, installed};
+use lakebed_proto::resources::is_minimum;
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
 use lakebed_types::Lsn;
 use tokio_util::sync::CancellationToken;
@@ -373,19 +374,8 @@ impl Computes {
             .and_then(|endpoint| endpoint.options.clone())
             .unwrap_or_default();
         options.settings.remove(PASSWORDS_FROM);
-        let limits = Limits {
-            memory_bytes: options.memory_bytes,
-            cpu_millis: options.cpu_millis,
-        };
-        let (cgroup, notice) = match Cgroup::create(&key.file_name(), limits) {
-            Ok(cgroup) => (cgroup, None),
-            Err(error) => (
-                Cgroup::default(),
-                Some(format!(
-                    "the memory and processor limits are not applied: {error:#}"
-                )),
-            ),
-        };
+        let cgroup = Cgroup::create(&key.file_name(), Limits::of(&options));
+        options.settings.retain(|name, _| !is_minimum(name));
         let info = v1::ComputeInfo {
             branch: target.to_string(),
             state: ComputeState::Starting.into(),
@@ -426,8 +416,9 @@ impl Computes {
             let mut info = lock(&process.info);
             info.set_state(ComputeState::Running);
             info.admin.clone_from(&running.ready.admin);
-            info.notices = running.ready.notices.iter().cloned().chain(notice).collect();
+            info.notices.clone_from(&running.ready.notices);
         }
+        process.cgroup.started(running.id());
         let (watched, changing) = (process.clone(), changing.clone());
         tokio::spawn(async move {
             let failure = tokio::select! {

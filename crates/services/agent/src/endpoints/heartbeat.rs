@@ -9,6 +9,7 @@ use lakebed_proto::v1::{self, EndpointState};
 use tonic::Status;
 
 use super::{Agent, FAILURE_PAUSE, Slot};
+use crate::cgroup::{self, Limits};
 use crate::endpoints::run::Run;
 use crate::lock;
 
@@ -33,13 +34,14 @@ impl Agent {
         endpoints: Vec<v1::EndpointReport>,
         stopping: bool,
     ) -> Result<v1::RegisterAgentResponse, Status> {
-        let request = v1::RegisterAgentRequest {
+        let mut request = tonic::Request::new(v1::RegisterAgentRequest {
             agent: Some(self.info.clone()),
             process: self.process,
             endpoints,
             stopping,
             vitals: lakebed_admin::vitals::current(),
-        };
+        });
+        cgroup::capacity().write_capacity(request.metadata_mut());
         self.controllers
             .call(async |mut client| client.register_agent(request).await)
             .await
@@ -109,7 +111,12 @@ impl Agent {
             return;
         };
         if let Some(endpoint) = endpoint.filter(|endpoint| run.serves(endpoint)) {
-            return run.update(endpoint);
+            run.update(endpoint);
+            let limits = Limits::of(&run.options());
+            if !run.process.cgroup.has(limits) {
+                tokio::task::spawn_blocking(move || run.process.cgroup.resize(limits));
+            }
+            return;
         }
         let agent = self.clone();
         tokio::spawn(async move {

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use lakebed_control_client::endpoint::PASSWORDS_FROM;
+use lakebed_proto::resources::is_minimum;
 use lakebed_proto::v1::{self, EndpointMode, EndpointState};
 use lakebed_transport::stream::network_id;
 use lakebed_types::Lsn;
@@ -17,6 +18,7 @@ use super::passwords::timeline_of;
 use super::pooler::{Pooler, resets};
 use super::samples::{self, Samples, metric};
 use super::suspend::Gateways;
+use crate::cgroup::Limits;
 use crate::computes::Process;
 use crate::lock;
 
@@ -349,11 +351,11 @@ impl Run {
         let (info, mut options, started) = (self.process.info(), self.options(), &self.process.options);
         options.settings.remove(PASSWORDS_FROM);
         let mut notices = info.notices;
-        if (&options.settings, options.memory_bytes, options.cpu_millis)
-            != (&started.settings, started.memory_bytes, started.cpu_millis)
-        {
+        notices.extend(self.process.cgroup.notices(Limits::of(&options)));
+        options.settings.retain(|name, _| !is_minimum(name));
+        if options.settings != started.settings {
             notices.push(format!(
-                "changed settings and limits apply at the next start: `lakebed endpoint restart {}`",
+                "changed settings apply at the next start: `lakebed endpoint restart {}`",
                 self.endpoint().name
             ));
         }
