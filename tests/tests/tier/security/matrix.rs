@@ -463,6 +463,7 @@ fn nothing_opens_without_the_right_credential() {
             .replace("{tenant}", "acme")
             .replace("{branch}", "main")
             .replace("{endpoint}", "acme-main")
+            .replace("{agent}", "a1")
             .replace("{job}", "job")
             .replace("{shard}", "0")
             .replace("/explain", "/explain?relation=base/5/1259&block=0")
