@@ -70,6 +70,7 @@ fn pgbench_and_idle_connections_pass_through_ten_restarts_and_a_drain() {
             "-c8",
             "-j8",
             "-T3600",
+            "-R100",
             "-Mprepared",
             &cluster.url_at("g1", endpoint),
         ]);
@@ -92,7 +93,7 @@ fn pgbench_and_idle_connections_pass_through_ten_restarts_and_a_drain() {
         assert_has(&idle[round].query("show shared_buffers"), &format!("({round}MB)"));
     }
     progress();
-    hand_over(&cluster, &["--to-agent=a2"]);
+    cluster.run(&["node", "drain", "a1", "--wait=3m"]);
     assert_eq!(cluster.show(DIRECT)["agent"], "a2");
     progress();
 
@@ -349,9 +350,12 @@ fn currval_and_lastval_are_carried_over_or_block() {
         cluster.refuses(&handover(&[&["--retry-for=1ms"]]), "lacks USAGE (role plain");
         drop(plain);
 
-        hand_over(&cluster, &[]);
-        for (session, ..) in &mut cases {
-            assert_has(&session.query("select 1"), "(1)");
+        // Restored values must be carried on. With an even number of moves, two errors could cancel out.
+        for _ in 0..2 {
+            hand_over(&cluster, &[]);
+            for (session, ..) in &mut cases {
+                assert_has(&session.query("select 1"), "(1)");
+            }
         }
         hand_over(&cluster, &[]);
         for (session, query, expected) in &mut cases {
