@@ -17,9 +17,9 @@
 //! paths); the shim copies them and removes them, with `LD_PRELOAD`, before Postgres or a child can see them.
 //! Without [`ENV_SHM`] the shim does nothing at all.
 
-pub mod file_table;
-pub mod demand;
 pub mod backpressure;
+pub mod demand;
+pub mod file_table;
 pub mod frame;
 pub mod hints;
 pub mod message;

@@ -21,8 +21,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use crate::file_table::FileTable;
 use crate::backpressure::Backpressure;
+use crate::file_table::FileTable;
 use crate::ring::WalEntry;
 use crate::{MAGIC, SEGMENT_BLOCKS, VERSION};
 

@@ -144,7 +144,8 @@ impl Victim {
     fn nodes(service: &str) -> &'static [&'static str] {
         match service {
             // One of them forwards to the leader.
-"AgentPlacement" | "BranchImports" | "Controller" | "EndpointRestarts" | "NodeHealth" | "TenantSettings" => &["c1", "c2"],
+            "AgentPlacement" | "BranchImports" | "Controller" | "EndpointRestarts" | "NodeHealth"
+            | "TenantSettings" => &["c1", "c2"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],
             "Pageserver" | "StandbyFeedback" => &["p101"],

@@ -49,8 +49,8 @@ use crate::lifecycle::clean_stop::StartKind;
 use crate::lifecycle::data_dir::{Owner, give, make_directories};
 use crate::old_wal::OldWal;
 use carried::Carried;
-use names::{database_of, init_fork, is_carried, possible_files, segment_blocks};
 use command_ids::CommandIds;
+use names::{database_of, init_fork, is_carried, possible_files, segment_blocks};
 use slots::{Pages, SlotFile, Slots};
 use table::Table;
 
