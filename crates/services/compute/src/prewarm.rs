@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context;
-use lakebed_types::{PAGE_SIZE, PgVersion};
+use lakebed_types::{PAGE_SIZE, PgVersion, RelTag};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -60,7 +60,7 @@ struct Progress {
     /// Pages to prewarm, and those that have not been looked at yet.
     pages_listed: u64,
     pages_remaining: u64,
-    /// The others were local already, or no longer exist.
+    /// Without those that were local or no longer exist, and with the neighbours of scattered pages.
     pages_fetched: u64,
     lists_saved: u64,
     error: Option<String>,
@@ -223,26 +223,34 @@ impl Shared {
     }
 
     async fn fetch(&self, list: &List) -> anyhow::Result<Phase> {
-        let (mut pages, mut remaining) = (list.ranked(), list.pages());
         {
             let mut progress = self.progress();
-            (progress.pages_listed, progress.pages_remaining) = (remaining, remaining);
+            (progress.pages_listed, progress.pages_remaining) = (list.pages(), list.pages());
         }
+        let phase = self.fetch_pages(list.ranked()).await?;
+        let miss_cost = self.storage.region.control().miss_cost.load(Ordering::Relaxed);
+        if phase == Phase::Done {
+            self.fetch_pages(list.busy_regions(miss_cost)).await?;
+        }
+        Ok(phase)
+    }
+
+    async fn fetch_pages(&self, pages: impl Iterator<Item = (RelTag, u32)>) -> anyhow::Result<Phase> {
+        let mut pages = pages.peekable();
         let shim = &self.storage.region.control().counters;
         let waited_for = || shim.blocks_filled.load(Ordering::Relaxed);
         let mut seen = waited_for();
-        while remaining > 0 && !self.stopping.is_cancelled() {
+        while pages.peek().is_some() && !self.stopping.is_cancelled() {
             let batch: Vec<_> = pages.by_ref().take(BATCH_PAGES.min(self.room())).collect();
             if batch.is_empty() {
                 return Ok(Phase::CacheFull);
             }
             let began = Instant::now();
             let fetched = self.storage.files.warm(self.version, &batch).await?;
-            remaining -= batch.len() as u64;
             {
                 let mut progress = self.progress();
                 progress.pages_fetched += fetched as u64;
-                progress.pages_remaining = remaining;
+                progress.pages_remaining = progress.pages_remaining.saturating_sub(batch.len() as u64);
             }
             let now = waited_for();
             if std::mem::replace(&mut seen, now) != now {

@@ -23,6 +23,8 @@ const HEAD_PAGES: usize = 65_536;
 const MAX_RUNS: usize = 131_072;
 /// When there are too many runs, gaps of up to this many blocks are listed too. They cost no more than one miss.
 const LONGEST_GAP: u32 = 8;
+/// Blocks in a region whose unlisted pages may be fetched too.
+const REGION: u32 = 256;
 /// Most relation forks in a list. Each takes an open file.
 const MAX_FORKS: usize = 4096;
 /// Limit on a stored part. A run takes less than 40 bytes even in a group of its own.
@@ -140,6 +142,19 @@ struct Group {
 }
 
 impl List {
+    /// All pages of the regions in which scattered reads have cost as much as the whole region would, if a miss costs
+    /// `miss_cost` pages. The next reads there are unlikely to hit the same pages.
+    pub fn busy_regions(&self, miss_cost: u32) -> impl Iterator<Item = (RelTag, u32)> {
+        let region = |(run, _): &(Run, u32)| (run.rel, run.first / REGION * REGION);
+        let regions = self.0.chunk_by(move |a, b| region(a) == region(b));
+        regions
+            .filter(move |runs| runs.len() as u32 * miss_cost >= REGION)
+            .flat_map(move |runs| {
+                let (rel, first) = region(&runs[0]);
+                (first..first.saturating_add(REGION)).map(move |block| (rel, block))
+            })
+    }
+
     /// The list that follows this one: at most `limit` pages, first those `used` in this `hour`. The others stay for a while,
     /// so that a short wake does not erase the working set.
     pub fn updated(&self, mut used: Used, hour: u32, limit: usize) -> List {
@@ -404,6 +419,29 @@ mod tests {
             assert_eq!(
                 List::decode(&seal(Part::Head, &Stored { groups })),
                 Err(ListError::Corrupt)
+            );
+        }
+    }
+
+    #[test]
+    fn a_region_is_busy_after_many_scattered_reads_but_not_after_a_range() {
+        let rel = RelTag {
+            spcnode: 1,
+            dbnode: 2,
+            relnode: 3,
+            fork: ForkNumber::Main,
+        };
+        let mut used = Used::default();
+        let (range, dense, sparse) = (0..200, (256..512).step_by(5), (512..768).step_by(20));
+        range
+            .chain(dense)
+            .chain(sparse)
+            .for_each(|block| used.add(rel, block));
+        let list = List::default().updated(used, 1, usize::MAX);
+        for (miss_cost, blocks) in [(2, 0..0), (8, 256..512), (32, 256..768)] {
+            assert!(
+                list.busy_regions(miss_cost).eq(blocks.map(|block| (rel, block))),
+                "{miss_cost}"
             );
         }
     }
