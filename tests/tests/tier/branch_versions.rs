@@ -209,7 +209,7 @@ fn records_of_two_versions_survive_every_operation() {
         &cluster.path("replica"),
         &[&at(branch_lsn.0 + 4096)],
     );
-    let refusal = in_gap.err().expect("the replica is refused");
+    let refusal = in_gap.expect_err("the replica is refused");
     assert!(refusal.contains("before the major-version upgrade"), "{refusal}");
 
     // This also flushes the parent, so that its history can expire.

@@ -86,11 +86,11 @@ fn pgbench_and_idle_connections_pass_through_ten_restarts_and_a_drain() {
         let before = committed();
         wait_until("more transactions", || committed() > before + 32);
     };
-    for round in 10..20 {
+    for (round, session) in (10..20).zip(&mut idle[10..]) {
         progress();
         cluster.update(DIRECT, &[&format!("--set=shared_buffers={round}MB")]);
         hand_over(&cluster, &[]);
-        assert_has(&idle[round].query("show shared_buffers"), &format!("({round}MB)"));
+        assert_has(&session.query("show shared_buffers"), &format!("({round}MB)"));
     }
     progress();
     cluster.run(&["node", "drain", "a1", "--wait=3m"]);
