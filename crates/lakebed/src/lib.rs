@@ -65,6 +65,12 @@ static ALLOCATOR_OPTIONS: &[u8; 38] = b"tcache_nslots_small_min:64,thp:always\0"
 /// Does what the command line says, with plug-ins for these custom resource managers. Child processes are of the same
 /// program, so they have the same plug-ins.
 pub fn run(managers: Managers) -> ExitCode {
+    if std::env::args_os()
+        .next()
+        .is_some_and(|name| name == lakebed_upgrade::worker::PROGRAM_NAME)
+    {
+        return std::process::Termination::report(lakebed_upgrade::worker::main(shim::embedded));
+    }
     exit_code::end_quietly_without_reader();
     let cli = cli::parse();
     lakebed_daemon::open_files::allow_all();

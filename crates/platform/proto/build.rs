@@ -20,6 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "raft",
         "restart",
         "supervisor",
+        "upgrade",
         "vitals",
     ]
     .map(|n| format!("{dir}/{n}.proto"));

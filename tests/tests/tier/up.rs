@@ -333,8 +333,7 @@ fn up_serves_another_version_and_starts_computes_of_a_second() {
             .args(arguments);
         command
     };
-    // Without programs of its own it would be one of `lakebed up`.
-    let said = refused(&mut start(&[]));
+    let said = refused(&mut start(&[&format!("--pg-bin={}", own.bin_dir.display())]));
     assert!(
         said.contains("branch other/main was made by Postgres 15") && said.contains("is Postgres 18"),
         "{said}"
@@ -354,13 +353,10 @@ fn up_serves_another_version_and_starts_computes_of_a_second() {
     assert_eq!(sql(connection, "select of from t"), "fifteen");
     up.interrupt();
 
-    // The directory was made by 18.
-    let said = refused(&mut up_command_with(&other, &directory, port));
-    assert!(
-        said.contains("branch default/main was made by Postgres 18") && said.contains("is Postgres 15"),
-        "{said}"
-    );
-    let up = Up::start_with(&own, &directory, port);
+    // `--pg-bin` applies only to its own version, so main uses the one on PATH.
+    let mut command = up_command_with(&other, &directory, port);
+    command.env("PATH", format!("{}:/usr/bin:/bin", own.bin_dir.display()));
+    let up = Up::run(command, &directory);
     assert_eq!(up.sql("select count(*) from t"), "1000");
     up.interrupt();
 }

@@ -171,6 +171,19 @@ impl Stored {
         Ok(after.into_keys().collect())
     }
 
+    /// Makes the branch active for as long as it has this name.
+    ///
+    /// # Errors
+    /// The pageserver fails.
+    pub async fn activate_as(&self, name: &str) -> Result<(), Status> {
+        let change =
+            self.pageserver
+                .change_configuration(&self.configuration, Vec::new(), Some(name.to_owned()));
+        timeout(TIMEOUT, change)
+            .await
+            .map_err(|_| Status::deadline_exceeded("the pageserver did not confirm the activation"))?
+    }
+
     /// A running compute owns the files and would overwrite the change. The pageserver detects one that starts later.
     async fn check_stopped(&self) -> Result<(), Status> {
         // No compute has ever started, so a writer can only be a wal-client.

@@ -76,6 +76,16 @@ pub enum BranchCommand {
         "branch diff dev staging --database shop --exit-code",
     ]))]
     Diff(DiffArgs),
+    /// Upgrade to a later major version of Postgres, as a new branch or under the same connection strings.
+    ///
+    /// An agent runs pg_upgrade on the catalogs; tables and indexes are not copied. After a failure or Ctrl-C, the old
+    /// version continues to serve.
+    #[command(after_help = examples(&[
+        "branch upgrade trial --from main --to 18",
+        "branch upgrade main --switch --to 18 --check",
+        "branch upgrade main --switch --to 18 --keep-as main-15",
+    ]))]
+    Upgrade(UpgradeArgs),
     /// Make a branch independent of its parent.
     ///
     /// Inherited data is copied in the background while the branch stays in use, even if this command is
@@ -138,6 +148,40 @@ pub enum BranchCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct UpgradeArgs {
+    /// Name of the new branch, or with --switch, of the branch to upgrade.
+    pub name: String,
+    /// Parent of the new branch, which keeps running.
+    #[arg(
+        long,
+        default_value = "main",
+        value_name = "BRANCH",
+        conflicts_with = "switch"
+    )]
+    pub from: String,
+    /// The new major version.
+    #[arg(long, value_name = "VERSION")]
+    pub to: u32,
+    /// Upgrade the branch itself. After a rehearsal, its endpoints are stopped while pg_upgrade runs.
+    #[arg(long)]
+    pub switch: bool,
+    /// Name of the branch that preserves the previous state. Default: BRANCH-before-TIMESTAMP.
+    #[arg(long, value_name = "NAME", requires = "switch")]
+    pub keep_as: Option<String>,
+    /// Only report obstacles and what would not carry over.
+    #[arg(long)]
+    pub check: bool,
+    /// Directory of the new Postgres binaries, under `lakebed up`, which remembers it. Default: the installed version.
+    #[arg(long, value_name = "DIR")]
+    pub pg_bin: Option<PathBuf>,
+    /// Abort if a run of pg_upgrade with its import takes longer; at most one day.
+    #[arg(long, default_value = "1h", value_name = "DURATION")]
+    pub timeout: Seconds,
+    #[command(flatten)]
+    pub client: ClientArgs,
 }
 
 #[derive(Debug, Args)]

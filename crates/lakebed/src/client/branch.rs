@@ -24,6 +24,7 @@ const LOOK: Duration = Duration::from_millis(200);
 /// Runs one of them.
 pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
     match command {
+        BranchCommand::Upgrade(args) => super::upgrade::run(args, as_json).await?,
         BranchCommand::Create {
             name,
             from,
@@ -300,6 +301,7 @@ pub fn show(branches: &[v1::BranchInfo], as_json: bool) {
         "CREATED",
         "HISTORY SINCE",
         last_header,
+        "POSTGRES",
     ]);
     for row in &rows {
         let columns = [
@@ -311,6 +313,7 @@ pub fn show(branches: &[v1::BranchInfo], as_json: bool) {
             "created",
             "history_since",
             last,
+            "postgres_version",
         ];
         out.add_row(columns.map(|column| cell(row, column)));
     }
@@ -321,6 +324,9 @@ pub fn show(branches: &[v1::BranchInfo], as_json: bool) {
 pub fn cell(row: &Value, column: &str) -> String {
     if column == "state" && row["protected"] == true {
         return format!("{}, protected", row[column].as_str().unwrap_or_default());
+    }
+    if column == "postgres_version" && row[column].is_number() {
+        return row[column].to_string();
     }
     if let Some(bytes) = row[column].as_u64() {
         return HumanBytes(bytes).to_string();

@@ -21,6 +21,7 @@ pub mod safekeepers;
 pub mod status;
 pub mod tenant;
 pub mod token;
+mod upgrade;
 
 use std::time::Duration;
 

@@ -109,7 +109,7 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
         branch = named.first_answer() => branch?,
         () = shutdown.cancelled() => return Ok(()),
     };
-    if !pg_bin_given && let Some(found) = installed::of_version(branch.version) {
+    if let Some(found) = installed::for_compute(pg_bin_given.then(|| config.pg_bin.clone()), branch.version) {
         config.pg_bin = found;
     }
     let (follower, placement, members) = Follower::new(named.clone(), &branch);

@@ -56,7 +56,10 @@ pub async fn run(
     };
     let start = async {
         let position = Position::find(named, target).await?;
-        if !pg_bin_given && let Some(found) = installed::of_version(position.branch.version) {
+        if let Some(found) = installed::for_compute(
+            pg_bin_given.then(|| config.pg_bin.clone()),
+            position.branch.version,
+        ) {
             config.pg_bin = found;
         }
         Replica::start(config, position).await

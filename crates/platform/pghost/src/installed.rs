@@ -10,6 +10,10 @@ use crate::programs::version_of;
 /// Version 15 is first, because it was the only default in earlier releases.
 const PREFERENCE: [PgVersion; 4] = [PgVersion::V15, PgVersion::V18, PgVersion::V17, PgVersion::V16];
 
+/// Directories of binaries, as in `PATH`, that an agent gives a compute. Unless it is empty, the compute uses its `--pg-bin`
+/// only if that has the branch's version.
+pub const SEARCH_VARIABLE: &str = "LAKEBED_PG_SEARCH";
+
 /// The binaries for a new tenant. If none are installed, the path of Debian's package, for the error message.
 pub fn default() -> PathBuf {
     let found = PREFERENCE.into_iter().find_map(of_version);
@@ -20,6 +24,26 @@ pub fn default() -> PathBuf {
 pub fn of_version(version: PgVersion) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     find(Path::new("/"), env::split_paths(&path), version)
+}
+
+/// The first of these directories that has the version, or else the installed binaries.
+pub fn preferring(mut directories: impl Iterator<Item = PathBuf>, version: PgVersion) -> Option<PathBuf> {
+    let preferred = directories.find(|directory| version_of(directory).is_ok_and(|found| found == version));
+    preferred
+        .and_then(|directory| std::path::absolute(directory).ok())
+        .or_else(|| of_version(version))
+}
+
+/// The binaries for a compute that was `given` these; see [`SEARCH_VARIABLE`].
+pub fn for_compute(given: Option<PathBuf>, version: PgVersion) -> Option<PathBuf> {
+    let search = env::var_os(SEARCH_VARIABLE).unwrap_or_default();
+    // Other binaries must not silently stand in for broken ones.
+    let is_other =
+        |given: &PathBuf| !search.is_empty() && version_of(given).is_ok_and(|found| found != version);
+    let listed = env::split_paths(&search).filter(|directory| !directory.as_os_str().is_empty());
+    given
+        .filter(|given| !is_other(given))
+        .or_else(|| preferring(listed, version))
 }
 
 fn find(root: &Path, search_path: impl Iterator<Item = PathBuf>, version: PgVersion) -> Option<PathBuf> {

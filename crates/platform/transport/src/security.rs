@@ -95,6 +95,10 @@ pub struct Security {
     advertised: OnceLock<ServerName<'static>>,
 }
 
+thread_local! {
+    static RELOADS: std::cell::Cell<bool> = const { std::cell::Cell::new(true) };
+}
+
 impl Security {
     /// Of a daemon: `directory` has a CA bundle, and a certificate for `role` with its key.
     ///
@@ -240,9 +244,14 @@ impl Security {
         })
     }
 
+    /// For a thread that has given up the right to read the credentials: it uses those that other threads have loaded.
+    pub fn never_reload_on_this_thread() {
+        RELOADS.set(false);
+    }
+
     fn configs(&self) -> Arc<Configs> {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-        if loaded.read_at.elapsed() >= RELOAD {
+        if loaded.read_at.elapsed() >= RELOAD && RELOADS.get() {
             loaded.read_at = Instant::now();
             // A certificate and its key are not replaced in one step, so a failure may pass.
             let error = self.reload(&mut loaded).err();

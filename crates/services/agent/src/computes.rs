@@ -49,7 +49,7 @@ pub struct Common {
     pub directory: PathBuf,
     /// Directory of their logs.
     pub logs: PathBuf,
-    /// The Postgres binaries; without them each compute finds those of its branch's version.
+    /// The Postgres binaries for branches of their version. The computes of other branches find their own.
     pub pg_bin: Option<PathBuf>,
     /// User that Postgres runs as.
     pub run_as: String,
@@ -112,6 +112,8 @@ pub(crate) struct Process {
     pub ended: CancellationToken,
     timeline: Option<v1::TimelineRef>,
     pg_bin: Option<PathBuf>,
+    /// The request named `pg_bin`, so the binaries of no other version may stand in.
+    is_pg_bin_wanted: bool,
     info: Mutex<v1::ComputeInfo>,
     pinned: AtomicBool,
     stop: CancellationToken,
@@ -154,7 +156,7 @@ impl Process {
     pub fn wanted(&self) -> Wanted {
         Wanted {
             port: 0,
-            pg_bin: self.pg_bin.clone(),
+            pg_bin: self.pg_bin.clone().filter(|_| self.is_pg_bin_wanted),
             read_only: self.info().read_only,
         }
     }
@@ -267,6 +269,11 @@ impl Computes {
 
     fn last(&self, key: &Key) -> Option<Arc<Process>> {
         lock(&self.entries).get(key)?.last.clone()
+    }
+
+    /// The binaries that the last compute was given.
+    pub fn last_binaries(&self, key: &Key) -> Option<PathBuf> {
+        self.last(key)?.pg_bin.clone()
     }
 
     /// Returns false if another compute has the same usual port.
@@ -393,6 +400,7 @@ impl Computes {
             options,
             ended: CancellationToken::new(),
             timeline,
+            is_pg_bin_wanted: wanted.pg_bin.is_some(),
             pg_bin: wanted.pg_bin.or(had).or_else(|| self.common.pg_bin.clone()),
             info: Mutex::new(info),
             pinned: pinned.into(),
@@ -513,6 +521,7 @@ impl Computes {
             log: self.log(&process.key),
             environment: vec![
                 (cgroup::VARIABLE, process.cgroup.variable()),
+                crate::binaries::variable(common, process.is_pg_bin_wanted),
                 (GIVE_UP_ROOT, "1".to_owned()),
                 (ADMIN_ROLE_VARIABLE, process.options.admin_role.clone()),
             ],

@@ -25,7 +25,7 @@ pub struct AgentConfig {
     /// The most computes that run at a time.
     #[serde(default = "default_max_computes")]
     pub max_computes: NonZeroU32,
-    /// Directory of the Postgres binaries. If unset, each compute uses the installed version of its branch.
+    /// Directory of the Postgres binaries for branches of that major version. Other branches use the installed version.
     #[serde(default)]
     pub pg_bin: Option<PathBuf>,
     /// Operating system user for Postgres and PgBouncer when lakebed runs as root. With `[agent.isolation]`, it is only the

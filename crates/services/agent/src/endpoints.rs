@@ -19,6 +19,7 @@ mod service;
 mod supervisor;
 mod suspend;
 mod tunnel;
+mod upgrades;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

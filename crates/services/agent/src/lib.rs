@@ -9,6 +9,7 @@
 //! that dies is restarted; a compute only with the controllers' consent, because another may have taken over its branch.
 #![forbid(unsafe_code)]
 
+mod binaries;
 pub mod branch_check;
 pub mod cgroup;
 mod child;

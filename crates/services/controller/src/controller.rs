@@ -2,6 +2,7 @@
 
 mod problems;
 mod refusals;
+pub(crate) mod upgrades;
 pub(crate) mod work;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -21,6 +21,7 @@ mod rules;
 mod settings;
 mod storage;
 mod tenants;
+mod upgrades;
 mod values;
 mod wal;
 
@@ -46,6 +47,7 @@ pub use lake::view::{CreatedLakeJob, LakeJob, LakeTable};
 use problem::Problem;
 use rules::Rules;
 pub use tenants::Tenant;
+pub use upgrades::Upgrade;
 
 const MAX_BODY_BYTES: usize = 64 << 10;
 /// A new lake job may carry a policy.
@@ -108,6 +110,7 @@ fn api() -> (OpenApiRouter<Api>, Rules) {
         tenants::routes(),
         encryption::routes(),
         branches::routes(),
+        upgrades::routes(),
         endpoints::routes(),
         lake::routes(),
         activity::routes(),

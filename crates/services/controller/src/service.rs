@@ -21,6 +21,7 @@ mod sizes;
 mod status;
 mod tenants;
 mod tokens;
+mod upgrades;
 mod workers;
 
 use std::sync::Arc;

@@ -27,7 +27,7 @@ const FILTERED: &str = "GetMember GetStatus ListTenants";
 const TENANT_READS: &str = "GetTenant ListBranches GetSafekeepers ResolveBranch GetEndpoint ListEndpoints ListAudit GetLakeJob ListLakeJobs";
 const TENANT_CHANGES: &str = "SetRetention CreateBranch RestoreBranch ResetBranch DetachBranch DeleteBranch UndeleteBranch \
     ProtectBranch ChangeSettings CreateEndpoint UpdateEndpoint DeleteEndpoint ControlEndpoint ControlLakeJob DeleteLakeJob \
-    UpdateTenant HandOverEndpoint";
+    UpdateTenant HandOverEndpoint UpgradeBranch GetBranchUpgrade AbortBranchUpgrade";
 const BRANCH_READS: &str = "GetMember ResolveBranch GetTimelineStatus ReadWal FollowWal FindBoundary GetRelation ListRelations \
     GetLsnByTime LeaseHistory GetConfiguration GetKeyCondition ReportXmin PAGES";
 const BRANCH_WRITES: &str =
@@ -144,8 +144,9 @@ impl Victim {
     fn nodes(service: &str) -> &'static [&'static str] {
         match service {
             // One of them forwards to the leader.
-            "AgentPlacement" | "BranchImports" | "Controller" | "EndpointRestarts" | "NodeHealth"
-            | "TenantSettings" => &["c1", "c2"],
+            "AgentPlacement" | "BranchImports" | "BranchUpgrades" | "Controller" | "EndpointRestarts"
+            | "NodeHealth" | "TenantSettings" => &["c1", "c2"],
+            "UpgradeSteps" => &["a1"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],
             "Pageserver" | "StandbyFeedback" => &["p101"],
@@ -508,8 +509,10 @@ fn nothing_opens_without_the_right_credential() {
             "/v1/whoami",
         ];
         let is_list = method == "GET" && lists.contains(&path.as_str());
-        let is_content =
-            path.ends_with("/settings") || path.ends_with("/policy") || path.contains("/explain");
+        let is_content = path.ends_with("/settings")
+            || path.ends_with("/policy")
+            || path.contains("/explain")
+            || path.contains("/upgrades/");
         let is_read = method == "GET" && !is_content && path != "/v1/tokens";
         for (name, credential, expected) in [
             ("no credential", Vec::new(), 401),

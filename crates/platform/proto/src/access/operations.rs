@@ -169,6 +169,16 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
             { Once, ADMINS, Before, |r| cluster(), name, draining, force }
         ListAgents(ListAgentsRequest) -> ListAgentsResponse { Resend, &[Admin, Viewer] }
     }
+    BranchUpgrades {
+        // A directory makes an agent run the programs in it.
+        UpgradeBranch(UpgradeBranchRequest) -> BranchUpgrade
+            { Once, MANAGERS, Before, |r| named(&r.tenant, "").only_if(!r.pg_bin.is_empty(), ADMINS), tenant, branch,
+              version, name, in_place, keep_as, check, pg_bin }
+        GetBranchUpgrade(BranchUpgradeRef) -> BranchUpgrade
+            { Resend, MANAGERS, Never, |r| named(&r.tenant, ""), tenant }
+        AbortBranchUpgrade(BranchUpgradeRef) -> BranchUpgrade
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, id }
+    }
     NodeHealth {
         ReportHealth(HealthReport) -> HealthOrders
             { Resend, &[Safekeeper, Pageserver, Agent, Gateway], Never, |r| cluster()

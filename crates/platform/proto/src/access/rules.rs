@@ -121,6 +121,9 @@ pub fn rule(path: &str) -> Option<Rule> {
         ("TenantKeys", "GetKeyCondition") => Some(rule!(READERS, Never, |r: GetKeyConditionRequest| tenant(
             &r.tenant
         ))),
+        ("UpgradeSteps", "FindBinaries" | "RunUpgrade" | "PauseCompute" | "AnalyzeMissing") => {
+            Some(rule!(CONTROLLERS))
+        }
         ("Supervisor", "StartCompute" | "StopCompute" | "ListComputes") => Some(rule!(ADMINS)),
         _ => Rpc::from_path(path).map(Rpc::rule),
     }

@@ -2,6 +2,8 @@
 //!
 //! It lasts only moments, because a permanent one would block `DROP DATABASE` and `CREATE DATABASE ... TEMPLATE`.
 
+mod statistics;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

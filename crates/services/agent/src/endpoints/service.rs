@@ -12,6 +12,7 @@ use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::endpoint_passwords_server::EndpointPasswordsServer;
 use lakebed_proto::v1::gateway_message::Message;
 use lakebed_proto::v1::supervisor_server::SupervisorServer;
+use lakebed_proto::v1::upgrade_steps_server::UpgradeStepsServer;
 use lakebed_proto::v1::verifier::Source;
 use lakebed_proto::v1::{self, EndpointAction};
 use lakebed_transport::server::GrpcServer;
@@ -24,6 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::monitor::Roles;
 use super::suspend::{self, Orders};
+use super::upgrades::Upgrades;
 use super::{Agent, detached, tunnel};
 use crate::lock;
 
@@ -52,6 +54,7 @@ impl Agent {
         let connections = door.admit(listener, move |socket| tunnel::serve(agent.clone(), socket));
         let mut routes = Routes::new(AgentServer::new(Service(self.clone())))
             .add_service(ComputeRestartsServer::new(Service(self.clone())))
+            .add_service(UpgradeStepsServer::new(Upgrades::new(self.clone(), by_hand)))
             .add_service(EndpointPasswordsServer::new(Service(self.clone())));
         if by_hand {
             routes = routes.add_service(SupervisorServer::new(Service(self.clone())));

@@ -7,6 +7,7 @@ import { branchRoute } from "../lib/links.js";
 import { choice, field, input, nameInput, openForm } from "../ui/dialog.js";
 import { toast } from "../ui/toast.js";
 import { button, notice } from "../ui/widgets.js";
+import { upgradeButton } from "./upgrade.js";
 
 /** @typedef {Record<string, string>} Values */
 /** @typedef {(result: Api.Branch) => void} Done */
@@ -220,6 +221,7 @@ export function branchActions(branch, { time, hasChildren = false, done = () => 
   return [
     button("Restore", () => restoreBranch(branch, time, done)),
     button("Reset", () => resetBranch(branch, done)),
+    upgradeButton(branch, done),
     button(branch.protected ? "Unprotect" : "Protect", () => protect(branch, !branch.protected)),
     button("Delete", () => deleteBranch(branch, done), { kind: "danger", disabledBecause: undeletable }),
   ];

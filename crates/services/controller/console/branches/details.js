@@ -41,6 +41,7 @@ export function branchDetails(node, { time, endpoint, mayManage, done }) {
   const rows = facts([
     ["Compute", typeof endpoint === "object" && endpointStatus(endpoint)],
     ["Parent", branch.parent && [branch.parent, muted(" at "), mono(branch.start_lsn)]],
+    ["Postgres", branch.postgres_version],
     ["Created", when(branch.created)],
     ["Last commit", storage?.last_commit && when(storage.last_commit)],
     ["History since", branch.history_since && dateTime(branch.history_since)],

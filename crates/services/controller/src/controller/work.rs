@@ -44,6 +44,7 @@ pub(crate) struct Endpoints {
     pub drain_leases: tokio::sync::Mutex<()>,
     /// Connections to agents.
     pub connections: Nodes,
+    pub upgrades: super::upgrades::Upgrades,
 }
 
 /// Keeps a timeline held or attended until it is dropped.

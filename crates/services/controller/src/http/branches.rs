@@ -41,6 +41,8 @@ pub struct Branch {
     timeline: String,
     /// `importing`, `creating`, `active` or `deleted` (it can be restored).
     state: String,
+    /// Its major version of Postgres; null while it is importing.
+    postgres_version: Option<u32>,
     parent: Option<String>,
     /// ID of its parent's timeline. The name of a deleted parent is not unique.
     parent_timeline: Option<String>,
@@ -81,6 +83,7 @@ impl From<v1::BranchInfo> for Branch {
             } else {
                 "deleted".to_owned()
             },
+            postgres_version: info.cluster.map(|cluster| cluster.postgres_major),
             detaching: info.detaching,
             start_lsn: Lsn(info.start_lsn).to_string(),
             history_lsn: Lsn(info.horizon_lsn.max(info.start_lsn)).to_string(),

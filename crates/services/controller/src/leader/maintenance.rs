@@ -119,6 +119,21 @@ pub(crate) async fn recover_commits(controller: &Controller, name: Name) -> anyh
     timeout(RECOVERY_TIMEOUT, recover).await?
 }
 
+/// Wins a term, so that no compute that has started can commit any more, even one that is frozen or cut off.
+pub(crate) async fn fence(controller: &Controller, (tenant, timeline): Name) -> anyhow::Result<()> {
+    // Other maintenance would compete for the term.
+    yield_to_compute(controller, timeline);
+    let named = Named {
+        controllers: vec![controller.own_address().to_string()],
+        tenant: tenant.to_string(),
+        name: timeline.to_string(),
+    };
+    let proposer = timeout(4 * RECOVERY_TIMEOUT, Caretaker::start_in_background(named)).await??;
+    // A branch point checks for itself that all commits are known.
+    let _ = timeout(RECOVERY_TIMEOUT, proposer.told()).await;
+    Ok(())
+}
+
 /// Runs `work` as the timeline's proposer, unless a compute has it or asks for it meanwhile.
 async fn as_proposer<F: Future<Output = ()>>(
     controller: &Controller,

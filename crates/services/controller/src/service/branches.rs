@@ -59,6 +59,8 @@ impl Service {
         let changed_files = stored
             .change(&request.set, &request.unset, request.isolated)
             .await?;
+        // A switch may have copied the files before this change.
+        self.0.endpoints.upgrades.check_unsealed(stored.branch.timeline)?;
         Ok(v1::ChangeSettingsResponse {
             branch: stored.branch.name,
             changed_files,
@@ -209,16 +211,24 @@ impl Service {
             });
             return self.timeline_info(tenant.await?, timeline).await;
         }
-        let name = wire::branch_name(&request.branch)?;
-        self.look(|state| {
+        let (name, term) = (wire::branch_name(&request.branch)?, self.0.raft_status().term);
+        let resolved = self.look(|state| {
             let tenant = wire::tenant(state, &request.tenant)?;
             let branch = wire::branch(tenant.1, &name)?;
             if !request.read_only {
+                self.0.endpoints.upgrades.check_unsealed(branch.0)?;
                 yield_to_compute(&self.0, branch.0);
             }
             Ok(wire::branch_info(state, tenant, branch))
-        })
-        .await
+        });
+        let (resolved, now) = (resolved.await?, self.0.raft_status());
+        // A deposed leader can still read the state, but does not know its successor's seals.
+        if !request.read_only && (now.leader, now.term) != (self.0.config.node_id, term) {
+            return Err(Status::unavailable(
+                "the controllers' leader has changed; try again",
+            ));
+        }
+        Ok(resolved)
     }
 
     /// Who is to keep a branch of a timeline, as things are now: finding where it begins may have taken long.

@@ -12,6 +12,7 @@ use lakebed_placement::endpoint::{Located, Mode};
 use lakebed_placement::{Change, Cluster, Rejection, State};
 use lakebed_proto::v1;
 use lakebed_transport::{Caller, Security};
+use lakebed_types::{TenantId, TimelineId};
 use tonic::Status;
 
 use super::{Answer, Service};
@@ -212,6 +213,29 @@ impl Service {
         Ok(v1::ComputeToken {
             token: signer.sign(&claims),
         })
+    }
+
+    /// A token that only reads one branch; empty if this controller has no credentials.
+    pub(super) async fn reader_token(
+        &self,
+        tenant: TenantId,
+        branch: (TimelineId, String),
+        ttl_seconds: u64,
+    ) -> Result<String, Status> {
+        if Security::installed().is_none() {
+            return Ok(String::new());
+        }
+        let claims = Claims {
+            jti: new_id()?,
+            sub: "upgrade".to_owned(),
+            exp: unix_seconds() + ttl_seconds,
+            grants: vec![Grant {
+                role: Role::Replica,
+                tenant: Some(tenant),
+                branch: Some(branch),
+            }],
+        };
+        Ok(self.signer(None).await?.sign(&claims))
     }
 
     pub(super) async fn list_tokens(&self) -> Result<Vec<v1::TokenInfo>, Status> {

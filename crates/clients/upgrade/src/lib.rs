@@ -1,0 +1,18 @@
+//! Runs stock `pg_upgrade --link` on a branch without reading its tables.
+//!
+//! `pg_upgrade` reads only catalogs and sequences. So the old data directory is a *skeleton*, in which every other relation
+//! file is a sparse placeholder. A file of the result that is a link to a placeholder stays in the parent branch's layers.
+//!
+//! The tenant's libraries run in these steps. An agent therefore starts them as a [`worker`] process with a compute's user.
+#![forbid(unsafe_code)]
+
+mod catalogs;
+mod configuration;
+mod placeholders;
+mod programs;
+mod remedies;
+mod skeleton;
+pub mod worker;
+mod workspace;
+
+pub use workspace::Workspace;

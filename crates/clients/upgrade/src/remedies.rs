@@ -1,0 +1,78 @@
+//! Turns the output of a failed `pg_upgrade` into an error. Its report files are deleted, so the error quotes them.
+
+use std::fs::File;
+use std::io::{Read, Seek, SeekFrom};
+use std::path::Path;
+
+use crate::workspace::files_below;
+
+/// Limits on what is read from the end of a file, and on what is quoted of it.
+const TAIL_BYTES: u64 = 64 << 10;
+const MAX_LINES: usize = 20;
+
+/// Text in a failure, and what to do. `pg_upgrade` itself explains unsupported types and functions.
+const REMEDIES: [(&str, &str); 4] = [
+    (
+        "could not access file",
+        "install the extension for the new version on every agent's host, or drop it and remove it from the preloaded libraries",
+    ),
+    (
+        "prepared transactions",
+        "commit or roll back the transactions in pg_prepared_xacts",
+    ),
+    ("out of shared memory", "raise max_locks_per_transaction"),
+    (
+        "could not execute query",
+        "change or drop that object, or install the latest minor release of the new version",
+    ),
+];
+
+/// The end of a file; empty if it is unreadable.
+pub(crate) fn tail(path: &Path) -> String {
+    let mut bytes = Vec::new();
+    let _ = File::open(path).and_then(|mut file| {
+        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
+        file.take(TAIL_BYTES).read_to_end(&mut bytes)
+    });
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// `reports` is `pg_upgrade_output.d`.
+pub(crate) fn explain(output: &str, reports: &Path) -> String {
+    let failed = output.rsplit_once(" ok\n").map_or(output, |(_, rest)| rest);
+    let noise = [
+        "pg_upgrade_output.d",
+        "Failure, exiting",
+        "the probable cause",
+        "*failure*",
+        "-----",
+    ];
+    let is_useful = |line: &&str| !line.trim().is_empty() && !noise.iter().any(|text| line.contains(text));
+    let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut lines: Vec<String> = failed
+        .lines()
+        .filter(is_useful)
+        .take(MAX_LINES)
+        .map(words)
+        .collect();
+    for path in files_below(reports).unwrap_or_default() {
+        // Statements are left out: those for roles and subscriptions have passwords.
+        let marks = ["ERROR:", "FATAL:", "PANIC:", "from TOC entry"];
+        let is_quoted = |line: &&str| path.ends_with(".txt") || marks.iter().any(|mark| line.contains(mark));
+        if path.ends_with(".txt") || (path.ends_with(".log") && failed.contains(&path)) {
+            lines.extend(
+                tail(&reports.join(&path))
+                    .lines()
+                    .filter(is_quoted)
+                    .take(MAX_LINES)
+                    .map(words),
+            );
+        }
+    }
+    let text = lines.join("\n");
+    match REMEDIES.iter().find(|(symptom, _)| text.contains(symptom)) {
+        // First, because a long error is cut short.
+        Some((_, remedy)) => format!("{remedy}:\n{text}"),
+        None => text,
+    }
+}

@@ -1,0 +1,156 @@
+//! `lakebed branch upgrade`: starts a major-version upgrade on the controllers, and follows it.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use lakebed_controller::http::Upgrade;
+use lakebed_proto::v1;
+use lakebed_proto::v1::branch_upgrades_client::BranchUpgradesClient;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use super::{Tier, branch, tier_of, told};
+use crate::cli::{ClientArgs, UpgradeArgs};
+use crate::roles::shutdown_on_signals;
+
+const POLL: Duration = Duration::from_millis(100);
+/// How long the controllers may be unreachable.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
+
+async fn connect(args: &ClientArgs) -> anyhow::Result<BranchUpgradesClient<Channel>> {
+    let (address, _) = super::controller(args).await?;
+    Ok(BranchUpgradesClient::new(
+        lakebed_transport::connect(&address).await?,
+    ))
+}
+
+pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
+    // Either name may carry the tenant.
+    let qualified = if args.name.contains('/') {
+        &args.name
+    } else {
+        &args.from
+    };
+    let (
+        Tier {
+            mut controller,
+            tenant,
+        },
+        _,
+    ) = tier_of(&args.client, qualified).await?;
+    let own = |given: &str| {
+        given
+            .strip_prefix(&format!("{tenant}/"))
+            .unwrap_or(given)
+            .to_owned()
+    };
+    let (source, name) = match args.switch {
+        true => (own(&args.name), String::new()),
+        false => (own(&args.from), own(&args.name)),
+    };
+    ensure!(
+        source != name,
+        "to upgrade branch {name} itself, add --switch; otherwise name a new branch"
+    );
+    ensure!(args.timeout.0 > 0, "--timeout must be at least one second");
+    let pg_bin = args
+        .pg_bin
+        .map(std::path::absolute)
+        .transpose()?
+        .unwrap_or_default();
+    let request = v1::UpgradeBranchRequest {
+        tenant: tenant.clone(),
+        branch: source.clone(),
+        version: args.to,
+        name,
+        in_place: args.switch,
+        keep_as: args.keep_as.unwrap_or_default(),
+        check: args.check,
+        pg_bin: pg_bin.display().to_string(),
+        timeout_seconds: args.timeout.0.try_into().unwrap_or(u32::MAX),
+    };
+    let (mut client, interrupted) = (connect(&args.client).await?, shutdown_on_signals()?);
+    let id = client
+        .upgrade_branch(request)
+        .await
+        .map_err(told)?
+        .into_inner()
+        .id;
+    let reference = v1::BranchUpgradeRef {
+        tenant: tenant.clone(),
+        id,
+    };
+    let done = follow(client, &args.client, reference, interrupted).await?;
+    let (old, new) = (done.from_version, done.version);
+    let connection = match &done.upgraded {
+        Some(branch) => super::endpoint::connection_of(&mut controller, branch, &args.client).await,
+        None => None,
+    };
+    if as_json {
+        let mut result = json!(Upgrade::from(done.clone()));
+        result["connection"] = json!(connection);
+        println!("{result}");
+    }
+    match (&done.upgraded, &done.before) {
+        _ if !done.error.is_empty() => bail!("cannot upgrade branch {source}: {}", done.error),
+        (None, _) => {
+            eprintln!("branch {source} can be upgraded from Postgres {old} to {new}; nothing was changed")
+        }
+        (Some(branch), None) => eprintln!(
+            "branch {} has Postgres {new}; it is isolated, and gets no later writes of {source}",
+            branch.name
+        ),
+        (Some(_), Some(v1::BranchInfo { name: before, .. })) => eprintln!(
+            "switched branch {source} to Postgres {new}; its endpoints were stopped for {:.1} s\n\
+             `lakebed branch reset {tenant}/{source} --from {before}` goes back to Postgres {old}, without any write since the switch",
+            done.downtime_ms as f64 / 1000.0
+        ),
+    }
+    if let Some(upgraded) = done.upgraded.filter(|_| !as_json) {
+        branch::show_with_connection(&upgraded, connection, false);
+    }
+    Ok(())
+}
+
+/// Prints steps and notices until the upgrade ends. A signal aborts it.
+async fn follow(
+    mut client: BranchUpgradesClient<Channel>,
+    args: &ClientArgs,
+    reference: v1::BranchUpgradeRef,
+    interrupted: CancellationToken,
+) -> anyhow::Result<v1::BranchUpgrade> {
+    let (mut shown, mut heard, mut is_aborted) = (v1::BranchUpgrade::default(), Instant::now(), false);
+    loop {
+        let response = if interrupted.is_cancelled() && !is_aborted {
+            client
+                .abort_branch_upgrade(reference.clone())
+                .await
+                .inspect(|_| is_aborted = true)
+        } else {
+            client.get_branch_upgrade(reference.clone()).await
+        };
+        match response.map(tonic::Response::into_inner) {
+            Ok(now) => {
+                for notice in now.notices.iter().skip(shown.notices.len()) {
+                    eprintln!("notice: {notice}");
+                }
+                for step in now.steps.iter().skip(shown.steps.len()) {
+                    eprintln!("{step}");
+                }
+                if !now.running {
+                    return Ok(now);
+                }
+                (shown, heard) = (now, Instant::now());
+            }
+            Err(status) if status.code() == Code::NotFound => return Err(told(status)),
+            Err(status) if heard.elapsed() > OUTAGE_TIMEOUT || interrupted.is_cancelled() => {
+                return Err(told(status))
+                    .context("the upgrade may still complete; check `lakebed branch list`");
+            }
+            Err(_) => client = connect(args).await.unwrap_or(client),
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

@@ -1,0 +1,92 @@
+// The dialogs that start and follow a major-version upgrade.
+
+import { change, get, hasStatus, messageOf, path } from "../lib/api.js";
+import { h, patch } from "../lib/dom.js";
+import { branchRoute } from "../lib/links.js";
+import { choice, field, nameInput, openDialog, openForm } from "../ui/dialog.js";
+import { toast } from "../ui/toast.js";
+import { button, notice, prose } from "../ui/widgets.js";
+
+/** @typedef {(result: Api.Branch) => void} Done */
+
+const VERSIONS = [18, 17, 16];
+const POLL_MS = 500;
+/** Requests in a row that may fail before the dialog gives up. */
+const MAX_FAILURES = 60;
+
+/** @param {Api.Upgrade} upgrade */
+function outcome({ error, branch, before, from, to }) {
+  if (error) return error;
+  if (!branch) return `The branch can be upgraded to Postgres ${to}. Nothing was changed.`;
+  if (!before) return `Branch ${branch.name} has Postgres ${to}.`;
+  return `Branch ${branch.name} has Postgres ${to}. A reset from ${before.name} goes back to ${from}, without any write since the switch.`;
+}
+
+/**
+ * @param {Api.Branch} source
+ * @param {Api.Upgrade} begun
+ * @param {Done} done
+ */
+async function follow(source, begun, done) {
+  const route = path`/tenants/${source.tenant}/upgrades/${begun.id}`;
+  const body = h("div", { class: "fields", role: "status" });
+  const dialog = openDialog(`Upgrade of ${source.name} to Postgres ${begun.to}`, body);
+  let [upgrade, failures] = [begun, 0];
+  const notices = () => upgrade.notices.map((text) => notice("warn", prose(text)));
+  while (upgrade.state === "running") {
+    const abort = button("Abort", () => change("POST", `${route}/abort`), { kind: "danger" });
+    patch(body, [h("p", {}, `${upgrade.steps.at(-1) ?? "starting"}…`), notices(), abort]);
+    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+    try {
+      upgrade = await get(route);
+      failures = 0;
+    } catch (error) {
+      if (hasStatus(error, 401, 403, 404) || ++failures > MAX_FAILURES)
+        upgrade = { ...upgrade, state: "failed", error: messageOf(error) };
+    }
+  }
+  patch(body, [notice(upgrade.error ? "bad" : "good", prose(outcome(upgrade))), notices()]);
+  const { branch, error } = upgrade;
+  if (!dialog.open) toast(outcome(upgrade), { isError: Boolean(error) });
+  else if (branch) dialog.addEventListener("close", () => done(branch));
+}
+
+/**
+ * @param {Api.Branch} branch
+ * @param {Done} done
+ */
+export function upgradeButton(branch, done) {
+  const later = VERSIONS.filter((version) => version > (branch.postgres_version ?? Infinity));
+  const submit = async (/** @type {Record<string, string>} */ { to, mode, name }) => {
+    const target =
+      mode === "branch" ? { name: name || `${branch.name}-${to}` } : { switch: true, keep_as: name || undefined };
+    const body = { to: Number(to), check: mode === "check", ...target };
+    void follow(branch, await change("POST", `${branchRoute(branch)}/upgrade`, { body }), done);
+  };
+  const open = () =>
+    openForm(
+      { title: `Upgrade ${branch.name} from Postgres ${branch.postgres_version}`, verb: "Start", submit },
+      field(
+        "New version",
+        choice(
+          "to",
+          later.map((version) => [`${version}`, `${version}`]),
+        ),
+      ),
+      field(
+        "Action",
+        choice("mode", [
+          ["check", "Only check what stands in the way"],
+          ["branch", "Create an upgraded branch"],
+          ["switch", `Switch ${branch.name} itself`],
+        ]),
+        "A switch ends sessions, and stops the endpoints while pg_upgrade runs. Connection strings stay the same.",
+      ),
+      field(
+        "Branch name",
+        nameInput("name"),
+        "Optional: of the upgraded branch, or of the previous state after a switch.",
+      ),
+    );
+  return later.length > 0 && button("Upgrade", open);
+}

@@ -1,0 +1,288 @@
+//! The steps of a major-version upgrade.
+//!
+//! A switch loses no commit, however long any process pauses:
+//!
+//! 1. The leader *seals* the old timeline: it no longer resolves it for writers. A compute resolves its branch again after
+//!    it has won its term, so none that wins one from now on starts Postgres.
+//! 2. The leader wins a term itself, which fences every earlier compute. The timeline's head is now final.
+//! 3. The new timeline is made from that head. The switch is proposed only in the Raft term of the seal, and the seal stays
+//!    until the proposal is decided.
+//!
+//! Before the switch, nothing but the import is stored. If the leader dies, the old endpoints simply wake again.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lakebed_control_client::controller::Client;
+use lakebed_page_client::configuration::Stored;
+use lakebed_placement::TimelineState;
+use lakebed_proto::v1::upgrade_steps_client::UpgradeStepsClient;
+use lakebed_proto::v1::{self, upgrade_event::Event};
+use lakebed_types::TimelineId;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use crate::branch_point::At;
+use crate::controller::PROPOSE_TIMEOUT;
+use crate::controller::upgrades::Upgrade;
+use crate::leader::maintenance::fence;
+use crate::service::Service;
+use crate::{lock, wire};
+
+/// If the leader dies between the import and the switch, the imported branch expires after this long.
+const PENDING_TTL_SECONDS: u64 = 600;
+const RETRY: Duration = Duration::from_millis(100);
+
+pub(super) struct Run {
+    pub service: Service,
+    pub upgrade: Arc<Upgrade>,
+    pub request: v1::UpgradeBranchRequest,
+    pub agent: v1::AgentInfo,
+    pub token: String,
+    pub timeout: Duration,
+    /// The Raft term in which it began.
+    pub term: u64,
+}
+
+async fn connect(address: &str) -> Result<Channel, Status> {
+    let channel = lakebed_transport::connect(address).await;
+    channel.map_err(|error| {
+        Status::unavailable(format!(
+            "cannot connect to {address}: {}",
+            lakebed_transport::with_causes(&error)
+        ))
+    })
+}
+
+impl Run {
+    pub async fn all(&self) -> Result<(), Status> {
+        let (request, upgrade) = (&self.request, &self.upgrade);
+        if request.check || request.in_place {
+            // `pg_upgrade --check` does not find a schema that the new version rejects.
+            upgrade.step(&format!(
+                "rehearsing on agent {} while {} keeps running",
+                self.agent.name, request.branch
+            ));
+            self.interruptible(self.pg_upgrade("")).await?;
+        }
+        if request.check {
+            return Ok(());
+        }
+        let name = match request.in_place {
+            true => format!("upgrade-{}", upgrade.view().id),
+            false => request.name.clone(),
+        };
+        let made = match request.in_place {
+            true => self.switch(&name).await,
+            false => self
+                .interruptible(self.pg_upgrade(&name))
+                .await
+                .and_then(|()| self.timeline_of(&name)),
+        };
+        if made.is_err() {
+            self.discard(&name).await;
+        }
+        let branch = self.service.active_branch(upgrade.tenant, made?).await?;
+        let before = self.service.timeline_info(upgrade.tenant, upgrade.source).await;
+        lock(&upgrade.progress).before = before.ok().filter(|_| request.in_place);
+        lock(&upgrade.progress).upgraded = Some(branch.clone());
+        upgrade.step(&format!(
+            "{} has Postgres {}; collecting missing planner statistics",
+            branch.name, request.version
+        ));
+        if let Err(status) = self.interruptible(self.analyze(branch.endpoint)).await {
+            upgrade.notice(&format!(
+                "{}; some planner statistics are missing until you run `vacuumdb --all --analyze-only`",
+                status.message()
+            ));
+        }
+        Ok(())
+    }
+
+    async fn deposed(&self) {
+        let (mut status, own) = (
+            self.service.0.raft.status(),
+            (self.service.0.config.node_id, self.term),
+        );
+        let _ = status
+            .wait_for(|status| (status.leader, status.term) != own)
+            .await;
+    }
+
+    async fn interruptible<T>(&self, step: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let reason = tokio::select! {
+            biased;
+            () = self.upgrade.abort.cancelled() => "the upgrade was aborted".to_owned(),
+            () = self.deposed() => "the controllers' leader has changed; try again".to_owned(),
+            result = Box::pin(step) => return result,
+            () = tokio::time::sleep(self.timeout) => format!("the upgrade took longer than its timeout of {:?}", self.timeout),
+        };
+        Err(Status::aborted(reason))
+    }
+
+    fn timeline_of(&self, branch: &str) -> Result<TimelineId, Status> {
+        let state = self.service.0.raft.state();
+        let (_, tenant) = wire::tenant(&state, &self.upgrade.tenant.to_string())?;
+        Ok(wire::branch(tenant, &wire::name(branch)?)?.0)
+    }
+
+    /// Upgrades the source's head, and imports the result unless `import_as` is empty.
+    async fn pg_upgrade(&self, import_as: &str) -> Result<(), Status> {
+        let Upgrade { tenant, source, .. } = *self.upgrade;
+        let lineage = self
+            .service
+            .look(|state| Ok(state.lineage(tenant, source)))
+            .await?;
+        let head = self
+            .service
+            .branch_point(&lineage, tenant, source, At::Head)
+            .await?;
+        let job = v1::UpgradeJob {
+            lsn: head.lsn.0,
+            last_record_start: head.last_record.0,
+            token: self.token.clone(),
+            import_as: import_as.to_owned(),
+            ttl_seconds: if self.request.in_place {
+                PENDING_TTL_SECONDS
+            } else {
+                0
+            },
+            stops_later: self.request.in_place && import_as.is_empty(),
+            ..self.service.upgrade_job(&self.upgrade, &self.request).await?
+        };
+        let lost = |cause: &str| {
+            Status::unavailable(format!(
+                "lost the connection to agent {}: {cause}",
+                self.agent.name
+            ))
+        };
+        let mut agent = UpgradeStepsClient::new(connect(&self.agent.address).await?);
+        let mut events = agent.run_upgrade(job).await?.into_inner();
+        loop {
+            let received = events.message().await.map_err(|status| match status.code() {
+                Code::FailedPrecondition => status,
+                _ => lost(status.message()),
+            })?;
+            match received.ok_or_else(|| lost("the stream ended"))?.event {
+                Some(Event::Step(text)) => self.upgrade.step(&text),
+                Some(Event::Notice(text)) => self.upgrade.notice(&text),
+                Some(Event::Done(new_bytes)) => {
+                    lock(&self.upgrade.progress).new_bytes = new_bytes;
+                    return Ok(());
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Returns the branch's new timeline, which has the name `pending` until then.
+    async fn switch(&self, pending: &str) -> Result<TimelineId, Status> {
+        let Upgrade { tenant, source, .. } = *self.upgrade;
+        let (controller, branch) = (&self.service.0, &self.request.branch);
+        if self.timeline_of(branch)? != source {
+            return Err(Status::aborted(format!(
+                "branch '{branch}' was restored or reset meanwhile"
+            )));
+        }
+        self.upgrade.step(&format!("stopping the endpoints of {branch}"));
+        let (began, _hold) = (Instant::now(), controller.endpoints.hold(source));
+        let _paused = self.interruptible(self.stop_computes()).await?;
+        let _seal = controller.endpoints.upgrades.seal(source);
+        let prepare = async {
+            let fenced = fence(controller, (tenant, source)).await;
+            fenced
+                .map_err(|error| Status::unavailable(format!("cannot fence branch '{branch}': {error:#}")))?;
+            self.pg_upgrade(pending).await?;
+            self.carry_activation(pending).await?;
+            self.timeline_of(pending)
+        };
+        let timeline = self.interruptible(prepare).await?;
+        let request = v1::SwitchBranchRequest {
+            tenant: tenant.to_string(),
+            branch: branch.clone(),
+            to: pending.to_owned(),
+            keep_as: self.request.keep_as.clone(),
+        };
+        if let Err(failure) = self.service.switch_branch_in(Some(self.term), request).await {
+            // A proposal that timed out may still be applied.
+            while controller.raft.flush(PROPOSE_TIMEOUT).await.is_err() {
+                if tokio::time::timeout(RETRY, self.deposed()).await.is_ok() {
+                    return Err(Status::unavailable(
+                        "the controllers' leader changed during the switch; `lakebed branch list` shows whether it took place",
+                    ));
+                }
+            }
+            if self.timeline_of(branch)? != timeline {
+                return Err(failure);
+            }
+        }
+        lock(&self.upgrade.progress).downtime_ms = began.elapsed().as_millis() as u64;
+        Ok(timeline)
+    }
+
+    /// A compute that was started by hand under `lakebed up` starts again when the result is dropped.
+    async fn stop_computes(&self) -> Result<Option<Streaming<v1::UpgradeEvent>>, Status> {
+        let endpoints = self
+            .service
+            .upgrade_job(&self.upgrade, &self.request)
+            .await?
+            .endpoints;
+        let primary = endpoints
+            .into_iter()
+            .find(|found| found.mode() == v1::EndpointMode::Primary && found.agent == self.agent.name);
+        let mut paused = None;
+        if let Some(v1::EndpointInfo { name, .. }) = primary {
+            let mut agent = UpgradeStepsClient::new(connect(&self.agent.address).await?);
+            paused = Some(agent.pause_compute(v1::EndpointRef { name }).await?.into_inner());
+        }
+        let name = wire::name(&self.request.branch)?;
+        self.service
+            .vacate((self.upgrade.tenant, &name), self.upgrade.source)
+            .await?;
+        Ok(paused)
+    }
+
+    /// Activation is tied to a name, so it moves with the switch itself.
+    async fn carry_activation(&self, pending: &str) -> Result<(), Status> {
+        let own = Client::new(connect(&self.service.0.own_address().to_string()).await?);
+        let (tenant, branch) = (self.upgrade.tenant.to_string(), &self.request.branch);
+        let is_isolated = Stored::read(own.clone(), &tenant, branch).await?.is_isolated();
+        let imported = Stored::read(own, &tenant, pending).await?;
+        imported.activate_as(if is_isolated { "" } else { branch }).await
+    }
+
+    /// Deletes the import of a failed upgrade. One that stays expires.
+    async fn discard(&self, name: &str) {
+        let tenant = self.upgrade.tenant.to_string();
+        let found = self.service.look(|state| {
+            let (timeline, found) = wire::branch(wire::tenant(state, &tenant)?.1, &wire::name(name)?)?;
+            // A complete branch under the user's name may be in use.
+            let is_debris = self.request.in_place || found.state == TimelineState::Importing;
+            Ok((is_debris && found.parent == Some(self.upgrade.source)).then_some(timeline))
+        });
+        let Ok(Some(timeline)) = found.await else { return };
+        let request = v1::DeleteBranchRequest {
+            tenant,
+            name: name.to_owned(),
+            purge: true,
+            timeline: timeline.0.to_vec().into(),
+        };
+        if let Err(status) = self.service.delete_branch(request).await {
+            tracing::warn!(
+                branch = name,
+                error = status.message(),
+                "cannot delete the import of a failed upgrade"
+            );
+        }
+    }
+
+    async fn analyze(&self, name: String) -> Result<(), Status> {
+        // This tries other agents if the endpoint's own lacks the new version.
+        let start = lakebed_control_client::endpoint::control(&name, v1::EndpointAction::Start);
+        let endpoint = self.service.control_endpoint(start).await.map_err(|status| {
+            Status::aborted(format!("endpoint {name} does not start: {}", status.message()))
+        })?;
+        let mut agent = UpgradeStepsClient::new(connect(&endpoint.agent_address).await?);
+        agent.analyze_missing(v1::EndpointRef { name }).await.map(drop)
+    }
+}
