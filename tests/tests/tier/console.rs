@@ -10,6 +10,7 @@ use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::http_get;
 use serde_json::{Value, json};
 
+use crate::major_upgrade;
 use crate::up::Up;
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/console");
@@ -44,6 +45,17 @@ fn an_operator_branches_restores_finds_a_hot_page_and_sees_a_failover() {
         "pageservers": { "101": cluster.process("p101").id(), "102": cluster.process("p102").id() },
     });
     drive("operator.js", &context);
+}
+
+#[test]
+fn an_operator_switches_to_a_new_major_version() {
+    let cluster = Deployment::start(settings(None), &["s1", "p101", "a1"]);
+    cluster.create_tenant("acme", 1);
+    major_upgrade::install_18(&cluster, &Installation::newest().bin_dir);
+    drive(
+        "upgrade.js",
+        &json!({ "url": format!("http://{}", cluster.process("c1").admin) }),
+    );
 }
 
 #[test]

@@ -45,6 +45,7 @@ mod lake;
 mod large_transactions;
 mod load;
 mod local_cache;
+mod major_upgrade;
 mod membership;
 mod migration;
 mod monitoring;
