@@ -17,6 +17,7 @@ mod remote_store;
 mod rounds;
 mod s3;
 pub mod soak;
+mod upgrade;
 mod usage;
 
 use std::fs;
@@ -158,6 +159,10 @@ pub enum Row {
     LargeLoad,
     /// The longest pause in a restart with 16 clients and ten idle connections per unit of --scale, against a wake.
     Handover,
+    /// The downtime of a switch to the newest installed Postgres, against stock `pg_upgrade --link`.
+    UpgradeDowntime,
+    /// That whole switch at --scale, against a tenth of the rows.
+    UpgradeScaling,
 }
 
 pub async fn run(args: &SqlArgs, tier: &mut PrivateTier, report: &Report) -> anyhow::Result<()> {
@@ -167,6 +172,11 @@ pub async fn run(args: &SqlArgs, tier: &mut PrivateTier, report: &Report) -> any
     };
     for row in rows {
         let name = name_of(row);
+        let is_upgrade = matches!(row, Row::UpgradeDowntime | Row::UpgradeScaling);
+        if is_upgrade && args.rows.is_empty() && upgrade::target(&tier.pg_bin).is_none() {
+            eprintln!("skipping row {name}: no later major version of Postgres is installed");
+            continue;
+        }
         eprintln!("row {name}");
         let measured = block_in_place(|| Bench { args, tier }.measure(*row));
         for (name, comparison) in measured.with_context(|| format!("row {name}"))? {
@@ -232,6 +242,8 @@ impl Bench<'_> {
             Row::Handover => handover::pause(self),
             Row::LoadScaling => against_tier::load_scaling(self),
             Row::LargeLoad => large_load::measure(self),
+            Row::UpgradeDowntime => upgrade::downtime(self),
+            Row::UpgradeScaling => upgrade::scaling(self),
         };
         Ok(vec![(name_of(&row), comparison?)])
     }

@@ -48,9 +48,19 @@ impl Stock {
     /// # Errors
     /// It does not start.
     pub fn start_on(tier: &PrivateTier, initial: Initial, settings: &[&str]) -> anyhow::Result<Stock> {
+        Stock::start_with(&tier.pg_bin, tier, initial, settings)
+    }
+
+    /// As [`Stock::start_on`], with other binaries than the tier's.
+    pub(crate) fn start_with(
+        pg_bin: &Path,
+        tier: &PrivateTier,
+        initial: Initial,
+        settings: &[&str],
+    ) -> anyhow::Result<Stock> {
         let home = initial.home().to_owned();
         let port = free_port()?;
-        let mut command = Command::new(tier.pg_bin.join("postgres"));
+        let mut command = Command::new(pg_bin.join("postgres"));
         command.arg("-D").arg(initial.data());
         let own = [
             "listen_addresses=127.0.0.1".to_owned(),
@@ -66,7 +76,7 @@ impl Stock {
         let postgres = spawn(command, &home, tier.owner)?;
         let stock = Stock {
             port,
-            pg_bin: tier.pg_bin.clone(),
+            pg_bin: pg_bin.to_owned(),
             home,
             owner: tier.owner,
             postgres,
