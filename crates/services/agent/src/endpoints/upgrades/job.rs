@@ -11,7 +11,7 @@ use anyhow::{Context, anyhow, bail};
 use lakebed_control_client::bootstrap::{DataDirectory, ImportNote};
 use lakebed_control_client::branch_import::{BranchImport, import_branch};
 use lakebed_control_client::controller::connect_any;
-use lakebed_fs::owner::{Owner, as_owner, make_directories, owner_of};
+use lakebed_fs::owner::{Owner, make_directories};
 use lakebed_fs::permissions;
 use lakebed_proto::v1::{self, upgrade_event::Event};
 use lakebed_transport::Security;
@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::computes::Common;
+use crate::computes::{Common, as_user};
 use crate::endpoints::Agent;
 
 /// The limit on a worker's output, which is enough for a million forks.
@@ -39,19 +39,12 @@ fn parent(common: &Common) -> PathBuf {
     common.directory.with_file_name("upgrades")
 }
 
-/// Creates a workspace for the user that runs the tenant's code. This is the only place that chooses that user.
-fn create_for_user(common: &Common, home: &Path) -> anyhow::Result<Owner> {
-    let owner = owner_of(&common.run_as)?;
-    make_directories(home, owner)?;
-    Ok(owner)
-}
-
 fn remove(home: &Path) {
     let removed = home.metadata().and_then(|found| {
         let owner = rustix::process::geteuid()
             .is_root()
             .then(|| (found.uid(), found.gid()));
-        as_owner(owner, || Workspace::new(home.to_owned()).clear())?;
+        as_user(owner, || Workspace::new(home.to_owned()).clear())?;
         fs::remove_dir_all(home)
     });
     if let Err(error) = removed {
@@ -77,8 +70,18 @@ pub(super) async fn run(
     permissions::create_traversable(&parent(common))?;
     // Short, for the path of a socket.
     let name = format!("{:08x}", lakebed_control_client::random::number()? as u32);
-    job.home = parent(common).canonicalize()?.join(name);
-    let owner = create_for_user(common, &job.home)?;
+    job.home = parent(common).canonicalize()?.join(&name);
+    // The only place that chooses the user of the tenant's code.
+    let lease = agent
+        .computes
+        .lease(&job.home, &format!("upgrade {name}"))
+        .await?;
+    let owner = match &lease {
+        Some(lease) => lease.owner(),
+        None => agent.computes.shared_owner,
+    };
+    job.user_name = lease.is_some().then(|| common.run_as.clone());
+    make_directories(&job.home, owner)?;
     let result = async {
         let mut worker = spawn(owner).context("cannot start the upgrade's worker process")?;
         let attempt = Attempt {
@@ -102,6 +105,9 @@ pub(super) async fn run(
     }
     .await;
     tokio::task::spawn_blocking(move || remove(&job.home)).await?;
+    if let Some(lease) = lease {
+        lease.release().await;
+    }
     result
 }
 
@@ -225,6 +231,6 @@ impl Attempt<'_> {
                 .block_on(runtime.spawn(dropped.run_until_cancelled_owned(work)))?
                 .context("cancelled")?
         };
-        tokio::task::spawn_blocking(move || as_owner(owner, run)).await??
+        tokio::task::spawn_blocking(move || as_user(owner, run)).await??
     }
 }
