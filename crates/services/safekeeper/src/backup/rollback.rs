@@ -138,7 +138,7 @@ async fn search(archive: &Archive, commit: Lsn) -> Result<Archived, BackupError>
     let (mut listing, mut found) = (archive.listing_from(commit), Archived::default());
     while let Some(page) = listing.next_page().await? {
         let objects: Vec<_> = parse(&page).map(|(object, _)| object).collect();
-        include(archive, commit, &objects, &mut found).await;
+        include(archive, commit, &objects, &mut found).await?;
     }
     if found.end <= commit {
         include(
@@ -147,27 +147,36 @@ async fn search(archive: &Archive, commit: Lsn) -> Result<Archived, BackupError>
             &archive.around(commit, commit).await?,
             &mut found,
         )
-        .await;
+        .await?;
     }
     Ok(found)
 }
 
-async fn include(archive: &Archive, commit: Lsn, objects: &[WalObject], found: &mut Archived) {
+async fn include(
+    archive: &Archive,
+    commit: Lsn,
+    objects: &[WalObject],
+    found: &mut Archived,
+) -> Result<(), BackupError> {
     let known = *found;
     let later = objects
         .iter()
         .filter(|object| object.end > commit && (object.end, object.term) > (known.end, known.term));
     let Some(last) = later.max_by_key(|object| (object.end, object.term)) else {
-        return;
+        return Ok(());
     };
     (found.end, found.term) = (last.end, last.term);
-    // A running peer may have replaced the object. Its name still counts.
-    if last.term > known.writer
-        && let Ok(object) = archive.fetch(last).await
-        && let Some(state) = control_file::decode(&object.index.state)
-    {
-        found.writer = state.term_history.below(last.end).last().0;
+    if last.term > known.writer {
+        let state = match archive.fetch(last).await {
+            Ok(object) => control_file::decode(&object.index.state),
+            // No retry repairs the object. Its name still counts.
+            Err(BackupError::Frame { .. } | BackupError::Crypto { .. }) => None,
+            // Also if a running peer has replaced it: the next search finds its successor.
+            Err(error) => return Err(error),
+        };
+        found.writer = state.map_or(known.writer, |state| state.term_history.below(last.end).last().0);
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -138,3 +138,29 @@ async fn without_the_archive_only_the_established_writer_is_served() {
     let checked = RollbackGuard(search_one(COMMIT, &[(1, 48), (2, 104)]).await.into());
     checked.check(&vote(3), disk).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_failed_download_confirms_nothing() {
+    let home = tempfile::tempdir().unwrap();
+    let store = BlobStore::open(&format!("file://{}", home.path().display())).unwrap();
+    let archive = Archive::new(store, NAME);
+    let listed = [WalObject {
+        begin: COMMIT,
+        end: Lsn(152),
+        term: state(&[(2, 48)]).term_history.last().0,
+        node: NodeId(1),
+        whole: false,
+    }];
+    include(&archive, COMMIT, &listed, &mut Archived::default())
+        .await
+        .unwrap_err();
+
+    let (path, mut found) = (archive.path(&listed[0]), Archived::default());
+    archive
+        .store()
+        .put(&path, b"corrupt".to_vec().into())
+        .await
+        .unwrap();
+    include(&archive, COMMIT, &listed, &mut found).await.unwrap();
+    assert_eq!(found.end, Lsn(152));
+}
