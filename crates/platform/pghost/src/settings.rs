@@ -1,17 +1,28 @@
 //! Asks Postgres about settings, without a data directory.
 
 use std::collections::BTreeMap;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use lakebed_fs::owner::Owner;
+
 /// Why Postgres would refuse to start with these settings on any host; none if it would not, or cannot be asked.
 pub fn refusal(pg_bin: &Path, settings: &BTreeMap<String, String>) -> Option<String> {
+    refusal_as(None, pg_bin, settings)
+}
+
+/// As [`refusal`], but Postgres runs as `owner`: some settings name files that it reads.
+pub fn refusal_as(owner: Owner, pg_bin: &Path, settings: &BTreeMap<String, String>) -> Option<String> {
     // With `-C` first, Postgres runs as root too. It checks its options before it fails to find the directory.
     let mut command = Command::new(pg_bin.join("postgres"));
     command
         .args(["-C", "port", "-D", "/nonexistent"])
         .env("LC_ALL", "C")
         .stdin(Stdio::null());
+    if let Some((uid, gid)) = owner {
+        command.uid(uid).gid(gid);
+    }
     // Locales and the stack limit are those of the compute's host.
     for (name, value) in settings
         .iter()

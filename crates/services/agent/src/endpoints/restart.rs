@@ -181,6 +181,7 @@ fn abridge(mut all: impl Iterator<Item = String>) -> Vec<String> {
 async fn check_successor(run: &Run, options: v1::EndpointOptions) -> anyhow::Result<()> {
     let major = run.monitor.major_version(&options.admin_role).await?;
     let (version, pg_bin) = (PgVersion::try_from(major)?, run.process.wanted().pg_bin);
+    let owner = run.process.access.owner;
     let check = tokio::task::spawn_blocking(move || {
         let pg_bin = pg_bin.or_else(|| installed::of_version(version));
         let pg_bin = pg_bin.with_context(|| format!("Postgres {major} is no longer installed"))?;
@@ -189,7 +190,7 @@ async fn check_successor(run: &Run, options: v1::EndpointOptions) -> anyhow::Res
             "{} no longer has Postgres {major}",
             pg_bin.display()
         );
-        match settings::refusal(&pg_bin, &options.settings.into_iter().collect()) {
+        match settings::refusal_as(owner, &pg_bin, &options.settings.into_iter().collect()) {
             Some(refusal) => anyhow::bail!("Postgres would not start: {refusal}"),
             None => Ok(()),
         }
