@@ -10,6 +10,7 @@
 //! | Swap | `memory.memsw.limit_in_bytes` | `memory.swap.max` is 0 |
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, ensure};
 use indicatif::HumanBytes;
@@ -130,7 +131,7 @@ fn protect(group: &Group, minimum: u64) -> anyhow::Result<Option<String>> {
 pub(super) fn needed(group: &Group) -> anyhow::Result<u64> {
     let stat = fs::read_to_string(group.directory.join("memory.stat")).context("cannot read memory.stat")?;
     let sampled = members(&group.directory).into_iter().take(SAMPLED_PROCESSES);
-    let maps = sampled.filter_map(|pid| fs::read_to_string(format!("/proc/{pid}/maps")).ok());
+    let maps = sampled.filter_map(maps_of);
     let mapped = maps.filter_map(|maps| shared_bytes(&maps)).max();
     let mapped = mapped.context(
         "cannot measure the shared memory of Postgres, so a lower limit applies at the next start",
@@ -143,6 +144,16 @@ pub(super) fn needed(group: &Group) -> anyhow::Result<u64> {
     let other = ["memory.swap.current", "memory.kmem.usage_in_bytes"].iter();
     let other: u64 = other.filter_map(|file| number(&group.directory, file)).sum();
     Ok(private + other + mapped.max(field(&stat, "shmem").unwrap_or(0)))
+}
+
+/// Without `CAP_SYS_PTRACE`, which the agent's unit lacks, only a process's own user can read its mappings.
+fn maps_of(pid: u32) -> Option<String> {
+    let path = format!("/proc/{pid}/maps");
+    let read = || fs::read_to_string(&path).ok();
+    read().or_else(|| {
+        let file = fs::metadata(&path).ok()?;
+        crate::computes::as_user(Some((file.uid(), file.gid())), read).ok()?
+    })
 }
 
 /// The size of the anonymous and System V shared mappings in `/proc/PID/maps`, if there are any.
@@ -203,5 +214,35 @@ mod tests {
             ["cpu.max", "cpu.weight", "memory.low"].map(read),
             ["150000 100000", "150", "1073741824"]
         );
+    }
+
+    #[test]
+    fn mappings_are_read_without_the_right_to_trace() {
+        use std::io::Read;
+        use std::os::unix::process::CommandExt;
+        use std::process::{Command, Stdio};
+
+        use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
+        let mut shell = Command::new("/bin/sh");
+        if rustix::process::geteuid().is_root() {
+            shell.uid(65534).gid(65534);
+        }
+        shell
+            .args(["-c", "echo; read line"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
+        let mut shell = shell.spawn().unwrap();
+        shell.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let pid = shell.id();
+        let maps = std::thread::spawn(move || {
+            let mut sets = capabilities(None).unwrap();
+            sets.effective &= CapabilitySet::SETUID | CapabilitySet::SETGID | CapabilitySet::DAC_OVERRIDE;
+            set_capabilities(None, sets).unwrap();
+            maps_of(pid)
+        })
+        .join();
+        shell.wait().unwrap();
+        assert!(maps.unwrap().unwrap().contains("[stack]"));
     }
 }
