@@ -1,10 +1,12 @@
 //! The directory of a compute: which paths Postgres can run in, and whether an earlier Postgres still does.
 
 use std::fs;
+use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
+use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, test_kill_process};
 use tokio::time::Instant;
 
@@ -54,18 +56,29 @@ fn separator(path: &str) -> Option<char> {
     path.chars().find(separates)
 }
 
+/// The process that `postmaster.pid` names. A superuser can replace that file by a link, a pipe or a file of any size.
+fn postmaster(data: &Path) -> Option<Pid> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = rustix::fs::open(data.join("postmaster.pid"), flags, Mode::empty()).ok()?;
+    let mut start = Vec::new();
+    fs::File::from(file).take(32).read_to_end(&mut start).ok()?;
+    let pid: i32 = String::from_utf8_lossy(&start)
+        .lines()
+        .next()?
+        .trim()
+        .parse()
+        .ok()?;
+    Pid::from_raw(pid.max(0))
+}
+
 /// Waits until the Postgres of an earlier sidecar in this directory has ended, as it does by itself.
 ///
 /// # Errors
 /// It does not end.
 pub async fn wait_for_predecessor(data: &Path) -> anyhow::Result<()> {
-    let text = fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
-    let pid = text
-        .lines()
-        .next()
-        .and_then(|line| line.trim().parse().ok())
-        .and_then(Pid::from_raw);
-    let Some(pid) = pid else { return Ok(()) };
+    let Some(pid) = postmaster(data) else {
+        return Ok(());
+    };
     let is_postgres = || {
         let command = fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
         test_kill_process(pid).is_ok()
@@ -100,5 +113,21 @@ mod tests {
         ] {
             assert_eq!(separator(path), expected, "{path}");
         }
+    }
+
+    #[test]
+    fn only_a_plain_file_names_the_postmaster() {
+        let data = tempfile::tempdir().unwrap();
+        let [file, other] = ["postmaster.pid", "other"].map(|name| data.path().join(name));
+        for (text, pid) in [("-7\n", None), ("7\n/data\n", Pid::from_raw(7))] {
+            fs::write(&file, text).unwrap();
+            assert_eq!(postmaster(data.path()), pid);
+        }
+        fs::rename(&file, &other).unwrap();
+        std::os::unix::fs::symlink(&other, &file).unwrap();
+        assert_eq!(postmaster(data.path()), None);
+        fs::remove_file(&file).unwrap();
+        rustix::fs::mkfifoat(rustix::fs::CWD, &file, Mode::RWXU).unwrap();
+        assert_eq!(postmaster(data.path()), None);
     }
 }

@@ -13,6 +13,7 @@ use fscrypt::Key;
 pub use fscrypt::check_encryption;
 use lakebed_fs::discard::{DISCARDED, discard};
 use lakebed_fs::owner::{Owner, make_directories};
+use rustix::fs::{Mode, OFlags};
 
 /// While this file is in a compute's directory, the next start adopts edits of the configuration in the data directory.
 pub const FAILED_START: &str = "failed-start.json";
@@ -31,7 +32,11 @@ impl Scratch {
     /// The lock file cannot be created.
     pub fn lock(home: &Path) -> anyhow::Result<Option<Scratch>> {
         let path = home.join("lock");
-        let lock = File::create(&path).with_context(|| format!("creating {}", path.display()))?;
+        // A superuser can put a pipe there, which must not block the agent.
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let lock = rustix::fs::open(&path, flags, Mode::from_raw_mode(0o666))
+            .map(File::from)
+            .with_context(|| format!("creating {}", path.display()))?;
         match lock.try_lock() {
             Ok(()) => Ok(Some(Scratch {
                 home: home.to_owned(),

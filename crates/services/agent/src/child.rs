@@ -1,6 +1,7 @@
 //! A role as a child process: started, watched, started again, stopped.
 
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -198,9 +199,19 @@ async fn ready_line(
     }
 }
 
+/// The last MiB of a file, and nothing of a pipe. A superuser controls the pooler's log.
+fn tail(log: &Path) -> std::io::Result<Vec<u8>> {
+    let file = File::open(log)?;
+    let length = file.metadata()?.len();
+    let start = length.saturating_sub(1 << 20);
+    let mut bytes = vec![0; (length - start) as usize];
+    file.read_exact_at(&mut bytes, start)?;
+    Ok(bytes)
+}
+
 /// The error that a log ends with, which may span lines, or else its last line.
 pub fn last_message(log: &Path) -> String {
-    let bytes = std::fs::read(log).unwrap_or_default();
+    let bytes = tail(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
     // Ordinary log lines begin with a timestamp.
@@ -229,5 +240,12 @@ mod tests {
             drop(stopping);
         });
         assert!(matches!(ended, Ok(Ok(None))), "{ended:?}");
+    }
+
+    #[test]
+    fn only_the_end_of_a_log_is_read() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        log.as_file().write_all_at(b"\nerror: full\n", 1 << 40).unwrap();
+        assert_eq!(last_message(log.path()), "full");
     }
 }

@@ -6,14 +6,16 @@
 //! It resets a backend after each transaction, unless the shim has pinned that backend to a client whose state it holds.
 
 use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use lakebed_control_client::endpoint::random_password;
-use lakebed_fs::atomic;
 use lakebed_pghost::own_user::CLIENT_SOCKETS;
 use lakebed_proto::v1;
 use rustix::fs::{Mode, OFlags};
@@ -118,6 +120,19 @@ pub(super) fn bypass_ticket(ticket: u64) -> u64 {
     !ticket
 }
 
+/// Unlike `lakebed_fs::atomic`, it opens no existing file: a superuser's pipe would block the agent.
+fn replace(path: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    let _ = fs::remove_file(&temporary);
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&temporary)?;
+    file.write_all(text.as_bytes())?;
+    fs::rename(temporary, path)
+}
+
 impl Files {
     /// Names are relative to the working directory, so that no path needs quoting.
     fn write(&self, port: u16, size: u32, roles: &Roles) -> anyhow::Result<()> {
@@ -152,10 +167,7 @@ impl Files {
             ("pgbouncer.users", users(roles, &self.password)),
         ] {
             let path = self.access.directory.join(name);
-            let written = as_user(self.access.owner, || {
-                atomic::replace_with_mode(&path, text.as_bytes(), 0o600)
-            })
-            .flatten();
+            let written = as_user(self.access.owner, || replace(&path, &text)).flatten();
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         Ok(())
