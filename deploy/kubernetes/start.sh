@@ -17,6 +17,9 @@ if [ -z "${LAKEBED_ZONE:-}" ] && [ -e "/etc/lakebed-zones/$NODE_NAME" ]; then
 fi
 [ -n "${LAKEBED_ZONE:-}" ] || unset LAKEBED_ZONE
 
+# An emptyDir has mode 0777, which would let a compute replace the agent's directory and configuration.
+[ "$role" != agent ] || [ "$EUID" != 0 ] || chmod +t /var/lib/lakebed /tmp /dev/shm
+
 sed "s/NODE_ID/$node_id/; s/POD/$HOSTNAME/; s/NAMESPACE/$NAMESPACE/" "/etc/lakebed/$role.toml" >"/tmp/$role.toml"
 # Some container runtimes start with a limit of 1024 open files.
 ulimit -Sn hard

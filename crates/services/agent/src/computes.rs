@@ -231,7 +231,7 @@ impl Computes {
         max_computes: u32,
         isolation: Option<&IsolationConfig>,
     ) -> anyhow::Result<Computes> {
-        let users = isolation.map(|config| Users::open(config, max_computes, &common.directory));
+        let users = isolation.map(|config| Users::open(config, max_computes, &common));
         let users = users.transpose().context("cannot apply [agent.isolation]")?;
         if let Err(error) = files::remove_leftovers(&common.directory) {
             eprintln!("warning: cannot remove the files of earlier computes: {error}");

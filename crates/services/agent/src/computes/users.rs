@@ -19,7 +19,7 @@ use lakebed_pghost::own_user::{self, OwnUser};
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use super::{files, leftovers};
+use super::{Common, files, leftovers};
 use crate::config::IsolationConfig;
 use crate::lock;
 
@@ -41,6 +41,7 @@ pub(crate) struct Users {
     ids: Range<u32>,
     groups: Vec<u32>,
     records: PathBuf,
+    logs: PathBuf,
     leased: Mutex<BTreeSet<u32>>,
     /// Held to work on the ID of another holder.
     assigning: Mutex<()>,
@@ -55,8 +56,9 @@ pub(crate) struct Lease {
 }
 
 impl Users {
-    /// Checks that this host can run the users in `computes`, the parent of their homes.
-    pub fn open(config: &IsolationConfig, max_computes: u32, computes: &Path) -> anyhow::Result<Arc<Users>> {
+    /// Checks that this host can run the users.
+    pub fn open(config: &IsolationConfig, max_computes: u32, common: &Common) -> anyhow::Result<Arc<Users>> {
+        let computes = &common.directory;
         ensure!(rustix::process::geteuid().is_root(), "the agent must run as root");
         let read = |path: &str| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         let (ids, groups) = config.resolve(max_computes, read)?;
@@ -74,6 +76,9 @@ impl Users {
             "only root may be able to write to {}",
             computes.display()
         );
+        for directory in [computes.as_path(), Path::new(leftovers::SHARED_MEMORY)] {
+            check_not_replaceable(directory, &groups)?;
+        }
         let records = computes.with_file_name("users");
         make_directories(&records, None).with_context(|| format!("cannot create {}", records.display()))?;
         let users = Arc::new(Users {
@@ -81,6 +86,7 @@ impl Users {
             ids,
             groups,
             records,
+            logs: common.logs.clone(),
             leased: Mutex::default(),
             assigning: Mutex::default(),
         });
@@ -98,6 +104,14 @@ impl Users {
         // A sweep may have had the ID.
         if let Some(lease) = self.renew(&wanted) {
             return Ok(lease);
+        }
+        if wanted
+            .home
+            .metadata()
+            .is_ok_and(|home| !self.ids.contains(&home.uid()))
+            && !is_in_use(&wanted.home)
+        {
+            files::keep_logs(&wanted.home, &self.logs);
         }
         remove_home(&wanted.home)?;
         // The pods of one node share the kernel's count of processes, so they should prefer different IDs.
@@ -155,6 +169,25 @@ impl Users {
         }
         Ok(())
     }
+}
+
+/// Refuses a directory if a compute could rename its entries or ancestors, and put its own in their place.
+fn check_not_replaceable(directory: &Path, groups: &[u32]) -> anyhow::Result<()> {
+    let resolved = directory
+        .canonicalize()
+        .with_context(|| format!("cannot find {}", directory.display()))?;
+    for path in directory.ancestors().chain(resolved.ancestors()) {
+        let found = path.metadata()?;
+        let mode = Mode::from_raw_mode(found.mode());
+        let is_writable =
+            mode.contains(Mode::WOTH) || mode.contains(Mode::WGRP) && groups.contains(&found.gid());
+        ensure!(
+            !is_writable || mode.contains(Mode::SVTX),
+            "a compute could replace other users' files in {}: run `chmod +t` on it",
+            path.display()
+        );
+    }
+    Ok(())
 }
 
 /// Keeps other agents of the host or pod out of the range while the returned file is open.
@@ -225,7 +258,8 @@ fn remove_home(home: &Path) -> anyhow::Result<()> {
     if !home.exists() {
         return Ok(());
     }
-    // This destroys the key of encrypted files.
+    let _ = fs::remove_file(home.join(lakebed_scratch::FAILED_START));
+    // This destroys the key of encrypted files, unless they await a repair.
     files::discard_abandoned(home);
     fs::remove_dir_all(home).with_context(|| format!("cannot remove {}", home.display()))
 }
@@ -330,5 +364,26 @@ mod tests {
             [14, 11, 12, 10]
         );
         assert_eq!(candidates(&(13..14), &last_used, &[13].into(), 8), [0; 0]);
+    }
+
+    #[test]
+    fn a_volume_that_computes_can_rearrange_is_refused() {
+        let volume = tempfile::tempdir().unwrap();
+        let computes = volume.path().join("agent/computes");
+        make_directories(&computes, None).unwrap();
+        let group = [volume.path().metadata().unwrap().gid()];
+        for (mode, groups, is_safe) in [
+            (0o777, &[][..], false),
+            (0o1777, &[], true),
+            (0o775, &[], true),
+            (0o775, &group, false),
+        ] {
+            rustix::fs::chmod(volume.path(), Mode::from_raw_mode(mode)).unwrap();
+            assert_eq!(
+                check_not_replaceable(&computes, groups).is_ok(),
+                is_safe,
+                "{mode:o}"
+            );
+        }
     }
 }
