@@ -12,10 +12,10 @@ use rustix::process::Signal;
 
 use crate::endpoints::Hosted;
 
-const DISK_BYTES: u64 = 400 << 20;
+pub const DISK_BYTES: u64 = 400 << 20;
 const ENCRYPT: &str = "--encrypt-scratch";
 
-fn enable_encryption(mount: &Path) {
+pub fn enable_encryption(mount: &Path) {
     let image = mount.with_extension("ext4");
     run(Command::new("umount").arg(mount));
     run(Command::new("tune2fs").args(["-O", "encrypt"]).arg(&image));
@@ -35,13 +35,13 @@ fn is_on_disk(mount: &Path, text: &str) -> bool {
 }
 
 /// A link to one of a compute's files, which outlives their deletion.
-fn witness(compute: &Path, link: PathBuf) -> PathBuf {
+pub fn witness(compute: &Path, link: PathBuf) -> PathBuf {
     fs::hard_link(compute.join("data/PG_VERSION"), &link).unwrap();
     assert!(!has_lost_its_key(&link));
     link
 }
 
-fn has_lost_its_key(witness: &Path) -> bool {
+pub fn has_lost_its_key(witness: &Path) -> bool {
     fs::read(witness).is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::NOKEY))
 }
 

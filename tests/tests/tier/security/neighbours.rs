@@ -1,12 +1,12 @@
 //! The computes of an agent with `[agent.isolation]`. Each test has its own sandbox and its own range of user IDs.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command};
 
-use lakebed_pgtest::{Installation, run, wait_until};
+use lakebed_pgtest::{Installation, SmallDisk, run, wait_until};
 use lakebed_tests::deployment::Deployment;
 use lakebed_tests::{Process, sandbox};
 use postgres::{Client, NoTls};
@@ -14,12 +14,18 @@ use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set, set_no_
 
 use super::{assert_fails, https, settings, token};
 use crate::endpoints::{Hosted, PASSWORD, value};
+use crate::scratch::{DISK_BYTES, enable_encryption, has_lost_its_key, witness};
 
 const UNIT: &str = include_str!("../../../../deploy/systemd/lakebed-agent.service");
 const GROUP: u32 = 1_999_999_999;
 
 /// Runs the calling test in a sandbox, with the capabilities and the `/proc` of the agent's unit. It gets the first of 16 IDs.
 fn in_sandbox(test: impl FnOnce(u32)) {
+    in_prepared_sandbox(|| (), test);
+}
+
+/// `prepare` still has all capabilities.
+fn in_prepared_sandbox(prepare: impl FnOnce(), test: impl FnOnce(u32)) {
     if !sandbox::is_inside() {
         let output = sandbox::command(std::thread::current().name().unwrap())
             .output()
@@ -27,6 +33,7 @@ fn in_sandbox(test: impl FnOnce(u32)) {
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         return assert!(text.contains("ok. 1 passed"), "{text}");
     }
+    prepare();
     fs::write("/run/hosts", "::1 localhost\n127.0.0.1 localhost\n").unwrap();
     let setting = |key| UNIT.lines().find_map(|line| line.strip_prefix(key)).unwrap();
     let options = format!("hidepid={}", setting("ProtectProc="));
@@ -93,6 +100,11 @@ fn user(client: &mut Client) -> u32 {
 fn a_superuser_cannot_reach_another_compute() {
     in_sandbox(|first| {
         let cluster = start(Installation::newest(), first, 8);
+        // A pipe must not block the agent when it configures the pooler.
+        assert_eq!(
+            shell(&mut cluster.client("acme-main"), "mkfifo ../pgbouncer.new"),
+            ""
+        );
         cluster.update("acme-main", &["--pool-size=2"]);
         wait_until("the pooler", || cluster.try_client("acme-main-pooler").is_ok());
         assert_eq!(
@@ -266,6 +278,112 @@ fn an_isolated_compute_works_like_one_with_a_port() {
         let issued = cluster.json(&["endpoint", "password", "acme-dev"]).remove(0);
         cluster.run(&["branch", "reset", "acme/dev"]);
         Client::connect(issued["connection"].as_str().unwrap(), NoTls).unwrap();
+    });
+}
+
+#[test]
+fn sessions_survive_the_handover_of_an_isolated_compute() {
+    in_sandbox(|first| {
+        let mut cluster = start(Installation::default_15(), first, 8);
+        // The second agent has its own range and directory of binaries.
+        let real = cluster.settings.postgres.bin_dir.display().to_string();
+        run(Command::new("cp").args(["-rs", &format!("{real}/."), "/run/bin"]));
+        let agent = &mut cluster.0.settings.agent;
+        *agent = agent
+            .replace(&first.to_string(), &(first + 8).to_string())
+            .replace(&real, "/run/bin");
+        cluster.0.add(&["a2"]);
+        cluster.update("acme-main", &["--pool-size=2"]);
+        wait_until("the pooler", || cluster.try_client("acme-main-pooler").is_ok());
+        let mut sessions = ["acme-main", "acme-main-pooler"].map(|name| {
+            let mut client = cluster.client(name);
+            value(&mut client, &format!("set app.name = '{name}'"));
+            (name, client)
+        });
+        let started = "select pg_postmaster_start_time()";
+        let restart = [
+            "endpoint",
+            "restart",
+            "acme-main",
+            "--handover",
+            "--wait=20s",
+            "--retry-for=2m",
+        ];
+        let mut hand_over = |command: &[&str]| {
+            let before = cluster.sql("acme-main", started);
+            cluster.run(command);
+            for (name, client) in &mut sessions {
+                assert_eq!(value(client, "show app.name"), *name);
+                assert_ne!(value(client, started), before);
+            }
+        };
+        hand_over(&["node", "drain", "a1", "--wait=3m"]);
+
+        // It records which user checks the settings, and then restores the real program.
+        let script = format!(
+            "#!/bin/sh\n[ $1 = -C ] && id -u >/run/bin/checker && ln -sf {real}/postgres $0\nexec {real}/postgres \"$@\"\n"
+        );
+        fs::remove_file("/run/bin/postgres").unwrap();
+        fs::write("/run/bin/postgres", script).unwrap();
+        run(Command::new("chmod").args(["777", "/run/bin", "/run/bin/postgres"]));
+        hand_over(&restart);
+        let id = user(&mut sessions[0].1);
+        assert!(id >= first + 8, "{id}");
+        assert_eq!(fs::read_to_string("/run/bin/checker").unwrap(), format!("{id}\n"));
+    });
+}
+
+#[test]
+fn an_encrypting_agent_turns_isolation_on() {
+    let mount = Path::new("/run/disk");
+    let prepare = || {
+        // The end of the sandbox unmounts it.
+        std::mem::forget(SmallDisk::ext4(mount, DISK_BYTES));
+        enable_encryption(mount);
+    };
+    in_prepared_sandbox(prepare, |first| {
+        let mut settings = settings(1, 1);
+        settings.agent = format!(
+            "encrypt_scratch = true\nmax_computes = 4\npg_bin = '{}'\n",
+            settings.postgres.bin_dir.display()
+        );
+        let mut cluster = Deployment::start(settings, &["s1", "p101", "g1"]);
+        symlink(mount, cluster.path("a1")).unwrap();
+        cluster.add(&["a1"]);
+        let mut cluster = Hosted::on(cluster);
+        cluster.sql(
+            "acme-main",
+            "create table t as select 7; do $$begin raise log 'shared user'; end$$",
+        );
+        assert!(cluster.0.take("a1").stop().success());
+        cluster.0.settings.agent += &format!("[agent.isolation]\nfirst_user_id = {first}\nuser_ids = 8");
+        cluster.0.up("a1");
+        let wake = |cluster: &Hosted| {
+            wait_until("the agent", || cluster.try_client("acme-main").is_ok());
+            assert_eq!(cluster.sql("acme-main", "table t"), "7");
+            assert!(user(&mut cluster.client("acme-main")) >= first);
+        };
+        wake(&cluster);
+        let kept = fs::read_to_string(mount.join("log/compute-acme@main.postgres.log.old")).unwrap();
+        assert!(kept.contains("shared user"), "{kept}");
+
+        let home = mount.join("computes/acme@main");
+        let of_suspended = witness(&home, mount.join("of-suspended"));
+        // A pipe in place of the lock must not block the agent.
+        assert_eq!(
+            shell(&mut cluster.client("acme-main"), "rm ../lock; mkfifo ../lock"),
+            ""
+        );
+        cluster.run(&["endpoint", "suspend", "acme-main", "--force"]);
+        wait_until("the key to be destroyed", || has_lost_its_key(&of_suspended));
+
+        wake(&cluster);
+        let of_killed = witness(&home, mount.join("of-killed"));
+        cluster.process("a1").signal_host(rustix::process::Signal::KILL);
+        cluster.0.take("a1").wait();
+        cluster.0.up("a1");
+        wake(&cluster);
+        wait_until("the key to be destroyed", || has_lost_its_key(&of_killed));
     });
 }
 
