@@ -169,12 +169,12 @@ async fn include(
     if last.term > known.writer {
         let state = match archive.fetch(last).await {
             Ok(object) => control_file::decode(&object.index.state),
-            // No retry repairs the object. Its name still counts.
+            // No retry repairs the object. Taking the term in its name for the writer refuses the most.
             Err(BackupError::Frame { .. } | BackupError::Crypto { .. }) => None,
             // Also if a running peer has replaced it: the next search finds its successor.
             Err(error) => return Err(error),
         };
-        found.writer = state.map_or(known.writer, |state| state.term_history.below(last.end).last().0);
+        found.writer = state.map_or(last.term, |state| state.term_history.below(last.end).last().0);
     }
     Ok(())
 }

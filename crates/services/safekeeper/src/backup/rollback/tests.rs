@@ -163,4 +163,5 @@ async fn a_failed_download_confirms_nothing() {
         .unwrap();
     include(&archive, COMMIT, &listed, &mut found).await.unwrap();
     assert_eq!(found.end, Lsn(152));
+    assert!(found.is_ignored_by(&elected(&[(1, 48), (4, 200)])));
 }
