@@ -23,7 +23,7 @@ pub(crate) fn pages(region: &Region, bytes: usize) {
 
 /// After a write of WAL.
 pub(crate) fn wal(region: &Region, bytes: usize) {
-    consume(region, Consumer::Background, bytes);
+    consume(region, Consumer::Wal, bytes);
 }
 
 fn consume(region: &Region, consumer: Consumer, bytes: usize) {

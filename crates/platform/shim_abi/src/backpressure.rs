@@ -18,35 +18,51 @@ pub const MAX_PAUSES: u32 = 100;
 pub enum Consumer {
     /// Pages that a transaction writes.
     Transaction,
-    /// WAL, and pages that a checkpoint or the background writer writes.
+    /// WAL, whichever process writes it.
+    Wal,
+    /// Pages that a checkpoint or the background writer writes.
     Background,
     /// Pages that the sidecar fetches.
     Fetch,
+}
+
+/// The bytes that should stay free. The default slows nothing down.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Reserve {
+    /// What eviction and a checkpoint can restore together.
+    pub total: u64,
+    /// What eviction alone can restore. A checkpoint that waited for more would wait for itself.
+    pub by_eviction: u64,
 }
 
 /// The shared state. All zeros slows nothing down.
 #[repr(C)]
 #[derive(Debug, Default)]
 pub struct Backpressure {
-    reserve: AtomicU64,
+    total: AtomicU64,
+    by_eviction: AtomicU64,
     pauses: AtomicU64,
     overfull: AtomicBool,
 }
 
 impl Backpressure {
     /// Sets the bytes that should stay free, and whether transactions must wait however many are.
-    pub fn set(&self, reserve: u64, overfull: bool) {
-        self.reserve.store(reserve, Ordering::Relaxed);
+    pub fn set(&self, reserve: Reserve, overfull: bool) {
+        self.total.store(reserve.total, Ordering::Relaxed);
+        self.by_eviction.store(reserve.by_eviction, Ordering::Relaxed);
         self.overfull.store(overfull, Ordering::Relaxed);
     }
 
     /// Whether `consumer` must wait for a [`PAUSE`], which is then counted.
     pub fn must_pause(&self, consumer: Consumer, free_bytes: impl FnOnce() -> u64) -> bool {
-        let reserve = self.reserve.load(Ordering::Relaxed);
+        let total = self.total.load(Ordering::Relaxed);
+        let by_eviction = self.by_eviction.load(Ordering::Relaxed);
         let (floor, overfull) = match consumer {
-            Consumer::Transaction => (reserve, self.overfull.load(Ordering::Relaxed)),
-            Consumer::Background => (reserve / 3 * 2, false),
-            Consumer::Fetch => (reserve / 2, false),
+            Consumer::Transaction => (total, self.overfull.load(Ordering::Relaxed)),
+            // Eviction needs WAL to be flushed, so WAL waits last unless it is what fills the disk.
+            Consumer::Wal => (total.saturating_sub(by_eviction / 2), false),
+            Consumer::Background => (by_eviction / 3 * 2, false),
+            Consumer::Fetch => (by_eviction / 2, false),
         };
         let must_pause = overfull || (floor > 0 && free_bytes() < floor);
         if must_pause {

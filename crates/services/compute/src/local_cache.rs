@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use lakebed_page_client::history_lease::HistoryLease;
+use lakebed_shim_abi::backpressure::Reserve;
 use lakebed_shim_abi::region::Region;
 use lakebed_types::Lsn;
 use tokio::sync::watch;
@@ -195,7 +196,7 @@ impl Evictor {
         };
         let work = futures::future::join3(checkpoints, rounds.run(&stop), self.keep_bound(horizon, report));
         stop.run_until_cancelled(work).await;
-        self.region.control().backpressure.set(0, false);
+        self.region.control().backpressure.set(Reserve::default(), false);
         rounds.release().await;
     }
 
@@ -217,7 +218,7 @@ impl Evictor {
                         tracing::warn!(error, "the local page cache exceeds its size limit");
                     }
                     self.cache.wait_for(Some(error));
-                    self.region.control().backpressure.set(0, false);
+                    self.region.control().backpressure.set(Reserve::default(), false);
                     tokio::time::sleep(REST).await;
                 }
             }
@@ -245,7 +246,7 @@ impl Evictor {
             .store(backpressure.waited_ms(), Ordering::Relaxed);
         // A replica's rounds wait for replay, which is its only writer.
         if matches!(self.writer, PageWriter::Replay(_)) || cache.is_blocked.load(Ordering::Relaxed) {
-            return backpressure.set(0, false);
+            return backpressure.set(Reserve::default(), false);
         }
         let pinned = match pass.is_short() {
             true => space

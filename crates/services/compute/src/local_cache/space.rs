@@ -1,5 +1,7 @@
 //! How a compute's disk is divided: what to evict, when to slow writes down, and when to checkpoint. Pure.
 
+use lakebed_shim_abi::backpressure::Reserve;
+
 use crate::files::evict::LocalBytes;
 
 /// The smallest automatic bound. With less, read-ahead would be evicted before Postgres has read it.
@@ -60,10 +62,14 @@ impl Space {
     }
 
     /// The space to keep free: a third of what is free or will be. Waiting does not free `pinned` bytes, so they may fill the disk.
-    pub(super) fn reserve(&self, pinned: u64, removable_wal: u64) -> u64 {
+    pub(super) fn reserve(&self, pinned: u64, removable_wal: u64) -> Reserve {
         let kept = pinned.max(self.files.stay + SMALLEST_BOUND.max(self.bound() / FREED));
-        let reclaimable = self.files.all.saturating_sub(kept) + removable_wal;
-        LARGEST_RESERVE.min(reclaimable.saturating_add(self.free) / 3)
+        let evictable = self.files.all.saturating_sub(kept);
+        let share = |reclaimable: u64| LARGEST_RESERVE.min(reclaimable.saturating_add(self.free) / 3);
+        Reserve {
+            total: share(evictable + removable_wal),
+            by_eviction: share(evictable),
+        }
     }
 
     /// Whether the pages that wait for a round are far more than the bound, which may stand for a quota.
@@ -74,6 +80,8 @@ impl Space {
 
 #[cfg(test)]
 mod tests {
+    use lakebed_shim_abi::backpressure::{Backpressure, Consumer};
+
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -120,11 +128,30 @@ mod tests {
             for limit in [automatic_bound(others + stay, free), 20 * MIB, 1 << 40] {
                 let space = space(others + stay, stay, free, limit);
                 let is_due = space.excess() > 0 || needs_checkpoint(wal, free);
-                assert!(is_due || free >= space.reserve(0, wal), "{space:?} {wal}");
-                assert!(free >= space.reserve(others + stay, 0), "{space:?}");
+                assert!(is_due || free >= space.reserve(0, wal).total, "{space:?} {wal}");
+                assert!(free >= space.reserve(others + stay, 0).total, "{space:?}");
             }
         }
-        assert!(space(800 * MIB, 0, 200 * MIB, 500 * MIB).reserve(0, 0) > 200 * MIB);
+        assert!(space(800 * MIB, 0, 200 * MIB, 500 * MIB).reserve(0, 0).total > 200 * MIB);
+    }
+
+    #[test]
+    fn a_checkpoint_does_not_wait_for_the_wal_that_it_removes() {
+        let (cache, backpressure) = (30 * MIB, Backpressure::default());
+        let space = space(cache, 0, cache, cache);
+        assert_eq!(space.excess(), 0);
+        backpressure.set(space.reserve(0, 200 * MIB), false);
+        let waits = |consumer| backpressure.must_pause(consumer, || space.free);
+        assert!(waits(Consumer::Transaction) && waits(Consumer::Wal));
+        assert!(!waits(Consumer::Background) && !waits(Consumer::Fetch));
+    }
+
+    #[test]
+    fn pages_that_fill_the_disk_wait_before_wal_does() {
+        let (space, backpressure) = (space(810 * MIB, 0, 190 * MIB, 500 * MIB), Backpressure::default());
+        backpressure.set(space.reserve(0, 16 * MIB), false);
+        let waits = |consumer| backpressure.must_pause(consumer, || space.free);
+        assert!(waits(Consumer::Background) && !waits(Consumer::Wal));
     }
 
     #[test]
