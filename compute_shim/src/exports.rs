@@ -254,6 +254,25 @@ exports! {
     readdir readdir64: fn(stream: *mut DIR) -> *mut libc::dirent {
         listing::read(stream)
     }
+    readdir_r readdir64_r: fn(stream: *mut DIR, entry: *mut libc::dirent, result: *mut *mut libc::dirent) -> c_int {
+        listing::read_into(stream, entry, result)
+    }
+    scandir scandir64: fn(
+        path: *const c_char, list: *mut *mut *mut libc::dirent, filter: listing::Filter, order: listing::Order
+    ) -> c_int {
+        // libc's own calls of `opendir` and `readdir` bypass the shim.
+        if !files::is_managed_directory(path) {
+            return real::scandir()(path, list, filter, order);
+        }
+        let stream = files::opendir(path);
+        if stream.is_null() {
+            return -1;
+        }
+        let count = listing::scan(stream, list, filter, order);
+        let _kept = errno::Kept::now();
+        closedir(stream);
+        count
+    }
     rewinddir: fn(stream: *mut DIR) -> () {
         listing::rewind(stream);
         real::rewinddir()(stream);

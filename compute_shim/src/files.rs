@@ -439,6 +439,15 @@ pub(crate) unsafe fn opendir(directory: *const c_char) -> *mut DIR {
     unsafe { real::opendir()(directory) }
 }
 
+/// Whether the tier may have files of this directory.
+///
+/// # Safety
+/// `directory` is null or a C string.
+pub(crate) unsafe fn is_managed_directory(directory: *const c_char) -> bool {
+    // SAFETY: by the caller.
+    unsafe { known(directory) }.is_some_and(|(_, path, _)| classify_dir(&path) == DirKind::Managed)
+}
+
 fn is_database(directory: &[u8]) -> bool {
     directory.starts_with(b"base/") || directory.starts_with(b"pg_tblspc/")
 }

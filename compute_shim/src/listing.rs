@@ -10,12 +10,16 @@ use core::sync::atomic::{AtomicPtr, Ordering};
 use std::io::Write;
 
 use lakebed_shim_abi::file_table::Directory;
-use libc::{DIR, c_char, dirent};
+use libc::{DIR, c_char, c_int, c_void, dirent};
 
 use crate::{errno, real};
 
 /// Such directories that a process may have open. Postgres reads one at a time.
 const MAX_STREAMS: usize = 16;
+
+/// The callbacks of `scandir`.
+pub(crate) type Filter = Option<unsafe extern "C" fn(*const dirent) -> c_int>;
+pub(crate) type Order = Option<unsafe extern "C" fn(*const c_void, *const c_void) -> c_int>;
 
 struct Listing {
     directory: Directory,
@@ -87,17 +91,15 @@ pub(crate) unsafe fn read(owner: *mut DIR) -> *mut dirent {
         return unsafe { real::readdir()(owner) };
     };
     if listing.cursor == 0 {
-        let before = errno::get();
         loop {
-            errno::set(0);
-            let entry = unsafe { real::readdir()(owner) };
-            if entry.is_null() && errno::get() != 0 {
-                return entry;
-            }
-            errno::set(before);
-            if entry.is_null() {
-                break;
-            }
+            let entry = match checked(|| unsafe { real::readdir()(owner) }) {
+                Ok(Some(entry)) => entry,
+                Ok(None) => break,
+                Err(error) => {
+                    errno::set(error);
+                    return ptr::null_mut();
+                }
+            };
             let name = unsafe { CStr::from_ptr((&raw const (*entry).d_name).cast()) };
             if !listing
                 .directory
@@ -120,6 +122,98 @@ pub(crate) unsafe fn read(owner: *mut DIR) -> *mut dirent {
     entry.d_reclen = size_of::<dirent>() as u16;
     entry.d_type = libc::DT_REG;
     entry
+}
+
+/// Tells the end of a directory from an error. Keeps `errno`.
+fn checked(read: impl FnOnce() -> *mut dirent) -> Result<Option<*mut dirent>, c_int> {
+    let _kept = errno::Kept::now();
+    errno::set(0);
+    let entry = read();
+    match errno::get() {
+        _ if !entry.is_null() => Ok(Some(entry)),
+        0 => Ok(None),
+        error => Err(error),
+    }
+}
+
+/// Copies an entry up to the end of its name, where libc's buffer may end.
+///
+/// # Safety
+/// `from` is a result of `readdir`, and `to` has room for the longest name.
+unsafe fn copy(from: *const dirent, to: *mut dirent) {
+    // SAFETY: by the caller.
+    unsafe {
+        let bytes =
+            core::mem::offset_of!(dirent, d_name) + libc::strlen((&raw const (*from).d_name).cast()) + 1;
+        ptr::copy_nonoverlapping(from.cast::<u8>(), to.cast(), bytes);
+    }
+}
+
+/// `readdir_r`.
+///
+/// # Safety
+/// As `readdir_r`, with one user of the stream at a time.
+pub(crate) unsafe fn read_into(owner: *mut DIR, entry: *mut dirent, result: *mut *mut dirent) -> c_int {
+    // SAFETY: the caller's arguments.
+    unsafe {
+        if find(owner).is_none() {
+            return real::readdir_r()(owner, entry, result);
+        }
+        *result = ptr::null_mut();
+        let next = checked(|| read(owner));
+        if let Ok(Some(found)) = next {
+            copy(found, entry);
+            *result = entry;
+        }
+        next.err().unwrap_or(0)
+    }
+}
+
+/// `scandir` of an open directory. It allocates, as libc's does.
+///
+/// # Safety
+/// As `readdir` and `scandir`.
+pub(crate) unsafe fn scan(
+    owner: *mut DIR,
+    list: *mut *mut *mut dirent,
+    filter: Filter,
+    order: Order,
+) -> c_int {
+    const POINTER: usize = size_of::<*mut dirent>();
+    let (mut entries, mut count) = (ptr::null_mut::<*mut dirent>(), 0);
+    // SAFETY: the caller's arguments; `entries` holds `count` pointers from `calloc`.
+    unsafe {
+        let error = loop {
+            let found = match checked(|| read(owner)) {
+                Ok(Some(found)) if filter.is_some_and(|filter| filter(found) == 0) => continue,
+                Ok(Some(found)) => found,
+                Ok(None) => break 0,
+                Err(error) => break error,
+            };
+            let grown = libc::realloc(entries.cast(), usize::next_power_of_two(count + 1) * POINTER);
+            if grown.is_null() {
+                break libc::ENOMEM;
+            }
+            entries = grown.cast();
+            let entry = libc::calloc(1, size_of::<dirent>()).cast::<dirent>();
+            if entry.is_null() {
+                break libc::ENOMEM;
+            }
+            copy(found, entry);
+            *entries.add(count) = entry;
+            count += 1;
+        };
+        if error != 0 {
+            (0..count).for_each(|index| libc::free((*entries.add(index)).cast()));
+            libc::free(entries.cast());
+            return errno::fail(error);
+        }
+        if order.is_some() && count > 0 {
+            libc::qsort(entries.cast(), count, POINTER, order);
+        }
+        *list = entries;
+    }
+    count as c_int
 }
 
 /// Before `rewinddir`.

@@ -9,6 +9,8 @@ use core::sync::atomic::{AtomicPtr, Ordering};
 
 use libc::{DIR, FILE, c_char, c_int, c_uint, c_void, iovec, off_t, size_t, ssize_t};
 
+use crate::listing::{Filter, Order};
+
 macro_rules! real {
     ($($name:ident: fn($($arg:ty),* $(; $dots:tt)?) -> $ret:ty;)*) => { $(
         #[doc = concat!("libc's `", stringify!($name), "`.")]
@@ -56,6 +58,8 @@ real! {
     rename: fn(*const c_char, *const c_char) -> c_int;
     opendir: fn(*const c_char) -> *mut DIR;
     readdir: fn(*mut DIR) -> *mut libc::dirent;
+    readdir_r: fn(*mut DIR, *mut libc::dirent, *mut *mut libc::dirent) -> c_int;
+    scandir: fn(*const c_char, *mut *mut *mut libc::dirent, Filter, Order) -> c_int;
     rewinddir: fn(*mut DIR) -> ();
     closedir: fn(*mut DIR) -> c_int;
     copy_file_range: fn(c_int, *mut off_t, c_int, *mut off_t, size_t, c_uint) -> ssize_t;

@@ -48,6 +48,7 @@ mod local_cache;
 mod major_upgrade;
 mod membership;
 mod migration;
+mod module;
 mod monitoring;
 mod names;
 mod new_relations;

@@ -73,6 +73,45 @@ fn relation_files_need_few_requests() {
     }
 }
 
+/// A module that writes the relation files of `template1` to a file for each way of listing them.
+const LISTER: &str = r#"
+#include <ctype.h>
+#include <dirent.h>
+#include <stdio.h>
+#include <stdlib.h>
+static int is_relation(const struct dirent *entry) { return isdigit(entry->d_name[0]); }
+void _PG_init(void) {
+    struct dirent **list, entry, *found;
+    FILE *out = fopen("scandir", "w");
+    int count = scandir("base/1", &list, is_relation, alphasort);
+    for (int i = 0; i < count; free(list[i++])) fprintf(out, "%s\n", list[i]->d_name);
+    free(list);
+    fclose(out);
+    out = fopen("readdir_r", "w");
+    DIR *directory = opendir("base/1");
+    while (readdir_r(directory, &entry, &found) == 0 && found)
+        if (is_relation(found)) fprintf(out, "%s\n", found->d_name);
+    closedir(directory);
+    fclose(out);
+}
+"#;
+
+#[test]
+fn extensions_list_the_files_that_only_the_tier_has() {
+    let shape = Shape::default();
+    let tier = Tier::start(&shape);
+    let module = crate::module::build(&shape.postgres, &tier.home().join("lister.c"), LISTER);
+    let compute = tier.compute_with("main", "c", QUIET);
+    compute.sql(&[&format!("load '{}'", module.display())]);
+    let all = compute.sql(&["select f from pg_ls_dir('base/1') f where f ~ '^[0-9]' order by 1"]);
+    assert!(all.lines().count() > 100, "{all}");
+    for (call, order) in [("scandir", ""), ("readdir_r", "order by 1")] {
+        let listed =
+            format!("select f from string_to_table(pg_read_file('{call}'), e'\\n') f where f <> '' {order}");
+        assert_eq!(compute.sql(&[&listed]), all, "{call}");
+    }
+}
+
 #[test]
 fn reused_file_names_never_show_the_pages_of_their_former_files() {
     let tier = Tier::start(&Shape::default());

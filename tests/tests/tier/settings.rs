@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
-use std::process::Command;
 
 use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop, is_full_run, wait_until};
 use lakebed_tests::{Compute, Shape, Tier, process_exists};
@@ -117,14 +116,6 @@ fn files_persist_and_settings_are_applied_or_reported() {
 const SLOW_FORK: &str = r#"
 #include <pthread.h>
 #include <unistd.h>
-static const struct {
-    int len, version, max_arguments, max_keys, name_bytes, float8_by_value;
-    char abi[32];
-#if MAJOR >= 18
-    const char *name, *module_version;
-#endif
-} magic = {sizeof magic, MAJOR * 100, 100, 32, 64, 1, "PostgreSQL"};
-const void *Pg_magic_func(void) { return &magic; }
 static void delay(void) { sleep(1); }
 void _PG_init(void) { pthread_atfork(0, 0, delay); }
 "#;
@@ -138,13 +129,7 @@ fn a_failed_start_is_explained_although_the_logging_collector_starts_late() {
             postgres: postgres.clone(),
             ..Shape::default()
         });
-        let (source, module) = (tier.home().join("slow_fork.c"), tier.home().join("slow_fork.so"));
-        fs::write(&source, SLOW_FORK).unwrap();
-        lakebed_pgtest::run(
-            Command::new("cc")
-                .args(["-shared", "-fPIC", &format!("-DMAJOR={}", postgres.major), "-o"])
-                .args([&module, &source]),
-        );
+        let module = crate::module::build(&postgres, &tier.home().join("slow_fork.c"), SLOW_FORK);
         let compute = tier.compute("main", "c");
         append(&compute.data_dir(), "pg_hba.conf", "hots all all");
         compute.stop();
