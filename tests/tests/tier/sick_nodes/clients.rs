@@ -17,8 +17,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A client abandons a silent session after this long. Nothing else can end one through a frozen gateway.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(250);
-/// With [`PAUSE`], more than a cell can read before its deadlines.
-const COLD_PAGES: u64 = 2048;
+/// With [`PAUSE`], their pages last for four minutes of successful reads.
+const COLD_TABLES: u64 = 320;
+/// Pages in each of them: too few for read-ahead.
+const COLD_PAGES: u64 = 3;
 
 /// Imports the tenant `acme`, so that no compute has seen its tables. Returns a connection string with both gateways.
 pub fn create_tenant(cluster: &Deployment) -> String {
@@ -27,8 +29,12 @@ pub fn create_tenant(cluster: &Deployment) -> String {
     run(source.client("pgbench").arg("--initialize"));
     for statement in [
         TABLE,
-        "create table cold (page int, pad char(500)) with (fillfactor = 10, autovacuum_enabled = off)",
-        &format!("insert into cold select generate_series(0, {COLD_PAGES}), ''"),
+        &format!(
+            "do $$ begin for t in 0..{COLD_TABLES} - 1 loop execute format(
+                 'create table cold%s with (fillfactor = 10, autovacuum_enabled = off) as
+                  select %1$s * {COLD_PAGES} + generate_series(0, {COLD_PAGES} - 1) page, 0::char(450) pad', t);
+             end loop; end $$"
+        ),
         "vacuum freeze analyze",
         // Releases the row locks of abandoned sessions.
         "alter database postgres set idle_in_transaction_session_timeout = '10s'",
@@ -175,15 +181,17 @@ impl Client {
         )
     }
 
-    /// Reads another page with each request, spread so evenly that the first 216 cause no read-ahead.
-    /// A wrong page stops it, which fails the cell.
+    /// Reads another cold page with each request. A wrong page stops it, which fails the cell.
     pub fn reader(url: String) -> Client {
         Client::start(
             "reader",
             move || Session::psql(&url),
             |session, request| {
-                let page = request * 781 % COLD_PAGES;
-                let found = session.value(&format!("select page from cold where ctid = '({page},1)'"))?;
+                let page = request % (COLD_TABLES * COLD_PAGES);
+                let (table, block) = (page / COLD_PAGES, page % COLD_PAGES);
+                let found = session.value(&format!(
+                    "select page from cold{table} where ctid = '({block},1)'"
+                ))?;
                 assert_eq!(found, page.to_string());
                 Ok(())
             },
