@@ -280,10 +280,10 @@ impl Files {
     /// At the first file of a new database, one request to shard 0 replaces one for each range of relfilenodes.
     async fn look_up_new_database(&self, path: &str) -> Result<(), FileError> {
         if let FileKind::Relation { rel, .. } = classify(path)
-&& rel.relnode < FIRST_NORMAL_OID
-// Replay tries to create every file that it changes.
-&& !self.replica
-&& self.table.find(path).is_none()
+            && rel.relnode < FIRST_NORMAL_OID
+            // Replay tries to create every file that it changes.
+            && !self.replica
+            && self.table.find(path).is_none()
         {
             self.relations(path, rel.spcnode, rel.dbnode).await?;
         }
