@@ -5,6 +5,7 @@
 //! Postgres calls them on its main thread, never in a signal handler, and raises errors by `longjmp`, so nothing with a
 //! destructor may be alive during a call into it.
 
+mod catch;
 mod defaults;
 mod literals;
 #[path = "../../crates/core/pgwire/src/markers.rs"]

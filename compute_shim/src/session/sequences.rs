@@ -10,6 +10,7 @@ use std::io::Write;
 
 use libc::{c_char, c_int};
 
+use super::catch;
 use super::server::{self, Context, Opaque, PGC_S_SESSION, Text, server};
 
 pub(super) const SETTING: &CStr = c"lakebed.sequences";
@@ -18,6 +19,8 @@ pub(super) const CURRVAL: u32 = 1575;
 pub(super) const LASTVAL: u32 = 2559;
 const PG_SEQUENCE_LAST_VALUE: u32 = 4032;
 const SUPERUSER: u32 = 10;
+/// SQLSTATE 55000, with which `lastval()` reports that no sequence was advanced, or that it was dropped.
+const UNDEFINED: c_int = 5 | (5 << 6);
 /// Bits of `AclMode`.
 const SELECT: u64 = 1 << 1;
 const UPDATE_OR_USAGE: u64 = (1 << 2) | (1 << 8);
@@ -49,7 +52,7 @@ struct Entry {
     is_valid: bool,
     last: i64,
     cached: i64,
-    /// Zero until `nextval()` is called.
+    /// Uninitialised until `nextval()` is called.
     increment: i64,
 }
 
@@ -151,7 +154,7 @@ fn exists(sequence: u32) -> bool {
 fn sequence_of(entry: *mut Entry) -> Option<u32> {
     // SAFETY: it is from `entries`.
     let sequence = unsafe { (*entry).sequence };
-    (find(sequence) == entry && exists(sequence)).then_some(sequence)
+    exists(sequence).then_some(sequence)
 }
 
 /// Whether the login role has one of the privileges.
@@ -162,7 +165,8 @@ fn may(sequence: u32, privileges: u64) -> bool {
 
 /// Calls a built-in function for its effect on the table, whatever the current role is.
 fn call(function: u32, sequence: Option<u32>) {
-    let (mut role, mut flags, mut info) = (0, 0, [0usize; 8]);
+    let (mut role, mut flags) = (0, 0);
+    let mut info: [Opaque; 8] = [ptr::null_mut(); 8];
     let mut call = Call {
         arguments: sequence.is_some().into(),
         value_and_is_null: [sequence.unwrap_or(0) as usize, 0],
@@ -171,36 +175,19 @@ fn call(function: u32, sequence: Option<u32>) {
     // SAFETY: `info` is larger than `FmgrInfo`, which begins with the function. After an error, the abort restores the role.
     unsafe {
         (server().find_function)(function, info.as_mut_ptr().cast());
-        let function = info
-            .as_ptr()
-            .cast::<unsafe extern "C" fn(*mut Call) -> usize>()
-            .read();
         (server().get_role)(&raw mut role, &raw mut flags);
         (server().set_role)(SUPERUSER, flags);
-        function(&raw mut call);
+        catch::ignoring(UNDEFINED, info[0], (&raw mut call).cast());
         (server().set_role)(role, flags);
     }
 }
 
 /// The entry that `lastval()` reads, which it reveals by locking the sequence again.
 fn last_used(entries: &[*mut Entry]) -> Option<*mut Entry> {
-    // SAFETY: the entries are live. A lookup compares the stored hash first, so it never finds one under a borrowed OID.
+    // SAFETY: the entries are live. After an error, a sequence is merely locked once more.
     unsafe {
-        let mut advanced = entries.iter().filter(|&&entry| (*entry).increment != 0);
-        let existing = advanced.find_map(|&entry| sequence_of(entry))?;
-        let own = server::allocate(entries.len() * size_of::<u32>())
-            .as_mut_ptr()
-            .cast::<u32>();
-        for (index, &entry) in entries.iter().enumerate() {
-            own.add(index).write((*entry).sequence);
-            // `lastval()` would raise an error for a dropped sequence.
-            (*entry).sequence = sequence_of(entry).unwrap_or(existing);
-            (*entry).locked_in = 0;
-        }
+        entries.iter().for_each(|&entry| (*entry).locked_in = 0);
         call(LASTVAL, None);
-        for (index, &entry) in entries.iter().enumerate() {
-            (*entry).sequence = own.add(index).read();
-        }
         entries.iter().copied().find(|&entry| (*entry).locked_in != 0)
     }
 }
@@ -271,7 +258,6 @@ fn restore(sequence: u32, value: i64, is_last_used: bool) {
             let was_read_only = server().is_read_only.replace(false);
             (server().next_value)(sequence, false);
             server().is_read_only.write(was_read_only);
-            (*entry).increment = 1;
         }
         // Nothing is cached, so the next `nextval()` reads the sequence and its increment.
         (*entry).cached = value;

@@ -183,6 +183,11 @@ symbols! {
     begin_error = c"errstart": unsafe extern "C" fn(c_int, Text) -> bool;
     error_message = c"errmsg_internal": unsafe extern "C" fn(Text, ...) -> c_int;
     finish_error = c"errfinish": unsafe extern "C" fn(Text, c_int, Text) -> !;
+    error_handler = c"PG_exception_stack": *mut Opaque;
+    set_jump = c"__sigsetjmp" | c"sigsetjmp": Opaque;
+    error_code = c"geterrcode": unsafe extern "C" fn() -> c_int;
+    raise_again = c"pg_re_throw": unsafe extern "C" fn() -> !;
+    forget_error = c"FlushErrorState": unsafe extern "C" fn();
     top_memory = c"TopMemoryContext": *const *const super::sequences::Memory;
     count_entries = c"hash_get_num_entries": unsafe extern "C" fn(Opaque) -> usize;
     begin_scan = c"hash_seq_init": unsafe extern "C" fn(Opaque, Opaque);
