@@ -96,10 +96,8 @@ pub async fn run(command: EndpointCommand, as_json: bool) -> anyhow::Result<()> 
             options,
             unset,
         } => {
-            let change = v1::EndpointChange {
-                unset,
-                ..options.into_change_from_flags()?
-            };
+            let mut change = options.into_change_from_flags()?;
+            change.unset.extend(unset);
             ensure!(
                 change != v1::EndpointChange::default(),
                 "nothing to change: see `lakebed endpoint update --help`"

@@ -98,6 +98,7 @@ fn an_endpoint_starts_only_where_its_minimum_fits() {
     cluster.wait_for_endpoint("acme-dev", "a start", |row| {
         row["state"] == "running" && row["agent"] == "a2"
     });
+    assert!(cluster.update("acme-dev", &["--min-memory=none"])["min_memory_bytes"].is_null());
     // A killed agent would leave its control groups behind.
     cluster.0.stop("a2");
     cluster.0.stop("a1");
