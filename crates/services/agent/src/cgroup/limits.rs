@@ -6,7 +6,7 @@
 //! | Processor limit | `cpu.cfs_quota_us` | `cpu.max` |
 //! | Memory minimum | none | `memory.low` |
 //! | Memory limit | `memory.limit_in_bytes` | `memory.max` |
-//! | Lowered while running | the same: the kernel refuses what it cannot reclaim | `memory.high`: lowering `memory.max` can kill |
+//! | Lowered while running | the same: the kernel refuses what it cannot reclaim | `memory.high` first: `memory.max` kills if it cannot reclaim |
 //! | Swap | `memory.memsw.limit_in_bytes` | `memory.swap.max` is 0 |
 
 use std::fs;
@@ -88,14 +88,16 @@ pub(super) fn set_memory(
         }
         group.write(hard, &text)?;
         set_swap(&text)?;
-    } else if lowers(hard) {
-        set_swap("0")?;
-        group.write("memory.high", &text)?;
-        notices.push(
-            "the lowered memory limit throttles the compute, and becomes a hard limit at its next start"
-                .to_owned(),
-        );
     } else {
+        if lowers(hard) {
+            set_swap("0")?;
+            // Alone, this would stall a compute that outgrows it, and nothing would restart that.
+            group.write("memory.high", &text)?;
+            ensure!(
+                number(&group.directory, "memory.current").is_some_and(|used| used <= limit),
+                "the compute is throttled until the kernel has reclaimed its memory above the new limit"
+            );
+        }
         group.write(hard, &text)?;
         group.write("memory.high", "max")?;
         set_swap(if limit == 0 { "max" } else { "0" })?;
@@ -179,7 +181,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn under_version_2_the_hard_limit_of_a_running_compute_never_falls() {
+    fn under_version_2_the_hard_limit_of_a_running_compute_falls_only_after_reclaim() {
         let root = tempfile::tempdir().unwrap();
         let group = Group::find(root.path(), "0::/dev", "memory").unwrap();
         fs::create_dir(&group.directory).unwrap();
@@ -197,11 +199,12 @@ mod tests {
         assert!(set_memory(&group, limits(4), None).unwrap().is_empty());
         assert!(resize(1).unwrap_err().to_string().contains("needs 1.31 GiB"));
         assert_eq!(files(), [Some(4), None, Some(0)]);
-        assert!(resize(2).unwrap()[0].contains("throttles"));
+        group.write("memory.current", 3 * GIB).unwrap();
+        assert!(resize(2).unwrap_err().to_string().contains("throttled"));
         assert_eq!(files(), [Some(4), Some(2), Some(0)]);
         // A compute that is short of memory must be able to get more.
         set_memory(&group, limits(3), Some(|_| Ok(3 * GIB))).unwrap();
-        assert_eq!(files(), [Some(4), Some(3), Some(0)]);
+        assert_eq!(files(), [Some(3), None, Some(0)]);
         assert!(resize(5).unwrap().is_empty());
         assert_eq!(files(), [Some(5), None, Some(0)]);
         fs::write(root.path().join("memory.low"), "0\n").unwrap();
