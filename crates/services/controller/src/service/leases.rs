@@ -27,6 +27,7 @@ impl Service {
                 request.duration_ms
             )));
         }
+        drop(self.renew_drains().await?);
         self.propose(Command::AcquireLease {
             name,
             holder: request.holder,
@@ -41,7 +42,8 @@ impl Service {
         request: v1::ReleaseLeaseRequest,
     ) -> Result<v1::ReleaseLeaseResponse, Status> {
         let name = wire::name(&request.name)?;
-        if lakebed_placement::versions::is_origin(&name) {
+        if lakebed_placement::versions::is_origin(&name) || lakebed_controller_core::drain::is_reserved(&name)
+        {
             return Err(Status::invalid_argument(format!("the name {name} is reserved")));
         }
         self.propose(Command::ReleaseLease {

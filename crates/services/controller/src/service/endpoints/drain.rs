@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use lakebed_controller_core::drain::{self, Move};
 use lakebed_proto::v1;
+use tokio::sync::MutexGuard;
 use tonic::Status;
 
 use super::Service;
@@ -27,7 +29,7 @@ impl Service {
             force,
         } = request;
         let agent = wire::name(&name)?;
-        let exclusive = self.0.endpoints.drain_leases.lock().await;
+        let exclusive = self.renew_drains().await?;
         let commands = self.look(|state| drain::commands(&self.0.core(), state, &agent, draining, force));
         for command in commands.await? {
             self.propose(command).await?;
@@ -56,14 +58,16 @@ impl Service {
         Ok(v1::ListAgentsResponse { agents })
     }
 
-    async fn renew_drains(&self) {
-        let _exclusive = self.0.endpoints.drain_leases.lock().await;
+    /// Must precede the acquisition of any lease, which would delete the drains that expired while no controller led.
+    pub(in crate::service) async fn renew_drains(&self) -> Result<MutexGuard<'_, ()>, Status> {
+        let exclusive = self.0.endpoints.drain_leases.lock().await;
+        self.0.active().await?;
         let due = drain::renewals(&self.0.raft.state(), unix_micros());
-        for command in due {
-            if let Err(status) = self.propose(command).await {
-                tracing::warn!(error = status.message(), "cannot renew the drain of an agent");
-            }
+        // The first renewal deletes the other expired drains, so all are proposed at once.
+        for result in join_all(due.into_iter().map(|command| self.propose(command))).await {
+            result?;
         }
+        Ok(exclusive)
     }
 
     async fn move_endpoint(&self, order: &Move) -> Result<(), Status> {
@@ -92,7 +96,9 @@ impl Service {
         let service = &Service::new(controller);
         let mut moves = FuturesUnordered::new();
         loop {
-            service.renew_drains().await;
+            if let Err(status) = service.renew_drains().await {
+                tracing::warn!(error = status.message(), "cannot renew the drain of an agent");
+            }
             for order in service.0.decide(drain::plan) {
                 moves.push(async move { (service.move_endpoint(&order).await, order) });
             }
