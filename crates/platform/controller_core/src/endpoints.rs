@@ -134,8 +134,8 @@ fn check_room(agents: &Agents, found: Located<'_>, agent: &Name, minimum: Resour
             "the new leader does not know the load of agent {agent} yet; try again"
         ))),
         false => Err(Status::failed_precondition(format!(
-            "agent {agent} has only {room} left for endpoint {name}, not {minimum}: lower a minimum, or suspend the \
-             endpoint so that it can start on another agent"
+            "agent {agent} has only {room} left for endpoint {name}, not {minimum}: lower a minimum, or choose \
+             another agent with `lakebed endpoint restart --handover --to-agent`"
         ))),
     }
 }

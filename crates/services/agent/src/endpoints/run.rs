@@ -355,7 +355,7 @@ impl Run {
         options.settings.retain(|name, _| !is_minimum(name));
         if options.settings != started.settings {
             notices.push(format!(
-                "changed settings apply at the next start: `lakebed endpoint restart {}`",
+                "changed settings apply at the next start: `lakebed endpoint restart {}`, with --handover to keep the connections",
                 self.endpoint().name
             ));
         }

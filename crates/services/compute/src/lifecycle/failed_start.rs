@@ -126,7 +126,12 @@ pub(crate) fn explain(config: &ComputeConfig, log_start: u64) -> String {
     let log = lines[lines.len().saturating_sub(MAX_LOG_LINES)..].join("\n  ");
     let options = settings::options(&config.settings).unwrap_or_default();
     let blames_option = options.keys().any(|name| log.contains(name)) && !log.contains("configuration file");
-    if blames_option || log.contains("could not create any") {
+    // Postgres names the library, not the setting.
+    let blames_library = options.get("shared_preload_libraries").is_some_and(|list| {
+        list.split(',')
+            .any(|name| log.contains(&format!("could not access file \"{}\"", name.trim())))
+    });
+    if blames_option || blames_library || log.contains("could not create any") {
         return format!("  {log}\nCheck the compute's options.");
     }
     format!(
