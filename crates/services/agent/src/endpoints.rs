@@ -258,6 +258,7 @@ impl Agent {
             let state = lock(&slot.state);
             Arc::strong_count(slot) > 1
                 || state.run.is_some()
+                || state.succession.is_leaving()
                 || state.changed.is_some_and(|at| at.elapsed() < SLOT_MEMORY)
         });
     }
@@ -306,7 +307,8 @@ impl Agent {
             lock(&slot.state).starting = true;
             let target = Target::new(&endpoint.tenant_name, &endpoint.branch);
             let start = async {
-                let process = self.computes.start(&target, Some(&endpoint), by_hand).await;
+                let wanted = lock(&slot.state).succession.to_start(endpoint.clone());
+                let process = self.computes.start(&target, Some(&wanted), by_hand).await;
                 process.map_err(|status| Status::aborted(status.message()))
             };
             let process = self.start_with_passwords(slot, &endpoint, start).await?;

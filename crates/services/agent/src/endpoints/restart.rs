@@ -9,13 +9,15 @@ use futures::future::join_all;
 use lakebed_pghost::programs::version_of;
 use lakebed_pghost::{installed, settings};
 use lakebed_placement::restart::{Findings, Restart, Step};
+use lakebed_proto::resources::is_minimum;
 use lakebed_proto::round::{EXAMINE_TIME, HOLD_TIME, Handover, Kind};
 use lakebed_proto::v1;
 use lakebed_proto::v1::agent_message::Message as Order;
 use lakebed_proto::v1::compute_restarts_server::ComputeRestarts;
-use lakebed_types::PgVersion;
+use lakebed_types::{Lsn, PgVersion};
 use tokio::time::{sleep, timeout};
-use tonic::{Request, Response, Status};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::{Code, Request, Response, Status};
 
 use super::idle::MAX_REASONS;
 use super::run::Run;
@@ -31,6 +33,10 @@ const REASSIGN_TIME: Duration = Duration::from_secs(15);
 const TRANSIT_TIME: Duration = Duration::from_secs(2);
 /// How long the backend of a client that has left may take to exit, before it counts as a direct connection.
 const EXIT_TIME: Duration = Duration::from_millis(200);
+/// How long a start waits for the controllers to have a leader.
+const ELECTION_TIME: Duration = Duration::from_secs(60);
+const START_RETRY: Duration = Duration::from_millis(200);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 const EXPIRED: &str = "the sessions of a gateway that could hold them no longer";
 
@@ -41,20 +47,34 @@ pub(super) struct Succession {
     pub by_hand: Option<Wanted>,
     /// The generation that is about to be reassigned, and since when.
     leaving: Option<(u64, Instant)>,
+    /// The options of the previous compute, after the new ones have failed.
+    fallback: Option<v1::EndpointOptions>,
 }
 
 impl Succession {
+    /// The endpoint with the options for its next compute.
+    pub fn to_start(&self, mut endpoint: v1::EndpointInfo) -> v1::EndpointInfo {
+        if let (Some(options), Some(previous)) = (&mut endpoint.options, &self.fallback) {
+            options.settings.retain(|name, _| is_minimum(name));
+            options.settings.extend(previous.settings.clone());
+            // The next heartbeat applies the stored limit, if that is safe.
+            options.memory_bytes = previous.memory_bytes;
+        }
+        endpoint
+    }
+
+    /// Whether the controllers may still be reassigning the endpoint.
+    pub fn is_leaving(&self) -> bool {
+        self.leaving
+            .is_some_and(|(_, since)| since.elapsed() < REASSIGN_TIME)
+    }
+
     /// The parked sessions would otherwise wake the endpoint on the agent that it is leaving.
     pub fn admit(&self, endpoint: &v1::EndpointInfo) -> Result<(), Status> {
         match self.leaving {
-            Some((generation, since))
-                if generation == endpoint.generation && since.elapsed() < REASSIGN_TIME =>
-            {
-                Err(Status::failed_precondition(format!(
-                    "endpoint {} is moving to another agent",
-                    endpoint.name
-                )))
-            }
+            Some((generation, _)) if generation == endpoint.generation && self.is_leaving() => Err(
+                Status::failed_precondition(format!("endpoint {} is moving to another agent", endpoint.name)),
+            ),
             _ => Ok(()),
         }
     }
@@ -177,6 +197,14 @@ fn abridge(mut all: impl Iterator<Item = String>) -> Vec<String> {
     named
 }
 
+/// Stays the same through clean stops. `None` for a replica, or if the compute does not respond.
+pub(super) async fn last_crash(run: &Run) -> Option<AsciiMetadataValue> {
+    let (_, body) = run.process.admin_get("/v1/status", STATUS_TIMEOUT).await.ok()?;
+    let status: serde_json::Value = serde_json::from_slice(&body).ok()?;
+    let lsn: Lsn = status["last_crash_lsn"].as_str()?.parse().ok()?;
+    Some(lsn.0.into())
+}
+
 /// Tries the binaries and settings of the next compute. Binaries that were replaced in place cannot be rolled back.
 async fn check_successor(run: &Run, options: v1::EndpointOptions) -> anyhow::Result<()> {
     let major = run.monitor.major_version(&options.admin_role).await?;
@@ -232,6 +260,19 @@ async fn attempt(run: &Run, restart: &mut Restart, hold: Kind, began: Instant) -
     }
 }
 
+/// Returns why the compute failed to start. The controller repeats a start that fails for another reason.
+async fn start(agent: &Arc<Agent>, name: &str, slot: &Arc<Slot>) -> Option<String> {
+    let began = Instant::now();
+    loop {
+        let status = agent.ensure_running(name, slot, None).await.err()?;
+        match status.code() {
+            Code::Aborted => return Some(status.message().to_owned()),
+            Code::Unavailable if began.elapsed() < ELECTION_TIME => sleep(START_RETRY).await,
+            _ => return None,
+        }
+    }
+}
+
 async fn replace(
     agent: Arc<Agent>,
     slot: Arc<Slot>,
@@ -281,12 +322,14 @@ async fn replace(
     };
     if is_move {
         lock(&slot.state).succession.leaving = Some((endpoint.generation, Instant::now()));
-    } else if replacement.previous.is_some() {
-        // The controller repeats a start that failed for another reason than the compute.
-        let failure = agent.ensure_running(name, &slot, None).await.err();
-        replacement.failure = failure
-            .filter(|status| status.code() == tonic::Code::Aborted)
-            .map(|status| status.message().to_owned());
+    } else if let Some(previous) = &replacement.previous {
+        replacement.failure = start(&agent, name, &slot).await;
+        // The controller reverts the stored options, but the sessions must not depend on its survival.
+        if replacement.failure.is_some() {
+            lock(&slot.state).succession.fallback = Some(previous.clone());
+            start(&agent, name, &slot).await;
+            lock(&slot.state).succession.fallback = None;
+        }
     }
     Ok(replacement)
 }

@@ -33,6 +33,7 @@ use crate::lock;
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 /// Sent by gateways that can serve the pool's pinned backends.
 const PINNING_HEADER: &str = "lakebed-pinning";
+const LAST_CRASH_HEADER: &str = "lakebed-last-crash";
 
 pub(super) struct Service(pub Arc<Agent>);
 
@@ -182,12 +183,18 @@ impl v1::agent_server::Agent for Service {
                 "the first message must name an endpoint",
             ));
         };
-        self.0
-            .wake(&name, move |run| {
-                suspend::attach(run, inbound, can_pin, can_hand_over)
-            })
-            .await
-            .map(Response::new)
+        let attach = move |run| {
+            (
+                suspend::attach(Arc::clone(&run), inbound, can_pin, can_hand_over),
+                run,
+            )
+        };
+        let (orders, run) = self.0.wake(&name, attach).await?;
+        let mut response = Response::new(orders);
+        if let Some(lsn) = super::restart::last_crash(&run).await {
+            response.metadata_mut().insert(LAST_CRASH_HEADER, lsn);
+        }
+        Ok(response)
     }
 
     async fn get_verifier(

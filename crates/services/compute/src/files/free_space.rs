@@ -21,6 +21,11 @@ const SAMPLE_PAGES: usize = 128;
 const TOLERANCE: u32 = 64;
 
 impl Files {
+    /// Where a compute last started without a clean stop before it.
+    pub(crate) fn last_crash(&self) -> lakebed_types::Lsn {
+        self.start.last_crash
+    }
+
     /// Whether this page of a map may lack changes that were lost in a crash.
     pub(super) fn predates_crash(&self, map: &PageBytes) -> bool {
         self.start.last_crash.is_valid() && page::lsn(map) <= self.start.last_crash

@@ -67,6 +67,7 @@ impl Inspect {
             "term": standing.won.map(|won| won.term.0),
             "start_lsn": standing.won.map(|won| won.start.to_string()),
             "commit_lsn": standing.commit.to_string(),
+            "last_crash_lsn": self.running.storage.files.last_crash().to_string(),
             "lost": standing.lost.map(|lost| format!("{lost:?}")),
             "isolation": self.running.settings.isolation_json(),
             "notices": self.notices(),

@@ -69,8 +69,10 @@ async fn hand_over(service: &Service, request: v1::HandOverRequest) -> Result<v1
         }
         (Err(failure), Some(previous)) if failure.code() == Code::Aborted => {
             let outcome = roll_back(service, &before, previous).await;
-            let outcome =
-                outcome.unwrap_or_else(|status| format!("the rollback failed too ({})", status.message()));
+            let outcome = outcome.unwrap_or_else(|status| match status.code() {
+                Code::Aborted => "it fails with the previous options too".to_owned(),
+                _ => format!("the rollback failed too ({})", status.message()),
+            });
             Status::aborted(format!(
                 "the new compute of endpoint {} failed to start, and {outcome}: {}",
                 before.name,
@@ -187,6 +189,9 @@ async fn roll_back(
                 error = status.message(),
                 "cannot move the endpoint back"
             );
+        } else if let Ok(endpoint) = start(service, name).await {
+            // The other host was at fault, so the user's changes stay.
+            return Ok(format!("it runs again on agent {}", endpoint.agent));
         }
     }
     let change = reversal(current.options.unwrap_or_default(), previous);
