@@ -49,11 +49,13 @@ UNION ALL SELECT 'statement', name, statement, pg_catalog.array_to_string(parame
 ) AS state (kind, name, value, types)";
 
 /// Rows like those of [`QUERY`] from the library that computes preload, which sees what `pg_settings` hides. `$1`: the longest
-/// value.
+/// value. In an older compute, `lakebed.sequences` is a placeholder whose values become outdated.
 const REPORT: &[u8] = b"\
 SELECT 'held', COALESCE(pg_catalog.current_setting('lakebed.session_holds', true),
  'a session whose compute does not report its state'), '', ''
-UNION ALL SELECT 'reported', name, pg_catalog.left(pg_catalog.current_setting(name), $1), '' FROM pg_catalog.unnest(
+UNION ALL SELECT 'reported', name, CASE WHEN name OPERATOR(pg_catalog.=) 'lakebed.sequences'
+ AND 'NOT_IN_SAMPLE' OPERATOR(pg_catalog.=) ANY (pg_catalog.pg_settings_get_flags(name)) THEN ''
+ ELSE pg_catalog.left(pg_catalog.current_setting(name), $1) END, '' FROM pg_catalog.unnest(
  pg_catalog.string_to_array(pg_catalog.current_setting('lakebed.session_settings', true), ',')) AS name";
 
 /// All defaults of this database and role, including those that the session has overridden and could return to.
@@ -61,6 +63,33 @@ const DEFAULTS: &[u8] = b"\
 SELECT 'origin', pg_catalog.concat(setdatabase, ' ', setrole), setconfig::pg_catalog.text, ''
  FROM pg_catalog.pg_db_role_setting, pg_catalog.pg_stat_get_activity(pg_catalog.pg_backend_pid())
  WHERE setdatabase OPERATOR(pg_catalog.=) ANY (ARRAY[datid, 0]) AND setrole OPERATOR(pg_catalog.=) ANY (ARRAY[usesysid, 0])";
+
+/// A row like those of [`QUERY`] for a default that a new login would add, lack or change. Only assigning a stored value yields its
+/// canonical form. The values of custom settings are carried over.
+const CHANGED_DEFAULT: &[u8] = b"\
+SELECT 'held', pg_catalog.concat('a login from before a change of the default of ', key), '', '' FROM (
+ SELECT DISTINCT ON (1) pg_catalog.lower(option_name) AS stored_key, option_value AS value
+ FROM pg_catalog.pg_db_role_setting, pg_catalog.pg_stat_get_activity(pg_catalog.pg_backend_pid()),
+ pg_catalog.pg_options_to_table(setconfig)
+ WHERE setdatabase OPERATOR(pg_catalog.=) ANY (ARRAY[datid, 0]) AND setrole OPERATOR(pg_catalog.=) ANY (ARRAY[usesysid, 0])
+ ORDER BY 1, setrole DESC, setdatabase DESC
+) AS stored FULL JOIN pg_catalog.pg_settings ON stored_key OPERATOR(pg_catalog.=) pg_catalog.lower(name),
+ LATERAL (SELECT COALESCE(name, stored_key),
+ source OPERATOR(pg_catalog.=) ANY ('{global,database,user,database user}'::pg_catalog.text[])) AS own (key, is_default)
+WHERE CASE WHEN value IS NULL THEN is_default
+ WHEN name IS NULL THEN pg_catalog.pg_settings_get_flags(key) IS NULL
+ WHEN source OPERATOR(pg_catalog.=) ANY ('{client,override,session}'::pg_catalog.text[]) THEN false
+ WHEN context OPERATOR(pg_catalog.=) 'user' OR pg_catalog.has_parameter_privilege(name, 'SET')
+ THEN pg_catalog.current_setting(name) OPERATOR(pg_catalog.<>) pg_catalog.set_config(name, value, true) OR NOT is_default
+ ELSE NOT is_default END LIMIT 1";
+
+/// Rows like those of [`QUERY`]. Roles are restored by name, so their OIDs are compared afterwards.
+const ROLES: &[u8] = b"\
+SELECT 'roles', '', pg_catalog.concat(pg_catalog.to_regrole(pg_catalog.quote_ident(SESSION_USER))::pg_catalog.oid, ' ',
+ pg_catalog.to_regrole(pg_catalog.quote_ident(CURRENT_USER))::pg_catalog.oid), ''
+UNION ALL SELECT 'held', 'a role that was renamed', '', ''
+ WHERE pg_catalog.current_setting('session_authorization') OPERATOR(pg_catalog.<>) SESSION_USER
+ OR pg_catalog.current_setting('role') OPERATOR(pg_catalog.<>) ALL (ARRAY['none', CURRENT_USER])";
 
 /// Lifts the client's statement timeout until the Sync, and returns it in a row like those of [`QUERY`].
 const LIFT_TIMEOUT: &[u8] = b"SELECT 'timeout', '', pg_catalog.current_setting('statement_timeout'), \
@@ -147,6 +176,12 @@ impl Script {
             query(out, Some(&[]), false);
             run(out, DEFAULTS, &[]);
         })
+    }
+
+    /// Reports a default of the role or database that has changed since the login, as [`SessionState::held`]. It fails if a
+    /// default is invalid, and misses a new value of a setting that the role may not set.
+    pub fn find_changed_default() -> Script {
+        Script::new(|out| run(out, CHANGED_DEFAULT, &[]))
     }
 
     /// Lists the state of a pinned backend.
@@ -239,6 +274,7 @@ impl Script {
                 execute(out, &[name, value]);
             }
             close(out);
+            run(out, ROLES, &[]);
             parse(out, STATEMENT, LITERALS, &[]);
             for statement in &state.statements {
                 parse(out, &statement.name, &statement.text, &statement.types);
@@ -322,6 +358,11 @@ impl Script {
         &self.meanings
     }
 
+    /// Whether [`Script::restore`] has selected the same roles, and not others that now have their names.
+    pub fn has_roles_of(self, state: &SessionState) -> bool {
+        self.state(b"").roles == state.roles
+    }
+
     /// The result of an examination in a session of the role `user`.
     pub fn state(self, user: &[u8]) -> SessionState {
         let mut state = SessionState::default();
@@ -331,6 +372,7 @@ impl Script {
                 continue;
             };
             match (&kind[..], &name[..]) {
+                (b"roles", _) => state.roles = value.to_vec(),
                 (b"held", b"") => {}
                 (b"held", _) => state.held.push(String::from_utf8_lossy(name).into_owned()),
                 // Setting it without need would pin the next backend.
@@ -384,6 +426,8 @@ pub struct SessionState {
     settings: Vec<(Vec<u8>, Vec<u8>)>,
     statements: Vec<Statement>,
     timeout: Option<Vec<u8>>,
+    /// The OIDs of the session user and the current role.
+    roles: Vec<u8>,
     /// The database's OID, and the defaults from `ALTER ROLE` and `ALTER DATABASE`. A new session may get others.
     pub origin: BTreeMap<Vec<u8>, Vec<u8>>,
 }
@@ -425,6 +469,7 @@ fn hash(message: &RawMessage) -> u64 {
 
 fn report(out: &mut BytesMut) {
     run(out, REPORT, &[MAX_STATE_BYTES.to_string().as_bytes()]);
+    run(out, ROLES, &[]);
 }
 
 fn query(out: &mut BytesMut, custom_settings: Option<&[String]>, is_pooled: bool) {

@@ -44,6 +44,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_BLOCKERS: usize = 16;
 /// Tells the agent that this gateway can serve pinned backends.
 const PINNING_HEADER: &str = "lakebed-pinning";
+const LAST_CRASH_HEADER: &str = "lakebed-last-crash";
 
 #[derive(Clone, Debug)]
 pub enum Phase {
@@ -127,6 +128,8 @@ pub struct Link {
     /// Limits the idle sessions that a survey examines at once.
     pub surveys: Arc<tokio::sync::Semaphore>,
     handed_over: OnceLock<Instant>,
+    /// Differs between two computes of a branch if a crash separates them.
+    pub last_crash: Option<u64>,
 }
 
 fn describe(mut awake: v1::Awake, resolved: &v1::EndpointInfo) -> (Arc<v1::Awake>, Route) {
@@ -150,7 +153,7 @@ impl Link {
                 .metadata_mut()
                 .insert(header, MetadataValue::from_static("1"));
         }
-        let mut responses = agent.attach(request).await?.into_inner();
+        let (metadata, mut responses, _) = agent.attach(request).await?.into_parts();
         let Some(FromAgent::Awake(awake)) = responses.message().await?.and_then(|first| first.message) else {
             return Err(Status::unavailable("the compute stopped while it was starting"));
         };
@@ -161,6 +164,9 @@ impl Link {
             admissions: tokio::sync::Semaphore::new(MAX_ADMISSIONS),
             surveys: Arc::new(tokio::sync::Semaphore::new(MAX_SURVEYS)),
             handed_over: OnceLock::new(),
+            last_crash: metadata
+                .get(LAST_CRASH_HEADER)
+                .and_then(|value| value.to_str().ok()?.parse().ok()),
             changed: Notify::new(),
         });
         let driver = Driver {

@@ -15,9 +15,8 @@ use tokio::time::timeout;
 
 use crate::cancel::Target;
 use crate::drain::Drain;
-use crate::endpoint::Route;
 use crate::handshake::Client;
-use crate::link::{Member, Phase};
+use crate::link::{Link, Member, Phase};
 use crate::login::{Account, Backend, Login};
 use crate::metrics::Counted;
 use crate::pin::Pinning;
@@ -56,6 +55,8 @@ pub struct Session {
     pinning: Pinning,
     /// As of the last survey, so that the check does not prolong the hold.
     has_stale_password: bool,
+    /// Likewise, the blocker for a default that has changed since the login.
+    changed_default: Option<String>,
     _place: (OwnedSemaphorePermit, Counted),
 }
 
@@ -89,6 +90,7 @@ impl Session {
             probe: None,
             pinning: Pinning::default(),
             has_stale_password: false,
+            changed_default: None,
             _place,
         }
     }
@@ -97,7 +99,7 @@ impl Session {
     pub async fn run(mut self, mut backend: Backend) {
         let error = loop {
             let parting = self.serve(&mut backend).await;
-            let route = backend.member.link.route();
+            let link = backend.member.link.clone();
             self.relay.cancel.point_at(None);
             if self.relay.activity(&backend.wire) == Activity::Idle {
                 frontend::terminate(&mut backend.wire.output);
@@ -110,7 +112,7 @@ impl Session {
                 Parting::Close(error) => break error,
                 Parting::Park(probe) => probe,
             };
-            match self.park(&route, probe.as_deref()).await {
+            match self.park(&link, probe.as_deref()).await {
                 Ok(resumed) => backend = resumed,
                 Err(error) => break error,
             }
@@ -221,6 +223,10 @@ impl Session {
             let route = member.link.route();
             (drain, self.relay.stops) = (None, false);
             if let (Some(blockers), Phase::Suspending | Phase::Ended(_)) = (answered.take(), &phase) {
+                // The compute or its agent failed during the hold.
+                if let (Phase::Ended(why), None) = (&phase, member.link.handed_over()) {
+                    return Parting::Close(Some((**why).clone()));
+                }
                 return match blockers.is_empty() {
                     true => Parting::Park(self.probe.take().filter(|_| !pooler)),
                     false => Parting::Close(Some(member.link.restarted(&blockers.join(", ")))),
@@ -309,7 +315,7 @@ impl Session {
             Activity::Idle => {
                 let mut blockers = tokio::select! {
                     biased;
-                    blockers = self.probe(wire, true) => blockers.map_err(|_| self.lost())?,
+                    blockers = self.probe_for_handover(wire, kind) => blockers.map_err(|_| self.lost())?,
                     why = member.stopping() => return Err(Parting::Close(Some(why))),
                 };
                 if blockers.is_empty() && self.probe.as_ref().is_none_or(|probe| probe.statements.is_none()) {
@@ -321,6 +327,19 @@ impl Session {
             }
         };
         Ok(vec![reason.to_owned()])
+    }
+
+    async fn probe_for_handover(&mut self, wire: &mut BackendWire, kind: Kind) -> io::Result<Vec<String>> {
+        // Other sessions may have changed tables, privileges or defaults since the last attempt.
+        self.probe.take_if(|_| kind == Kind::Survey);
+        let mut blockers = self.probe(wire, true).await?;
+        if kind == Kind::Survey {
+            // This only warns: `resume` makes the exact comparison.
+            let found = self.relay.run(wire, Script::find_changed_default()).await?;
+            self.changed_default = found.state(self.account.startup.user()).held.pop();
+        }
+        blockers.extend(self.changed_default.clone());
+        Ok(blockers)
     }
 
     async fn release_pooled(
@@ -434,7 +453,7 @@ impl Session {
     }
 
     /// Waits for the client's next message, and returns a backend with the session's state.
-    async fn park(&mut self, route: &Route, probe: Option<&Probe>) -> Result<Backend, Option<Refusal>> {
+    async fn park(&mut self, link: &Link, probe: Option<&Probe>) -> Result<Backend, Option<Refusal>> {
         let environment = self.shared.environment.clone();
         let parked = Counted::new(&environment.metrics.parked);
         let waiting = async {
@@ -449,7 +468,7 @@ impl Session {
             let resumed = tokio::select! {
                 biased;
                 () = self.relay.cancel.requested() => return Err(Some(cancelled())),
-                resumed = Box::pin(self.resume(route, probe)) => resumed,
+                resumed = Box::pin(self.resume(link, probe)) => resumed,
             };
             environment
                 .metrics
@@ -471,12 +490,19 @@ impl Session {
             .unwrap_or_else(|| Err(Some(Refusal::stopping())))
     }
 
-    async fn resume(&mut self, parked_on: &Route, probe: Option<&Probe>) -> Result<Backend, Failure> {
+    async fn resume(&mut self, old: &Link, probe: Option<&Probe>) -> Result<Backend, Failure> {
         let mut backend = Login::run(&self.shared, &mut self.account, &mut self.relay.client, true).await?;
-        let route = backend.member.link.route();
+        let (route, parked_on) = (backend.member.link.route(), old.route());
         if (route.id, &route.timeline) != (parked_on.id, &parked_on.timeline) {
             return Err(Failure::Transient(
                 "the endpoint was replaced, or its branch was reset or restored".to_owned(),
+            ));
+        }
+        // In Postgres, the end of its connection is how a client learns of such a loss.
+        let crashes = old.last_crash.zip(backend.member.link.last_crash);
+        if old.handed_over().is_some() && crashes.is_some_and(|(before, now)| before != now) {
+            return Err(Failure::Transient(
+                "a compute did not stop cleanly, so unlogged tables are empty and asynchronous commits may be lost".to_owned(),
             ));
         }
         let Some(probe) = probe else {

@@ -86,7 +86,10 @@ impl Statements {
             )
             .await?;
         }
-        Ok(())
+        match restored.has_roles_of(state) {
+            true => Ok(()),
+            false => Err(io::Error::other("another role now has the name of its role")),
+        }
     }
 
     /// The statement may be long obsolete, so it is dropped if it fails or differs. A client that still uses it gets an error.
