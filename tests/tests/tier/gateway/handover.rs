@@ -9,7 +9,7 @@ use lakebed_proto::round::Kind;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use super::pooling::{DIRECT, POOLED, hosted, log_in, port};
+use super::pooling::{DIRECT, POOLED, hosted, log_in, port, port_of};
 use super::rig::{Raw, Rig, assert_has};
 use crate::endpoints::Hosted;
 use crate::http_api::Api;
@@ -139,6 +139,12 @@ fn a_hold_waits_for_transactions_but_not_for_ever() {
     script.finish();
     assert_has(&other.responses(), "(2)");
     assert_eq!(gateway.metric("resumes_total{outcome=\"ok\"}"), 1);
+
+    // A failure during the hold is no handover.
+    script.begin_handover(Kind::Hold, Duration::from_secs(60));
+    script.answer();
+    script.state().stream = None;
+    assert_has(&other.responses(), "has stopped");
 }
 
 #[test]
@@ -224,8 +230,20 @@ fn blockers_are_named_and_force_ends_only_them() {
         );
     }
 
-    // A session does not silently get the defaults of a new login.
+    // A session does not silently get a namesake of its role, or the defaults of a new login.
+    cluster.sql(DIRECT, "create role w");
+    let workers = [DIRECT, POOLED].map(|endpoint| session(&cluster, endpoint, "set role w"));
+    cluster.sql(DIRECT, "alter role w rename to old");
+    cluster.refuses(
+        &handover(&[&["--wait=20s", "--retry-for=1ms"]]),
+        "a role that was renamed",
+    );
+    cluster.sql(DIRECT, "alter role old rename to w");
     hand_over(&cluster, &[]);
+    cluster.sql(DIRECT, "alter role w rename to old; create role w");
+    for mut session in workers {
+        assert_has(&session.query("select 1"), "another role now has the name");
+    }
     cluster.sql(DIRECT, "alter role app set timezone = 'Asia/Tokyo'");
     for session in &mut healthy {
         assert_has(
@@ -233,6 +251,64 @@ fn blockers_are_named_and_force_ends_only_them() {
             "a default of the database or role",
         );
     }
+}
+
+#[test]
+fn each_attempt_names_what_has_changed_behind_a_second_gateway() {
+    let mut cluster = hosted(&Installation::default_15());
+    cluster.0.add(&["g2", "a2"]);
+    for node in ["g2", "a2"] {
+        wait_until(node, || cluster.process(node).health().0 == 200);
+    }
+    let mut admin = cluster.client(DIRECT);
+    let defaults = "alter role app reset all; alter role app set timezone = 'utc'; alter role app set work_mem = 8192;
+        alter role app in database postgres set search_path = public, 'a=b'; alter role app set search_path = other;
+        alter role app set app.tenant = 1; alter role app set statement_timeout = '1h'; create table if not exists t ()";
+    admin.batch_execute(defaults).unwrap();
+    let mut idle = log_in(port_of(&cluster, "g2"), "postgres");
+    idle.prepare("s", "select current_setting('work_mem'), count(*) from t");
+    for (change, blocker) in [
+        ("alter role app set work_mem = '9MB'", "default of work_mem"),
+        ("alter role app reset timezone", "default of TimeZone"),
+        ("alter role app set enable_sort = on", "default of enable_sort"),
+        ("alter role app set app.other = 1", "default of app.other"),
+        ("drop table t", "no longer valid"),
+    ] {
+        admin.batch_execute(change).unwrap();
+        cluster.refuses(&handover(&[&["--wait=20s", "--retry-for=1ms"]]), blocker);
+        admin.batch_execute(defaults).unwrap();
+    }
+    for options in [&[][..], &["--to-agent=a2"]] {
+        hand_over(&cluster, options);
+        assert_eq!(idle.execute("s"), "2 (8MB,0) C Z");
+        admin.batch_execute("table t").unwrap();
+    }
+}
+
+#[test]
+fn sessions_outlast_the_leader_but_not_a_crash() {
+    let mut cluster = hosted(&Installation::default_15());
+    let mut kept = session(&cluster, DIRECT, "create unlogged table t as select 7");
+    // An idle session is examined at once, and the open transaction then delays the handover.
+    let mut open = session(&cluster, DIRECT, "begin");
+    cluster.update(DIRECT, &["--set=shared_preload_libraries=missing"]);
+    let mut command = cluster.command(&handover(&[PATIENT])).spawn().unwrap();
+    let has = |cluster: &Hosted, sample: &str| cluster.process("g1").metrics().contains(sample);
+    wait_until("the survey", || !has(&cluster, "gateway_probes_total 0\n"));
+    cluster.0.take("c1").kill();
+    assert!(!command.wait().unwrap().success());
+    cluster.0.up("c1");
+    open.query("commit");
+    wait_until("the stop", || has(&cluster, "gateway_parked_sessions 2\n"));
+    assert_has(&kept.query("table t"), "(7)");
+
+    cluster.update(DIRECT, &["--unset=shared_preload_libraries"]);
+    kept.query("copy (select) to program 'kill -9 $PPID'");
+    wait_until("the next compute", || {
+        let client = cluster.try_client(DIRECT);
+        client.is_ok_and(|mut client| client.query("table t", &[]).is_ok_and(|rows| rows.is_empty()))
+    });
+    assert_has(&open.query("table t"), "did not stop cleanly");
 }
 
 #[test]
@@ -292,7 +368,9 @@ fn sessions_survive_a_minor_upgrade_and_computes_that_fail_to_start() {
     wait_until("the agent to register", || {
         cluster.process("a2").health().0 == 200
     });
+    cluster.update(DIRECT, &["--set=temp_buffers=9MB"]);
     fail(&cluster, &["--to-agent=a2"], "runs again on agent a1");
+    assert_eq!(cluster.show(DIRECT)["settings"]["temp_buffers"], "9MB");
 }
 
 #[test]
@@ -335,8 +413,22 @@ fn currval_and_lastval_are_carried_over_or_block() {
                 "select currval('c')",
                 undefined,
             ),
+            // The new entry gets the memory of one that was advanced.
+            (
+                "create sequence e; select nextval('e'); discard sequences; select setval('e', 9)",
+                "select currval('e'); select lastval()",
+                "(9) C T [55000",
+            ),
         ]
         .map(|(setup, query, expected)| (session(&cluster, DIRECT, setup), query, expected));
+
+        // A probe that fails while it waits for a lock changes nothing.
+        let mut locker = session(&cluster, DIRECT, "begin; alter sequence c cache 1");
+        let probe = "set local lock_timeout = 1; show lakebed.sequences";
+        assert_has(&cases[1].0.query(probe), "[55P03");
+        cases[3].0.query(probe);
+        locker.query("rollback");
+        assert_has(&cases[3].0.query("select lastval()"), undefined);
 
         let mut plain = Raw::open(port(&cluster), &Raw::startup(0, "plain", "postgres"));
         plain.responses();

@@ -47,7 +47,7 @@ pub fn port(cluster: &Hosted) -> u16 {
     port_of(cluster, "g1")
 }
 
-fn port_of(cluster: &Hosted, node: &str) -> u16 {
+pub fn port_of(cluster: &Hosted, node: &str) -> u16 {
     cluster.address(node).rsplit_once(':').unwrap().1.parse().unwrap()
 }
 
