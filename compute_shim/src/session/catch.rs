@@ -1,7 +1,5 @@
 //! The equivalent of `PG_TRY`, for an error that leaves nothing to clean up.
 
-use core::arch::asm;
-
 use libc::c_int;
 
 use super::server::{Opaque, server};
@@ -34,17 +32,24 @@ unsafe fn jumps(buffer: Opaque, function: Opaque, argument: Opaque) -> bool {
     // SAFETY: a return and a jump both restore the stack pointer and the callee-saved registers.
     unsafe {
         #[cfg(target_arch = "x86_64")]
-        asm!(
+        core::arch::asm!(
             "call r12", "test eax, eax", "jnz 2f", "mov rdi, r14", "call r13", "xor eax, eax", "2:",
             in("rdi") buffer, in("rsi") 0usize, in("r12") server().set_jump, in("r13") function, in("r14") argument,
             lateout("eax") result, clobber_abi("C"),
         );
         #[cfg(target_arch = "aarch64")]
-        asm!(
+        core::arch::asm!(
             "blr x20", "cbnz w0, 2f", "mov x0, x22", "blr x21", "mov w0, wzr", "2:",
             in("x0") buffer, in("x1") 0usize, in("x20") server().set_jump, in("x21") function, in("x22") argument,
             lateout("x0") result, clobber_abi("C"),
         );
+        // Elsewhere the error ends the session, because Postgres makes one without a handler fatal.
+        #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+        {
+            server().error_handler.write(core::ptr::null_mut());
+            core::mem::transmute::<Opaque, unsafe extern "C" fn(Opaque) -> usize>(function)(argument);
+            result = 0;
+        }
     }
     result != 0
 }

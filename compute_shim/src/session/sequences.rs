@@ -184,6 +184,7 @@ fn call(function: u32, sequence: Option<u32>) {
 
 /// The entry that `lastval()` reads, which it reveals by locking the sequence again.
 fn last_used(entries: &[*mut Entry]) -> Option<*mut Entry> {
+    entries.first()?;
     // SAFETY: the entries are live. After an error, a sequence is merely locked once more.
     unsafe {
         entries.iter().for_each(|&entry| (*entry).locked_in = 0);
