@@ -499,10 +499,9 @@ impl Session {
             ));
         }
         // In Postgres, the end of its connection is how a client learns of such a loss.
-        let crashes = old.last_crash.zip(backend.member.link.last_crash);
-        if old.handed_over().is_some() && crashes.is_some_and(|(before, now)| before != now) {
+        if old.handed_over().is_some() && old.last_crash != backend.member.link.last_crash {
             return Err(Failure::Transient(
-                "a compute did not stop cleanly, so unlogged tables are empty and asynchronous commits may be lost".to_owned(),
+                "a compute did not stop cleanly or cannot confirm it, so unlogged rows and asynchronous commits may be lost".to_owned(),
             ));
         }
         let Some(probe) = probe else {
