@@ -34,6 +34,7 @@ pub mod change;
 pub mod choose;
 pub mod cluster;
 pub mod command;
+pub mod drains;
 pub mod encryption;
 pub mod endpoint;
 pub mod entry;

@@ -164,7 +164,9 @@ pub fn adapt(
         // Slots and lake tables may bear the ID of a job that the backup missed.
         cluster.lake.last_id = cluster.lake.last_id.max(epoch.saturating_mul(EPOCH_GENERATIONS));
     }
-    state.leases.retain(|name, _| aftermath::is_reserved(name));
+    state
+        .leases
+        .retain(|name, _| aftermath::is_reserved(name) || crate::drains::is_reserved(name));
     Ok(restored)
 }
 
@@ -373,6 +375,31 @@ mod tests {
 
     fn main(state: &State) -> &Timeline {
         &state.tenants[&tenant_id(1)].timelines[&timeline_id(1)]
+    }
+
+    #[test]
+    fn the_drain_of_an_agent_outlasts_a_recovery_and_other_leases_end() {
+        let mut state = initialized(active());
+        for name in ["a1.lakebed-drain", "other"] {
+            let (name, holder) = (name.parse().unwrap(), "a1".to_owned());
+            apply(
+                &mut state,
+                crate::Command::AcquireLease {
+                    name,
+                    holder,
+                    micros: 1_000_000,
+                },
+            )
+            .unwrap();
+        }
+        adapt(&mut state, &running(&[(1, 1), (2, 1), (3, 1)]), &[].into(), 1).unwrap();
+        assert!(
+            state
+                .leases
+                .keys()
+                .map(|name| name.as_str())
+                .eq(["a1.lakebed-drain"])
+        );
     }
 
     #[test]

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lakebed_placement::drains::{DRAIN, FORCE, is_reserved};
 use lakebed_placement::{Command, Name, State};
 use lakebed_proto::v1::{self, EndpointState};
 use tonic::{Code, Status};
@@ -14,9 +15,6 @@ use tonic::{Code, Status};
 use crate::Leader;
 use crate::endpoints::{minimum, successor};
 
-/// A lease is named after its agent, which is also its holder. A forced drain has both.
-const DRAIN: &str = ".lakebed-drain";
-const FORCE: &str = ".lakebed-drain-force";
 const LEASE_MICROS: u32 = 3_600_000_000;
 const RENEWAL_MICROS: i64 = 600_000_000;
 /// Pause between two attempts on one endpoint, each of which delays its clients.
@@ -80,13 +78,6 @@ impl Drains {
 
 fn lease(agent: &Name, suffix: &str) -> Name {
     agent.with_suffix(suffix).expect("the suffixes are valid")
-}
-
-/// Whether a lease stands for a drain.
-pub fn is_reserved(lease: &Name) -> bool {
-    [DRAIN, FORCE]
-        .iter()
-        .any(|suffix| lease.as_str().ends_with(suffix))
 }
 
 /// The commands that start or end a drain, in their order. They must not be interleaved with [`renewals`].

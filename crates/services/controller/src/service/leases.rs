@@ -17,7 +17,7 @@ impl Service {
     ) -> Result<v1::AcquireLeaseResponse, Status> {
         let name = wire::name(&request.name)?;
         if lakebed_placement::recovery::aftermath::is_reserved(&name)
-            || lakebed_controller_core::drain::is_reserved(&name)
+            || lakebed_placement::drains::is_reserved(&name)
         {
             return Err(Status::invalid_argument(format!("the name {name} is reserved")));
         }
@@ -42,8 +42,7 @@ impl Service {
         request: v1::ReleaseLeaseRequest,
     ) -> Result<v1::ReleaseLeaseResponse, Status> {
         let name = wire::name(&request.name)?;
-        if lakebed_placement::versions::is_origin(&name) || lakebed_controller_core::drain::is_reserved(&name)
-        {
+        if lakebed_placement::versions::is_origin(&name) || lakebed_placement::drains::is_reserved(&name) {
             return Err(Status::invalid_argument(format!("the name {name} is reserved")));
         }
         self.propose(Command::ReleaseLease {
