@@ -21,6 +21,7 @@ pub mod progress;
 pub mod residents;
 pub mod roster;
 pub mod standing;
+pub mod succession;
 pub mod workers;
 pub mod writers;
 

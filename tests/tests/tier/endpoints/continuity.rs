@@ -383,3 +383,34 @@ fn cron_jobs_run_on_their_own_branch_after_a_restart_or_move() {
     cluster.run(&["branch", "activate", "acme/old"]);
     assert!(!is_active("acme-old"));
 }
+
+#[test]
+fn a_bare_reset_follows_a_restored_parent_or_is_refused() {
+    let cluster = Hosted::start(&["a1"]);
+    let restore = |branch: &str, keep_as: &str| {
+        let endpoint = format!("acme-{branch}");
+        cluster.sql(&endpoint, "insert into orders values (1)");
+        let lsn = cluster.sql(&endpoint, "select pg_current_wal_flush_lsn()");
+        cluster.sql(&endpoint, "truncate orders");
+        cluster.run(&[
+            "restore",
+            &format!("acme/{branch}"),
+            "--at",
+            &lsn,
+            "--keep-as",
+            keep_as,
+        ]);
+    };
+    cluster.sql("acme-main", "create table orders (n int)");
+    cluster.run(&["branch", "create", "acme/dev"]);
+    restore("main", "first");
+    restore("main", "second");
+    restore("dev", "own");
+    for _ in 0..2 {
+        cluster.run(&["branch", "reset", "acme/dev"]);
+        assert_eq!(cluster.sql("acme-dev", "select count(*) from orders"), "2");
+    }
+    cluster.refuses(&["branch", "reset", "acme/main"], "has no parent");
+    cluster.run(&["branch", "create", "acme/late", "--from=second"]);
+    cluster.refuses(&["branch", "reset", "acme/late"], "a previous state of 'main'");
+}

@@ -136,16 +136,17 @@ function restoreBranch(branch, time, done) {
  */
 function resetBranch(branch, done) {
   const submit = async (/** @type {Values} */ { from, keep }) => {
-    const request = change("POST", `${branchRoute(branch)}/reset`, { body: { from, keep_as: keep || undefined } });
+    const body = { from: from || undefined, keep_as: keep || undefined };
+    const request = change("POST", `${branchRoute(branch)}/reset`, { body });
     const result = /** @type {Api.ResetResult} */ (await request.catch(explainConflict(branch)));
     done(result.branch);
-    toast(`Reset ${branch.name} to the state of ${from}`);
+    toast(`Reset ${branch.name} to the state of ${from || result.branch.parent}`);
     for (const text of result.notices) toast(text, { isError: true });
   };
   const hint = "Without a name it is deleted, unless it is protected or other branches start from it.";
   openForm(
     { title: `Reset ${branch.name}`, verb: "Reset", isDangerous: true, submit },
-    field("Take the current state of", nameInput("from", { required: true, value: branch.parent })),
+    field("Take the current state of", nameInput("from", { placeholder: "The branch that it was created from" })),
     field("Keep the present state as", nameInput("keep", { placeholder: "Optional" }), hint),
     notice("warn", `All data on ${branch.name} is replaced, and open sessions end. Connection strings stay the same.`),
   );

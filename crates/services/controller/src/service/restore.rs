@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use lakebed_controller_core::handover::Handover;
+use lakebed_controller_core::succession;
 use lakebed_controller_core::writers::QUIET;
 use lakebed_placement::{Change, Command, Name, Rejection, RequestTag, TimelineState};
 use lakebed_proto::v1;
@@ -108,11 +109,11 @@ impl Service {
             .transpose()?;
         let found = self.look(|state| {
             let (id, tenant) = wire::tenant(state, &request.tenant)?;
-            let (of, timeline) = wire::branch(tenant, &name)?;
+            let (of, _) = wire::branch(tenant, &name)?;
             let source = match request.from.as_str() {
-                "" => timeline.parent.ok_or_else(|| {
+                "" => succession::reset_source(state, (id, tenant), of).map_err(|reason| {
                     Status::failed_precondition(format!(
-                        "branch '{name}' has no parent; name the branch to reset it from"
+                        "branch '{name}' {reason}; name the branch to reset it from, with --from"
                     ))
                 })?,
                 from => wire::branch(tenant, &wire::name(from)?)?.0,
@@ -215,9 +216,10 @@ impl Service {
         if primary.is_none() || failure.is_some() {
             (handover.passwords, handover.discard) = (false, false);
         }
-        let recorded = self
-            .0
-            .edit_primary(tenant, of, |_, options| handover.write(options, timeline));
+        let recorded = self.0.edit_primary(tenant, of, |state, options| {
+            handover.write(options, timeline);
+            succession::record(state, tenant, of, options);
+        });
         recorded.await.map_err(wire::not_proposed)?;
         let major = |timeline| {
             Some(

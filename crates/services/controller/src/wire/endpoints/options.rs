@@ -307,7 +307,7 @@ pub fn changed(mut options: Options, change: v1::EndpointChange) -> Result<Optio
         .any(|name| handover::is_reserved(&canonical(name)))
     {
         return Err(Status::invalid_argument(
-            "lakebed.handover_* and lakebed.passwords_from are reserved for resets and restores",
+            "lakebed.handover_*, lakebed.previous_* and lakebed.passwords_from are reserved for resets and restores",
         ));
     }
     for name in &change.unset {
