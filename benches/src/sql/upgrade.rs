@@ -181,6 +181,9 @@ impl Upgrades<'_> {
         let (bench, tier) = (self.bench, &*self.bench.tier);
         let old = Stock::start(tier, "stock-old", &[])?;
         bench.pgbench(old.port).initialize(bench.args.scale)?;
+        // Postgres 15.20 gives every column an option that stock `pg_upgrade` to an earlier release fails on.
+        old.connect()?
+            .batch_execute("update pg_attribute set attoptions = null where attrelid >= 16384")?;
         bench.pgbench(old.port).checkpoint()?;
         let new = Initial::make(&self.new_bin, tier.home().join("stock-new"), tier.owner)?;
         let mut command = Command::new(self.new_bin.join("pg_upgrade"));

@@ -128,6 +128,10 @@ fn main_is_checked_rehearsed_switched_and_taken_back() {
         "create statistics pair on id, n from t",
         "delete from t where id % 2 = 0",
         "vacuum t",
+        "create table m as select 1 as n",
+        // Only the members of the multixact tell that the first version is dead.
+        "begin; select from m for share; savepoint s; update m set n = 2; commit",
+        "alter system set archive_command = 'true'",
         "create unlogged table u (id serial primary key); insert into u default values",
         "select lo_from_bytea(4242, 'large')",
         "vacuum full pg_class, pg_index, pg_largeobject",
@@ -162,7 +166,15 @@ fn main_is_checked_rehearsed_switched_and_taken_back() {
     sql(&main, "alter system reset ssl");
     assert!(local.upgrade("trial --check", &new, true).0["branch"].is_null());
 
+    sql(&main, "alter system set shared_preload_libraries = auth_delay");
     let (trial, messages) = local.upgrade("trial", &new, true);
+    assert_mentions(&messages, &["is not started", "auth_delay"]);
+    assert!(!messages.contains("collecting"), "{messages}");
+    assert_mentions(
+        &local.run("branch reset trial", false).1,
+        &["is an upgrade of", "--from"],
+    );
+    local.run("branch create dev", true);
     assert_mentions(&messages, &["unlogged tables will be empty"]);
     let contents = "select count(*), (select count(*) from u), encode(lo_get(4242), 'escape'), current_setting('work_mem'), \
                     current_setting('max_worker_processes'), current_setting('max_logical_replication_workers') from t";
@@ -177,13 +189,42 @@ fn main_is_checked_rehearsed_switched_and_taken_back() {
             .0,
     );
     let (_, messages) = local.upgrade("main --switch --keep-as=old", &new, true);
-    assert_mentions(&messages, &["--from old", "without any write since"]);
+    assert_mentions(
+        &messages,
+        &[
+            "--from old --keep-as main-18",
+            "branch activate",
+            "stops cleanly",
+            "tokens",
+            "dev, trial",
+        ],
+    );
     assert!(
-        !messages.contains("unlogged") && !messages.contains("are missing"),
+        !messages.contains("will be empty") && !messages.contains("are missing"),
         "{messages}"
     );
     assert_eq!([version(&main), version(&replica)], ["18", "18"]);
     assert_eq!(sql(&main, contents), "10001|1|large|7MB|8|4");
+    assert_eq!(
+        sql(
+            &main,
+            "select n, next_multixact_id::text::int > 1 from m, pg_control_checkpoint()"
+        ),
+        "2|t"
+    );
+    // The import of a foreign cluster would remove it.
+    assert_eq!(
+        sql(
+            &main,
+            "select setting from pg_file_settings where name = 'archive_command'"
+        ),
+        "true"
+    );
+    assert_mentions(
+        &local.run("branch reset dev", true).1,
+        &["Postgres 18 instead of 15"],
+    );
+    assert_mentions(&local.run("branch reset main", false).1, &["has no parent"]);
     let statistics = "select (select count(*) from pg_stats where tablename = 't'), count(*), pg_relation_size('t', 'vm') from pg_stats_ext";
     assert_eq!(sql(&main, statistics), "2|1|8192");
     assert_eq!(sql(&main, "insert into t (n) values (0) returning id"), "20002");
@@ -202,8 +243,9 @@ fn main_is_checked_rehearsed_switched_and_taken_back() {
         ["15", "10000"]
     );
     local.run("compute stop main", true);
-    let (back, messages) = local.run("branch reset main --from old", true);
+    let (back, messages) = local.run("branch reset main --from old --keep-as main-18", true);
+    local.run("branch activate main", true);
     assert_mentions(&messages, &["Postgres 15 instead of 18"]);
-    assert_eq!(sql(&connection_of(&back), contents), "10001|1|large|7MB|8|0");
+    assert_eq!(sql(&connection_of(&back), contents), "10001|1|large|7MB|8|4");
     up.interrupt();
 }

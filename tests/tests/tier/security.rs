@@ -4,7 +4,7 @@ mod audit;
 mod foreign;
 mod matrix;
 mod mistakes;
-mod neighbours;
+pub mod neighbours;
 mod rotation;
 mod tenant_settings;
 

@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use lakebed_control_client::bootstrap::CONTROL_FILE;
 use lakebed_control_client::branch::Branch;
+use lakebed_control_client::branch_import::NOT_STARTED;
 use lakebed_pgconf::syntax;
 use lakebed_pghost::programs::version_of;
 use lakebed_proto::v1;
 use lakebed_scratch::Scratch;
 use lakebed_transport::Security;
 use lakebed_transport::security::CA_FILE;
-use lakebed_types::{Lsn, PgVersion, RelTag};
+use lakebed_types::{ForkNumber, Lsn, PgVersion, RelTag};
 use lakebed_wal::control::{ControlFile, STANDBY_LIMITS};
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -62,8 +63,13 @@ impl Job {
             let options = endpoint.options.clone().unwrap_or_default();
             (endpoint.name.clone(), options.settings.into_iter().collect())
         };
+        // An endpoint at a fixed time stays on the old version.
+        let moving = request
+            .endpoints
+            .iter()
+            .filter(|endpoint| endpoint.mode() != v1::EndpointMode::Fixed);
         Job {
-            endpoint_settings: request.endpoints.iter().map(settings).collect(),
+            endpoint_settings: moving.map(settings).collect(),
             primary: request.source.clone().unwrap_or_default().endpoint,
             request: request.encode_to_vec(),
             ca_bundle: Security::for_connecting().map(|security| security.ca_bundle()),
@@ -158,7 +164,16 @@ async fn upgrade(workspace: &Workspace, job: &Job) -> anyhow::Result<Report> {
     )
     .await;
     let skeleton = skeleton.context("cannot copy the branch's catalogs")?;
-    if skeleton.has_reset_unlogged && !request.stops_later {
+    if request.stops_later
+        && skeleton
+            .forks
+            .iter()
+            .any(|rel| *rel == rel.with_fork(ForkNumber::Init))
+    {
+        report(Report::Notice(
+            "unlogged tables keep their rows only if the branch's compute stops cleanly".to_owned(),
+        ));
+    } else if skeleton.has_reset_unlogged {
         report(Report::Notice(
             "unlogged tables will be empty, because the branch's compute is running or did not stop cleanly"
                 .to_owned(),
@@ -172,6 +187,15 @@ async fn upgrade(workspace: &Workspace, job: &Job) -> anyhow::Result<Report> {
     let programs = Programs { workspace, job };
     let facts = programs.facts().await?;
     report_losses(&facts, &configuration, branch.version);
+    // Only the import of a switch expires.
+    let is_final_run = request.ttl_seconds != 0;
+    let unknown = configuration.unisolated_libraries();
+    if !is_final_run && !request.stops_later && !unknown.is_empty() {
+        report(Report::Notice(format!(
+            "{NOT_STARTED}, because isolation would not stop background workers of {unknown:?}; before you connect, remove \
+             those that act on other systems from shared_preload_libraries, and then run `vacuumdb --all --analyze-only`"
+        )));
+    }
     if programs.remove_column_versions(&facts).await? {
         report(Report::Notice(format!(
             "this release of Postgres {version} does not know the column option {COLUMN_VERSION}, which is left out; it may \
@@ -191,8 +215,8 @@ async fn upgrade(workspace: &Workspace, job: &Job) -> anyhow::Result<Report> {
             "extensions keep their versions; pg_available_extensions shows those that ALTER EXTENSION ... UPDATE can update".to_owned(),
         ));
     }
-    // Only the import of a switch expires. Its branch is stopped, and its rehearsal has done this.
-    if request.ttl_seconds == 0 {
+    // The branch is stopped during the final run, and the rehearsal has done this.
+    if !is_final_run {
         configuration.write_trial(&new, workspace.home())?;
         programs.try_start().await?;
     }
@@ -241,6 +265,10 @@ fn report_losses(facts: &Facts, configuration: &BranchConfiguration, old: PgVers
             configuration.get("shared_preload_libraries").contains("pg_cron"),
             "pg_cron jobs that name another host are deactivated, as on any new branch",
         ),
+        (
+            !configuration.get("synchronous_standby_names").is_empty(),
+            "synchronous_standby_names stays set, so commits on an active branch wait until its outside standbys are rebuilt",
+        ),
     ] {
         if applies {
             report(Report::Notice(text.to_owned()));
@@ -248,7 +276,7 @@ fn report_losses(facts: &Facts, configuration: &BranchConfiguration, old: PgVers
     }
 }
 
-/// An import would adopt the options and limits that the last server ran with.
+/// The options and limits that the last server ran with are not the branch's.
 fn forget_temporary_server(data: &Path, old: &ControlFile) -> anyhow::Result<()> {
     fs::remove_file(data.join("postmaster.opts"))?;
     let mut control = ControlFile::decode(&fs::read(data.join(CONTROL_FILE))?)?;

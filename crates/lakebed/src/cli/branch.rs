@@ -177,9 +177,10 @@ pub struct UpgradeArgs {
     /// Directory of the new Postgres binaries, under `lakebed up`, which remembers it. Default: the installed version.
     #[arg(long, value_name = "DIR")]
     pub pg_bin: Option<PathBuf>,
-    /// Abort if a run of pg_upgrade with its import takes longer; at most one day.
-    #[arg(long, default_value = "1h", value_name = "DURATION")]
-    pub timeout: Seconds,
+    /// Abort if a run of pg_upgrade with its import takes longer; at most one day. Default: one hour, but while a
+    /// switch has the branch stopped, five minutes plus five times the duration of its rehearsal.
+    #[arg(long, value_name = "DURATION")]
+    pub timeout: Option<Seconds>,
     #[command(flatten)]
     pub client: ClientArgs,
 }

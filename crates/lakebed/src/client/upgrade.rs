@@ -54,7 +54,8 @@ pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
         source != name,
         "to upgrade branch {name} itself, add --switch; otherwise name a new branch"
     );
-    ensure!(args.timeout.0 > 0, "--timeout must be at least one second");
+    let timeout = args.timeout.map(|given| given.0);
+    ensure!(timeout != Some(0), "--timeout must be at least one second");
     let pg_bin = args
         .pg_bin
         .map(std::path::absolute)
@@ -69,7 +70,7 @@ pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
         keep_as: args.keep_as.unwrap_or_default(),
         check: args.check,
         pg_bin: pg_bin.display().to_string(),
-        timeout_seconds: args.timeout.0.try_into().unwrap_or(u32::MAX),
+        timeout_seconds: timeout.unwrap_or(0).try_into().unwrap_or(u32::MAX),
     };
     let (mut client, interrupted) = (connect(&args.client).await?, shutdown_on_signals()?);
     let id = client
@@ -94,7 +95,7 @@ pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
         println!("{result}");
     }
     match (&done.upgraded, &done.before) {
-        _ if !done.error.is_empty() => bail!("cannot upgrade branch {source}: {}", done.error),
+        (None, _) if !done.error.is_empty() => bail!("cannot upgrade branch {source}: {}", done.error),
         (None, _) => {
             eprintln!("branch {source} can be upgraded from Postgres {old} to {new}; nothing was changed")
         }
@@ -104,10 +105,14 @@ pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
         ),
         (Some(_), Some(v1::BranchInfo { name: before, .. })) => eprintln!(
             "switched branch {source} to Postgres {new}; its endpoints were stopped for {:.1} s\n\
-             `lakebed branch reset {tenant}/{source} --from {before}` goes back to Postgres {old}, without any write since the switch",
+             to go back to Postgres {old}, which leaves the writes since the switch only in branch {source}-{new}:\n  \
+             lakebed compute stop {tenant}/{source}    # only if `lakebed up` or `compute start` started it; start it again last\n  \
+             lakebed branch reset {tenant}/{source} --from {before} --keep-as {source}-{new}\n  \
+             lakebed branch activate {tenant}/{source}    # unless it is to be isolated",
             done.downtime_ms as f64 / 1000.0
         ),
     }
+    ensure!(done.error.is_empty(), "{}", done.error);
     if let Some(upgraded) = done.upgraded.filter(|_| !as_json) {
         branch::show_with_connection(&upgraded, connection, false);
     }

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
+use lakebed_auth::{Role, Target};
 use lakebed_crypto::Access;
 use lakebed_proto::convert::{self, InvalidMessage};
 use lakebed_proto::fence::{Admission, SharedFence};
 use lakebed_proto::v1::pageserver_server::Pageserver;
 use lakebed_proto::v1::{self, import_message};
+use lakebed_transport::Peer;
 use lakebed_types::data_directory::is_inside;
 use lakebed_types::{ForkNumber, Generation, Lsn, PgVersion, ShardIdentity, TenantId, Term, TimelineId};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -245,6 +247,10 @@ impl Pageserver for PageService {
         &self,
         request: Request<Streaming<v1::ImportMessage>>,
     ) -> Result<Response<v1::ImportResponse>, Status> {
+        let peer = request.extensions().get::<Peer>();
+        let caller = peer
+            .ok_or_else(|| Status::internal("the request's connection is unknown"))?
+            .caller()?;
         let mut messages = request.into_inner();
         let first = messages.message().await?.and_then(|first| first.message);
         let Some(import_message::Message::Start(start)) = first else {
@@ -265,6 +271,14 @@ impl Pageserver for PageService {
             Access::Encrypted { .. } => SpoolCipher::ephemeral(),
         };
         let (circumstances, inheritance) = receive_directory(&spool, &mut cipher, messages).await?;
+        if inheritance.is_none() {
+            // This claims the shard. Agents import only branches.
+            caller.require(
+                "the import of a tenant",
+                &[Role::Admin, Role::Lake],
+                Target::Cluster,
+            )?;
+        }
         let generation = Generation(start.generation);
         let imported = self.node.import_spool(
             key,

@@ -147,6 +147,8 @@ impl Session<'_> {
         let proposing = CancellationToken::new();
         let _end = proposing.clone().drop_guard();
         let mut quorum = self.win(&proposing).await?;
+        // A restore or a switch may have moved the name before the election.
+        self.named.still_is(&self.branch).await?;
         let follower = self.follower(&mut quorum, &server).await?;
         let follower = self.begin(&mut connection, &server, &quorum, follower).await?;
         self.progress.enter(Phase::Streaming);

@@ -1,16 +1,19 @@
 //! A switch that is interrupted while its branch is stopped, on a cluster with TLS and an encrypted tenant.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use lakebed_pgtest::{Installation, temp_dir, wait_long, wait_until};
+use lakebed_proto::v1::{self, import_message::Message, pageserver_client::PageserverClient};
 use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::{lakebed, process_exists};
+use lakebed_transport::Security;
 use rustix::process::{Pid, Signal, getpgid, kill_process};
 
 use super::{assert_mentions, connection_of, version, wait_for};
+use crate::security::neighbours::in_sandbox;
 use crate::up::sql;
 
 const LONG: Duration = Duration::from_secs(400);
@@ -23,8 +26,9 @@ struct Site {
 }
 
 impl Site {
-    fn start() -> Site {
+    fn start(agent: String) -> Site {
         let settings = Settings {
+            agent,
             controllers: 1,
             controller: "default_safekeepers = 1\n".to_owned(),
             tls: Some("require"),
@@ -62,6 +66,8 @@ impl Site {
         )
         .unwrap();
         fs::set_permissions(script, fs::Permissions::from_mode(0o755)).unwrap();
+        // An isolated worker has a user ID of its own.
+        fs::set_permissions(gate.path(), fs::Permissions::from_mode(0o777)).unwrap();
         super::install_18(&cluster, gate.path());
         Site { cluster, gate, main }
     }
@@ -127,7 +133,7 @@ fn pid_in(file: std::path::PathBuf) -> i32 {
 
 #[test]
 fn an_interrupted_switch_leaves_the_old_version_and_no_debris() {
-    let mut site = Site::start();
+    let mut site = Site::start(String::new());
     site.cluster.refuses(
         &["branch", "upgrade", "acme/new", "--to=18", "--pg-bin=/nowhere"],
         "only under `lakebed up`",
@@ -192,7 +198,15 @@ fn an_interrupted_switch_leaves_the_old_version_and_no_debris() {
 
 #[test]
 fn no_compute_can_commit_to_the_old_state_during_a_switch() {
-    let site = Site::start();
+    in_sandbox(|first| {
+        switch_with_a_late_compute(&Site::start(format!(
+            "max_computes = 4\n[agent.isolation]\nfirst_user_id = {first}\nuser_ids = 16"
+        )));
+    });
+}
+
+fn switch_with_a_late_compute(site: &Site) {
+    site.cluster.run(&["branch", "create", "acme/dev"]);
     let term = || {
         let status = site
             .cluster
@@ -205,6 +219,11 @@ fn no_compute_can_commit_to_the_old_state_during_a_switch() {
     let (before, client) = (term(), site.begin_switch());
     // A compute that thaws now has lost its term, and a new one does not get the branch.
     assert!(term() > before);
+    assert!(site.gate.path().join("waiting").metadata().unwrap().uid() >= 2_000_000_000);
+    site.cluster.refuses(
+        &["branch", "upgrade", "acme/new", "--from=dev", "--to=18"],
+        "of this tenant is still running",
+    );
     let (log, port) = (
         site.cluster.path("late.log"),
         lakebed_pgtest::free_port().to_string(),
@@ -236,4 +255,61 @@ fn no_compute_can_commit_to_the_old_state_during_a_switch() {
         "1|1"
     );
     wait_until("the files to be removed", || site.workspaces().is_empty());
+}
+
+#[test]
+fn a_switch_fails_with_the_way_back_if_the_new_endpoint_does_not_start() {
+    let site = Site::start(String::new());
+    let client = site.begin_switch();
+    // Too late for the check of the settings.
+    site.cluster.run(&[
+        "endpoint",
+        "update",
+        "acme-main",
+        "--set=shared_preload_libraries=adminpack",
+    ]);
+    site.open_gate();
+    let output = client.wait_with_output().unwrap();
+    assert!(!output.status.success(), "{output:?}");
+    assert_mentions(
+        &String::from_utf8_lossy(&output.stderr),
+        &[
+            "switched branch main",
+            "--from old --keep-as main-18",
+            "has not started",
+        ],
+    );
+}
+
+#[test]
+fn an_agent_cannot_import_a_tenant() {
+    let settings = Settings {
+        controllers: 1,
+        tls: Some("require"),
+        ..Settings::default()
+    };
+    let cluster = Deployment::start(settings, &["s1", "p101"]);
+    let start = v1::ImportStart {
+        shard: Some(v1::ShardRef {
+            tenant: vec![1; 16].into(),
+            index: 0,
+            count: 1,
+        }),
+        timeline: vec![2; 16].into(),
+        generation: 9,
+    };
+    let messages = [Message::Start(start)];
+    let messages = messages.map(|message| v1::ImportMessage {
+        message: Some(message),
+    });
+    let status = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let security = Security::client(&cluster.credentials("agent", "a1"), None).unwrap();
+        let mut client = PageserverClient::new(security.channel(&cluster.address("p101")).unwrap());
+        client
+            .import_timeline(tonic::codegen::tokio_stream::iter(messages))
+            .await
+            .unwrap_err()
+    });
+    assert_eq!(status.code(), tonic::Code::PermissionDenied, "{status}");
+    assert_mentions(status.message(), &["the import of a tenant"]);
 }

@@ -20,7 +20,7 @@ const UNIT: &str = include_str!("../../../../deploy/systemd/lakebed-agent.servic
 const GROUP: u32 = 1_999_999_999;
 
 /// Runs the calling test in a sandbox, with the capabilities and the `/proc` of the agent's unit. It gets the first of 16 IDs.
-fn in_sandbox(test: impl FnOnce(u32)) {
+pub fn in_sandbox(test: impl FnOnce(u32)) {
     in_prepared_sandbox(|| (), test);
 }
 

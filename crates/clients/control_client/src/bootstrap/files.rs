@@ -80,6 +80,30 @@ impl DataDirectory {
         }
         let configuration =
             Configuration::adapt(&Layout::of_directory(&root, config, control.version())?, &control)?;
+        DataDirectory::listed(root, control, configuration)
+    }
+
+    /// Examines a data directory whose configuration already is a branch's, and is therefore imported unchanged.
+    ///
+    /// # Errors
+    /// As for [`open`](Self::open).
+    pub fn open_verbatim(root: &Path) -> Result<DataDirectory, BootstrapError> {
+        let root = root.canonicalize().map_err(BootstrapError::io(root))?;
+        let control = read_control(&root)?;
+        if !control.is_shut_down() {
+            return Err(BootstrapError::unsuitable(
+                &root,
+                "its server was not shut down cleanly",
+            ));
+        }
+        DataDirectory::listed(root, control, Configuration::default())
+    }
+
+    fn listed(
+        root: PathBuf,
+        control: ControlFile,
+        configuration: Configuration,
+    ) -> Result<DataDirectory, BootstrapError> {
         let mut directory = DataDirectory {
             root,
             control,

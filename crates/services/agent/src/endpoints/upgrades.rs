@@ -79,6 +79,11 @@ impl Upgrades {
                 directory.is_absolute() && !request.pg_bin.contains(':'),
                 "--pg-bin must be an absolute path without a colon"
             );
+            ensure!(
+                directory.join("postgres").exists(),
+                "{} has no program `postgres`; name the bin directory of Postgres {new}",
+                request.pg_bin
+            );
             let found = version_of(&directory)?;
             ensure!(found == new, "{} has Postgres {found}, not {new}", request.pg_bin);
             directory
@@ -88,7 +93,7 @@ impl Upgrades {
             "{} has no pg_upgrade; install it",
             job.new_bin.display()
         );
-        if self.by_hand && !request.import_as.is_empty() {
+        if self.by_hand {
             binaries::remember(common, old, &job.old_bin)?;
             binaries::remember(common, new, &job.new_bin)?;
         }
@@ -136,11 +141,13 @@ impl UpgradeSteps for Upgrades {
     }
 
     async fn run_upgrade(&self, request: Request<v1::UpgradeJob>) -> Result<Response<Events>, Status> {
-        let permit = self.jobs.clone().try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted(format!(
-                "the agent is running {MAX_JOBS} upgrades; try again later"
-            ))
-        })?;
+        // The leader admits no more upgrades than there are permits, so this waits only for a job that is ending.
+        let permit = self
+            .jobs
+            .clone()
+            .acquire_owned()
+            .await
+            .map_err(|error| refused(error.into()))?;
         let (agent, request) = (self.agent.clone(), request.into_inner());
         let job = tokio::task::block_in_place(|| self.plan(&request)).map_err(refused)?;
         let (events, stream) = mpsc::channel(16);

@@ -16,10 +16,13 @@ const MAX_FAILURES = 60;
 
 /** @param {Api.Upgrade} upgrade */
 function outcome({ error, branch, before, from, to }) {
-  if (error) return error;
-  if (!branch) return `The branch can be upgraded to Postgres ${to}. Nothing was changed.`;
-  if (!before) return `Branch ${branch.name} has Postgres ${to}.`;
-  return `Branch ${branch.name} has Postgres ${to}. A reset from ${before.name} goes back to ${from}, without any write since the switch.`;
+  if (!branch) return error || `The branch can be upgraded to Postgres ${to}. Nothing was changed.`;
+  const result = error || `Branch ${branch.name} has Postgres ${to}`;
+  if (!before) return `${result}.`;
+  return (
+    `${result}. A reset from ${before.name} goes back to ${from}. Keep the previous state in that reset, because only ` +
+    "it has the writes since the switch, and then activate the branch again."
+  );
 }
 
 /**

@@ -67,10 +67,16 @@ async fn endpoint_options_are_audited_without_the_values_of_settings() {
 #[tokio::test]
 async fn rpcs_keep_their_rules() {
     let (mut service, mut lines) = ("", Vec::new());
-    for line in include_str!("../../../../../proto/controller.proto").lines() {
+    let schemas = [
+        include_str!("../../../../../proto/controller.proto"),
+        include_str!("../../../../../proto/branch_import.proto"),
+        include_str!("../../../../../proto/upgrade.proto"),
+    ];
+    for line in schemas.into_iter().flat_map(str::lines) {
         match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
             ["service", name, ..] => service = name,
-            ["rpc", method, ..] => {
+            // Agents serve the steps of an upgrade.
+            ["rpc", method, ..] if service != "UpgradeSteps" => {
                 let path = format!("/lakebed.v1.{service}/{method}");
                 let rule = rule(&path).expect(method);
                 let forwarding = Rpc::from_path(&path).unwrap().forwarding();

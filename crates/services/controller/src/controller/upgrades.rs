@@ -12,6 +12,8 @@ use crate::lock;
 
 /// Finished upgrades are forgotten to stay within this.
 const MAX_KEPT: usize = 256;
+/// As many as an agent runs at a time, so that the second run of a switch is not kept waiting.
+const MAX_PER_AGENT: usize = 4;
 /// Limits on the steps and on the notices of one, which a tenant's code can influence.
 const MAX_LINES: usize = 64;
 const MAX_LINE_CHARS: usize = 1000;
@@ -54,12 +56,19 @@ fn append(lines: &mut Vec<String>, text: &str) {
 
 #[derive(Default)]
 pub(crate) struct Upgrades {
-    known: Mutex<VecDeque<Arc<Upgrade>>>,
+    /// Each with the name of its agent.
+    known: Mutex<VecDeque<(Arc<Upgrade>, String)>>,
     sealed: Mutex<BTreeSet<TimelineId>>,
 }
 
 /// Keeps a timeline sealed until it is dropped.
 pub(crate) struct Seal<'a>(&'a Upgrades, TimelineId);
+
+impl Seal<'_> {
+    pub fn timeline(&self) -> TimelineId {
+        self.1
+    }
+}
 
 impl Drop for Seal<'_> {
     fn drop(&mut self) {
@@ -68,26 +77,36 @@ impl Drop for Seal<'_> {
 }
 
 impl Upgrades {
-    /// A timeline has one running upgrade at most.
-    pub fn add(&self, upgrade: Arc<Upgrade>) -> Result<(), Status> {
+    /// A tenant has one running upgrade at most, so that it cannot occupy an agent.
+    pub fn add(&self, upgrade: Arc<Upgrade>, agent: &str) -> Result<(), Status> {
         let (mut known, is_running) = (lock(&self.known), |other: &Upgrade| lock(&other.progress).running);
-        if let Some(other) = known
+        if let Some((other, _)) = known
             .iter()
-            .find(|other| other.source == upgrade.source && is_running(other))
+            .find(|(other, _)| other.tenant == upgrade.tenant && is_running(other))
         {
             return Err(Status::failed_precondition(format!(
-                "upgrade {} of this branch is still running",
+                "upgrade {} of this tenant is still running",
                 other.view().id
             )));
         }
+        if known
+            .iter()
+            .filter(|(other, on)| on == agent && is_running(other))
+            .count()
+            >= MAX_PER_AGENT
+        {
+            return Err(Status::resource_exhausted(format!(
+                "agent {agent} is running {MAX_PER_AGENT} upgrades; try again later"
+            )));
+        }
         if known.len() >= MAX_KEPT {
-            let finished = known.iter().position(|other| !is_running(other));
+            let finished = known.iter().position(|(other, _)| !is_running(other));
             known.remove(
                 finished
                     .ok_or_else(|| Status::resource_exhausted(format!("{MAX_KEPT} upgrades are running")))?,
             );
         }
-        known.push_back(upgrade);
+        known.push_back((upgrade, agent.to_owned()));
         Ok(())
     }
 
@@ -95,15 +114,19 @@ impl Upgrades {
         let known = lock(&self.known);
         known
             .iter()
+            .map(|(found, _)| found)
             .find(|found| found.tenant == tenant && lock(&found.progress).id == id)
             .cloned()
     }
 
     /// Makes [`check_unsealed`](Self::check_unsealed) fail.
-    pub fn seal(&self, timeline: TimelineId) -> Seal<'_> {
-        let is_new = lock(&self.sealed).insert(timeline);
-        assert!(is_new, "a timeline has two running upgrades");
-        Seal(self, timeline)
+    pub fn seal(&self, timeline: TimelineId) -> Result<Seal<'_>, Status> {
+        if !lock(&self.sealed).insert(timeline) {
+            return Err(Status::failed_precondition(
+                "another switch of this branch is running",
+            ));
+        }
+        Ok(Seal(self, timeline))
     }
 
     /// Refuses a writer of a timeline that is being switched.
@@ -112,5 +135,30 @@ impl Upgrades {
             true => Err(Status::unavailable("the branch is being upgraded; try again")),
             false => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenant_has_one_running_upgrade_and_an_agent_four() {
+        let upgrades = Upgrades::default();
+        let add = |tenant, source, agent| {
+            let upgrade = Arc::new(Upgrade {
+                tenant: TenantId([tenant; 16]),
+                source: TimelineId([source; 16]),
+                abort: CancellationToken::new(),
+                progress: Mutex::default(),
+            });
+            lock(&upgrade.progress).running = true;
+            upgrades.add(upgrade.clone(), agent).map(|()| upgrade)
+        };
+        let running = [1, 2, 3, 4].map(|n| add(n, n, "a").unwrap());
+        assert!(add(1, 9, "b").is_err() && add(5, 5, "a").is_err());
+        assert!(add(5, 5, "b").is_ok());
+        lock(&running[0].progress).running = false;
+        assert!(add(1, 9, "a").is_ok());
     }
 }

@@ -35,7 +35,7 @@ struct NewUpgrade {
     /// Only report obstacles and what would not carry over.
     #[serde(default)]
     check: bool,
-    /// The limit on each run of pg_upgrade with its import. Default: 3600.
+    /// The limit on each run of pg_upgrade with its import. Default: 3600, and less while a switch has the branch stopped.
     #[schema(maximum = 86400)]
     timeout_seconds: Option<u32>,
 }

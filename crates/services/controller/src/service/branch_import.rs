@@ -1,5 +1,8 @@
 //! The import of a branch with a newer major version, and the switch to it.
 
+use std::time::Duration;
+
+use lakebed_controller_core::succession;
 use lakebed_placement::entry::UpgradeStep;
 use lakebed_placement::versions::BRANCH_VERSION_FORMAT;
 use lakebed_placement::{Rejection, State, TimelineState};
@@ -14,8 +17,12 @@ use super::restore::before;
 use super::tenants::random_id;
 use crate::branch_point::At;
 use crate::controller::PROPOSE_TIMEOUT;
+use crate::controller::upgrades::Seal;
+use crate::leader::maintenance::fence;
 use crate::raft_node::unix_micros;
 use crate::wire;
+
+const RETRY: Duration = Duration::from_millis(100);
 
 impl Service {
     /// Refuses unless every controller and storage node can handle a branch with its own version.
@@ -127,16 +134,55 @@ impl Service {
         request: v1::SwitchBranchRequest,
     ) -> Result<v1::RestoreBranchResponse, Status> {
         self.0.active().await?;
-        self.switch_branch_in(Some(self.0.raft_status().term), request)
+        let (service, term) = (Service::new(self.0.clone()), self.0.raft_status().term);
+        // The seal must outlast the proposal even if the caller disconnects.
+        let switch = tokio::spawn(async move {
+            let found = service.look(|state| {
+                active(state, &request.tenant, &request.to)?;
+                active(state, &request.tenant, &request.branch)
+            });
+            let ((tenant, of), name) = (found.await?, wire::name(&request.branch)?);
+            let _hold = service.vacate((tenant, &name), of).await?;
+            let seal = service.seal_and_fence(tenant, of).await?;
+            let timeline = service.switch_sealed(term, &seal, request).await?;
+            drop(seal);
+            Ok(v1::RestoreBranchResponse {
+                branch: Some(service.active_branch(tenant, timeline).await?),
+                before: Some(service.timeline_info(tenant, of).await?),
+            })
+        });
+        switch
             .await
+            .map_err(|error| Status::internal(error.to_string()))?
     }
 
-    /// Switches only as the leader of `term`, because no other leader keeps the endpoints from waking.
-    pub(crate) async fn switch_branch_in(
+    /// Makes a timeline's head final until the result is dropped.
+    pub(super) async fn seal_and_fence(
         &self,
-        term: Option<u64>,
+        tenant: TenantId,
+        timeline: TimelineId,
+    ) -> Result<Seal<'_>, Status> {
+        let seal = self.0.endpoints.upgrades.seal(timeline)?;
+        let fenced = fence(&self.0, (tenant, timeline)).await;
+        fenced.map_err(|error| Status::unavailable(format!("cannot fence the branch: {error:#}")))?;
+        Ok(seal)
+    }
+
+    /// Waits until this controller is not the leader of `term`.
+    pub(super) async fn deposed(&self, term: u64) {
+        let (mut status, own) = (self.0.raft.status(), (self.0.config.node_id, term));
+        let _ = status
+            .wait_for(|status| (status.leader, status.term) != own)
+            .await;
+    }
+
+    /// Switches only as the leader of `term`, because no other leader has the seal. Returns the branch's new timeline.
+    pub(super) async fn switch_sealed(
+        &self,
+        term: u64,
+        seal: &Seal<'_>,
         request: v1::SwitchBranchRequest,
-    ) -> Result<v1::RestoreBranchResponse, Status> {
+    ) -> Result<TimelineId, Status> {
         let (name, to) = (wire::name(&request.branch)?, wire::name(&request.to)?);
         if name == to {
             return Err(Status::invalid_argument(format!(
@@ -156,6 +202,9 @@ impl Service {
             Ok((state.lineage(tenant, of), tenant, of, timeline))
         });
         let (lineage, tenant, of, timeline) = found.await?;
+        if of != seal.timeline() {
+            return Err(wire::rejected(&Rejection::OtherTimeline(name)));
+        }
         if let Some(failure) = self.finish_earlier_handover(tenant, of, &mut Vec::new()).await? {
             return Err(failure);
         }
@@ -164,19 +213,32 @@ impl Service {
             self.vacate((tenant, &name), of).await?,
         );
         let head = self.branch_point(&lineage, tenant, of, At::Head).await?.lsn;
+        let recorded = self.0.edit_primary(tenant, of, |state, options| {
+            succession::record(state, tenant, of, options)
+        });
+        recorded.await.map_err(wire::not_proposed)?;
         let step = UpgradeStep::Switch {
-            name,
+            name: name.clone(),
             of,
             head,
             keep_as,
         };
-        self.propose_step(term, (tenant, timeline), step).await?;
+        if let Err(failure) = self.propose_step(Some(term), (tenant, timeline), step).await {
+            // A proposal that timed out may still be applied.
+            while self.0.raft.flush(PROPOSE_TIMEOUT).await.is_err() {
+                if tokio::time::timeout(RETRY, self.deposed(term)).await.is_ok() {
+                    return Err(Status::unavailable(
+                        "the controllers' leader changed during the switch; `lakebed branch list` shows whether it took place",
+                    ));
+                }
+            }
+            if active(&self.0.raft.state(), &request.tenant, name.as_str())?.1 != timeline {
+                return Err(failure);
+            }
+        }
         drop(holds);
         tracing::info!(%tenant, branch = request.branch, %timeline, "branch switched");
-        Ok(v1::RestoreBranchResponse {
-            branch: Some(self.active_branch(tenant, timeline).await?),
-            before: Some(self.timeline_info(tenant, of).await?),
-        })
+        Ok(timeline)
     }
 }
 

@@ -60,7 +60,19 @@ impl Service {
             .change(&request.set, &request.unset, request.isolated)
             .await?;
         // A switch may have copied the files before this change.
-        self.0.endpoints.upgrades.check_unsealed(stored.branch.timeline)?;
+        let is_current = self.look(|state| {
+            self.0.endpoints.upgrades.check_unsealed(stored.branch.timeline)?;
+            let (_, tenant) = wire::tenant(state, &request.tenant)?;
+            let named = wire::branch_name(&request.branch)
+                .ok()
+                .and_then(|name| tenant.branches.get(&name).copied());
+            Ok(named.is_none_or(|timeline| timeline == stored.branch.timeline))
+        });
+        if !is_current.await? {
+            return Err(Status::aborted(
+                "the branch was switched, restored or reset during the change; try again",
+            ));
+        }
         Ok(v1::ChangeSettingsResponse {
             branch: stored.branch.name,
             changed_files,

@@ -68,6 +68,11 @@ fn source_of(
             "branch '{branch}' has Postgres {version}; an upgrade needs a later version"
         )));
     }
+    if !tenant.split.is_empty() {
+        return Err(Status::failed_precondition(
+            "the tenant is being split; try again when the split has finished",
+        ));
+    }
     if Handover::find(state, id, timeline).is_some() {
         return Err(Status::failed_precondition(format!(
             "a reset or restore of branch '{branch}' has yet to finish; try again"
@@ -79,6 +84,24 @@ fn source_of(
 /// What a switch does not carry over, as far as the controllers know.
 fn losses(state: &State, source: TimelineId, endpoints: &[v1::EndpointInfo]) -> Vec<String> {
     let followers = "sessions end, and outside standbys and WAL archives need a new base backup".to_owned();
+    let tokens = "tokens for this one branch stop working, and must be created again".to_owned();
+    let children = state
+        .tenants
+        .values()
+        .filter(|tenant| tenant.timelines.contains_key(&source))
+        .flat_map(|tenant| {
+            tenant
+                .branches
+                .iter()
+                .filter(move |(_, id)| tenant.timelines[*id].parent == Some(source))
+        });
+    let children: Vec<&str> = children.map(|(name, _)| name.as_str()).collect();
+    let children = (!children.is_empty()).then(|| {
+        format!(
+            "these branches keep their version until they are reset: {}",
+            children.join(", ")
+        )
+    });
     let fixed = endpoints
         .iter()
         .filter(|endpoint| endpoint.mode() == EndpointMode::Fixed);
@@ -92,7 +115,12 @@ fn losses(state: &State, source: TimelineId, endpoints: &[v1::EndpointInfo]) -> 
     let exports = jobs
         .filter(|(_, job)| job.timeline == source && matches!(job.spec, lakebed_lake_spec::Spec::Export(_)))
         .map(|(name, _)| format!("lake export {name} will copy its tables again"));
-    [followers].into_iter().chain(fixed).chain(exports).collect()
+    [followers, tokens]
+        .into_iter()
+        .chain(children)
+        .chain(fixed)
+        .chain(exports)
+        .collect()
 }
 
 impl Service {
@@ -146,7 +174,7 @@ impl Service {
             agent,
             term,
         };
-        self.0.endpoints.upgrades.add(upgrade.clone())?;
+        self.0.endpoints.upgrades.add(upgrade.clone(), &run.agent.name)?;
         let begun = upgrade.view();
         tokio::spawn(async move {
             let error = run.all().await.err().map(|status| match status.message() {

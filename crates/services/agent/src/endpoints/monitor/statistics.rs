@@ -14,20 +14,26 @@ const TABLES: &str = "
                    where stxrelid = c.oid and not exists (select from pg_statistic_ext_data where stxoid = e.oid)))";
 
 impl Monitor {
-    /// Continues after a table that fails, and returns the first failure.
+    /// Continues after a database or table that fails, and returns the first failure.
     pub async fn analyze_missing(&self, role: &str) -> anyhow::Result<()> {
         let databases = self.session(role).await?.query_typed(DATABASES, &[]).await?;
         let mut result = Ok(());
         for database in databases {
-            let client = self.log_in(role, database.try_get(0)?).await?;
-            client
-                .batch_execute("set statement_timeout = '10min'; set synchronous_commit = off")
-                .await?;
-            for table in client.query_typed(TABLES, &[]).await? {
-                let statement = format!("analyze {}", table.try_get::<_, &str>(0)?);
-                let analyzed = client.batch_execute(&statement).await;
-                result = result.and(analyzed.context(statement));
-            }
+            result = result.and(self.analyze_database(role, database.try_get(0)?).await);
+        }
+        result
+    }
+
+    async fn analyze_database(&self, role: &str, database: &str) -> anyhow::Result<()> {
+        let client = self.log_in(role, database).await?;
+        client
+            .batch_execute("set statement_timeout = '10min'; set synchronous_commit = off")
+            .await?;
+        let mut result = Ok(());
+        for table in client.query_typed(TABLES, &[]).await? {
+            let statement = format!("analyze {}", table.try_get::<_, &str>(0)?);
+            let analyzed = client.batch_execute(&statement).await;
+            result = result.and(analyzed.context(statement));
         }
         result
     }

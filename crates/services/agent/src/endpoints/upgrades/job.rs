@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context, anyhow, bail};
-use lakebed_control_client::bootstrap::{DataDirectory, ImportNote};
+use lakebed_control_client::bootstrap::DataDirectory;
 use lakebed_control_client::branch_import::{BranchImport, import_branch};
 use lakebed_control_client::controller::connect_any;
 use lakebed_fs::owner::{Owner, make_directories};
@@ -25,6 +25,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use crate::cgroup::{Cgroup, Limits};
 use crate::computes::{Common, as_user};
 use crate::endpoints::Agent;
 
@@ -82,10 +83,20 @@ pub(super) async fn run(
     };
     job.user_name = lease.is_some().then(|| common.run_as.clone());
     make_directories(&job.home, owner)?;
+    let primary = request
+        .endpoints
+        .iter()
+        .find(|found| found.mode() == v1::EndpointMode::Primary);
+    let limits = primary
+        .and_then(|found| found.options.as_ref())
+        .map(Limits::of)
+        .unwrap_or_default();
+    let cgroup = Cgroup::create(&format!("upgrade.{name}"), limits);
     let result = async {
         let mut worker = spawn(owner).context("cannot start the upgrade's worker process")?;
         let attempt = Attempt {
             common,
+            cgroup: &cgroup,
             owner,
             job: &job,
             request,
@@ -108,6 +119,7 @@ pub(super) async fn run(
     if let Some(lease) = lease {
         lease.release().await;
     }
+    cgroup.remove();
     result
 }
 
@@ -132,6 +144,7 @@ fn spawn(owner: Owner) -> std::io::Result<Child> {
 
 struct Attempt<'a> {
     common: &'a Common,
+    cgroup: &'a Cgroup,
     owner: Owner,
     job: &'a Job,
     request: &'a v1::UpgradeJob,
@@ -147,6 +160,8 @@ impl Attempt<'_> {
     }
 
     async fn follow(&self, worker: &mut Child) -> anyhow::Result<()> {
+        // It starts nothing before it has its job.
+        self.cgroup.add(worker.id().context("no process ID")?)?;
         let (input, output) = worker
             .stdin
             .as_mut()
@@ -174,23 +189,8 @@ impl Attempt<'_> {
         };
         let data = Workspace::new(self.job.home.clone()).new_data();
         let directory = self
-            .unprivileged(async move { Ok(DataDirectory::open(&data, None)?) })
+            .unprivileged(async move { Ok(DataDirectory::open_verbatim(&data)?) })
             .await?;
-        for note in directory.notes() {
-            // Without the value, which may be a secret.
-            if let ImportNote::Setting {
-                name,
-                to: None,
-                reason,
-                ..
-            } = note
-            {
-                self.send(Event::Notice(format!(
-                    "the setting {name} does not carry over: {reason}"
-                )))
-                .await;
-            }
-        }
         let (request, source) = (self.request, self.request.source.clone().unwrap_or_default());
         if !request.import_as.is_empty() {
             self.send(Event::Step("importing the new catalogs".to_owned()))

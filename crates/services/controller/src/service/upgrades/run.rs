@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lakebed_control_client::branch_import::NOT_STARTED;
 use lakebed_control_client::controller::Client;
 use lakebed_page_client::configuration::Stored;
 use lakebed_placement::TimelineState;
@@ -23,15 +24,17 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use crate::branch_point::At;
-use crate::controller::PROPOSE_TIMEOUT;
 use crate::controller::upgrades::Upgrade;
-use crate::leader::maintenance::fence;
 use crate::service::Service;
 use crate::{lock, wire};
 
 /// If the leader dies between the import and the switch, the imported branch expires after this long.
 const PENDING_TTL_SECONDS: u64 = 600;
-const RETRY: Duration = Duration::from_millis(100);
+
+/// How long a switch may keep its branch stopped for `pg_upgrade`, unless the request has a timeout.
+fn default_outage(rehearsal: Duration) -> Duration {
+    Duration::from_secs(300 + 5 * rehearsal.as_secs())
+}
 
 pub(super) struct Run {
     pub service: Service,
@@ -56,7 +59,7 @@ async fn connect(address: &str) -> Result<Channel, Status> {
 
 impl Run {
     pub async fn all(&self) -> Result<(), Status> {
-        let (request, upgrade) = (&self.request, &self.upgrade);
+        let (request, upgrade, began) = (&self.request, &self.upgrade, Instant::now());
         if request.check || request.in_place {
             // `pg_upgrade --check` does not find a schema that the new version rejects.
             upgrade.step(&format!(
@@ -73,24 +76,79 @@ impl Run {
             false => request.name.clone(),
         };
         let made = match request.in_place {
-            true => self.switch(&name).await,
+            true => self
+                .switch(&name, began.elapsed())
+                .await
+                .map(|timeline| (timeline, true)),
             false => self
                 .interruptible(self.pg_upgrade(&name))
                 .await
-                .and_then(|()| self.timeline_of(&name)),
+                .and_then(|may_start| Ok((self.timeline_of(&name)?, may_start))),
         };
-        if made.is_err() {
-            self.discard(&name).await;
+        match made {
+            Ok((timeline, may_start)) => self.conclude(timeline, may_start).await,
+            Err(status) => {
+                self.discard(&name).await;
+                let remains = match (self.info_of(self.timeline_of(&name).ok()), status.code()) {
+                    (Some(_), _) => format!("; branch '{name}' exists, so delete it unless you want it"),
+                    // The agent's last request may still be in flight.
+                    (None, Code::Aborted) => format!("; if `lakebed branch list` shows '{name}', delete it"),
+                    (None, _) => return Err(status),
+                };
+                Err(Status::new(
+                    status.code(),
+                    format!("{}{remains}", status.message()),
+                ))
+            }
         }
-        let branch = self.service.active_branch(upgrade.tenant, made?).await?;
-        let before = self.service.timeline_info(upgrade.tenant, upgrade.source).await;
-        lock(&upgrade.progress).before = before.ok().filter(|_| request.in_place);
+    }
+
+    /// From the local state, so that a completed upgrade is reported even without a quorum.
+    fn info_of(&self, timeline: Option<TimelineId>) -> Option<v1::BranchInfo> {
+        let (state, id, timeline) = (self.service.0.raft.state(), self.upgrade.tenant, timeline?);
+        let tenant = state.tenants.get(&id)?;
+        Some(wire::branch_info(
+            &state,
+            (id, tenant),
+            (timeline, tenant.timelines.get(&timeline)?),
+        ))
+    }
+
+    /// Reports the upgraded branch, starts it, and collects its statistics.
+    async fn conclude(&self, timeline: TimelineId, may_start: bool) -> Result<(), Status> {
+        let (request, upgrade) = (&self.request, &self.upgrade);
+        let branch = self
+            .info_of(Some(timeline))
+            .ok_or_else(|| Status::aborted("the upgraded branch was deleted"))?;
+        let before = self.info_of(request.in_place.then_some(upgrade.source));
+        lock(&upgrade.progress).before = before;
         lock(&upgrade.progress).upgraded = Some(branch.clone());
+        self.service.0.backed_up().await;
+        if !may_start {
+            return Ok(());
+        }
         upgrade.step(&format!(
             "{} has Postgres {}; collecting missing planner statistics",
             branch.name, request.version
         ));
-        if let Err(status) = self.interruptible(self.analyze(branch.endpoint)).await {
+        let analyzed = match branch.endpoint.as_str() {
+            "" => Err(Status::not_found("the branch has no endpoint")),
+            name => {
+                // This tries other agents if the endpoint's own lacks the new version.
+                let start = lakebed_control_client::endpoint::control(name, v1::EndpointAction::Start);
+                let started = self.interruptible(self.service.control_endpoint(start)).await;
+                let endpoint = started.map_err(|status| {
+                    Status::aborted(format!(
+                        "branch {} has Postgres {}, but its endpoint {name} has not started: {}",
+                        branch.name,
+                        request.version,
+                        status.message()
+                    ))
+                })?;
+                self.interruptible(analyze(endpoint)).await
+            }
+        };
+        if let Err(status) = analyzed {
             upgrade.notice(&format!(
                 "{}; some planner statistics are missing until you run `vacuumdb --all --analyze-only`",
                 status.message()
@@ -99,23 +157,21 @@ impl Run {
         Ok(())
     }
 
-    async fn deposed(&self) {
-        let (mut status, own) = (
-            self.service.0.raft.status(),
-            (self.service.0.config.node_id, self.term),
-        );
-        let _ = status
-            .wait_for(|status| (status.leader, status.term) != own)
-            .await;
+    async fn interruptible<T>(&self, step: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        self.within(self.timeout, step).await
     }
 
-    async fn interruptible<T>(&self, step: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    async fn within<T>(
+        &self,
+        timeout: Duration,
+        step: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
         let reason = tokio::select! {
             biased;
             () = self.upgrade.abort.cancelled() => "the upgrade was aborted".to_owned(),
-            () = self.deposed() => "the controllers' leader has changed; try again".to_owned(),
+            () = self.service.deposed(self.term) => "the controllers' leader has changed; try again".to_owned(),
             result = Box::pin(step) => return result,
-            () = tokio::time::sleep(self.timeout) => format!("the upgrade took longer than its timeout of {:?}", self.timeout),
+            () = tokio::time::sleep(timeout) => format!("the upgrade took longer than its timeout of {timeout:?}; set a longer one"),
         };
         Err(Status::aborted(reason))
     }
@@ -126,8 +182,8 @@ impl Run {
         Ok(wire::branch(tenant, &wire::name(branch)?)?.0)
     }
 
-    /// Upgrades the source's head, and imports the result unless `import_as` is empty.
-    async fn pg_upgrade(&self, import_as: &str) -> Result<(), Status> {
+    /// Upgrades the source's head, and imports the result unless `import_as` is empty. Returns whether it may be started.
+    async fn pg_upgrade(&self, import_as: &str) -> Result<bool, Status> {
         let Upgrade { tenant, source, .. } = *self.upgrade;
         let lineage = self
             .service
@@ -158,6 +214,7 @@ impl Run {
         };
         let mut agent = UpgradeStepsClient::new(connect(&self.agent.address).await?);
         let mut events = agent.run_upgrade(job).await?.into_inner();
+        let mut may_start = true;
         loop {
             let received = events.message().await.map_err(|status| match status.code() {
                 Code::FailedPrecondition => status,
@@ -165,10 +222,13 @@ impl Run {
             })?;
             match received.ok_or_else(|| lost("the stream ended"))?.event {
                 Some(Event::Step(text)) => self.upgrade.step(&text),
-                Some(Event::Notice(text)) => self.upgrade.notice(&text),
+                Some(Event::Notice(text)) => {
+                    may_start &= !text.starts_with(NOT_STARTED);
+                    self.upgrade.notice(&text);
+                }
                 Some(Event::Done(new_bytes)) => {
                     lock(&self.upgrade.progress).new_bytes = new_bytes;
-                    return Ok(());
+                    return Ok(may_start);
                 }
                 None => {}
             }
@@ -176,10 +236,17 @@ impl Run {
     }
 
     /// Returns the branch's new timeline, which has the name `pending` until then.
-    async fn switch(&self, pending: &str) -> Result<TimelineId, Status> {
+    async fn switch(&self, pending: &str, rehearsal: Duration) -> Result<TimelineId, Status> {
         let Upgrade { tenant, source, .. } = *self.upgrade;
         let (controller, branch) = (&self.service.0, &self.request.branch);
-        if self.timeline_of(branch)? != source {
+        // An obstacle may have appeared during the rehearsal.
+        if self
+            .service
+            .look(|state| super::source_of(state, &self.request))
+            .await?
+            .1
+            != source
+        {
             return Err(Status::aborted(format!(
                 "branch '{branch}' was restored or reset meanwhile"
             )));
@@ -187,35 +254,25 @@ impl Run {
         self.upgrade.step(&format!("stopping the endpoints of {branch}"));
         let (began, _hold) = (Instant::now(), controller.endpoints.hold(source));
         let _paused = self.interruptible(self.stop_computes()).await?;
-        let _seal = controller.endpoints.upgrades.seal(source);
+        let seal = self
+            .interruptible(self.service.seal_and_fence(tenant, source))
+            .await?;
         let prepare = async {
-            let fenced = fence(controller, (tenant, source)).await;
-            fenced
-                .map_err(|error| Status::unavailable(format!("cannot fence branch '{branch}': {error:#}")))?;
             self.pg_upgrade(pending).await?;
-            self.carry_activation(pending).await?;
-            self.timeline_of(pending)
+            self.carry_activation(pending).await
         };
-        let timeline = self.interruptible(prepare).await?;
+        let timeout = match self.request.timeout_seconds {
+            0 => default_outage(rehearsal).min(self.timeout),
+            _ => self.timeout,
+        };
+        self.within(timeout, prepare).await?;
         let request = v1::SwitchBranchRequest {
             tenant: tenant.to_string(),
             branch: branch.clone(),
             to: pending.to_owned(),
             keep_as: self.request.keep_as.clone(),
         };
-        if let Err(failure) = self.service.switch_branch_in(Some(self.term), request).await {
-            // A proposal that timed out may still be applied.
-            while controller.raft.flush(PROPOSE_TIMEOUT).await.is_err() {
-                if tokio::time::timeout(RETRY, self.deposed()).await.is_ok() {
-                    return Err(Status::unavailable(
-                        "the controllers' leader changed during the switch; `lakebed branch list` shows whether it took place",
-                    ));
-                }
-            }
-            if self.timeline_of(branch)? != timeline {
-                return Err(failure);
-            }
-        }
+        let timeline = self.service.switch_sealed(self.term, &seal, request).await?;
         lock(&self.upgrade.progress).downtime_ms = began.elapsed().as_millis() as u64;
         Ok(timeline)
     }
@@ -275,14 +332,12 @@ impl Run {
             );
         }
     }
+}
 
-    async fn analyze(&self, name: String) -> Result<(), Status> {
-        // This tries other agents if the endpoint's own lacks the new version.
-        let start = lakebed_control_client::endpoint::control(&name, v1::EndpointAction::Start);
-        let endpoint = self.service.control_endpoint(start).await.map_err(|status| {
-            Status::aborted(format!("endpoint {name} does not start: {}", status.message()))
-        })?;
-        let mut agent = UpgradeStepsClient::new(connect(&endpoint.agent_address).await?);
-        agent.analyze_missing(v1::EndpointRef { name }).await.map(drop)
-    }
+async fn analyze(endpoint: v1::EndpointInfo) -> Result<(), Status> {
+    let mut agent = UpgradeStepsClient::new(connect(&endpoint.agent_address).await?);
+    agent
+        .analyze_missing(v1::EndpointRef { name: endpoint.name })
+        .await
+        .map(drop)
 }
