@@ -11,7 +11,7 @@ const TAIL_BYTES: u64 = 64 << 10;
 const MAX_LINES: usize = 20;
 
 /// Text in a failure, and what to do. `pg_upgrade` itself explains unsupported types and functions.
-const REMEDIES: [(&str, &str); 4] = [
+const REMEDIES: [(&str, &str); 5] = [
     (
         "could not access file",
         "install the extension for the new version on every agent's host, or drop it and remove it from the preloaded libraries",
@@ -19,6 +19,10 @@ const REMEDIES: [(&str, &str); 4] = [
     (
         "prepared transactions",
         "commit or roll back the transactions in pg_prepared_xacts",
+    ),
+    (
+        "unrecognized configuration parameter",
+        "RESET that setting in the role, database or function that has it; see `\\drds` in psql, and pg_proc.proconfig",
     ),
     ("out of shared memory", "raise max_locks_per_transaction"),
     (
@@ -69,7 +73,7 @@ pub(crate) fn explain(output: &str, reports: &Path) -> String {
             );
         }
     }
-    let text = lines.join("\n");
+    let text = lines.join("\n").replace("is in the file:", "follows:");
     match REMEDIES.iter().find(|(symptom, _)| text.contains(symptom)) {
         // First, because a long error is cut short.
         Some((_, remedy)) => format!("{remedy}:\n{text}"),

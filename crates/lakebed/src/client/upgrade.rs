@@ -79,6 +79,7 @@ pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
         .map_err(told)?
         .into_inner()
         .id;
+    eprintln!("upgrade {id} has begun; Ctrl-C aborts it, but it continues if this command is killed");
     let reference = v1::BranchUpgradeRef {
         tenant: tenant.clone(),
         id,

@@ -265,7 +265,11 @@ impl Run {
             0 => default_outage(rehearsal).min(self.timeout),
             _ => self.timeout,
         };
-        self.within(timeout, prepare).await?;
+        self.within(timeout, prepare).await.inspect_err(|_| {
+            self.upgrade.step(&format!(
+                "{branch} keeps its version, and its endpoints can start again"
+            ));
+        })?;
         let request = v1::SwitchBranchRequest {
             tenant: tenant.to_string(),
             branch: branch.clone(),
