@@ -152,6 +152,18 @@ impl Process {
         self.stop.cancelled().await;
     }
 
+    /// The binaries that its successor would use. Blocks.
+    pub(crate) fn next_binaries(
+        &self,
+        common: &Common,
+        version: lakebed_types::PgVersion,
+    ) -> Option<PathBuf> {
+        match self.is_pg_bin_wanted {
+            true => self.pg_bin.clone(),
+            false => crate::binaries::find(common, self.pg_bin.clone(), version),
+        }
+    }
+
     /// What starts its like again.
     pub fn wanted(&self) -> Wanted {
         Wanted {

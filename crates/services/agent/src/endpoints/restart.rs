@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use futures::future::join_all;
 use lakebed_pghost::programs::version_of;
-use lakebed_pghost::{installed, settings};
+use lakebed_pghost::settings;
 use lakebed_placement::restart::{Findings, Restart, Step};
 use lakebed_proto::resources::is_minimum;
 use lakebed_proto::round::{EXAMINE_TIME, HOLD_TIME, Handover, Kind};
@@ -24,7 +24,7 @@ use super::run::Run;
 use super::service::Service;
 use super::suspend::Link;
 use super::{Agent, Slot, detached};
-use crate::computes::Wanted;
+use crate::computes::{Common, Wanted};
 use crate::lock;
 
 /// How long the controllers may take to reassign an endpoint, before this agent starts it again.
@@ -206,12 +206,12 @@ pub(super) async fn last_crash(run: &Run) -> Option<AsciiMetadataValue> {
 }
 
 /// Tries the binaries and settings of the next compute. Binaries that were replaced in place cannot be rolled back.
-async fn check_successor(run: &Run, options: v1::EndpointOptions) -> anyhow::Result<()> {
+async fn check_successor(common: Common, run: &Run, options: v1::EndpointOptions) -> anyhow::Result<()> {
     let major = run.monitor.major_version(&options.admin_role).await?;
-    let (version, pg_bin) = (PgVersion::try_from(major)?, run.process.wanted().pg_bin);
+    let (version, process) = (PgVersion::try_from(major)?, run.process.clone());
     let owner = run.process.access.owner;
     let check = tokio::task::spawn_blocking(move || {
-        let pg_bin = pg_bin.or_else(|| installed::of_version(version));
+        let pg_bin = process.next_binaries(&common, version);
         let pg_bin = pg_bin.with_context(|| format!("Postgres {major} is no longer installed"))?;
         anyhow::ensure!(
             version_of(&pg_bin)? == version,
@@ -229,9 +229,14 @@ async fn check_successor(run: &Run, options: v1::EndpointOptions) -> anyhow::Res
 }
 
 /// Does the slow work while the clients are still running.
-async fn prepare(run: &Run, endpoint: &v1::EndpointInfo, is_move: bool) -> anyhow::Result<()> {
+async fn prepare(
+    common: &Common,
+    run: &Run,
+    endpoint: &v1::EndpointInfo,
+    is_move: bool,
+) -> anyhow::Result<()> {
     if !is_move {
-        check_successor(run, endpoint.options.clone().unwrap_or_default()).await?;
+        check_successor(common.clone(), run, endpoint.options.clone().unwrap_or_default()).await?;
     }
     // It only shortens the stop.
     if let Err(error) = run.monitor.checkpoint(&run.options().admin_role).await {
@@ -285,7 +290,7 @@ async fn replace(
     let hold = if request.force { Kind::Force } else { Kind::Hold };
     let endpoint = agent.controllers.resolve(name).await?;
     if let Some(run) = slot.run() {
-        prepare(&run, &endpoint, is_move)
+        prepare(&agent.computes.common, &run, &endpoint, is_move)
             .await
             .map_err(|error| refuse(&format!("{error:#}")))?;
     }
