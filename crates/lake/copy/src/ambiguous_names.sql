@@ -13,9 +13,15 @@ objects as materialized (
     select catalog.*, nspname, nspname = 'pg_catalog' or nspname !~ '^(pg_|information_schema$|lakebed$)' as is_searchable,
         objid is not null as is_from_extension
     from catalog join pg_namespace n on n.oid = schema left join pg_depend on (classid, objid, deptype) = (class, object, 'e')),
--- Unless a setting moves it, pg_catalog comes first on every path. public is assumed to be on it.
+-- Unless a setting moves it, pg_catalog comes first on every path.
 path as (
     select not exists (select from pg_db_role_setting, unnest(setconfig) pair where pair ~ '^search_path=.*,\s*pg_catalog') as is_usual),
+-- The schemas that every path is assumed to have, quoted: public, and those of the database's setting.
+assumed as (
+    select 'public' union select regexp_split_to_table((
+        select substr(pair, length('search_path=') + 1) from pg_db_role_setting, unnest(setconfig) pair
+        where setrole = 0 and setdatabase in (0, (select oid from pg_database where datname = current_database()))
+            and pair ^@ 'search_path=' order by setdatabase desc limit 1), ',\s*')),
 shared as materialized (
     select name, kind, left(string_agg(distinct quote_ident(nspname), ', '), 200) as schemas,
         bool_or(object >= 16384 and not is_from_extension) as is_users
@@ -28,7 +34,8 @@ ambiguous (name, kind, schemas, is_users, needed_type) as materialized (
     union select shared.*, (select min(type) from unnest(own.arguments) type where type >= 16384)
     from shared join objects own using (name, kind) join objects other using (name, kind)
     where not is_users and own.is_from_extension and other.is_searchable and own.schema <> other.schema
-        and not ((table path) and other.nspname = 'pg_catalog' and (own.nspname = 'public' or own.arguments = other.arguments))
+        and not ((table path) and other.nspname = 'pg_catalog'
+            and (quote_ident(own.nspname) in (table assumed) or own.arguments = other.arguments))
         and (cardinality(own.arguments) = cardinality(other.arguments) or own.has_optional or other.has_optional)
         and not exists (
             select from unnest(own.arguments, other.arguments) pair (given, accepted)

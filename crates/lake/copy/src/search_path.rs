@@ -37,11 +37,19 @@ pub(crate) async fn refuse_ambiguity(
     execute(reader, "set jit = off; set enable_nestloop = off").await?;
     for row in query(reader, include_str!("ambiguous_names.sql")).await? {
         let (relation, is_view): (String, bool) = (row.get(0), row.get(1));
-        let (function, name, schemas): (&str, &str, &str) = (row.get(2), row.get(3), row.get(4));
-        let reason = format!(
-            "function {function} uses the name {name:?}, which is in several schemas ({schemas}); qualify it, or run \
-             ALTER FUNCTION {function} SET search_path in the source"
-        );
+        let (name, schemas): (&str, &str) = (row.get(4), row.get(5));
+        let example = format!("{name:?}, which is in several schemas ({schemas})");
+        let reason = match (row.get::<_, Option<&str>>(2), row.get(3)) {
+            (Some(function), true) => format!(
+                "function {function} uses the name {example}; qualify it, or run ALTER FUNCTION {function} SET search_path \
+                 in the source"
+            ),
+            (Some(function), false) => format!(
+                "function {function} looks up names at run time, perhaps {example}; run ALTER FUNCTION {function} SET \
+                 search_path in the source"
+            ),
+            (None, _) => format!("a view looks up names at run time, perhaps {example}"),
+        };
         if is_view {
             views.insert(relation, reason);
         } else {

@@ -155,3 +155,28 @@ fn nothing_is_computed_from_an_ambiguous_name() {
         "Ada|ADA|t"
     );
 }
+
+#[test]
+fn names_built_at_run_time_and_overloads_of_extensions_can_be_ambiguous() {
+    let installation = Installation::default_15();
+    let pristine = pristine(&installation);
+    let (source, target) = (started(&pristine), started(&pristine));
+    source.sql(include_str!("lookups.sql"));
+    let job = TestJob::new(Stock::new(&source));
+    let policy = "[tables.public.people]\ncolumns = 'keep'";
+    copy(&job, policy, Stock::new(&target), &installation).unwrap();
+    let wrong = "select matviewname from pg_matviews where ispopulated <> (matviewname ^@ 'clear')";
+    assert_eq!(target.sql(wrong), "");
+    let clear = "table clear_path; table clear_constant; table clear_overloads";
+    assert_eq!(target.sql(clear), source.sql(clear));
+
+    source.sql("alter database postgres set search_path = public, extensions");
+    let target = started(&pristine);
+    copy(&job, policy, Stock::new(&target), &installation).unwrap();
+    assert_eq!(target.sql("table doubtful_argument"), "t");
+
+    source.sql("create index on people (built(name))");
+    let target = started(&pristine);
+    let error = copy(&job, policy, Stock::new(&target), &installation).unwrap_err();
+    assert!(error.contains("public.built(text)"), "{error}");
+}
