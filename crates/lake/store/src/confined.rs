@@ -12,7 +12,7 @@ use delta_kernel::{
     EvaluationHandler, FileDataReadResultIterator, FileMeta, FileSize, FileSlice, FilteredEngineData,
     JsonHandler, ParquetFooter, ParquetHandler, PredicateRef, StorageHandler,
 };
-use parquet::file::metadata::ParquetMetaDataReader;
+use parquet::file::metadata::PageIndexPolicy;
 use url::Url;
 
 use crate::delta_io::Checkpoints;
@@ -35,8 +35,11 @@ impl Confined {
                 0 => self.store.size(&path).await?.unwrap_or(0),
                 size => size,
             };
-            let footer = self.store.parquet_footer(&path, size, None).await?;
-            PageLimits::new(&ParquetMetaDataReader::decode_metadata(&footer)?, 0)
+            let footer = self
+                .store
+                .parquet_metadata(&path, size, PageIndexPolicy::Skip)
+                .await?;
+            PageLimits::new(&footer, 0)
         };
         let limits = tokio::task::block_in_place(|| self.runtime.block_on(limits))
             .map_err(|error| Error::generic(format!("cannot read {path}: {error:#}")))?;

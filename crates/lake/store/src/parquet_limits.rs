@@ -1,4 +1,4 @@
-//! Checks a Parquet footer or page header before the `parquet` crate decodes it.
+//! Checks a Parquet footer, offset index or page header before the `parquet` crate decodes it.
 //!
 //! That crate allocates what a count asks for, and recurses as deep as a schema goes. A failed allocation or a stack
 //! overflow cannot be caught, and would end every job of the worker.
@@ -7,6 +7,7 @@ use std::io::{self, Read};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
+use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData};
 
 use crate::Store;
 
@@ -73,6 +74,7 @@ const FOOTER: &[Shape] = &[
     Binary,
     List(&OTHER),
 ];
+const OFFSET_INDEX: &[Shape] = &[List(&Struct(&[Int, Int, Int])), INTS];
 const VALUES: Shape = Page(|page| &mut page.values);
 const ENCODING: Shape = Page(|page| &mut page.encoding);
 const PAGE_HEADER: &[Shape] = &[
@@ -125,10 +127,7 @@ impl Store {
     pub async fn parquet_footer(&self, path: &str, size: u64, tail: Option<Bytes>) -> anyhow::Result<Bytes> {
         let tail = match tail {
             Some(tail) => tail,
-            None => {
-                self.get_range(path, size.saturating_sub(TAIL_BYTES)..size)
-                    .await?
-            }
+            None => self.tail(path, size, TAIL_BYTES).await?,
         };
         let length = match tail.last_chunk::<TRAILER_BYTES>() {
             Some([length @ .., b'P', b'A', b'R', b'1']) => u64::from(u32::from_le_bytes(*length)),
@@ -152,6 +151,51 @@ impl Store {
         };
         walk(&footer[..], FOOTER).context("invalid Parquet footer")?;
         Ok(footer)
+    }
+
+    /// The decoded footer of a Parquet file of `size` bytes, and the offsets of its pages if `offsets` asks for them.
+    ///
+    /// # Errors
+    /// As [`Store::parquet_footer`], or the offset index is corrupt.
+    pub async fn parquet_metadata(
+        &self,
+        path: &str,
+        size: u64,
+        offsets: PageIndexPolicy,
+    ) -> anyhow::Result<ParquetMetaData> {
+        let mut tail = self.tail(path, size, TAIL_BYTES).await?;
+        let footer = self.parquet_footer(path, size, Some(tail.clone())).await?;
+        let metadata = ParquetMetaDataReader::decode_metadata(&footer).context("invalid Parquet footer")?;
+        if offsets == PageIndexPolicy::Skip {
+            return Ok(metadata);
+        }
+        // How far from the end of the file each column's index starts.
+        let distances: Vec<u64> = metadata
+            .row_groups()
+            .iter()
+            .flat_map(RowGroupMetaData::columns)
+            .filter_map(|chunk| Some(size.saturating_sub(chunk.offset_index_offset()?.cast_unsigned())))
+            .collect();
+        let farthest = distances.iter().copied().max().unwrap_or(0);
+        ensure!(
+            farthest <= 2 * MAX_FOOTER_BYTES,
+            "the Parquet footer and offset index are larger than 128 MiB"
+        );
+        if farthest > TAIL_BYTES {
+            tail = self.tail(path, size, farthest).await?;
+        }
+        for distance in distances {
+            walk(&tail[tail.len() - distance as usize..], OFFSET_INDEX)
+                .context("invalid Parquet offset index")?;
+        }
+        let mut reader = ParquetMetaDataReader::new_with_metadata(metadata).with_offset_index_policy(offsets);
+        reader.read_page_indexes_sized(&tail, size)?;
+        Ok(reader.finish()?)
+    }
+
+    /// The last `length` bytes, or all of a smaller file.
+    async fn tail(&self, path: &str, size: u64, length: u64) -> anyhow::Result<Bytes> {
+        Ok(self.get_range(path, size.saturating_sub(length)..size).await?)
     }
 }
 

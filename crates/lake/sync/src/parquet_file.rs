@@ -32,6 +32,8 @@ const MAX_WINDOW_BYTES: u64 = 4 << 20;
 const MAX_BATCH_ROWS: u64 = 8192;
 /// A decoded value takes at most this much besides its bytes.
 const VALUE_BYTES: u64 = 20;
+/// A row is decoded whole. Postgres accepts no larger one either.
+const MAX_ROW_BYTES: u64 = 1 << 30;
 
 /// What a table's metadata says about a file.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -256,6 +258,11 @@ impl ParquetFile {
                         .saturating_add(chunk.uncompressed_size().unsigned_abs())
                 })
                 .fold(0, u64::saturating_add);
+            ensure!(
+                bytes / rows <= MAX_ROW_BYTES,
+                "{} has rows that need more than 1 GiB of memory; leave out their column with --columns",
+                self.object.path
+            );
             let batch_rows = (self.memory_bytes / 32 / (bytes / rows).max(1)).clamp(1, MAX_BATCH_ROWS);
             let batches =
                 ParquetRecordBatchReaderBuilder::new_with_metadata(windows.clone(), self.metadata.clone())

@@ -10,14 +10,13 @@ use parquet::arrow::arrow_reader::{
 };
 use parquet::arrow::async_reader::ParquetRecordBatchStream;
 use parquet::arrow::{ParquetRecordBatchStreamBuilder, ProjectionMask};
-use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData};
+use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, RowGroupMetaData};
 
 use crate::lake::Place;
 use crate::schema::{Column, conform};
 use crate::{Result, tasks};
 
 const BATCH_ROWS: usize = 16 << 10;
-const FOOTER_PREFETCH_BYTES: usize = 64 << 10;
 
 pub async fn footer(
     place: &Place,
@@ -25,11 +24,7 @@ pub async fn footer(
     bytes: u64,
     offsets: PageIndexPolicy,
 ) -> Result<ParquetMetaData> {
-    let mut file = place.store.parquet(path, bytes);
-    let reader = ParquetMetaDataReader::new()
-        .with_prefetch_hint(Some(FOOTER_PREFETCH_BYTES))
-        .with_offset_index_policy(offsets);
-    let footer = reader.load_and_finish(&mut file, bytes).await;
+    let footer = place.store.parquet_metadata(path, bytes, offsets).await;
     Ok(footer.with_context(|| format!("cannot read {}", place.store.uri(path)))?)
 }
 

@@ -63,6 +63,13 @@ def first_page(size: int, values: int) -> bytes:
     return start + parquet()[len(start) :]
 
 
+def long_list() -> bytes:
+    """The footer says that the only row has 2^27 - 1 elements."""
+    file = parquet([0] * (2**20 + 5))
+    start = file.rindex(b"\x16" + zigzag(2**20 + 5)) + 1
+    return file[:start] + zigzag(2**27 - 1) + file[start + 4 :]
+
+
 def java(file: bytes) -> bytes:
     return file.replace(b"parquet-cpp-arrow", b"parquet-mr       ")
 

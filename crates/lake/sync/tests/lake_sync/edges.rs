@@ -203,6 +203,11 @@ t.table.transaction().upgrade_table_version(2).commit_transaction(); use_version
         "",
         "a list has more than",
     ],
+    [
+        "delta(p, {'type': 'array', 'elementType': 'long', 'containsNull': True}, long_list())",
+        "",
+        "more than 1 GiB",
+    ],
     ["delta(p, 'long', nested(100_000))", "", "more than 64 levels"],
     [
         "delta(p, 'long', first_page(2**31 - 1, 1))",

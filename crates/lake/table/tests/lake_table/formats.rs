@@ -1,13 +1,15 @@
 //! Names, types and statistics, as the readers see them.
 
 use std::collections::HashSet;
+use std::os::unix::fs::FileExt;
 
 use lakebed_lake_spec::TableName;
 use lakebed_lake_table::{Error, Schema, Type, directory};
 use lakebed_pgtest::is_full_run;
+use parquet::file::metadata::ParquetMetaDataReader;
 use serde_json::json;
 
-use crate::support::{BOTH, Content, Row, Site, field, read, stamp};
+use crate::support::{BOTH, Content, Row, Site, field, numbers, read, stamp};
 use crate::values::{SAMPLES, kinds};
 
 const NAMES: [&str; 12] = [
@@ -186,4 +188,31 @@ async fn impossible_schemas_are_refused() {
             .await;
         assert!(matches!(result, Err(Error::Schema(_))), "{fields:?}: {result:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_corrupt_offset_index_fails_only_its_table() {
+    let site = Site::new(BOTH);
+    site.filled(0..5).await;
+    let path = site.path("data").join(site.files("data").remove(0));
+    let file = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open(path)
+        .unwrap();
+    let footer = ParquetMetaDataReader::new().parse_and_finish(&file).unwrap();
+    let start = footer.row_group(0).column(0).offset_index_offset().unwrap();
+    // A list of 2^31 - 1 pages.
+    file.write_all_at(b"\x19\xfc\xff\xff\xff\xff\x07", start.cast_unsigned())
+        .unwrap();
+    let error = site
+        .open()
+        .await
+        .fetch(numbers([1]), &[1], 1 << 20)
+        .await
+        .unwrap_err();
+    assert!(
+        format!("{error:?}").contains("invalid Parquet offset index"),
+        "{error:?}"
+    );
 }
