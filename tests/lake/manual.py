@@ -1,6 +1,7 @@
 """Runs the readers' lines of docs/use/lake-export.md on a table, and prints the results as read.py does.
 
     manual.py default|polars2|clickhouse|spark DIRECTORY
+    manual.py clickhouse DIRECTORY FILTER
 """
 
 import importlib
@@ -55,7 +56,8 @@ def main() -> None:
                 case "ClickHouse":
                     # chdb reads local tables only below its working directory.
                     os.chdir(Path(path).parent)
-                    rows = importlib.import_module("chdb").query(line.replace("PATH", path), "ArrowTable")
+                    query = " WHERE ".join([line.replace("PATH", path), *sys.argv[3:]])
+                    rows = importlib.import_module("chdb").query(query, "ArrowTable")
                     # ClickHouse gives every timestamp a zone.
                     rows = rows.cast(StaticTable.from_metadata(path).schema().as_arrow())
                 case "Spark":

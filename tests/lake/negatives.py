@@ -7,7 +7,7 @@ import polars as pl
 
 
 def main() -> None:
-    # With statistics, Polars 1.44 skips matching files of wide decimals, whichever program wrote them.
+    # With statistics, Polars 1.44 skips matching files of negative decimals, whichever program wrote them.
     scan = pl.scan_iceberg(sys.argv[1], use_metadata_statistics=False)
     print([scan.filter(pl.col(name) < 0).collect().height for name in scan.collect_schema()], flush=True)
 

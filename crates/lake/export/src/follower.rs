@@ -156,6 +156,11 @@ impl Follower {
         if !plan.types_like(&self.plan) {
             return Err(Fault::copy("--numeric treats a renamed column differently"));
         }
+        if let Some(name) = self.mirror.reused_name(&plan.schema) {
+            return Err(Fault::Copy(format!(
+                "column {name:?} took the name of an earlier column"
+            )));
+        }
         // A partition has its own row filter, which only the set-up can add or remove.
         if plan.filter.is_some() && announced.shape.leaves != shape.leaves {
             return Err(Fault::copy("it has a row filter, and its partitions changed"));

@@ -57,7 +57,7 @@ fn table_status(table: &Table, activity: State) -> TableStatus {
         committed_unix_ms: table.visible.committed_unix_ms,
         ..TableStatus::default()
     };
-    let mut notices = Vec::new();
+    let mut notices = Vec::from_iter(table.warning.clone());
     if !table.holders.is_empty() {
         notices.push(format!(
             "the tags or branches {:?} keep expired snapshots, whose values are not erased",

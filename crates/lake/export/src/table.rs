@@ -62,6 +62,8 @@ pub(crate) struct Table {
     pub erased: Erased,
     /// The tags and branches that keep expired snapshots.
     pub holders: Vec<String>,
+    /// The last warning of an expiry.
+    pub warning: Option<String>,
 }
 
 impl Table {
@@ -78,6 +80,7 @@ impl Table {
             resting: Resting::Closed,
             erased: Erased::Nothing,
             holders: Vec::new(),
+            warning: None,
         }
     }
 

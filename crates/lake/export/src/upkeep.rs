@@ -114,7 +114,12 @@ async fn maintain(
     if has_work && !mirror.is_purging() {
         mirror.start_purge();
     }
-    mirror.maintain().await?;
+    let maintained = mirror.maintain().await;
+    for warning in mirror.take_warnings() {
+        tracing::error!(job = shared.job.name, table = %table.name, "{warning}");
+        table.warning = Some(warning);
+    }
+    maintained?;
     if has_work && !mirror.is_purging() {
         table.erased = goal;
     }

@@ -129,6 +129,12 @@ impl Mirror {
         self.end(result)
     }
 
+    /// A name that `schema` moves to a field, and that another Iceberg column has had. ClickHouse applies a filter on it to
+    /// that other column in older files, and omits rows. [`Mirror::replace`] avoids that, and [`Mirror::evolve`] does not.
+    pub fn reused_name<'a>(&self, schema: &'a Schema) -> Option<&'a str> {
+        self.table.reused_name(schema)
+    }
+
     /// Removes all rows.
     ///
     /// # Errors
@@ -227,6 +233,11 @@ impl Mirror {
     /// The Iceberg tags and branches that kept a snapshot from the last expiry.
     pub fn holders(&self) -> &[String] {
         &self.table.iceberg.holders
+    }
+
+    /// Takes the messages about tags and branches that a catalog dropped because they were created during an expiry.
+    pub fn take_warnings(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.table.iceberg.warnings)
     }
 
     fn begin(&mut self) -> Result<&mut Table> {

@@ -130,9 +130,16 @@ impl Table {
         for file in &snapshot.files {
             rows.add_committed(file, deleted.remove(&file.id).unwrap_or_default())?;
         }
-        // Earlier formats do not say which files hold a dropped column.
-        if head.format < FORMAT && snapshot.layout.has_lost_columns() {
-            rows.mark_all_stale(snapshot.unix_ms);
+        // Earlier formats do not say which files hold a dropped column, and kept the files from before a name was reused.
+        if head.format < FORMAT {
+            let mut fields = snapshot.layout.fields();
+            let reuses_names = fields.any(|(field, id)| self.iceberg.knows_namesake(&field.name, Some(id)));
+            if reuses_names || snapshot.layout.has_lost_columns() {
+                rows.mark_all_stale(snapshot.unix_ms);
+            }
+            if reuses_names {
+                rows.start_purge();
+            }
         }
         self.rows = Some(rows);
         Ok(())

@@ -227,6 +227,14 @@ impl Layout {
         Ok(Layout { schema, ids, last_id })
     }
 
+    /// Each field with the ID of its column.
+    pub fn fields(&self) -> impl Iterator<Item = (&Field, i32)> {
+        self.schema
+            .fields
+            .iter()
+            .zip(self.ids.iter().map(|ids| ids.column))
+    }
+
     /// Whether a column was ever dropped or replaced.
     pub fn has_lost_columns(&self) -> bool {
         let in_use = self.ids.iter().map(|ids| 1 + i32::from(ids.element.is_some()));

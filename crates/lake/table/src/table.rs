@@ -84,6 +84,16 @@ impl Table {
         self.change()?.evolve(layout).await
     }
 
+    pub fn reused_name<'a>(&self, schema: &'a Schema) -> Option<&'a str> {
+        let layout = &self.rows.as_ref()?.layout;
+        let reused = schema.fields.iter().find(|new| {
+            let old = layout.fields().find(|(old, _)| old.id == new.id);
+            old.is_none_or(|(old, _)| old.name != new.name)
+                && self.iceberg.knows_namesake(&new.name, old.map(|(_, id)| id))
+        });
+        reused.map(|field| field.name.as_str())
+    }
+
     pub async fn maintain(&mut self) -> Result<bool> {
         if !self.has_changes {
             let result = self.compact_and_expire().await;

@@ -1,6 +1,8 @@
 //! Schema changes and partitions.
 
-use lakebed_pgtest::Installation;
+use lakebed_laketest::python;
+use lakebed_pgtest::{Installation, is_full_run, run};
+use serde_json::Value;
 
 use crate::world::{World, on};
 
@@ -32,8 +34,8 @@ fn columns_change_in_place_where_the_stream_has_all_values() {
         world.expect("t");
         for sql in [
             "update t set b = 0 where id = 1; alter table t add c text; update t set c = 'c' where id < 4",
-            "alter table t rename a to x; alter table t rename c to a; update t set x = 'new' where id = 2",
-            "alter table t drop b; alter table t add b text; insert into t (id, b) values (21, 'b')",
+            "alter table t rename a to x; alter table t rename c to y; update t set x = 'new' where id = 2",
+            "alter table t drop b; alter table t add w text; insert into t (id, w) values (21, 'b')",
             "alter table t alter x type text; alter type mood add value 'glad'; update t set x = 'much longer' where id = 5",
             "alter table t drop constraint t_pkey; insert into t select * from t where id = 3; delete from t where id = 4",
             "delete from t where id = 3; alter table t add primary key (id); update t set m = '{glad}' where id = 6",
@@ -81,6 +83,50 @@ fn columns_change_in_place_where_the_stream_has_all_values() {
         assert_eq!(world.table("other").notice, None);
         world.verify();
     });
+}
+
+#[test]
+fn a_reused_column_name_costs_a_copy() {
+    let mut world = World::new(&Installation::default_15());
+    // The files call their columns c1, c2 and so on.
+    world.sql("create table t as select 1 as c2, 20 as a, 300 as b, 4000 as c1");
+    world.start(&["t"]);
+    world.expect("t");
+    for (sql, reason, filter) in [
+        (
+            "alter table t rename a to x; alter table t add n int",
+            None,
+            "x = 20 and n is null and c2 = 1",
+        ),
+        ("alter table t rename x to a", None, "a = 20 and c1 = 4000"),
+        (
+            "alter table t add x int",
+            Some("\"x\" took the name"),
+            "x is null",
+        ),
+        (
+            "alter table t rename a to y; alter table t rename b to a; alter table t rename y to b",
+            Some("\"a\" took the name"),
+            "a = 300 and b = 20",
+        ),
+        (
+            "alter table t drop b; alter table t add b int",
+            Some("\"b\" took the name"),
+            "b is null",
+        ),
+        ("alter table t add z int", None, "a = 300 and b is null"),
+    ] {
+        world.alter("t", sql, reason);
+        if is_full_run() {
+            let directory = world.table("t").location.unwrap().replace("file://", "");
+            let output = run(python("manual.py").args(["clickhouse", &directory, filter]));
+            let readings: [Value; 2] = serde_json::from_str(&output).unwrap();
+            for reading in readings {
+                assert_eq!(reading["rows"].as_array().unwrap().len(), 1, "{sql}: {reading}");
+            }
+        }
+    }
+    world.verify();
 }
 
 #[test]

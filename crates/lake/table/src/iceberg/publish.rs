@@ -45,6 +45,8 @@ pub struct Publisher {
     pub(super) manifests: Manifests,
     /// The tags and branches that the last expiry found on expired snapshots.
     pub holders: Vec<String>,
+    /// See [`crate::Mirror::take_warnings`].
+    pub warnings: Vec<String>,
     /// By snapshot ID, the files of the snapshots that the metadata lists and the journal does not retain.
     pub held_files: HashMap<i64, Vec<Id>>,
 }
@@ -94,6 +96,15 @@ impl Publisher {
         }
     }
 
+    /// Whether a published schema gives `name` to a column other than `id`.
+    pub fn knows_namesake(&self, name: &str, id: Option<i32>) -> bool {
+        self.current
+            .iter()
+            .flat_map(|current| current.metadata.schemas_iter())
+            .filter_map(|schema| schema.field_id_by_name(name))
+            .any(|known| Some(known) != id)
+    }
+
     /// Makes `snapshot` the current one. Returns whether anything changed.
     pub async fn publish(&mut self, place: &Place, identity: &Identity, snapshot: &Snapshot) -> Result<bool> {
         let plan = |metadata: &TableMetadata| updates(place, metadata, identity, snapshot);
@@ -125,12 +136,18 @@ impl Publisher {
             Ok(expiry.updates)
         };
         // A new tag fails none of a commit's requirements, so cached metadata would miss it.
-        self.current = Some(load(place, identity).await?.ok_or_else(|| missing(identity))?);
+        let loaded = load(place, identity).await?.ok_or_else(|| missing(identity))?;
+        let in_catalog = identity.namespace.is_some().then(|| loaded.metadata.clone());
+        self.current = Some(loaded);
         self.update(place, identity, newest, plan).await?;
         self.holders = holders;
 
-        // A later tag can name only a snapshot that is listed now.
         let metadata = &self.current.as_ref().expect("just updated").metadata;
+        if let Some(before) = in_catalog {
+            self.warnings
+                .extend(refs::warning(place, &before, metadata).await);
+        }
+        // A later tag can name only a snapshot that is listed now.
         let mut known = std::mem::take(&mut self.held_files);
         for snapshot in metadata.snapshots() {
             let (id, version) = (

@@ -1,11 +1,12 @@
 //! Tags and branches that users have created, and the snapshots and files that they keep from expiring.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use iceberg::spec::{
     MAIN_BRANCH, Manifest, ManifestList, Snapshot, SnapshotReference, SnapshotRetention, TableMetadata,
 };
 use iceberg::{TableRequirement, TableUpdate};
+use lakebed_lake_store::read_metadata;
 use serde::Deserialize;
 
 use crate::Result;
@@ -78,6 +79,45 @@ pub fn requirements(metadata: &TableMetadata, updates: &[TableUpdate]) -> Result
         snapshot_id: Some(reference.snapshot_id),
     };
     Ok(user_refs(metadata)?.into_iter().map(unmoved).collect())
+}
+
+/// Tells the user if an expiry, from `before` to `after`, made the catalog drop a tag or branch that it did not know.
+pub async fn warning(place: &Place, before: &TableMetadata, after: &TableMetadata) -> Option<String> {
+    match lost(place, before, after).await {
+        Ok(names) if names.is_empty() => None,
+        Ok(names) => Some(format!(
+            "the tags or branches {:?} are lost, because they were created while their snapshots expired",
+            Vec::from_iter(names)
+        )),
+        Err(error) => Some(format!(
+            "another program changed the table during an expiry, and a tag that it created may be lost: {error}"
+        )),
+    }
+}
+
+/// The tags and branches that were created between two versions of the metadata, on snapshots that the second lacks.
+async fn lost(place: &Place, before: &TableMetadata, after: &TableMetadata) -> Result<BTreeSet<String>> {
+    let (store, mut lost) = (&place.store, BTreeSet::new());
+    let logged: HashSet<&String> = before
+        .metadata_log()
+        .iter()
+        .map(|entry| &entry.metadata_file)
+        .collect();
+    let files = after.metadata_log().iter().map(|entry| &entry.metadata_file);
+    // The first is `before` itself.
+    for file in files.filter(|file| !logged.contains(file)).skip(1) {
+        let between = read_metadata(store, &store.path_of(file)?).await?;
+        for (name, reference) in user_refs(&between)? {
+            let is_known = before
+                .snapshot_for_ref(&name)
+                .or(after.snapshot_for_ref(&name))
+                .is_some();
+            if !is_known && after.snapshot_by_id(reference.snapshot_id).is_none() {
+                lost.insert(name);
+            }
+        }
+    }
+    Ok(lost)
 }
 
 /// The library lists references only in JSON.

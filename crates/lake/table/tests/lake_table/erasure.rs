@@ -138,6 +138,23 @@ async fn a_running_compaction_does_not_preserve_a_value() {
     assert_eq!(holders(&sites).trim(), "");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_rewrites_the_files_from_before_a_name_was_reused() {
+    for (name, is_reused) in [("email", true), ("phone", false)] {
+        let site = Site::new(BOTH);
+        let (mut mirror, mut content) = filled(&site).await;
+        content.schema.fields[1].name = "old_email".to_owned();
+        content.schema.fields.push(field(3, name, Type::String));
+        mirror.evolve(content.schema).await.unwrap();
+        mirror.commit(stamp(2)).await.unwrap();
+        downgrade(&site);
+        let file = || site.record()["snapshot"]["files"][0]["id"].clone();
+        let before = file();
+        settle(&mut site.open().await).await;
+        assert_eq!(file() != before, is_reused);
+    }
+}
+
 fn backdate(site: &Site, record: &str, minutes: u64) {
     let file = fs::File::open(site.path("_lakebed/journal").join(record)).unwrap();
     file.set_modified(SystemTime::now() - Duration::from_secs(60 * minutes))

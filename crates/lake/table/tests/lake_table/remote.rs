@@ -178,8 +178,14 @@ async fn comments_properties_tags_and_branches_in_a_catalog_are_kept() {
         site.record()["snapshot"]["files"].as_array().unwrap().len()
     );
 
+    assert!(mirror.take_warnings().is_empty());
+    mirror.commit(stamp(5)).await.unwrap();
+    set_faults(&url, &["move tag"]);
+    settle(&mut mirror).await;
+    assert!(mirror.take_warnings()[0].contains(r#"["moved"] are lost"#));
+
     user("add-column");
-    assert!(matches!(mirror.commit(stamp(5)).await, Err(Error::Foreign(_))));
+    assert!(matches!(mirror.commit(stamp(6)).await, Err(Error::Foreign(_))));
     drop(server.stdin.take());
     server.wait().unwrap();
 }
