@@ -1,19 +1,20 @@
 # One release for each namespace: resource names are fixed, and the same as in deploy/kubernetes.
 
 image:
-  repository: ""                          # required; built from deploy/Containerfile
+  repository: ""                          # required, without a tag; built from deploy/Containerfile
   tag: ""                                 # default: the chart's appVersion
   pullSecrets: []
 
 store:
   url: ""                                 # required, such as s3://lakebed/production?region=eu-central-1
+  movedFrom: ""                           # the previous bucket, prefix and endpoint; without it, an upgrade cannot change them
   secret: object-storage                  # environment variables such as AWS_ACCESS_KEY_ID; need not exist
   serviceAccountAnnotations: {}           # to bind a cloud role instead
 
 zones:
   spread: preferred                       # required: every node needs a zone label
   singleNode: false                       # true lets all pods share a node, for a test
-  nodes: {}                               # zone by node name, where pods lack the label topology.kubernetes.io/zone
+  nodes: {}                               # zone by node name, read when a pod without the label topology.kubernetes.io/zone starts
 
 certificates:
   source: secrets                         # secrets: you create ROLE-credentials; cert-manager: the chart does
@@ -31,9 +32,10 @@ networkPolicy: true
 # During an upgrade, the last role whose pods are replaced: controller, safekeeper, pageserver, then all.
 rollOut: all
 
-# Each role also takes `nodeSelector`, `tolerations`, and `config`: further TOML lines for its own table.
+# Each role also takes `nodeSelector`, `tolerations` and `env`, as in a pod; `filesSecret`, a Secret to mount at /etc/lakebed-files,
+# such as key files or the store's CA; and `config`, further TOML lines for its own table.
 # In `config` and `publicAddress`, the words NODE_ID, POD and NAMESPACE are replaced by those of the pod.
-# A `volume` also takes `storageClass`. Kubernetes does not let you change either of its values later.
+# A `volume` also takes `storageClass`. To enlarge one later, see README.md.
 controller:
   resources:
     requests: {cpu: 100m, memory: 256Mi}
@@ -44,7 +46,7 @@ safekeeper:
   resources:
     requests: {cpu: 250m, memory: 1Gi}
   volume: {size: 50Gi}                    # holds acknowledged commits, so it must honour fsync
-  nodeIds: {}                             # new node ID by pod name, after the loss of a volume
+  nodeIds: {}                             # new node ID, from 1001, by pod name, after the loss of a volume
 
 pageserver:
   replicas: 2

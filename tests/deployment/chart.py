@@ -74,6 +74,7 @@ class Chart(unittest.TestCase):
         # Kustomize restarts pods through the ConfigMap's name, and orders an upgrade by label selectors.
         for spec in stateful_sets(chart).values():
             del spec["updateStrategy"], spec["template"]["metadata"]["annotations"]
+        del chart["ConfigMap/lakebed"]["metadata"]["annotations"]
         expected = resources(kustomize())
         self.assertCountEqual(chart, expected)
         for name in expected:
@@ -87,6 +88,13 @@ class Chart(unittest.TestCase):
         for key, value, expected in [
             ("store.url", "file:///data", "url"),
             ("image.repository", "", "repository"),
+            ("image.repository", "registry.example/lakebed:1", "repository"),
+            ("certificates.issuerRef", {"name": "ca"}, "cert-manager"),
+            ("safekeeper.nodeIds", {"safekeeper-0": 3}, "safekeeper-0 and safekeeper-2"),
+            ("safekeeper.nodeIds", {"safekeeper-0": 102}, "pageserver-1 and safekeeper-0"),
+            ("pageserver.config", "store = 's3://other'", "pageserver.config"),
+            ("pageserver.config", "image_deltas: 12", "pageserver.config"),
+            ("safekeeper.config", "[safekeeper.backup]", "safekeeper.config"),
             ("safekeeper.replicas", 2, "replicas"),
             ("pageserver.volume.size", "100GiB", "size"),
             ("agent.maxCompute", 4, "maxCompute"),
@@ -117,6 +125,20 @@ class Chart(unittest.TestCase):
         before = stateful_sets(resources(helm({})))
         after = stateful_sets(resources(helm({"pageserver.config": "image_deltas = 12"})))
         self.assertEqual([role for role in before if before[role] != after[role]], ["pageserver"])
+
+    def test_config_overrides_defaults(self):
+        values = {"controller.config": "default_shards = 4", "agent.config": "isolation.user_ids = 50"}
+        files = resources(helm(values))["ConfigMap/lakebed"]["data"]
+        self.assertEqual(files["controller.toml"]["controller"]["default_shards"], 4)
+        self.assertEqual(files["agent.toml"]["agent"]["isolation"], {"first_user_id": 30000, "user_ids": 50})
+
+    def test_a_role_gets_its_variables_and_files(self):
+        variable = {"name": "SSL_CERT_FILE", "value": "/etc/lakebed-files/ca.crt"}
+        values = {"pageserver.env": [variable], "pageserver.filesSecret": "ca", "image.repository": "host:5000/lakebed"}
+        pod = stateful_sets(resources(helm(values)))["pageserver"]["template"]["spec"]
+        self.assertIn(variable, pod["containers"][0]["env"])
+        self.assertIn("/etc/lakebed-files", [mount["mountPath"] for mount in pod["containers"][0]["volumeMounts"]])
+        self.assertIn({"name": "files", "secret": {"secretName": "ca", "defaultMode": 0o400}}, pod["volumes"])
 
     def test_an_upgrade_holds_the_later_roles(self):
         sets = stateful_sets(resources(helm({"rollOut": "safekeeper"})))

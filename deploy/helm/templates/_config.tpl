@@ -11,6 +11,8 @@
 {{- $facts := get (include "lakebed.roles" $root | fromYaml) $role }}
 {{- $port := dig "port" "number" $facts.admin $facts }}
 {{- $store := include "lakebed.literal" $root.Values.store.url }}
+{{- /* The role's `config` may override the keys that depend on this. */}}
+{{- $extra := $values.config | default "" | replace "NODE_ID" "1" | fromToml }}
 {{- $controllers := `["controller-0:7000", "controller-1:7000", "controller-2:7000"]` -}}
 [node]
 {{- if eq $role "controller" }}
@@ -36,8 +38,11 @@ data_dir = "/var/lib/lakebed/{{ $role }}"
 {{- end }}
 {{- if eq $role "controller" }}
 peers = {{ $controllers }}
-default_shards = 2
-default_safekeepers = 3
+{{- range $key, $value := dict "default_shards" 2 "default_safekeepers" 3 }}
+{{- if not (hasKey $extra $key) }}
+{{ $key }} = {{ $value }}
+{{- end }}
+{{- end }}
 {{- else if eq $role "safekeeper" }}
 backup.store = {{ $store }}
 {{- else if eq $role "pageserver" }}
@@ -45,7 +50,11 @@ store = {{ $store }}
 {{- else if eq $role "agent" }}
 max_computes = {{ int $values.maxComputes }}
 local_cache_bytes = {{ toRawJson $values.localCache }}
-isolation = { first_user_id = 30000, user_ids = 30000 }
+{{- range list "first_user_id" "user_ids" }}
+{{- if not (dig "isolation" . false $extra) }}
+isolation.{{ . }} = 30000
+{{- end }}
+{{- end }}
 {{- else if eq $role "gateway" }}
 public_address = {{ $values.publicAddress | default "postgres.NAMESPACE.svc:5432" | toRawJson }}
 {{- with $values.domain }}

@@ -58,6 +58,9 @@ containers:
       - {name: LAKEBED_CONNECT, value: "lakebed://controller-0:7000,controller-1:7000,controller-2:7000"}
       - {name: LAKEBED_CREDENTIALS, value: /etc/lakebed-credentials}
       {{- end }}
+      {{- range .values.env }}
+      - {{ toJson . }}
+      {{- end }}
     {{- if .values.volume }}
     envFrom:
       - secretRef: {name: {{ quote $all.store.secret }}, optional: true}
@@ -87,6 +90,9 @@ containers:
       - {name: credentials, mountPath: /etc/lakebed-credentials, readOnly: true}
       - {name: zones, mountPath: /etc/lakebed-zones}
       - {name: tmp, mountPath: /tmp}
+      {{- if .values.filesSecret }}
+      - {name: files, mountPath: /etc/lakebed-files, readOnly: true}
+      {{- end }}
       {{- if eq .role "gateway" }}
       - {name: tls, mountPath: /etc/lakebed-tls, readOnly: true}
       {{- else }}
@@ -106,6 +112,9 @@ volumes:
   - {name: credentials, secret: {secretName: {{ .role }}-credentials{{ if $isAgent }}, defaultMode: 0400{{ end }}}}
   - {name: zones, configMap: {name: zones, optional: true}}
   - {name: tmp, emptyDir: {}}
+  {{- with .values.filesSecret }}
+  - {name: files, secret: {secretName: {{ quote . }}, defaultMode: 0400}}
+  {{- end }}
   {{- if $isAgent }}
   - {name: data, emptyDir: {}}
   - {name: shm, emptyDir: {medium: Memory, sizeLimit: {{ .values.sharedMemory }}}}
