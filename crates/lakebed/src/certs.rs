@@ -123,7 +123,7 @@ pub fn run(args: &CertsArgs, as_json: bool) -> anyhow::Result<()> {
 pub struct Issuer {
     ca: Ca,
     /// The certificates to trust.
-    pub bundle: String,
+    bundle: String,
     directory: PathBuf,
     valid_for: Duration,
 }

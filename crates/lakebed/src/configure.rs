@@ -50,7 +50,7 @@ pub fn run(args: &ConfigureArgs, as_json: bool) -> anyhow::Result<()> {
                 write(&directory, &[(WRAPPING_KEY, &wrapping_key)])?;
             }
         }
-        let identity = format!("{}\n{}", host.name, issuer.bundle);
+        let identity = format!("{}\n", host.name);
         write(
             &directory,
             &[
@@ -103,8 +103,8 @@ fn wrapping_key(plan: &Plan, out: &Path) -> anyhow::Result<String> {
 
 /// Node IDs follow the order of the hosts and must never change, so a later run can only append hosts.
 fn check_earlier_run(plan: &Plan, out: &Path) -> anyhow::Result<()> {
-    const ADVICE: &str =
-        "repeat the earlier command, with any new hosts at its end, and make other changes on the hosts";
+    const ADVICE: &str = "repeat the earlier command, with any new hosts at its end, and make other changes on the hosts; if none is \
+         installed yet, use a new --out directory";
     let hosts = out.join("hosts");
     if !hosts.exists() {
         return Ok(());
@@ -214,6 +214,9 @@ mod tests {
             ("a b A", STORE, "twice"),
             ("a b c:7000", STORE, "leave out any port"),
             ("a b ..", STORE, "not a DNS name"),
+            ("a b 10.0.0.300", STORE, "not a valid IP address"),
+            ("a b LocalHost", STORE, "cannot reach"),
+            ("a b 0.0.0.0", STORE, "cannot reach"),
             ("a=x b c", STORE, "every host a zone"),
             ("a=x b=x c=y d=z", STORE, "different zones first"),
             ("a b c d", "file:///data", "s3://"),

@@ -173,7 +173,9 @@ fn a_revocation_stops_the_tenant_and_a_grant_brings_every_commit_back() {
     wait_for_key(&cluster, "cached");
     for node in ["s1", "p101"] {
         wait_until(node, || cluster.process(node).health().1.contains("cached key"));
-        assert_eq!(cluster.process(node).readiness().0, 200);
+        wait_until("the node to be ready", || {
+            cluster.process(node).readiness().0 == 200
+        });
     }
     load.advance(50);
 

@@ -1,4 +1,4 @@
-//! Liveness, readiness and health of nodes whose object storage does not work.
+//! Liveness, readiness and health of nodes whose object storage or controller does not work.
 
 use std::fs;
 
@@ -48,7 +48,9 @@ fn a_store_that_fails_at_startup_is_reported_until_it_works() {
     wait_until("the safekeeper to name the cause", || {
         safekeeper.health().1.contains("check AWS_SECRET_ACCESS_KEY")
     });
-    assert_eq!(probes(&safekeeper), [200, 200, 503]);
+    wait_until("the safekeeper to be ready", || {
+        probes(&safekeeper) == [200, 200, 503]
+    });
     session.batch_execute(commit).unwrap();
 
     proxy.set(|_| Fault::Lost);
@@ -64,5 +66,27 @@ fn a_store_that_fails_at_startup_is_reported_until_it_works() {
     server.bucket().error = None;
     wait_until("both nodes to recover", || {
         probes(&pageserver) == [200; 3] && probes(&safekeeper) == [200; 3]
+    });
+}
+
+#[test]
+fn a_node_is_ready_only_after_waiting_for_the_controllers() {
+    let mut tier = Tier::without_tenant(&Shape {
+        safekeepers: 1,
+        shards: 1,
+        ..Shape::default()
+    });
+    tier.kill_role(&tier.names("controller")[0]);
+    let nodes = ["safekeeper", "pageserver"].map(|role| {
+        let node = restart(&mut tier, role);
+        let (code, reason) = node.readiness();
+        assert!(
+            code == 503 && reason.contains("not registered"),
+            "{role}: {reason}"
+        );
+        node
+    });
+    wait_until("the nodes to stop waiting", || {
+        nodes.iter().all(|node| node.readiness().0 == 200)
     });
 }

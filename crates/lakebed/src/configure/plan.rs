@@ -1,6 +1,7 @@
 //! The roles of each host, and their configuration files.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use anyhow::{Context, ensure};
 use lakebed_auth::Role;
@@ -36,6 +37,16 @@ impl Host {
             .map_or((text, None), |(name, zone)| (name, Some(zone)));
         check_host(name)?;
         ensure!(!name.starts_with('*'), "`{name}` names no single host");
+        let address = name.parse::<IpAddr>().ok();
+        ensure!(
+            address.is_some() || !name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.'),
+            "`{name}` is not a valid IP address"
+        );
+        ensure!(
+            !name.eq_ignore_ascii_case("localhost")
+                && address.is_none_or(|ip| !ip.is_loopback() && !ip.is_unspecified()),
+            "the other hosts cannot reach `{name}`"
+        );
         if let Some(zone) = zone {
             zone.parse::<Name>()
                 .with_context(|| format!("the zone of {name}"))?;

@@ -1,5 +1,6 @@
 //! One daemon a process: configuration, logs, service, admin pages, registration, orderly end.
 
+mod admission;
 pub mod agent;
 mod check;
 mod compaction;

@@ -23,6 +23,7 @@ use lakebed_pageserver::node::Node;
 use lakebed_proto::v1;
 use prometheus_client::registry::Registry;
 
+use super::admission::Admission;
 use super::keys::OfPageserver;
 use super::{check, node_process, read_config, say_ready, serve_admin, shutdown_on_signals};
 use crate::cli::RoleArgs;
@@ -89,7 +90,10 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
         });
         Health::from(stopped.or_else(&node_problem).or_else(|| keys.problem()))
     };
-    let source = (health, move || status_json(&status)).with_readiness(move || unready().into());
+    let admission = Admission::default();
+    let awaited = admission.clone();
+    let readiness = move || Health::from(unready().or_else(|| awaited.problem()));
+    let source = (health, move || status_json(&status)).with_readiness(readiness);
     let routes = Router::new()
         .route("/v1/layers", get(async move || Json(layers_json(&layers))))
         .route(
@@ -119,6 +123,7 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
         .with_store(server.node().root_store().clone());
     let address = server.address()?;
     let mut serving = tokio::spawn(server.serve_with(key_routes));
+    admission.await_from(&node.controllers);
     say_ready(address, admin);
     if node.controllers.is_empty() {
         tracing::warn!(
@@ -141,7 +146,7 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
     };
     tokio::select! {
         served = &mut serving => served.context("serving")?,
-        registered = keep_reporting(registration, report, shutdown, || {}) => {
+        registered = keep_reporting(registration, report, shutdown, || admission.grant()) => {
             registered?;
             serving.await.context("serving")?
         }

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -20,6 +19,7 @@ use lakebed_transport::version::OLDEST_PROTOCOL;
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 
+use super::admission::Admission;
 use super::keys::OfSafekeeper;
 use super::{
     any_local_port, check, node_process, read_config, say_ready, scrub, serve_admin, shutdown_on_signals,
@@ -86,15 +86,10 @@ pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
                 .or_else(|| keys.problem()),
         )
     };
-    // Commits need neither object storage nor the other timelines, so a safekeeper is ready once it listens.
-    let is_listening = Arc::new(AtomicBool::new(false));
-    let readiness = {
-        let is_listening = is_listening.clone();
-        move || match is_listening.load(Ordering::Relaxed) {
-            true => Health::Ok,
-            false => Health::Unavailable("starting: not listening yet".to_owned()),
-        }
-    };
+    // Commits need neither object storage nor the other timelines, so those do not affect readiness.
+    let admission = Admission::default();
+    let awaited = admission.clone();
+    let readiness = move || Health::from(awaited.problem());
     let source = (health, move || status.status_json()).with_readiness(readiness);
     let admin = config.admin_listen.unwrap_or_else(any_local_port);
     let routes = scrub::routes(safekeeper.clone());
@@ -124,7 +119,7 @@ pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
     let Ok(address) = listening.await else {
         return serving.await.context("serving")?;
     };
-    is_listening.store(true, Ordering::Relaxed);
+    admission.await_from(&node.controllers);
     say_ready(address, admin);
     if node.controllers.is_empty() {
         tracing::warn!(
@@ -153,6 +148,7 @@ pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
     };
     // Only now: one that is refused since it lost its disk must not replace the number of what was lost.
     let on_registered = move || {
+        admission.grant();
         if let Some(store) = store {
             tokio::spawn(async move { keep_incarnation(&store, config.node_id, incarnation).await });
         }
