@@ -46,6 +46,16 @@ impl Layout {
     }
 }
 
+/// Asks for a copy if a reader could confuse two columns in the existing files.
+pub(crate) fn check_names(mirror: &Mirror, plan: &Plan) -> Result<(), Fault> {
+    match mirror.reused_name(&plan.schema) {
+        Some(name) => Err(Fault::Copy(format!(
+            "column {name:?} took the name of another column in the lake"
+        ))),
+        None => Ok(()),
+    }
+}
+
 pub(crate) struct Follower {
     pub mirror: Mirror,
     pub bookmark: Bookmark,
@@ -156,11 +166,7 @@ impl Follower {
         if !plan.types_like(&self.plan) {
             return Err(Fault::copy("--numeric treats a renamed column differently"));
         }
-        if let Some(name) = self.mirror.reused_name(&plan.schema) {
-            return Err(Fault::Copy(format!(
-                "column {name:?} took the name of an earlier column"
-            )));
-        }
+        check_names(&self.mirror, &plan)?;
         // A partition has its own row filter, which only the set-up can add or remove.
         if plan.filter.is_some() && announced.shape.leaves != shape.leaves {
             return Err(Fault::copy("it has a row filter, and its partitions changed"));

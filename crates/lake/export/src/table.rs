@@ -7,7 +7,7 @@ use lakebed_lake_table::Mirror;
 
 use crate::copy::Progress;
 use crate::fault::Fault;
-use crate::follower::Follower;
+use crate::follower::{Follower, check_names};
 use crate::leaks;
 use crate::ledger::{self, Bookmark, Halt, Ledger};
 use crate::plan::Plan;
@@ -99,7 +99,8 @@ impl Table {
         let (bookmark, lsn) = (ledger::decode::<Bookmark>(stamp.state.as_bytes())?, stamp.lsn);
         self.last_shape.get_or_insert_with(|| bookmark.shape.clone());
         if bookmark.epoch == ledger.epoch && (halt.is_none() || lsn >= ledger.confirmed) {
-            match Plan::new(shared, &bookmark.shape) {
+            let plan = Plan::new(shared, &bookmark.shape);
+            match plan.and_then(|plan| check_names(&mirror, &plan).map(|()| plan)) {
                 Ok(plan) => self.follow(Follower::new(shared, mirror, bookmark, plan, lsn)),
                 Err(fault) => return self.settle(shared, Err(fault)),
             }

@@ -129,8 +129,8 @@ impl Mirror {
         self.end(result)
     }
 
-    /// A name that `schema` moves to a field, and that another Iceberg column has had. ClickHouse applies a filter on it to
-    /// that other column in older files, and omits rows. [`Mirror::replace`] avoids that, and [`Mirror::evolve`] does not.
+    /// A name in `schema` that another column has had in Iceberg, or may have in Delta's files. ClickHouse applies a filter on
+    /// it to that other column, and omits rows. [`Mirror::replace`] avoids that, and [`Mirror::evolve`] does not.
     pub fn reused_name<'a>(&self, schema: &'a Schema) -> Option<&'a str> {
         self.table.reused_name(schema)
     }

@@ -132,8 +132,9 @@ impl Table {
         }
         // Earlier formats do not say which files hold a dropped column, and kept the files from before a name was reused.
         if head.format < FORMAT {
-            let mut fields = snapshot.layout.fields();
-            let reuses_names = fields.any(|(field, id)| self.iceberg.knows_namesake(&field.name, Some(id)));
+            let mut fields = snapshot.layout.schema.fields.iter().zip(&snapshot.layout.ids);
+            let reuses_names =
+                fields.any(|(field, ids)| self.iceberg.knows_namesake(&field.name, Some(ids.column)));
             if reuses_names || snapshot.layout.has_lost_columns() {
                 rows.mark_all_stale(snapshot.unix_ms);
             }

@@ -11,7 +11,7 @@ use crate::{Error, Result, Stamp};
 const BASE_FORMAT: u32 = 1;
 /// Adds [`Record::epoch`]. Only a recovered job writes it, so that workers that know no epochs refuse its tables.
 const EPOCH_FORMAT: u32 = 2;
-/// Adds [`File::stale_since_unix_ms`] and [`File::target`]. Its manifests have no statistics of removed files.
+/// Adds [`File::stale_since_unix_ms`], [`File::target`] and long physical names. Its manifests have no statistics of removed files.
 pub const FORMAT: u32 = 3;
 
 /// The format of a record of this epoch that repeats the snapshot of `stored`. Only a commit upgrades a table.

@@ -87,6 +87,15 @@ pub struct Field {
     pub kind: Type,
 }
 
+impl Field {
+    /// Whether its name has the short form of [`Column::physical_name`].
+    pub(crate) fn looks_physical(&self) -> bool {
+        self.name
+            .strip_prefix('c')
+            .is_some_and(|id| id.parse::<u32>().is_ok())
+    }
+}
+
 /// The columns of the source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schema {
@@ -144,6 +153,9 @@ pub(crate) struct Ids {
     pub column: i32,
     /// Of a list.
     pub element: Option<i32>,
+    /// Whether its physical name has the long form, since a field's name could be mistaken for the short one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_long_name: bool,
 }
 
 /// A column as Parquet files hold it.
@@ -156,7 +168,12 @@ pub(crate) struct Column {
 impl Column {
     /// Never changes, and is valid in every reader.
     pub fn physical_name(&self) -> String {
-        format!("c{}", self.ids.column)
+        let prefix = if self.ids.has_long_name {
+            "lakebed_column_"
+        } else {
+            "c"
+        };
+        format!("{prefix}{}", self.ids.column)
     }
 
     pub fn arrow(&self) -> ArrowField {
@@ -197,7 +214,8 @@ impl Layout {
     pub fn new(
         schema: Schema,
         previous: Option<&Layout>,
-        same: impl Fn(&Field, &Field) -> bool,
+        has_long_names: bool,
+        same: impl Fn(&Field, Ids, &Field) -> bool,
     ) -> Result<Layout> {
         schema.check()?;
         let mut last_id = previous.map_or(0, |layout| layout.last_id);
@@ -210,12 +228,13 @@ impl Layout {
             let mut old = previous
                 .iter()
                 .flat_map(|old| old.schema.fields.iter().zip(&old.ids));
-            ids.push(match old.find(|(old, _)| same(old, field)) {
+            ids.push(match old.find(|(old, ids)| same(old, **ids, field)) {
                 Some((old, ids)) if old.kind == field.kind => *ids,
                 Some(_) => return Err(Error::Schema(format!("column {:?} changed its type", field.name))),
                 None => Ids {
                     column: next(),
                     element: None,
+                    has_long_name: has_long_names,
                 },
             });
         }
@@ -225,14 +244,6 @@ impl Layout {
             }
         }
         Ok(Layout { schema, ids, last_id })
-    }
-
-    /// Each field with the ID of its column.
-    pub fn fields(&self) -> impl Iterator<Item = (&Field, i32)> {
-        self.schema
-            .fields
-            .iter()
-            .zip(self.ids.iter().map(|ids| ids.column))
     }
 
     /// Whether a column was ever dropped or replaced.

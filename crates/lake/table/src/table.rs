@@ -14,7 +14,7 @@ use crate::record::{FORMAT, File, Record, Snapshot};
 use crate::rows::Rows;
 use crate::schema::Layout;
 use crate::stats::{self, Stats};
-use crate::{Error, Result, Schema, Stamp, iceberg, read, tasks};
+use crate::{Error, Field, Result, Schema, Stamp, iceberg, read, tasks};
 
 pub struct Table {
     pub place: Place,
@@ -64,7 +64,10 @@ impl Table {
     pub fn replace(&mut self, schema: Schema) -> Result<()> {
         let committed = self.snapshot().map(|snapshot| &snapshot.layout);
         let previous = self.rows.as_ref().map(|rows| &rows.layout).or(committed);
-        let layout = Layout::new(schema, previous, |old, new| old == new)?;
+        let is_long = self.needs_long_names(&schema);
+        let layout = Layout::new(schema, previous, is_long, |old, ids, new| {
+            old == new && (ids.has_long_name || !is_long)
+        })?;
         self.check(&layout)?;
         self.clear(layout)
     }
@@ -75,21 +78,34 @@ impl Table {
     }
 
     pub async fn evolve(&mut self, schema: Schema) -> Result<()> {
+        let is_long = self.needs_long_names(&schema);
         let previous = &self.rows_mut()?.layout;
         if previous.schema == schema {
             return Ok(());
         }
-        let layout = Layout::new(schema, Some(previous), |old, new| old.id == new.id)?;
+        let layout = Layout::new(schema, Some(previous), is_long, |old, _, new| old.id == new.id)?;
         self.check(&layout)?;
         self.change()?.evolve(layout).await
     }
 
+    fn needs_long_names(&self, schema: &Schema) -> bool {
+        self.place.writes(Format::Delta) && schema.fields.iter().any(Field::looks_physical)
+    }
+
     pub fn reused_name<'a>(&self, schema: &'a Schema) -> Option<&'a str> {
         let layout = &self.rows.as_ref()?.layout;
+        let may_clash = self.needs_long_names(schema) && layout.ids.iter().any(|ids| !ids.has_long_name);
         let reused = schema.fields.iter().find(|new| {
-            let old = layout.fields().find(|(old, _)| old.id == new.id);
-            old.is_none_or(|(old, _)| old.name != new.name)
-                && self.iceberg.knows_namesake(&new.name, old.map(|(_, id)| id))
+            let position = layout.schema.fields.iter().position(|old| old.id == new.id);
+            let column = position.map(|position| layout.column(position));
+            let in_iceberg = position.is_none_or(|position| layout.schema.fields[position].name != new.name)
+                && self
+                    .iceberg
+                    .knows_namesake(&new.name, column.as_ref().map(|column| column.ids.column));
+            let in_files = may_clash
+                && new.looks_physical()
+                && column.is_none_or(|column| column.physical_name() != new.name);
+            in_iceberg || in_files
         });
         reused.map(|field| field.name.as_str())
     }

@@ -88,17 +88,16 @@ fn columns_change_in_place_where_the_stream_has_all_values() {
 #[test]
 fn a_reused_column_name_costs_a_copy() {
     let mut world = World::new(&Installation::default_15());
-    // The files call their columns c1, c2 and so on.
-    world.sql("create table t as select 1 as c2, 20 as a, 300 as b, 4000 as c1");
+    world.sql("create table t as select 1 as id, 20 as a, 300 as b");
     world.start(&["t"]);
     world.expect("t");
     for (sql, reason, filter) in [
         (
             "alter table t rename a to x; alter table t add n int",
             None,
-            "x = 20 and n is null and c2 = 1",
+            "x = 20 and n is null",
         ),
-        ("alter table t rename x to a", None, "a = 20 and c1 = 4000"),
+        ("alter table t rename x to a", None, "a = 20"),
         (
             "alter table t add x int",
             Some("\"x\" took the name"),
@@ -114,7 +113,13 @@ fn a_reused_column_name_costs_a_copy() {
             Some("\"b\" took the name"),
             "b is null",
         ),
-        ("alter table t add z int", None, "a = 300 and b is null"),
+        // The files call their first column c1.
+        (
+            "alter table t rename a to c1",
+            Some("\"c1\" took the name"),
+            "c1 = 300",
+        ),
+        ("alter table t add c2 int", None, "c1 = 300 and c2 is null"),
     ] {
         world.alter("t", sql, reason);
         if is_full_run() {

@@ -46,6 +46,7 @@ async fn read(place: &Place, file: &File) -> Result<Positions> {
         ids: Ids {
             column,
             element: None,
+            has_long_name: false,
         },
         kind,
     });

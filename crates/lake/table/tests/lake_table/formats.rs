@@ -191,6 +191,24 @@ async fn impossible_schemas_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_reload_ends_a_clash_with_a_physical_name() {
+    let site = Site::new(BOTH);
+    let mut mirror = site.filled(0..1).await;
+    let mut schema = Content::numbers(0..0).schema;
+    schema.fields[0].name = "c1".to_owned();
+    assert_eq!(mirror.reused_name(&schema), None);
+    schema.fields[0].name = "c2".to_owned();
+    mirror.evolve(schema.clone()).await.unwrap();
+    mirror.commit(stamp(2)).await.unwrap();
+    assert_eq!(site.open().await.reused_name(&schema), Some("c2"));
+    mirror.replace(schema.clone()).await.unwrap();
+    mirror.commit(stamp(3)).await.unwrap();
+    assert_eq!(site.open().await.reused_name(&schema), None);
+    let stored = json!([{"column": 2, "element": null, "has_long_name": true}]);
+    assert_eq!(site.record()["snapshot"]["layout"]["ids"], stored);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_offset_index_fails_only_its_table() {
     let site = Site::new(BOTH);
     site.filled(0..5).await;
