@@ -168,12 +168,9 @@ pub(crate) struct Column {
 impl Column {
     /// Never changes, and is valid in every reader.
     pub fn physical_name(&self) -> String {
-        let prefix = if self.ids.has_long_name {
-            "lakebed_column_"
-        } else {
-            "c"
-        };
-        format!("{prefix}{}", self.ids.column)
+        // No name in Postgres has 64 bytes.
+        let width = if self.ids.has_long_name { 63 } else { 0 };
+        format!("c{:0width$}", self.ids.column)
     }
 
     pub fn arrow(&self) -> ArrowField {
@@ -244,6 +241,11 @@ impl Layout {
             }
         }
         Ok(Layout { schema, ids, last_id })
+    }
+
+    /// All columns have the same form of physical name, which only a reload changes.
+    pub fn has_long_names(&self) -> bool {
+        self.ids.iter().any(|ids| ids.has_long_name)
     }
 
     /// Whether a column was ever dropped or replaced.

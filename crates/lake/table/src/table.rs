@@ -64,9 +64,9 @@ impl Table {
     pub fn replace(&mut self, schema: Schema) -> Result<()> {
         let committed = self.snapshot().map(|snapshot| &snapshot.layout);
         let previous = self.rows.as_ref().map(|rows| &rows.layout).or(committed);
-        let is_long = self.needs_long_names(&schema);
+        let is_long = self.needs_long_names(&schema) || previous.is_some_and(Layout::has_long_names);
         let layout = Layout::new(schema, previous, is_long, |old, ids, new| {
-            old == new && (ids.has_long_name || !is_long)
+            old == new && ids.has_long_name == is_long
         })?;
         self.check(&layout)?;
         self.clear(layout)
@@ -78,12 +78,16 @@ impl Table {
     }
 
     pub async fn evolve(&mut self, schema: Schema) -> Result<()> {
-        let is_long = self.needs_long_names(&schema);
         let previous = &self.rows_mut()?.layout;
         if previous.schema == schema {
             return Ok(());
         }
-        let layout = Layout::new(schema, Some(previous), is_long, |old, _, new| old.id == new.id)?;
+        let layout = Layout::new(
+            schema,
+            Some(previous),
+            previous.has_long_names(),
+            |old, _, new| old.id == new.id,
+        )?;
         self.check(&layout)?;
         self.change()?.evolve(layout).await
     }
@@ -94,7 +98,7 @@ impl Table {
 
     pub fn reused_name<'a>(&self, schema: &'a Schema) -> Option<&'a str> {
         let layout = &self.rows.as_ref()?.layout;
-        let may_clash = self.needs_long_names(schema) && layout.ids.iter().any(|ids| !ids.has_long_name);
+        let may_clash = self.needs_long_names(schema) && !layout.has_long_names();
         let reused = schema.fields.iter().find(|new| {
             let position = layout.schema.fields.iter().position(|old| old.id == new.id);
             let column = position.map(|position| layout.column(position));
