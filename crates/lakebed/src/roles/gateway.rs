@@ -9,6 +9,7 @@ use lakebed_auth::Role;
 use lakebed_gateway::{Controllers, Gateway, GatewayConfig, Node};
 use prometheus_client::registry::Registry;
 
+use super::admission::{Admission, Proof};
 use super::{check, read_config, say_ready, serve_admin, shutdown_on_signals, this_process};
 use crate::cli::RoleArgs;
 use crate::connection::is_host_and_port;
@@ -47,12 +48,14 @@ pub async fn run(args: RoleArgs) -> anyhow::Result<()> {
     };
     let (admin, mut registry) = (config.admin_listen, Registry::default());
     let gateway = Gateway::start(config, node, controllers, &mut registry, shutdown.clone()).await?;
+    let admission = Admission::default();
+    admission.await_from(&addresses, Proof::Authentication);
     tokio::spawn(gateway.monitor().follow_moves());
     tokio::spawn(gateway.monitor().report_health(addresses));
     let (health, status, ready) = (gateway.monitor(), gateway.monitor(), gateway.monitor());
     // It stays ready without controllers: a load balancer must not drop every gateway during their outage.
     let source = (move || Health::from(health.problem()), move || status.status())
-        .with_readiness(move || Health::from(ready.unready()));
+        .with_readiness(move || Health::from(admission.problem().or_else(|| ready.unready())));
     let server = AdminServer::new(source, registry).with_process(process);
     let admin = serve_admin(admin, server, shutdown).await?;
     say_ready(gateway.address(), admin);

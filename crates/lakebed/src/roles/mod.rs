@@ -9,6 +9,7 @@ mod compute_admin;
 pub mod compute_config;
 pub mod compute_replica;
 pub mod controller;
+mod controller_probe;
 pub mod gateway;
 mod keys;
 pub mod lake;

@@ -23,7 +23,7 @@ use lakebed_pageserver::node::Node;
 use lakebed_proto::v1;
 use prometheus_client::registry::Registry;
 
-use super::admission::Admission;
+use super::admission::{Admission, Proof};
 use super::keys::OfPageserver;
 use super::{check, node_process, read_config, say_ready, serve_admin, shutdown_on_signals};
 use crate::cli::RoleArgs;
@@ -123,7 +123,7 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
         .with_store(server.node().root_store().clone());
     let address = server.address()?;
     let mut serving = tokio::spawn(server.serve_with(key_routes));
-    admission.await_from(&node.controllers);
+    admission.await_from(&node.controllers, Proof::Registration);
     say_ready(address, admin);
     if node.controllers.is_empty() {
         tracing::warn!(

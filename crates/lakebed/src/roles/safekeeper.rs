@@ -19,7 +19,7 @@ use lakebed_transport::version::OLDEST_PROTOCOL;
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 
-use super::admission::Admission;
+use super::admission::{Admission, Proof};
 use super::keys::OfSafekeeper;
 use super::{
     any_local_port, check, node_process, read_config, say_ready, scrub, serve_admin, shutdown_on_signals,
@@ -119,7 +119,7 @@ pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
     let Ok(address) = listening.await else {
         return serving.await.context("serving")?;
     };
-    admission.await_from(&node.controllers);
+    admission.await_from(&node.controllers, Proof::Registration);
     say_ready(address, admin);
     if node.controllers.is_empty() {
         tracing::warn!(
