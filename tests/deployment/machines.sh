@@ -80,8 +80,10 @@ make_network() {
     ip addr add 10.77.0.1/24 dev br0
 
     mkdir s3
-    echo '{"identities": [{"name": "test", "actions": ["Admin"], "credentials": [{"accessKey": "dummy", "secretKey": "dummydummy"}]}]}' >s3.json
-    weed server -dir=s3 -ip=10.77.0.1 -master.telemetry=false -master.volumeSizeLimitMB=256 -volume.max=40 \
+    echo '{"identities": [{"name": "test", "actions": ["Admin"], "credentials": [{"accessKey": "dummy", "secretKey": "dummydummy"}]}]}' >s3/s3.json
+    # The server reaches its own parts through sockets with fixed names in /tmp, which any other server would replace.
+    unshare --mount sh -c 'mount --bind s3 /tmp && cd /tmp && exec "$@"' s3 \
+        weed server -dir=. -ip=10.77.0.1 -master.telemetry=false -master.volumeSizeLimitMB=256 -volume.max=40 \
         -s3 -s3.config=s3.json -s3.port.iceberg=0 >s3.log 2>&1 &
     await "the S3 server" curl -fsS -X PUT --aws-sigv4 aws:amz:eu-central-1:s3 -u dummy:dummydummy \
         -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' http://10.77.0.1:8333/lakebed
