@@ -1,47 +1,122 @@
-# Sourced by ./run, ./test and tests/postgres-builds: makes sure that what they need beside a Rust toolchain is
-# installed. Says what it installs and why; asks nothing; without the rights it prints one error that lists the packages.
+# shellcheck shell=bash
+# Sourced by ./run, ./test and other scripts to install what they need beside a Rust toolchain. It asks nothing. Without
+# apt-get or the rights to use it, it lists the missing packages and changes nothing.
 
-# What building and running the project needs.
+# The supported major versions, in the order of preference of crates/platform/pghost/src/installed.rs.
+lakebed_postgres_majors=(15 18 17 16)
+
+# Provides what building and running the project needs.
 lakebed_prepare() {
-    local packages=() why=()
-    if ! command -v cc >/dev/null 2>&1; then
-        packages+=(build-essential)
-        why+=("a C compiler and linker, for building")
+    local packages
+    lakebed_need_cargo || return
+    mapfile -t packages < <(lakebed_missing_build_tools)
+    if [ -n "${PG_BIN:-}" ]; then
+        if [[ ! -e $PG_BIN/postgres && $PG_BIN =~ ^/usr/lib/postgresql/([0-9]+)/bin/?$ ]] && lakebed_supports "${BASH_REMATCH[1]}"; then
+            packages+=("postgresql-${BASH_REMATCH[1]}")
+        else
+            lakebed_check_postgres "$PG_BIN" || return
+        fi
+    elif ! lakebed_has_postgres; then
+        packages+=("$(lakebed_postgres_package)") || return
     fi
-    local default_bin=/usr/lib/postgresql/15/bin
-    local pg_bin=${PG_BIN:-$default_bin}
-    if [ ! -x "$pg_bin/postgres" ] && [ "${pg_bin%/}" != "$default_bin" ]; then
-        echo "error: there is no $pg_bin/postgres; --pg-bin (or PG_BIN) is the directory of the programs of Postgres 15," \
-            "16, 17 or 18" >&2
+    [ ${#packages[@]} -eq 0 ] || lakebed_install "${packages[@]}"
+}
+
+lakebed_need_cargo() {
+    command -v cargo >/dev/null && return 0
+    echo "error: cargo is not on the PATH; install a Rust toolchain (rustup.rs) first" >&2
+    return 1
+}
+
+lakebed_missing_build_tools() {
+    command -v cc >/dev/null || printf '%s\n' gcc libc6-dev
+    command -v make >/dev/null || echo make
+}
+
+lakebed_supports() {
+    [[ " ${lakebed_postgres_majors[*]} " == *" $1 "* ]]
+}
+
+# Fails with the reason unless the directory has a supported server.
+lakebed_check_postgres() {
+    if [ ! -x "$1/postgres" ]; then
+        echo "error: there is no $1/postgres; --pg-bin (or PG_BIN) is the directory of the binaries of Postgres 15 to 18"
+    elif [[ ! $("$1/postgres" --version) =~ ^postgres\ \(PostgreSQL\)\ ([0-9]+) ]]; then
+        echo "error: $1/postgres --version does not print a Postgres version"
+    elif ! lakebed_supports "${BASH_REMATCH[1]}"; then
+        echo "error: $1/postgres: Postgres ${BASH_REMATCH[1]} is not supported, only 15 to 18"
+    else
+        return 0
+    fi >&2
+    return 1
+}
+
+# Whether a supported server is in one of the directories that lakebed searches. If not, says why others are refused.
+lakebed_has_postgres() {
+    local path directory refusal refusals=''
+    IFS=: read -ra path <<<"$PATH"
+    for directory in /usr/lib/postgresql/*/bin /usr/pgsql-*/bin "${path[@]}" /usr/local/pgsql/bin; do
+        [[ $directory == /* && -x $directory/postgres ]] || continue
+        refusal=$(lakebed_check_postgres "$directory" 2>&1) && return 0
+        refusals+=${refusal#error: }$'\n'
+    done
+    printf %s "$refusals" >&2
+    return 1
+}
+
+# Prints the distribution's package of a supported server. The package `postgresql` may be of any version.
+lakebed_postgres_package() {
+    local major
+    if lakebed_can_install; then
+        lakebed_apt update || return
+    fi
+    for major in "${lakebed_postgres_majors[@]}"; do
+        lakebed_is_available "postgresql-$major" && echo "postgresql-$major" && return 0
+    done
+    if lakebed_can_install; then
+        echo "error: this distribution has no package of Postgres 15 to 18; install one (postgresql.org/download)" >&2
         return 1
     fi
-    if [ ! -x "$pg_bin/postgres" ]; then
-        packages+=(postgresql-15)
-        why+=("PostgreSQL 15, the database that is served and that the tests compare with")
-    fi
-    if ! command -v cargo >/dev/null 2>&1; then
-        echo "error: cargo is not on the PATH; install a Rust toolchain (rustup.rs) first" >&2
-        return 1
-    fi
-    [ ${#packages[@]} -eq 0 ] && return 0
-    printf 'installing %s\n' "${why[@]}" >&2
-    lakebed_install "${packages[@]}"
+    echo "Postgres 15 to 18 is needed, with its server" >&2
+    echo postgresql
+}
+
+lakebed_is_available() {
+    [[ $(LC_ALL=C apt-cache policy "^$1\$" 2>/dev/null) == *'Candidate: '[0-9]* ]]
+}
+
+lakebed_can_install() {
+    command -v apt-get >/dev/null && { [ "$(id -u)" -eq 0 ] || sudo -n true 2>/dev/null; }
+}
+
+lakebed_apt() {
+    lakebed_as_root env DEBIAN_FRONTEND=noninteractive ${APT_CONFIG:+"APT_CONFIG=$APT_CONFIG"} \
+        apt-get -q -o DPkg::Lock::Timeout=600 "$@" >&2
 }
 
 # Installs Debian packages.
-lakebed_install() {
-    if [ "$(id -u)" -ne 0 ] && ! sudo -n true 2>/dev/null; then
+lakebed_install() (
+    if ! command -v apt-get >/dev/null; then
+        echo "error: missing packages, by their names in Debian: $*. There is no apt-get; install them with this" \
+            "system's package manager" >&2
+        exit 1
+    elif ! lakebed_can_install; then
         echo "error: missing packages: $*. Install them as root: apt-get install $*" >&2
-        return 1
+        exit 1
     fi
-    # A packaged cluster would take a port and memory that nobody asked for.
-    lakebed_as_root mkdir -p /etc/postgresql-common
-    if [ ! -e /etc/postgresql-common/createcluster.conf ]; then
-        echo 'create_main_cluster = false' | lakebed_as_root tee /etc/postgresql-common/createcluster.conf >/dev/null
+    echo "installing $*" >&2
+    if [[ " $*" == *" postgresql-"[0-9]* ]]; then
+        # The package's own cluster would take a port and memory. The setting lasts only for this installation.
+        setting=/etc/postgresql-common/createcluster.d/lakebed-install.conf created=()
+        for directory in "${setting%/*}" "${setting%/*/*}"; do
+            [ -d "$directory" ] || created+=("$directory")
+        done
+        trap 'lakebed_as_root rm -f "$setting"
+            [ ${#created[@]} -eq 0 ] || lakebed_as_root rmdir --ignore-fail-on-non-empty "${created[@]}"' EXIT
+        echo 'create_main_cluster = false' | lakebed_as_root install -D -m 644 /dev/stdin "$setting" || exit
     fi
-    lakebed_as_root env DEBIAN_FRONTEND=noninteractive apt-get update -q >&2
-    lakebed_as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends "$@" >&2
-}
+    lakebed_apt update && lakebed_apt install -y --no-install-recommends --no-remove "$@"
+)
 
 # Says in words that a disk is too full: what fails for it later says something else, and much of it at once.
 # Usage: lakebed_need_disk DIRECTORY GIB WHAT-FOR
