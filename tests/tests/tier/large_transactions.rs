@@ -241,7 +241,7 @@ fn command_ids_survive_eviction_on_15() {
 
 #[test]
 fn command_ids_survive_eviction_on_18_with_checksums() {
-    command_ids_survive(Installation::need(18, 0), true);
+    command_ids_survive(Installation::newest(), true);
 }
 
 /// One row in each page, so that the table is large and cheap.
