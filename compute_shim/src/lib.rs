@@ -37,7 +37,7 @@ mod listing;
 mod log;
 mod loopback;
 mod new_relations;
-mod output;
+mod postgres;
 mod real;
 mod replica;
 mod session;

@@ -5,20 +5,16 @@
 //! an extension would, through functions that the server exports, so that no later reload can turn it off.
 
 use core::ffi::CStr;
-use core::mem::transmute;
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use lakebed_shim_abi::message::Question;
 use lakebed_shim_abi::path::MAX_PATH_BYTES;
 use lakebed_shim_abi::region::Region;
-use libc::{c_char, c_int, c_void};
+use libc::c_int;
 
+use crate::postgres::{process, settings, xlog};
 use crate::socket::{Reply, ask};
 use crate::{death, errno, start};
-
-/// Values of `GucContext` and `GucSource` in Postgres 15 to 18 (`utils/guc.h`).
-const PGC_SIGHUP: c_int = 2;
-const PGC_S_OVERRIDE: c_int = 10;
 
 /// Inode and device of the library that was admitted last: Postgres looks again for each of its functions.
 static ADMITTED: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
@@ -65,10 +61,10 @@ pub(crate) fn before_reading(path: &CStr) {
     }
     if death::is_postmaster() {
         fix_setting();
-    } else if is_checkpointer() {
+    } else if process::is_checkpointer() {
         fix_setting();
-        // SAFETY: its type in `access/xlog.h`; the checkpointer itself calls it after this reload.
-        unsafe { transmute::<*mut c_void, extern "C" fn()>(symbol(c"UpdateFullPageWrites"))() };
+        // SAFETY: the checkpointer is reading the configuration.
+        unsafe { xlog::update_full_page_writes() };
         region
             .control()
             .page_images_in_force
@@ -81,41 +77,13 @@ fn must_fix(region: &Region) -> bool {
 }
 
 fn fix_setting() {
-    type SetConfigOption = extern "C" fn(*const c_char, *const c_char, c_int, c_int);
     FIXED.store(true, Ordering::Relaxed);
-    // SAFETY: its type in `utils/guc.h`. It raises no error for this setting and value outside a transaction.
-    let set = unsafe { transmute::<*mut c_void, SetConfigOption>(symbol(c"SetConfigOption")) };
-    set(
-        c"full_page_writes".as_ptr(),
-        c"on".as_ptr(),
-        PGC_SIGHUP,
-        PGC_S_OVERRIDE,
-    );
-}
-
-/// By name, because the numbers of process types differ between versions.
-fn is_checkpointer() -> bool {
-    type Describe = extern "C" fn(c_int) -> *const c_char;
-    // SAFETY: their types in `miscadmin.h`; the description is a static C string.
-    unsafe {
-        let describe = transmute::<*mut c_void, Describe>(symbol(c"GetBackendTypeDesc"));
-        CStr::from_ptr(describe(*symbol(c"MyBackendType").cast())) == c"checkpointer"
-    }
+    // It raises no error for this setting and value outside a transaction.
+    settings::fix(c"full_page_writes", c"on");
 }
 
 /// Threads of an embedded interpreter load libraries too, and must not use this process's connection.
 fn is_main_thread() -> bool {
     // SAFETY: no arguments.
     unsafe { libc::syscall(libc::SYS_gettid) == i64::from(death::pid()) }
-}
-
-fn symbol(name: &CStr) -> *mut c_void {
-    // SAFETY: a C string.
-    let found = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
-    if found.is_null() {
-        death::end(format_args!(
-            "cannot turn on full page writes: this Postgres does not export {name:?}"
-        ));
-    }
-    found
 }

@@ -5,17 +5,13 @@
 //! * It serves no walsenders, because its WAL before the boot LSN is not the branch's.
 //! * `ALTER SYSTEM` fails, because the change would not be stored.
 
-use core::ffi::CStr;
 use core::sync::atomic::Ordering;
 
 use lakebed_shim_abi::path::WalSegment;
 use libc::c_int;
 
-use crate::real::symbol;
+use crate::postgres::{process, xlog};
 use crate::{errno, log, start};
-
-/// `PROMOTE_SIGNAL_FILE` (`access/xlog.h`).
-const PROMOTE_FILE: &[u8] = b"promote";
 
 /// Whether this Postgres is a replica.
 pub(crate) fn is_replica() -> bool {
@@ -24,7 +20,7 @@ pub(crate) fn is_replica() -> bool {
 
 /// Whether this is the file that triggers a promotion, which must seem absent even if `pg_ctl` has created it.
 pub(crate) fn hides(path: &[u8]) -> bool {
-    path == PROMOTE_FILE && is_replica()
+    path == xlog::PROMOTE_SIGNAL_FILE.as_bytes() && is_replica()
 }
 
 /// Logs why a call is refused, and fails it.
@@ -37,7 +33,7 @@ pub(crate) fn refuse(why: &str) -> c_int {
 pub(crate) fn wal_refusal(segment: WalSegment, reads: bool) -> Option<&'static str> {
     if segment.timeline != 1 && !reads {
         Some("it cannot start a new WAL timeline")
-    } else if variable::<bool>(c"am_walsender") == Some(true) {
+    } else if process::is_walsender() {
         Some("it does not send WAL; connect to the primary")
     } else {
         None
@@ -47,13 +43,5 @@ pub(crate) fn wal_refusal(segment: WalSegment, reads: bool) -> Option<&'static s
 /// Whether the startup process has yet to begin replay. Until then it lists database directories only to delete the
 /// files of unlogged relations (`ResetUnloggedRelations`), which a replica never fetches.
 pub(crate) fn is_before_replay() -> bool {
-    const STANDBY_DISABLED: c_int = 0;
-    is_replica()
-        && variable::<bool>(c"InRecovery") == Some(true)
-        && variable::<c_int>(c"standbyState") == Some(STANDBY_DISABLED)
-}
-
-fn variable<T: Copy>(name: &CStr) -> Option<T> {
-    // SAFETY: the callers name process-local variables of Postgres 15 to 18 with their types.
-    symbol(name).map(|found| unsafe { found.cast::<T>().read() })
+    is_replica() && xlog::is_before_replay()
 }

@@ -5,7 +5,6 @@
 //! Postgres calls them on its main thread, never in a signal handler, and raises errors by `longjmp`, so nothing with a
 //! destructor may be alive during a call into it.
 
-mod catch;
 mod defaults;
 mod literals;
 #[path = "../../crates/core/pgwire/src/markers.rs"]
@@ -15,61 +14,32 @@ mod outdated;
 mod placeholders;
 mod pool;
 mod sequences;
-mod server;
 mod startup;
 mod state;
 
-use core::ffi::CStr;
 use core::slice;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::OnceLock;
 
-use libc::{c_char, c_int, c_void};
+use libc::c_int;
 
-use self::server::{AccessHook, AnalysisHook, NamedAccessHook, Opaque, server};
-use crate::output::{Methods, PutMessage};
+use crate::postgres::hooks::{self, Event};
+use crate::postgres::memory;
+use crate::postgres::output::{self, PutMessage};
 
-/// Values of `ObjectAccessType`.
-const OAT_POST_ALTER: c_int = 2;
-const OAT_FUNCTION_EXECUTE: c_int = 4;
-
-/// The table with our hook, and the function that it replaces.
-static OUTPUT: OnceLock<(Methods, PutMessage)> = OnceLock::new();
-/// The hooks of extensions. Set when the session begins.
-static NEXT: OnceLock<(Option<AccessHook>, Option<NamedAccessHook>)> = OnceLock::new();
-static NEXT_ANALYSIS: OnceLock<Option<AnalysisHook>> = OnceLock::new();
+/// The function that our hook replaces.
+static OUTPUT: OnceLock<PutMessage> = OnceLock::new();
+static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
 /// The statement that was analyzed last has a name, if it came in a Parse.
 static IS_NAMED: AtomicBool = AtomicBool::new(false);
 
-/// Hooks the output to clients; `None` if the program lacks a symbol that Postgres exports to extensions.
-pub(crate) fn install() -> Option<()> {
-    let table = server::find()?.methods;
-    // SAFETY: the table is initialised statically, and the process has one thread.
-    unsafe {
-        let (hooked, _) = OUTPUT.get_or_init(|| {
-            (
-                Methods {
-                    put_message,
-                    ..**table
-                },
-                (**table).put_message,
-            )
-        });
-        *table = hooked;
-    }
-    Some(())
+/// In the constructor of a server: hooks the output to clients.
+pub(crate) fn install() {
+    OUTPUT.get_or_init(|| output::hook_put(put_message));
 }
 
 fn begin() {
-    // SAFETY: static variables of Postgres.
-    NEXT.get_or_init(|| unsafe {
-        (
-            server().access_hook.replace(Some(on_access)),
-            server().named_access_hook.replace(Some(on_named_access)),
-        )
-    });
-    // SAFETY: likewise.
-    NEXT_ANALYSIS.get_or_init(|| unsafe { server().analysis_hook.replace(Some(on_analysis)) });
+    hooks::watch_session(on_event);
     startup::begin();
     defaults::begin();
     literals::begin();
@@ -80,7 +50,7 @@ fn begin() {
 }
 
 unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int {
-    if kind == b'Z' && NEXT.get().is_none() {
+    if kind == b'Z' && !HAS_BEGUN.swap(true, Relaxed) {
         begin();
     }
     // SAFETY: the body has `len` bytes, and is null only if it is empty.
@@ -96,62 +66,28 @@ unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int
 }
 
 fn send(kind: u8, body: &[u8]) -> c_int {
-    let (_, put) = OUTPUT.get().expect("set with the hook");
+    let put = OUTPUT.get().expect("set with the hook");
     // SAFETY: the body has that many bytes.
     unsafe { put(kind, body.as_ptr(), body.len()) }
 }
 
 fn send_parameter(name: &[u8], value: &[u8]) {
-    let body = server::allocate(name.len() + value.len() + 2);
+    let body = memory::allocate(name.len() + value.len() + 2);
     body[..name.len()].copy_from_slice(name);
     body[name.len() + 1..][..value.len()].copy_from_slice(value);
     send(b'S', body);
 }
 
-unsafe extern "C" fn on_access(access: c_int, class: u32, object: u32, part: c_int, argument: *mut c_void) {
-    // The OIDs of built-in functions are the same in every version.
-    match (access, object) {
-        (OAT_FUNCTION_EXECUTE, sequences::CURRVAL | sequences::LASTVAL) => sequences::note_read(),
-        // setseed
-        (OAT_FUNCTION_EXECUTE, 1599) => state::note_seed(),
-        // pg_advisory_lock and pg_try_advisory_lock, also shared
-        (OAT_FUNCTION_EXECUTE, 2880..=2883 | 2886..=2889) => pool::suspect_state(),
-        _ => {}
-    }
-    if let Some((Some(next), _)) = NEXT.get() {
-        // SAFETY: the caller's arguments.
-        unsafe { next(access, class, object, part, argument) }
-    }
-}
-
-/// Postgres calls it after `SET` and `RESET`. `RESET ALL` has no name.
-unsafe extern "C" fn on_named_access(
-    access: c_int,
-    class: u32,
-    name: *const c_char,
-    part: c_int,
-    argument: *mut c_void,
-) {
-    if access == OAT_POST_ALTER && !name.is_null() {
-        // SAFETY: a C string.
-        pool::note_set(unsafe { CStr::from_ptr(name) }.to_bytes());
-    }
-    if let Some((_, Some(next))) = NEXT.get() {
-        // SAFETY: the caller's arguments.
-        unsafe { next(access, class, name, part, argument) }
-    }
-}
-
-unsafe extern "C" fn on_analysis(parser: Opaque, query: Opaque, jumble: Opaque) {
-    // SAFETY: static variables of Postgres, and the caller's arguments.
-    unsafe {
-        // `exec_parse_message` gives only the unnamed statement a memory context of its own.
-        let is_named = *server().current_memory == *server().message_memory;
-        if let Some(Some(next)) = NEXT_ANALYSIS.get() {
-            next(parser, query, jumble);
+fn on_event(event: Event<'_>) {
+    match event {
+        Event::SequenceRead => sequences::note_read(),
+        Event::Seed => state::note_seed(),
+        Event::AdvisoryLock => pool::suspect_state(),
+        Event::Set(name) => pool::note_set(name),
+        Event::Analyzed(analysis) => {
+            IS_NAMED.store(analysis.is_named, Relaxed);
+            literals::note_analysis(&analysis);
         }
-        IS_NAMED.store(is_named, Relaxed);
-        literals::note_analysis(parser, query, is_named);
     }
 }
 

@@ -52,7 +52,10 @@ extern "C" fn start() {
     if crate::loopback::install().is_none() {
         refuse("LAKEBED_LOOPBACK is not the path of a Postgres socket");
     }
-    let sessions = crate::session::install();
+    let server = crate::postgres::bind();
+    if server.is_ok() {
+        crate::session::install();
+    }
     let Some(shm) = variable(ENV_SHM) else {
         return;
     };
@@ -75,13 +78,10 @@ extern "C" fn start() {
         // SAFETY: a C string; no other thread looks at the environment.
         unsafe { libc::unsetenv(name.as_ptr()) };
     }
-    if crate::walsender::install()
-        .and(crate::interrupt::install())
-        .and(sessions)
-        .is_none()
-        && started_as_postgres()
-    {
-        refuse("this program does not export the symbols of a Postgres server; check --pg-bin");
+    match server {
+        Ok(()) => crate::walsender::install(),
+        Err(crate::postgres::Unsupported::NoServer) if !started_as_postgres() => {}
+        Err(why) => refuse(&format!("{why}; check --pg-bin")),
     }
     death::tie_to_sidecar(&region);
     ACTIVE.store(true, Ordering::Release);

@@ -4,17 +4,15 @@
 
 use core::cmp::Ordering;
 use core::hash::{Hash, Hasher};
-use core::ptr;
-use core::sync::atomic::{AtomicI64, AtomicPtr, Ordering::Relaxed};
+use core::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::hash::DefaultHasher;
 use std::sync::OnceLock;
 use std::time::UNIX_EPOCH;
 
-use libc::c_char;
-
 use super::markers::DIRECT;
-use super::server::{self, Context, Text};
 use super::startup;
+use crate::postgres::settings::{self, Context, Variable};
+use crate::postgres::{Text, hooks};
 
 /// Describes a login. Its text has these fields in order, with a space after each.
 pub(super) struct Stamp<'a> {
@@ -53,26 +51,26 @@ static RELOAD_TIME: AtomicI64 = AtomicI64::new(0);
 static STAMP: OnceLock<String> = OnceLock::new();
 
 pub(super) fn begin() {
-    static UNUSED: AtomicPtr<c_char> = AtomicPtr::new(ptr::null_mut());
+    static UNUSED: Variable = Variable::new();
     let mut hasher = DefaultHasher::new();
-    server::has_login_triggers().hash(&mut hasher);
-    for setting in server::settings() {
+    hooks::has_login_triggers().hash(&mut hasher);
+    for setting in settings::all() {
         if setting.is_from_catalog() && startup::find(setting.name()).is_none() {
             (setting.name(), setting.value()).hash(&mut hasher);
         }
     }
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
-    RELOAD_TIME.store(server::reload_time(), Relaxed);
+    RELOAD_TIME.store(settings::reload_time(), Relaxed);
     STAMP.get_or_init(|| {
         format!(
             "{:x} {now:016x} {:x} {} {} \0",
             hasher.finish(),
-            server::reload_time(),
+            settings::reload_time(),
             startup::configured(),
-            server::value(startup::FLOAT_DIGITS).escape_ascii()
+            settings::value(startup::FLOAT_DIGITS).escape_ascii()
         )
     });
-    server::define(
+    settings::define(
         c"lakebed.session_defaults",
         &UNUSED,
         Context::Nobody,
@@ -100,7 +98,7 @@ pub(super) fn compare(other: &Stamp<'_>) -> Ordering {
 }
 
 pub(super) fn has_reloaded() -> bool {
-    server::reload_time() != RELOAD_TIME.load(Relaxed)
+    settings::reload_time() != RELOAD_TIME.load(Relaxed)
 }
 
 fn stamp() -> &'static [u8] {
@@ -108,7 +106,7 @@ fn stamp() -> &'static [u8] {
 }
 
 extern "C" fn show() -> Text {
-    match server::has_login_triggers() {
+    match hooks::has_login_triggers() {
         true => DIRECT.as_ptr(),
         false => stamp().as_ptr().cast(),
     }

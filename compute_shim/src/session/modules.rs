@@ -4,26 +4,30 @@
 //! of [`placeholders`](super::placeholders).
 
 use core::ffi::CStr;
-use core::ptr;
-use core::sync::atomic::AtomicPtr;
 
-use libc::{c_char, c_int};
+use libc::c_int;
 
-use super::server::{self, Context, Opaque, Text, library_name};
 use super::{is_listed, state};
+use crate::postgres::settings::{self, Context, Variable};
+use crate::postgres::{Opaque, Text, errors, libraries};
 
 pub(super) const SETTING: &CStr = c"lakebed.libraries";
 /// The stateless libraries that define settings. Any role can set the list, so no others are loaded.
 const WITH_SETTINGS: &[u8] = b"pg_prewarm pg_trgm pgcrypto plpgsql postgis postgres_fdw rum vector";
 
 pub(super) fn begin() {
-    static UNUSED: AtomicPtr<c_char> = AtomicPtr::new(ptr::null_mut());
-    server::define(SETTING, &UNUSED, Context::User, Some(on_set), Some(show));
+    static UNUSED: Variable = Variable::new();
+    settings::define(SETTING, &UNUSED, Context::User, Some(on_set), Some(show));
+}
+
+/// A file's name without version and extension.
+pub(super) fn library_name(file: &[u8]) -> &[u8] {
+    file.split(|byte| b".-".contains(byte)).next().unwrap_or_default()
 }
 
 /// The files that a new backend would lack.
 pub(super) fn loaded<'a>() -> impl Iterator<Item = &'a [u8]> + Clone {
-    server::library_files()
+    libraries::files()
         .skip(state::preloaded_libraries())
         .filter(|file| is_listed(library_name(file), WITH_SETTINGS))
 }
@@ -32,10 +36,10 @@ pub(super) fn loaded<'a>() -> impl Iterator<Item = &'a [u8]> + Clone {
 pub(super) fn load(file: &[u8]) {
     let name = library_name(file);
     if file.contains(&b'/') || !is_listed(name, WITH_SETTINGS) {
-        server::raise(c"the gateway does not restore this library; use LOAD");
+        errors::raise(c"the gateway does not restore this library; use LOAD");
     }
-    if server::library_files().all(|loaded| library_name(loaded) != name) {
-        server::load_library(file);
+    if libraries::files().all(|loaded| library_name(loaded) != name) {
+        libraries::load(file);
     }
 }
 

@@ -3,7 +3,7 @@
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::markers::{SCRIPT_STATEMENT, STAND_IN};
-use super::server;
+use crate::postgres::{errors, statements};
 
 /// Drivers recognize the code and the routine, and prepare the statement again.
 const OUTDATED: &[u8] = b"SERROR\0VERROR\0C0A000\0Mcached plan must not change result type\0\
@@ -18,12 +18,14 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
     let fields = || body.split(|&byte| byte == 0);
     match kind {
         // The gateway describes every statement before it moves the session again.
-        b'T' if describes_stand_in(body) && !server::has_statement(SCRIPT_STATEMENT) => {
+        b'T' if describes_stand_in(body) && statements::prepared(SCRIPT_STATEMENT).is_none() => {
             IS_REFUSING.store(true, Relaxed);
-            server::raise(c"cannot describe an outdated statement")
+            errors::raise(c"cannot describe an outdated statement")
         }
         b'E' if IS_REFUSING.swap(false, Relaxed) => OUTDATED,
-        b'E' if server::current_query() == STAND_IN && fields().any(|field| field == b"C22012") => OUTDATED,
+        b'E' if statements::current_query() == STAND_IN && fields().any(|field| field == b"C22012") => {
+            OUTDATED
+        }
         _ => body,
     }
 }

@@ -13,7 +13,8 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use super::markers::{LIST_PARAMETER, MAX_LIST_BYTES};
 use super::modules;
-use super::server::{self, Setting};
+use crate::postgres::memory;
+use crate::postgres::settings::{self, Setting};
 
 /// Keeps the message within the 64 bytes that PgBouncer can always see in one piece.
 const PIECE_BYTES: usize = 40;
@@ -42,12 +43,12 @@ pub(super) fn is_cluttered() -> bool {
 /// Sends the names that the gateway does not have yet.
 pub(super) fn report() {
     let files = modules::loaded().map(|file| {
-        let name = server::allocate(file.len() + 1);
+        let name = memory::allocate(file.len() + 1);
         name[0] = b'/';
         name[1..].copy_from_slice(file);
         &*name
     });
-    let visible = server::settings().iter().filter(|setting| is_visible(setting));
+    let visible = settings::all().iter().filter(|setting| is_visible(setting));
     for name in visible.map(|setting| setting.name()).chain(files) {
         if is_full() || contains(&known(), name) {
             continue;
@@ -55,7 +56,7 @@ pub(super) fn report() {
         if known().len() + 2 * name.len() >= MAX_LIST_BYTES {
             return IS_FULL.store(true, Relaxed);
         }
-        let entry = server::allocate(2 * name.len() + 1);
+        let entry = memory::allocate(2 * name.len() + 1);
         entry
             .iter_mut()
             .zip(encode(name).chain([b',']))
@@ -73,7 +74,7 @@ fn inherited() -> &'static [u8] {
     if let Some(list) = INHERITED.get() {
         return list;
     }
-    let visible = server::settings().iter().filter(|setting| is_visible(setting));
+    let visible = settings::all().iter().filter(|setting| is_visible(setting));
     INHERITED.get_or_init(|| {
         visible
             .flat_map(|setting| encode(setting.name()).chain([b',']))
@@ -89,7 +90,7 @@ pub(super) fn adopt(list: &[u8]) {
     }
     // If an error interrupts this, no claim may match.
     *known() = vec![b','];
-    server::rename_placeholders(|setting| {
+    settings::rename_placeholders(|setting| {
         let is_foreign = is_visible(setting)
             && !setting.is_set_by_session()
             && !contains(list, setting.name())
@@ -99,7 +100,7 @@ pub(super) fn adopt(list: &[u8]) {
             .map(|dot| (dot, b' '))
     });
     for entry in list.split(|&byte| byte == b',').filter(|entry| !entry.is_empty()) {
-        let name = server::allocate(entry.len() / 2 + 1);
+        let name = memory::allocate(entry.len() / 2 + 1);
         for (byte, pair) in name.iter_mut().zip(entry.chunks_exact(2)) {
             *byte = pair.iter().fold(0, |high, &digit| {
                 (high << 4) | position(DIGITS, digit).unwrap_or(0) as u8
@@ -111,7 +112,7 @@ pub(super) fn adopt(list: &[u8]) {
             _ => define(name),
         }
     }
-    let hidden = server::settings()
+    let hidden = settings::all()
         .iter()
         .filter(|setting| setting.name().contains(&b' '));
     IS_CLUTTERED.store(hidden.count() >= MAX_HIDDEN, Relaxed);
@@ -119,11 +120,11 @@ pub(super) fn adopt(list: &[u8]) {
 }
 
 fn define(name: &CStr) {
-    if server::is_placeholder(name) || server::setting(name.to_bytes()).is_some() {
+    if settings::is_placeholder(name) || settings::find(name.to_bytes()).is_some() {
         return;
     }
     let mut is_missing = true;
-    server::rename_placeholders(|setting| {
+    settings::rename_placeholders(|setting| {
         let space = position(setting.name(), b' ').filter(|_| is_missing)?;
         let revealed = setting
             .name()
@@ -133,7 +134,7 @@ fn define(name: &CStr) {
         (!is_missing).then_some((space, b'.'))
     });
     if is_missing {
-        server::create_placeholder(name);
+        settings::create_placeholder(name);
     }
 }
 

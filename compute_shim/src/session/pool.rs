@@ -8,15 +8,15 @@
 
 use core::cmp::Ordering;
 use core::ffi::CStr;
-use core::ptr;
 use core::sync::atomic::{AtomicBool, AtomicPtr, Ordering::Relaxed};
 use std::sync::OnceLock;
 
 use libc::{c_char, c_int};
 
 use super::markers::{GRANTED, MASK, PINNED, STALE_BACKEND, STALE_SESSION};
-use super::server::{self, Context, Opaque, Text, UtilityHook, server};
 use super::{IS_NAMED, defaults, is_listed, placeholders, startup, state};
+use crate::postgres::settings::{self, Context, Variable};
+use crate::postgres::{Opaque, Text, hooks, memory, statements};
 
 /// The agent's `server_reset_query`.
 const RESET_QUERY: &[u8] = b"DISCARD ALL /* pool */";
@@ -26,7 +26,6 @@ const HARMLESS: &[u8] =
 
 struct Member {
     has_login_state: bool,
-    next_utility: UtilityHook,
 }
 
 static MEMBER: OnceLock<Member> = OnceLock::new();
@@ -47,8 +46,8 @@ static VERDICT: AtomicPtr<c_char> = AtomicPtr::new(c"".as_ptr().cast_mut());
 static IS_RELEASED: AtomicBool = AtomicBool::new(false);
 
 pub(super) fn begin() {
-    static UNUSED: AtomicPtr<c_char> = AtomicPtr::new(ptr::null_mut());
-    server::define(
+    static UNUSED: Variable = Variable::new();
+    settings::define(
         c"lakebed.pool",
         &UNUSED,
         Context::User,
@@ -116,7 +115,7 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
                 .next()
                 .is_some_and(startup::is_unchanged) =>
         {
-            let masked = server::allocate(body.len());
+            let masked = memory::allocate(body.len());
             masked.copy_from_slice(body);
             masked[0] |= MASK;
             return masked;
@@ -142,8 +141,7 @@ fn stays_pinned() -> bool {
         return true;
     }
     placeholders::report();
-    state::held().is_some()
-        || !is_released && server::settings().iter().any(|setting| state::is_needed(setting))
+    state::held().is_some() || !is_released && settings::all().iter().any(|setting| state::is_needed(setting))
 }
 
 /// Ends the backend. Until then it is pinned, so PgBouncer assigns it no further client.
@@ -155,7 +153,7 @@ fn retire() {
 }
 
 fn is_resetting() -> bool {
-    server::current_query() == RESET_QUERY
+    statements::current_query() == RESET_QUERY
 }
 
 /// A check hook, because Postgres would call an assign hook again when it restores an earlier value.
@@ -164,17 +162,12 @@ unsafe extern "C" fn on_command(value: *mut Text, _extra: Opaque, _source: c_int
     let command = unsafe { CStr::from_ptr(*value) }.to_bytes();
     if command == b"join" {
         // Listing can raise an error, which must not jump out of `get_or_init`.
-        let has_login_state = server::has_login_triggers()
-            || server::settings()
+        let has_login_state = hooks::has_login_triggers()
+            || settings::all()
                 .iter()
                 .any(|setting| setting.is_set_by_session() && state::is_needed(setting));
-        let server = server();
-        MEMBER.get_or_init(|| Member {
-            has_login_state,
-            // SAFETY: a static variable of Postgres.
-            next_utility: unsafe { server.utility_hook.replace(Some(on_utility)) }
-                .unwrap_or(server.standard_utility),
-        });
+        MEMBER.get_or_init(|| Member { has_login_state });
+        hooks::watch_utility(on_utility);
     }
     if let Some(stamp) = command.strip_prefix(b"claim ").filter(|_| is_member()) {
         claim(stamp);
@@ -183,41 +176,16 @@ unsafe extern "C" fn on_command(value: *mut Text, _extra: Opaque, _source: c_int
     true
 }
 
-unsafe extern "C" fn on_utility(
-    statement: Opaque,
-    text: Text,
-    is_read_only: bool,
-    context: c_int,
-    parameters: Opaque,
-    environment: Opaque,
-    receiver: Opaque,
-    completion: Opaque,
-) {
-    let member = MEMBER.get().expect("set with the hook");
+fn on_utility(name: &[u8]) {
     if is_resetting() {
         startup::reset();
     }
-    // SAFETY: a planned statement is the hook's first argument.
-    let name = unsafe { server::command_name(statement) };
     if !name
         .split(|&byte| byte == b' ')
         .next()
         .is_some_and(|verb| is_listed(verb, HARMLESS))
     {
         suspect_state();
-    }
-    // SAFETY: the caller's arguments.
-    unsafe {
-        (member.next_utility)(
-            statement,
-            text,
-            is_read_only,
-            context,
-            parameters,
-            environment,
-            receiver,
-            completion,
-        )
     }
 }
 
@@ -234,7 +202,7 @@ fn claim(text: &[u8]) {
             startup::thaw(stamp.configured, stamp.float_digits);
             // PgBouncer 1.18 does not know the client's last value, so it would not learn of a new one.
             if stamp.has_other_configuration() {
-                super::send_parameter(b"IntervalStyle", server::value(c"IntervalStyle"));
+                super::send_parameter(b"IntervalStyle", settings::value(c"IntervalStyle"));
             }
             placeholders::adopt(names);
             IS_CLAIMED.store(true, Relaxed);

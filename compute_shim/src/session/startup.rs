@@ -7,14 +7,13 @@
 //! configuration. A frozen setting misses its new value, so a backend that has seen a reload gets no further client.
 
 use core::ffi::CStr;
-use core::ptr;
-use core::sync::atomic::{AtomicPtr, Ordering::Relaxed};
 use std::ffi::CString;
 use std::sync::OnceLock;
 
 use libc::c_int;
 
-use super::server::{self, PGC_S_CLIENT, PGC_S_DYNAMIC_DEFAULT, Setting};
+use crate::postgres::settings::{self, PGC_S_CLIENT, PGC_S_DYNAMIC_DEFAULT, Setting};
+use crate::postgres::{memory, statements};
 
 /// The one startup setting that PgBouncer ignores, because Postgres does not report it.
 pub(super) const FLOAT_DIGITS: &CStr = c"extra_float_digits";
@@ -32,16 +31,9 @@ const NAMES: [&CStr; 7] = [
 /// A startup setting as it was at the login.
 struct Initial {
     name: &'static CStr,
-    setting: AtomicPtr<Setting>,
+    setting: Setting,
     /// The value and its source, if that is the server's configuration.
     configured: Option<(CString, c_int)>,
-}
-
-impl Initial {
-    fn setting(&self) -> &Setting {
-        // SAFETY: built-in settings are static.
-        unsafe { &*self.setting.load(Relaxed) }
-    }
 }
 
 static INITIAL: OnceLock<[Initial; NAMES.len()]> = OnceLock::new();
@@ -51,14 +43,14 @@ fn initial() -> impl Iterator<Item = &'static Initial> {
 }
 
 pub(super) fn begin() {
-    let settings = server::settings();
+    let settings = settings::all();
     INITIAL.get_or_init(|| {
         NAMES.map(|name| {
             let found = settings.iter().find(|setting| setting.name() == name.to_bytes());
             let setting = *found.expect("a built-in setting");
             Initial {
                 name,
-                setting: AtomicPtr::new(ptr::from_ref(setting).cast_mut()),
+                setting,
                 configured: CString::new(setting.value())
                     .ok()
                     .zip(setting.configured_source()),
@@ -76,23 +68,18 @@ pub(super) fn configured() -> String {
 
 /// Gives this backend a client's `extra_float_digits`, and lets its [`configured`] settings follow the configuration.
 pub(super) fn thaw(configured: &[u8], float_digits: &[u8]) {
-    if server::value(FLOAT_DIGITS) != float_digits {
-        let value = server::allocate(float_digits.len() + 1);
-        value[..float_digits.len()].copy_from_slice(float_digits);
-        server::set_default(
-            FLOAT_DIGITS,
-            CStr::from_bytes_until_nul(value).expect("the last byte is zero"),
-        );
+    if settings::value(FLOAT_DIGITS) != float_digits {
+        settings::set_default(FLOAT_DIGITS, memory::c_string(float_digits));
     }
     for (own, _) in initial().zip(configured).filter(|(_, flag)| **flag == b'1') {
         let Some((value, source)) = &own.configured else {
-            own.setting().attribute_default(PGC_S_DYNAMIC_DEFAULT);
+            own.setting.attribute_default(PGC_S_DYNAMIC_DEFAULT);
             continue;
         };
-        if server::value(own.name) != value.to_bytes() {
-            server::set_default(own.name, value);
+        if settings::value(own.name) != value.to_bytes() {
+            settings::set_default(own.name, value);
         }
-        own.setting().attribute_default(*source);
+        own.setting.attribute_default(*source);
     }
 }
 
@@ -104,7 +91,7 @@ pub(super) fn find(name: &[u8]) -> Option<&'static CStr> {
 
 /// Whether this is a startup setting that has its startup value.
 pub(super) fn is_unchanged(name: &[u8]) -> bool {
-    initial().any(|own| own.name.to_bytes().eq_ignore_ascii_case(name) && !own.setting().is_set_by_session())
+    initial().any(|own| own.name.to_bytes().eq_ignore_ascii_case(name) && !own.setting.is_set_by_session())
 }
 
 /// PgBouncer sends no `SET` for a value that the backend has, so a configuration reload must not change any.
@@ -112,18 +99,18 @@ pub(super) fn freeze() {
     NAMES
         .into_iter()
         .filter(|name| is_unchanged(name.to_bytes()))
-        .for_each(server::keep_as_default);
+        .for_each(settings::keep_as_default);
 }
 
 /// Prepares for the next client. PgBouncer 1.18 does not apply an empty value, which only this setting can have.
 pub(super) fn reset() {
-    server::set_default(c"application_name", c"");
-    initial().for_each(|own| own.setting().attribute_default(PGC_S_CLIENT));
+    settings::set_default(c"application_name", c"");
+    initial().for_each(|own| own.setting.attribute_default(PGC_S_CLIENT));
 }
 
 /// Adopts the value that was just set, if the request is PgBouncer's. The gateway respells a client's that looks the same.
 pub(super) fn adopt(name: &[u8]) -> bool {
-    let assignments = server::current_query().strip_prefix(b"SET ");
+    let assignments = statements::current_query().strip_prefix(b"SET ");
     let first = assignments.and_then(|text| find(text.split(|&byte| byte == b'=').next()?));
-    first.and(find(name)).map(server::keep_as_default).is_some()
+    first.and(find(name)).map(settings::keep_as_default).is_some()
 }

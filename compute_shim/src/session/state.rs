@@ -3,14 +3,11 @@
 //! * `lakebed.session_settings`: the names of the settings that another backend needs, in the order to set them;
 //! * `lakebed.session_holds`: state that can be neither copied nor reset, in plain words, or nothing.
 
-use core::ffi::CStr;
-use core::ptr;
-use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering::Relaxed};
+use core::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
-use libc::{c_char, c_int};
-
-use super::server::{self, Context, Opaque, Setting, Text, server};
 use super::{is_listed, literals, modules, placeholders, pool, sequences};
+use crate::postgres::settings::{self, Context, Setting, Variable};
+use crate::postgres::{Text, hooks, libraries, memory, xlog};
 
 /// Libraries that keep only caches and settings between transactions.
 const STATELESS: &[u8] = b"_int amcheck autoinc bloom btree_gin btree_gist citext cube dict_int dict_snowball dict_xsyn \
@@ -27,32 +24,32 @@ lakebed.libraries lakebed.sequences";
 
 static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 static PRELOADED_LIBRARIES: AtomicUsize = AtomicUsize::new(0);
-static DECLARED_STATELESS: AtomicPtr<c_char> = AtomicPtr::new(ptr::null_mut());
+static DECLARED_STATELESS: Variable = Variable::new();
 
 pub(super) fn begin() {
-    static UNUSED: [AtomicPtr<c_char>; 2] = [const { AtomicPtr::new(ptr::null_mut()) }; 2];
+    static UNUSED: [Variable; 2] = [const { Variable::new() }; 2];
     // A login trigger runs before the hook exists.
-    if server::hook_seed(on_seed).is_none()
-        || server::has_login_triggers() && server::setting(b"seed").is_some_and(Setting::is_set_by_session)
+    if !settings::watch_seed(note_seed)
+        || hooks::has_login_triggers() && settings::find(b"seed").is_some_and(Setting::is_set_by_session)
     {
         note_seed();
     }
-    PRELOADED_LIBRARIES.store(server::library_files().count(), Relaxed);
-    server::define(
+    PRELOADED_LIBRARIES.store(libraries::files().count(), Relaxed);
+    settings::define(
         c"lakebed.session_settings",
         &UNUSED[0],
         Context::Nobody,
         None,
         Some(show_settings),
     );
-    server::define(
+    settings::define(
         c"lakebed.session_holds",
         &UNUSED[1],
         Context::Nobody,
         None,
         Some(show_held),
     );
-    server::define(
+    settings::define(
         c"lakebed.stateless_libraries",
         &DECLARED_STATELESS,
         Context::Configuration,
@@ -66,15 +63,9 @@ pub(super) fn preloaded_libraries() -> usize {
     PRELOADED_LIBRARIES.load(Relaxed)
 }
 
+/// The generator keeps even a local value after the transaction.
 pub(super) fn note_seed() {
     IS_SEEDED.store(true, Relaxed);
-}
-
-/// Sees every way to set `seed`. The generator keeps even a local value after the transaction.
-unsafe extern "C" fn on_seed(value: *mut f64, extra: Opaque, source: c_int) -> bool {
-    note_seed();
-    // SAFETY: the caller's arguments.
-    unsafe { (server().check_seed)(value, extra, source) }
 }
 
 /// Whether another backend would need this setting. A placeholder that was reset is empty, where a new backend has null.
@@ -85,8 +76,6 @@ pub(super) fn is_needed(setting: &Setting) -> bool {
 
 /// State that only the end of the backend removes, as the two parts of its description.
 pub(super) fn held<'a>() -> Option<[&'a [u8]; 2]> {
-    // SAFETY: both read a static variable.
-    let (origin, backup) = unsafe { (*server().replication_origin, (server().backup_status)()) };
     if IS_SEEDED.load(Relaxed) {
         Some([b"a seed for random()", b""])
     } else if pool::has_login_state() {
@@ -98,9 +87,9 @@ pub(super) fn held<'a>() -> Option<[&'a [u8]; 2]> {
             b"literals that were parsed under another ",
             b"standard_conforming_strings",
         ])
-    } else if origin != 0 {
+    } else if xlog::has_replication_origin() {
         Some([b"a replication origin", b""])
-    } else if backup != 0 {
+    } else if xlog::has_backup() {
         Some([b"a running backup", b""])
     } else {
         Some([b"the memory of library ", stateful_library()?])
@@ -108,10 +97,9 @@ pub(super) fn held<'a>() -> Option<[&'a [u8]; 2]> {
 }
 
 fn stateful_library<'a>() -> Option<&'a [u8]> {
-    // SAFETY: `begin` defined the setting, so it is a C string.
-    let declared = unsafe { CStr::from_ptr(DECLARED_STATELESS.load(Relaxed)) }.to_bytes();
-    server::library_files()
-        .map(server::library_name)
+    let declared = DECLARED_STATELESS.get().to_bytes();
+    libraries::files()
+        .map(modules::library_name)
         .enumerate()
         .find_map(|(index, name)| {
             let converts_encodings = name.windows(5).any(|part| part == b"_and_");
@@ -126,7 +114,7 @@ fn stateful_library<'a>() -> Option<&'a [u8]> {
 extern "C" fn show_settings() -> Text {
     // The rest of the gateway's probe must reach this backend too.
     pool::suspect_state();
-    let names = server::settings()
+    let names = settings::all()
         .iter()
         .filter(|setting| is_needed(setting))
         .map(|setting| setting.name());
@@ -157,7 +145,7 @@ extern "C" fn show_held() -> Text {
 }
 
 pub(super) fn concatenate<'a>(parts: impl Iterator<Item = &'a [u8]> + Clone) -> Text {
-    let text = server::allocate(parts.clone().map(<[u8]>::len).sum::<usize>() + 1);
+    let text = memory::allocate(parts.clone().map(<[u8]>::len).sum::<usize>() + 1);
     text.iter_mut()
         .zip(parts.flatten())
         .for_each(|(to, from)| *to = *from);

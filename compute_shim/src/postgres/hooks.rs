@@ -1,0 +1,173 @@
+//! Reports what a session executes, through the hooks that Postgres has for extensions. Their own hooks keep running.
+
+use core::ffi::c_int;
+use std::sync::OnceLock;
+
+use super::statements::{self, Analysis};
+use super::table::declare;
+use super::{Opaque, Text, bytes};
+
+type AccessHook = unsafe extern "C" fn(c_int, u32, u32, c_int, Opaque);
+type NamedAccessHook = unsafe extern "C" fn(c_int, u32, Text, c_int, Opaque);
+type AnalysisHook = unsafe extern "C" fn(Opaque, Opaque, Opaque);
+type UtilityHook = unsafe extern "C" fn(Opaque, Text, bool, c_int, Opaque, Opaque, Opaque, Opaque);
+
+declare! {
+    headers { "catalog/objectaccess.h" "miscadmin.h" "parser/analyze.h" "tcop/utility.h" "utils/fmgroids.h" }
+    symbols {
+        object_access_hook: *mut Option<AccessHook>;
+        object_access_hook_str: *mut Option<NamedAccessHook>;
+        post_parse_analyze_hook: *mut Option<AnalysisHook>;
+        ProcessUtility_hook: *mut Option<UtilityHook>;
+        standard_ProcessUtility: UtilityHook;
+        MyDatabaseHasLoginEventTriggers: *const bool, in 17..;
+    }
+    constants {
+        OAT_POST_ALTER: c_int = 2;
+        OAT_FUNCTION_EXECUTE: c_int = 4;
+        pub(super) F_CURRVAL: u32 = 1575;
+        pub(super) F_LASTVAL: u32 = 2559;
+        F_SETSEED: u32 = 1599;
+        F_PG_ADVISORY_LOCK_INT8: u32 = 2880;
+        F_PG_ADVISORY_LOCK_SHARED_INT8: u32 = 2881;
+        F_PG_TRY_ADVISORY_LOCK_INT8: u32 = 2882;
+        F_PG_TRY_ADVISORY_LOCK_SHARED_INT8: u32 = 2883;
+        F_PG_ADVISORY_LOCK_INT4_INT4: u32 = 2886;
+        F_PG_ADVISORY_LOCK_SHARED_INT4_INT4: u32 = 2887;
+        F_PG_TRY_ADVISORY_LOCK_INT4_INT4: u32 = 2888;
+        F_PG_TRY_ADVISORY_LOCK_SHARED_INT4_INT4: u32 = 2889;
+    }
+}
+
+pub(crate) enum Event<'a> {
+    /// A call of `currval()` or `lastval()`.
+    SequenceRead,
+    /// A call of `setseed()`.
+    Seed,
+    /// A call that may take an advisory lock for the session.
+    AdvisoryLock,
+    /// `SET` or `RESET` of this setting has run.
+    Set(&'a [u8]),
+    Analyzed(Analysis),
+}
+
+struct Session {
+    notify: fn(Event<'_>),
+    next_access: Option<AccessHook>,
+    next_named_access: Option<NamedAccessHook>,
+    next_analysis: Option<AnalysisHook>,
+}
+
+struct Utility {
+    notify: fn(&[u8]),
+    next: UtilityHook,
+}
+
+static SESSION: OnceLock<Session> = OnceLock::new();
+static UTILITY: OnceLock<Utility> = OnceLock::new();
+
+/// Reports each [`Event`] from now on. Only the first call has an effect.
+pub(crate) fn watch_session(notify: fn(Event<'_>)) {
+    // SAFETY: static variables.
+    SESSION.get_or_init(|| unsafe {
+        Session {
+            notify,
+            next_access: object_access_hook.replace(Some(on_access)),
+            next_named_access: object_access_hook_str.replace(Some(on_named_access)),
+            next_analysis: post_parse_analyze_hook.replace(Some(on_analysis)),
+        }
+    });
+}
+
+/// Reports the name of each utility command before it runs. Only the first call has an effect.
+pub(crate) fn watch_utility(notify: fn(&[u8])) {
+    UTILITY.get_or_init(|| Utility {
+        notify,
+        // SAFETY: a static variable.
+        next: unsafe { ProcessUtility_hook.replace(Some(on_utility)) }.unwrap_or(*standard_ProcessUtility),
+    });
+}
+
+/// Whether the session may have run code before it could be watched.
+pub(crate) fn has_login_triggers() -> bool {
+    // SAFETY: a static variable.
+    MyDatabaseHasLoginEventTriggers
+        .find()
+        .is_some_and(|flag| unsafe { *flag })
+}
+
+fn session() -> &'static Session {
+    SESSION.get().expect("set with the hooks")
+}
+
+unsafe extern "C" fn on_access(access: c_int, class: u32, object: u32, part: c_int, argument: Opaque) {
+    let notify = session().notify;
+    match object {
+        _ if access != OAT_FUNCTION_EXECUTE => {}
+        F_CURRVAL | F_LASTVAL => notify(Event::SequenceRead),
+        F_SETSEED => notify(Event::Seed),
+        F_PG_ADVISORY_LOCK_INT8
+        | F_PG_ADVISORY_LOCK_SHARED_INT8
+        | F_PG_TRY_ADVISORY_LOCK_INT8
+        | F_PG_TRY_ADVISORY_LOCK_SHARED_INT8
+        | F_PG_ADVISORY_LOCK_INT4_INT4
+        | F_PG_ADVISORY_LOCK_SHARED_INT4_INT4
+        | F_PG_TRY_ADVISORY_LOCK_INT4_INT4
+        | F_PG_TRY_ADVISORY_LOCK_SHARED_INT4_INT4 => notify(Event::AdvisoryLock),
+        _ => {}
+    }
+    if let Some(next) = session().next_access {
+        // SAFETY: the caller's arguments.
+        unsafe { next(access, class, object, part, argument) }
+    }
+}
+
+unsafe extern "C" fn on_named_access(access: c_int, class: u32, name: Text, part: c_int, argument: Opaque) {
+    // SAFETY: the caller's arguments. The name is a C string, or null for `RESET ALL`.
+    unsafe {
+        if access == OAT_POST_ALTER && !name.is_null() {
+            (session().notify)(Event::Set(bytes(name)));
+        }
+        if let Some(next) = session().next_named_access {
+            next(access, class, name, part, argument);
+        }
+    }
+}
+
+unsafe extern "C" fn on_analysis(parser: Opaque, query: Opaque, jumble: Opaque) {
+    // SAFETY: the caller's arguments.
+    unsafe {
+        let analysis = Analysis::new(parser, query);
+        if let Some(next) = session().next_analysis {
+            next(parser, query, jumble);
+        }
+        (session().notify)(Event::Analyzed(analysis));
+    }
+}
+
+unsafe extern "C" fn on_utility(
+    statement: Opaque,
+    text: Text,
+    is_read_only: bool,
+    context: c_int,
+    parameters: Opaque,
+    environment: Opaque,
+    receiver: Opaque,
+    completion: Opaque,
+) {
+    let Utility { notify, next } = UTILITY.get().expect("set with the hook");
+    // SAFETY: the caller's arguments, of which the first is a planned statement.
+    unsafe {
+        notify(statements::command_name(statement));
+        next(
+            statement,
+            text,
+            is_read_only,
+            context,
+            parameters,
+            environment,
+            receiver,
+            completion,
+        );
+    }
+}

@@ -1,0 +1,37 @@
+//! The libraries that this process has loaded.
+
+use super::table::declare;
+use super::{Text, memory};
+
+declare! {
+    headers { "fmgr.h" }
+    symbols {
+        EstimateLibraryStateSpace: unsafe extern "C" fn() -> usize;
+        SerializeLibraryState: unsafe extern "C" fn(usize, *mut u8);
+        load_file: unsafe extern "C" fn(Text, bool);
+    }
+}
+
+/// Each path with a zero byte, and then another zero byte.
+fn paths<'a>() -> &'a [u8] {
+    // SAFETY: the buffer has the size that Postgres asks for.
+    unsafe {
+        let buffer = memory::allocate(EstimateLibraryStateSpace());
+        SerializeLibraryState(buffer.len(), buffer.as_mut_ptr());
+        buffer
+    }
+}
+
+/// The file names, in the order of their loading.
+pub(crate) fn files<'a>() -> impl Iterator<Item = &'a [u8]> + Clone {
+    paths()
+        .split(|&byte| byte == 0)
+        .filter(|path| !path.is_empty())
+        .filter_map(|path| path.rsplit(|&byte| byte == b'/').next())
+}
+
+/// Invalidates the result of [`settings::all`](super::settings::all).
+pub(crate) fn load(file: &[u8]) {
+    // SAFETY: a C string.
+    unsafe { load_file(memory::c_string(file).as_ptr(), false) }
+}

@@ -1,0 +1,68 @@
+//! Which process of the server this is, and what it is doing. In other programs, each predicate is false.
+
+use core::ffi::c_int;
+
+use super::table::declare;
+use super::{is_server, program};
+
+/// Receives the exit status, and the argument that was registered with it.
+pub(crate) type ExitCallback = extern "C" fn(c_int, usize);
+
+declare! {
+    headers {
+        "access/xact.h" "miscadmin.h" "postmaster/postmaster.h" "postmaster/syslogger.h" "replication/walsender.h" "storage/ipc.h"
+    }
+    symbols {
+        MyBackendType: *const c_int;
+        am_walsender: *const bool;
+        syslogPipe: *const c_int;
+        redirection_done: *const bool, is Undeclared;
+        IsTransactionState: unsafe extern "C" fn() -> bool;
+        IsInParallelMode: unsafe extern "C" fn() -> bool;
+        before_shmem_exit: unsafe extern "C" fn(ExitCallback, usize);
+    }
+    versioned {
+        CHECKPOINTER: c_int = "B_CHECKPOINTER" [6, 7, 10, 11];
+    }
+}
+
+/// Checks the variable whose type the headers of older versions do not give.
+pub(super) fn check_undeclared() -> Result<(), &'static str> {
+    match program::size_at(redirection_done.cast_mut().cast()) {
+        Some(1) => Ok(()),
+        _ => Err("redirection_done as a Boolean"),
+    }
+}
+
+pub(crate) fn is_checkpointer() -> bool {
+    // SAFETY: a static variable.
+    is_server() && unsafe { MyBackendType.read() } == CHECKPOINTER.get()
+}
+
+pub(crate) fn is_walsender() -> bool {
+    // SAFETY: a static variable.
+    is_server() && unsafe { am_walsender.read() }
+}
+
+/// For a fork of the postmaster. It creates the pipe, forks the collector, and only then redirects its own output.
+pub(crate) fn is_forking_log_collector() -> bool {
+    // SAFETY: static variables.
+    is_server() && unsafe { syslogPipe.read() >= 0 && !redirection_done.read() }
+}
+
+/// Whether this process is in a transaction that is neither committing nor aborting.
+pub(crate) fn in_transaction() -> bool {
+    // SAFETY: it reads a variable of this process.
+    is_server() && unsafe { IsTransactionState() }
+}
+
+pub(crate) fn in_parallel_mode() -> bool {
+    // SAFETY: it reads a variable of this process.
+    is_server() && unsafe { IsInParallelMode() }
+}
+
+/// Registers a callback for the exit, while shared memory is still usable. Callbacks run in reverse order.
+pub(crate) fn before_exit(callback: ExitCallback, argument: usize) {
+    // SAFETY: it adds to a static array.
+    unsafe { before_shmem_exit(callback, argument) }
+}

@@ -1,0 +1,172 @@
+//! Reads and sets a session's `currval()` and `lastval()` without changing any sequence. All of it needs a transaction.
+
+use core::ffi::{CStr, c_int};
+
+use super::hash_tables::HashTable;
+use super::hooks::F_LASTVAL;
+use super::table::declare;
+use super::{Opaque, errors};
+
+declare! {
+    headers {
+        "access/xact.h" "catalog/pg_authid.h" "catalog/pg_class.h" "commands/sequence.h" "fmgr.h" "miscadmin.h" "utils/acl.h"
+        "utils/fmgroids.h" "utils/lsyscache.h"
+    }
+    symbols {
+        get_rel_relkind: unsafe extern "C" fn(u32) -> u8;
+        narrow_aclcheck = pg_class_aclcheck: unsafe extern "C" fn(u32, u32, u32) -> c_int, in ..16;
+        pg_class_aclcheck: unsafe extern "C" fn(u32, u32, u64) -> c_int, in 16..;
+        GetAuthenticatedUserId: unsafe extern "C" fn() -> u32;
+        GetUserIdAndSecContext: unsafe extern "C" fn(*mut u32, *mut c_int);
+        SetUserIdAndSecContext: unsafe extern "C" fn(u32, c_int);
+        fmgr_info: unsafe extern "C" fn(u32, Opaque);
+        nextval_internal: unsafe extern "C" fn(u32, bool) -> i64;
+        XactReadOnly: *mut bool;
+    }
+    constants {
+        ACL_SELECT: u32 = 1 << 1;
+        ACL_UPDATE: u32 = 1 << 2;
+        ACL_USAGE: u32 = 1 << 8;
+        ACLCHECK_OK: c_int = 0;
+        BOOTSTRAP_SUPERUSERID: u32 = 10;
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE: c_int = 325;
+        F_PG_SEQUENCE_LAST_VALUE: u32 = 4032;
+        RELKIND_SEQUENCE: u8 = b'S';
+    }
+    fields {
+        FUNCTION: unsafe extern "C" fn(Opaque) -> usize = FmgrInfo.fn_addr [0; 4];
+        ARGUMENT_COUNT: i16 = FunctionCallInfoBaseData.nargs [30; 4];
+        ARGUMENTS: NullableDatum = FunctionCallInfoBaseData.args [32; 4];
+    }
+    structs {
+        NullableDatum {
+            value: usize,
+            isnull: bool,
+        }
+    }
+    facts { "sizeof(FmgrInfo) <= 64" "SizeForFunctionCallInfo(1) <= 64" }
+}
+
+const TABLE_NAME: &CStr = c"Sequence values";
+
+/// `SeqTableData` of `commands/sequence.c`. Only `DISCARD` frees one.
+#[repr(C)]
+struct Entry {
+    sequence: u32,
+    file: u32,
+    /// The transaction that last locked the sequence.
+    locked_in: u32,
+    is_valid: u8,
+    last: i64,
+    cached: i64,
+    /// Uninitialised until `nextval()` is called.
+    increment: i64,
+}
+
+/// The sequences that the session has opened. It must not be kept after the hook returns.
+pub(crate) struct Sequences(&'static [Opaque]);
+
+impl Sequences {
+    pub fn of_session() -> Sequences {
+        Sequences(HashTable::named(TABLE_NAME).map_or(&[], HashTable::entries))
+    }
+
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    fn valid_entries(&self) -> impl Iterator<Item = *mut Entry> {
+        let entries = self.0.iter().map(|entry| entry.cast::<Entry>());
+        // SAFETY: the entries are live.
+        entries.filter(|&entry| unsafe { (*entry).is_valid != 0 })
+    }
+
+    /// The OID and `currval()` of each sequence that has one and still exists.
+    pub fn values(&self) -> impl Iterator<Item = (u32, i64)> {
+        // SAFETY: the entries are live.
+        let values = self
+            .valid_entries()
+            .map(|entry| unsafe { ((*entry).sequence, (*entry).last) });
+        values.filter(|&(sequence, _)| exists(sequence))
+    }
+
+    /// The sequence that `lastval()` reads, which it reveals by locking it again.
+    pub fn last_used(&self) -> Option<u32> {
+        self.valid_entries().next()?;
+        // SAFETY: the entries are live. After an error, a sequence is merely locked once more.
+        unsafe {
+            self.valid_entries().for_each(|entry| (*entry).locked_in = 0);
+            call(F_LASTVAL, None);
+            let locked = self.valid_entries().find(|&entry| (*entry).locked_in != 0);
+            locked.map(|entry| (*entry).sequence)
+        }
+    }
+}
+
+pub(crate) fn exists(sequence: u32) -> bool {
+    // SAFETY: it accepts any OID.
+    unsafe { get_rel_relkind(sequence) == RELKIND_SEQUENCE }
+}
+
+/// Whether the login role may call `nextval()`.
+pub(crate) fn may_advance(sequence: u32) -> bool {
+    has_any(sequence, ACL_UPDATE | ACL_USAGE)
+}
+
+/// Whether the login role has `SELECT`.
+pub(crate) fn may_select(sequence: u32) -> bool {
+    has_any(sequence, ACL_SELECT)
+}
+
+fn has_any(sequence: u32, privileges: u32) -> bool {
+    // SAFETY: it accepts any OIDs.
+    let result = unsafe {
+        match narrow_aclcheck.find() {
+            Some(check) => check(sequence, GetAuthenticatedUserId(), privileges),
+            None => pg_class_aclcheck(sequence, GetAuthenticatedUserId(), privileges.into()),
+        }
+    };
+    result == ACLCHECK_OK
+}
+
+/// Calls a built-in function, whatever the current role is. `None` if `lastval()` is undefined or its sequence was dropped.
+fn call(oid: u32, sequence: Option<u32>) -> Option<i64> {
+    let (mut role, mut flags, mut buffers) = (0, 0, [[0usize; 8]; 2]);
+    let [info, call]: [Opaque; 2] = buffers.each_mut().map(|buffer| buffer.as_mut_ptr().cast());
+    // SAFETY: the buffers are large enough. After an error, the abort restores the role.
+    unsafe {
+        *ARGUMENT_COUNT.of(call) = sequence.is_some().into();
+        (*ARGUMENTS.of(call)).value = sequence.unwrap_or(0) as usize;
+        fmgr_info(oid, info);
+        GetUserIdAndSecContext(&raw mut role, &raw mut flags);
+        SetUserIdAndSecContext(BOOTSTRAP_SUPERUSERID, flags);
+        let function = *FUNCTION.of(info);
+        let result = match oid {
+            F_LASTVAL => errors::catching(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, function, call),
+            _ => Some(function(call)),
+        };
+        SetUserIdAndSecContext(role, flags);
+        result.map(|datum| datum as i64)
+    }
+}
+
+/// Sets `currval()` of a sequence that exists, and optionally `lastval()`.
+pub(crate) fn restore(sequence: u32, value: i64, is_last_used: bool) {
+    // This creates the entry and takes the lock, so nothing below waits.
+    call(F_PG_SEQUENCE_LAST_VALUE, Some(sequence));
+    let entry = HashTable::named(TABLE_NAME).and_then(|table| table.get(sequence));
+    let entry = entry.expect("an opened sequence has an entry").cast::<Entry>();
+    // SAFETY: the entry is live, and the flag is a static variable.
+    unsafe {
+        ((*entry).is_valid, (*entry).last) = (1, value);
+        if is_last_used {
+            // Only `nextval()` selects the sequence of `lastval()`. With a cached value, it writes nothing.
+            ((*entry).cached, (*entry).increment) = (!value, 0);
+            let was_read_only = XactReadOnly.replace(false);
+            nextval_internal(sequence, false);
+            XactReadOnly.write(was_read_only);
+        }
+        // Nothing is cached, so the next `nextval()` reads the sequence and its increment.
+        (*entry).cached = value;
+    }
+}

@@ -1,0 +1,150 @@
+//! The running request, prepared statements and the constants in their parse trees.
+
+use core::ffi::{CStr, c_int};
+use core::slice;
+
+use super::table::declare;
+use super::{Opaque, Text, bytes, memory};
+
+type WalkQuery = unsafe extern "C" fn(Opaque, Walker, Opaque, c_int) -> bool;
+type WalkExpression = unsafe extern "C" fn(Opaque, Walker, Opaque) -> bool;
+type Walker = unsafe extern "C" fn(Opaque, Opaque) -> bool;
+
+declare! {
+    headers {
+        "commands/prepare.h" "nodes/nodeFuncs.h" "parser/parse_node.h" "tcop/tcopprot.h" "tcop/utility.h" "utils/datum.h"
+    }
+    symbols {
+        debug_query_string: *const Text;
+        CreateCommandTag: unsafe extern "C" fn(Opaque) -> c_int;
+        GetCommandTagName: unsafe extern "C" fn(c_int) -> Text;
+        FetchPreparedStatement: unsafe extern "C" fn(Text, bool) -> Opaque;
+        query_tree_walker: WalkQuery, in ..16;
+        query_tree_walker_impl: WalkQuery, in 16..;
+        expression_tree_walker: WalkExpression, in ..16;
+        expression_tree_walker_impl: WalkExpression, in 16..;
+        UtilityContainsQuery: unsafe extern "C" fn(Opaque) -> Opaque;
+        datumGetSize: unsafe extern "C" fn(usize, bool, c_int) -> usize;
+    }
+    versioned {
+        QUERY_TAG: c_int = "T_Query" [236, 58, 66, 67];
+        CONSTANT_TAG: c_int = "T_Const" [111, 7, 7, 7];
+    }
+    fields {
+        TAG: c_int = Node.type [0; 4];
+        SOURCE_TEXT: Text = ParseState.p_sourcetext [8; 4];
+        UTILITY: Opaque = Query.utilityStmt [32; 4];
+        CALLED: Opaque = CallStmt.funcexpr [16; 4];
+        LENGTH: c_int = Const.constlen [16; 4];
+        VALUE: usize = Const.constvalue [24; 4];
+        IS_NULL: bool = Const.constisnull [32; 4];
+        IS_BY_VALUE: bool = Const.constbyval [33; 4];
+        LOCATION: c_int = Const.location [36; 4];
+        PLAN_SOURCE: Opaque = PreparedStatement.plansource [64; 4];
+        QUERIES: Opaque = CachedPlanSource.query_list [88, 88, 88, 112];
+    }
+}
+
+/// The text of the running request; empty between requests.
+pub(crate) fn current_query<'a>() -> &'a [u8] {
+    // SAFETY: a static variable that is null or a C string.
+    unsafe { bytes(debug_query_string.read()) }
+}
+
+/// # Safety
+/// `statement` is a raw or planned statement.
+pub(super) unsafe fn command_name(statement: Opaque) -> &'static [u8] {
+    // SAFETY: a statement has a tag, whose name is a static C string.
+    unsafe { bytes(GetCommandTagName(CreateCommandTag(statement))) }
+}
+
+/// The queries of a prepared statement.
+pub(crate) fn prepared(name: &CStr) -> Option<Tree> {
+    // SAFETY: with `false`, an unknown name is no error. Postgres clears the list before it frees the queries.
+    unsafe {
+        let statement = FetchPreparedStatement(name.as_ptr(), false);
+        (!statement.is_null()).then(|| Tree(*QUERIES.of(*PLAN_SOURCE.of(statement))))
+    }
+}
+
+/// A statement that Postgres has just analyzed.
+pub(crate) struct Analysis {
+    pub tree: Tree,
+    /// It is the client's, and not that of a function.
+    pub is_top_level: bool,
+    /// It has a name, if it came in a Parse.
+    pub is_named: bool,
+}
+
+impl Analysis {
+    /// # Safety
+    /// The pointers are the arguments of `post_parse_analyze_hook`.
+    pub(super) unsafe fn new(parser: Opaque, query: Opaque) -> Analysis {
+        Analysis {
+            tree: Tree(query),
+            // SAFETY: the caller's promise.
+            is_top_level: unsafe { *SOURCE_TEXT.of(parser) == debug_query_string.read() },
+            // `exec_parse_message` gives only the unnamed statement a memory context of its own.
+            is_named: memory::in_message_context(),
+        }
+    }
+}
+
+/// Nothing, an analyzed query or a list of them. It must not be kept after the hook returns.
+pub(crate) struct Tree(Opaque);
+
+/// Receives a constant's offset in the text, which is negative if it has none, and its value unless that is null.
+type Visitor = fn(c_int, Option<&[u8]>);
+
+impl Tree {
+    /// May raise an error.
+    pub fn for_each_constant(&self, mut visitor: Visitor) {
+        // SAFETY: the tree is live.
+        unsafe { visit(self.0, (&raw mut visitor).cast()) };
+    }
+}
+
+unsafe extern "C" fn visit(node: Opaque, visitor: Opaque) -> bool {
+    if node.is_null() {
+        return false;
+    }
+    // SAFETY: each node is read as the type that its tag names, and `visitor` is from `for_each_constant`.
+    unsafe {
+        let tag = *TAG.of(node);
+        if tag == CONSTANT_TAG.get() {
+            (*visitor.cast::<Visitor>())(*LOCATION.of(node), value_of(node));
+            return false;
+        }
+        if tag != QUERY_TAG.get() {
+            let walk = expression_tree_walker
+                .find()
+                .unwrap_or_else(|| *expression_tree_walker_impl);
+            return walk(node, visit, visitor);
+        }
+        let utility = *UTILITY.of(node);
+        if utility.is_null() {
+            let walk = query_tree_walker
+                .find()
+                .unwrap_or_else(|| *query_tree_walker_impl);
+            walk(node, visit, visitor, 0)
+        } else if command_name(utility) == b"CALL" {
+            visit(*CALLED.of(utility), visitor)
+        } else {
+            visit(UtilityContainsQuery(utility), visitor)
+        }
+    }
+}
+
+unsafe fn value_of<'a>(constant: Opaque) -> Option<&'a [u8]> {
+    let value = VALUE.of(constant);
+    // SAFETY: the node is a constant, whose value is a word or points to a datum of that size.
+    unsafe {
+        (!*IS_NULL.of(constant)).then(|| match *IS_BY_VALUE.of(constant) {
+            true => slice::from_raw_parts(value.cast::<u8>(), size_of::<usize>()),
+            false => slice::from_raw_parts(
+                *value as *const u8,
+                datumGetSize(*value, false, *LENGTH.of(constant)),
+            ),
+        })
+    }
+}
