@@ -362,3 +362,50 @@ fn programs_that_are_no_postgres_of_a_known_version_are_refused() {
         "{said}"
     );
 }
+
+#[test]
+fn a_host_with_only_postgres_19_is_told_which_versions_are_supported() {
+    const REFUSAL: &str = "Postgres 19 is not supported, only 15 to 18";
+    let tier = Tier::start(&Shape {
+        safekeepers: 1,
+        shards: 1,
+        ..Shape::default()
+    });
+    // The mount hides the installed versions.
+    let on_host = |major: u32, script: &str| {
+        let host = format!(
+            "mount -t tmpfs none /usr/lib/postgresql; BIN=/usr/lib/postgresql/{major}/bin
+             printf '#!/bin/sh\\necho \"postgres (PostgreSQL) {major}.0\"' | install -D /dev/stdin $BIN/postgres
+             cargo() {{ false; }}; export -f cargo; {script}"
+        );
+        let output = Command::new("unshare")
+            .args(["--mount", "bash", "-ec", &host])
+            .current_dir(tier.home())
+            .env("PATH", format!("{}:/usr/bin:/bin", build_dir().display()))
+            .env("ROOT", concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+            .env("LAKEBED_CONNECT", tier.connect("main"))
+            .env_remove("PG_BIN")
+            .output()
+            .expect("unshare");
+        let errors = String::from_utf8_lossy(&output.stderr).into_owned();
+        (output.status.success(), errors)
+    };
+    let without_apt =
+        ". \"$ROOT/deploy/prepare.sh\"; PATH=/nowhere; cc() { :; }; make() { :; }; lakebed_prepare";
+    for script in [
+        without_apt,
+        "\"$ROOT/run\" --pg-bin $BIN",
+        "lakebed up --dir up",
+        "lakebed up --dir up --pg-bin $BIN",
+        "lakebed tenant create new",
+        "mkdir -p 19/global; touch 19/global/pg_control; echo 19 >19/PG_VERSION; lakebed tenant create new --from 19",
+        "lakebed compute --connect $LAKEBED_CONNECT --dir compute",
+        "lakebed branch upgrade new --from main --to 19",
+    ] {
+        let (succeeded, errors) = on_host(19, script);
+        assert!(!succeeded && errors.contains(REFUSAL), "{script}: {errors}");
+    }
+    let (_, errors) = on_host(19, without_apt);
+    assert!(errors.contains("postgresql. There is no apt-get"), "{errors}");
+    assert_eq!(on_host(17, without_apt), (true, String::new()));
+}

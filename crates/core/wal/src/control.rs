@@ -151,7 +151,10 @@ pub enum ControlError {
         told: u32,
     },
     /// A control file of a version that is not supported, or no control file at all.
-    #[error("control version {control} with catalogue version {catalogue} is of no supported Postgres")]
+    #[error(
+        "the Postgres version that wrote this control file is not supported, only 15 to 18 (control version {control}, \
+         catalog version {catalogue})"
+    )]
     Version {
         /// `PG_CONTROL_VERSION` of the file.
         control: u32,

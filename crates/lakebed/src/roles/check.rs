@@ -40,7 +40,9 @@ pub fn postgres(pg_bin: Option<&Path>, run_as: &str, settings: &[String]) -> any
         .map(|pg_bin| requirements::refusal(owner, pg_bin, &settings, &names));
     match refusals.collect::<Option<Vec<_>>>().as_deref() {
         None => Ok(()),
-        Some([]) => bail!("Postgres is not installed; install it, or set `pg_bin`"),
+        Some([]) => bail!(
+            "Postgres is not installed in a supported version; install one of 15 to 18, or set `pg_bin`"
+        ),
         Some([.., refusal]) => bail!("`settings`: {refusal}"),
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use lakebed_types::PgVersion;
 
-use crate::programs::version_of;
+use crate::programs::{ProgramsError, version_of};
 
 /// Version 15 is first, because it was the only default in earlier releases.
 const PREFERENCE: [PgVersion; 4] = [PgVersion::V15, PgVersion::V18, PgVersion::V17, PgVersion::V16];
@@ -14,9 +14,14 @@ const PREFERENCE: [PgVersion; 4] = [PgVersion::V15, PgVersion::V18, PgVersion::V
 /// only if that has the branch's version.
 pub const SEARCH_VARIABLE: &str = "LAKEBED_PG_SEARCH";
 
-/// The binaries for a new tenant. If none are installed, the path of Debian's package, for the error message.
+/// The binaries for a new tenant. Without a supported version, a path for the error message: that of an unsupported
+/// version, or of Debian's package.
 pub fn default() -> PathBuf {
-    let found = PREFERENCE.into_iter().find_map(of_version);
+    let path = env::var_os("PATH").unwrap_or_default();
+    let found = PREFERENCE
+        .into_iter()
+        .find_map(of_version)
+        .or_else(|| unsupported(Path::new("/"), env::split_paths(&path)));
     found.unwrap_or_else(|| PathBuf::from("/usr/lib/postgresql/15/bin"))
 }
 
@@ -47,11 +52,28 @@ pub fn for_compute(given: Option<PathBuf>, version: PgVersion) -> Option<PathBuf
 }
 
 fn find(root: &Path, search_path: impl Iterator<Item = PathBuf>, version: PgVersion) -> Option<PathBuf> {
-    let major = version.major();
-    let packaged = [
-        format!("usr/lib/postgresql/{major}/bin"),
-        format!("usr/pgsql-{major}/bin"),
-    ];
+    candidates(root, search_path, [version.major()])
+        .find(|directory| version_of(directory).is_ok_and(|found| found == version))
+}
+
+fn unsupported(root: &Path, search_path: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
+    candidates(root, search_path, (10..100).rev())
+        .filter(|directory| directory.exists())
+        .find(|directory| matches!(version_of(directory), Err(ProgramsError::Unsupported { .. })))
+}
+
+/// `deploy/prepare.sh` searches the same directories.
+fn candidates(
+    root: &Path,
+    search_path: impl Iterator<Item = PathBuf>,
+    majors: impl IntoIterator<Item = u32>,
+) -> impl Iterator<Item = PathBuf> {
+    let packaged = majors.into_iter().flat_map(|major| {
+        [
+            format!("usr/lib/postgresql/{major}/bin"),
+            format!("usr/pgsql-{major}/bin"),
+        ]
+    });
     // A link on PATH may be the only one: `initdb` is next to its target. Relative entries would run whatever is in
     // the working directory.
     let linked = search_path
@@ -66,12 +88,10 @@ fn find(root: &Path, search_path: impl Iterator<Item = PathBuf>, version: PgVers
                     .to_owned(),
             )
         });
-    let mut candidates = packaged
-        .into_iter()
-        .map(|directory| root.join(directory))
+    packaged
+        .map(move |directory| root.join(directory))
         .chain(linked)
-        .chain([root.join("usr/local/pgsql/bin")]);
-    candidates.find(|directory| version_of(directory).is_ok_and(|found| found == version))
+        .chain([root.join("usr/local/pgsql/bin")])
 }
 
 #[cfg(test)]

@@ -13,8 +13,8 @@ use lakebed_types::{PgVersion, UnsupportedVersion};
 pub enum ProgramsError {
     /// There is no such program, or it cannot be executed.
     #[error(
-        "there is no {path}: install Postgres (on Debian 12: apt-get install postgresql-15; existing data needs the \
-         major version that created it), or specify the directory of its binaries (--pg-bin)"
+        "there is no {path}: install Postgres 15 to 18 (postgresql-15 on Debian 12, postgresql-17 on Debian 13; \
+         existing data needs the major version that created it), or specify the directory of its binaries (--pg-bin)"
     )]
     Missing {
         /// The program.

@@ -306,6 +306,11 @@ impl DataDirectory {
 }
 
 fn read_control(root: &Path) -> Result<ControlFile, BootstrapError> {
+    // The control file of an unknown version does not say which one it is.
+    let major = fs::read_to_string(root.join("PG_VERSION")).unwrap_or_default();
+    if let Ok(major) = major.trim().parse::<u32>() {
+        lakebed_types::PgVersion::try_from(major).map_err(|error| BootstrapError::unsuitable(root, error))?;
+    }
     let path = root.join(CONTROL_FILE);
     let bytes = fs::read(&path).map_err(BootstrapError::io(&path))?;
     ControlFile::decode(&bytes).map_err(|error| BootstrapError::unsuitable(root, error))
