@@ -6,12 +6,14 @@
 use core::sync::atomic::{AtomicU32, Ordering, fence};
 
 use lakebed_shim_abi::demand::{self, MissCost};
+use lakebed_shim_abi::inodes::Pin;
 use lakebed_shim_abi::message::{Blocks, Question};
 use lakebed_shim_abi::region::{Region, SlotRef};
 use lakebed_shim_abi::word::{State, Word};
 use lakebed_shim_abi::{PAGE_SIZE, hints};
 use libc::{c_int, off_t, ssize_t};
 
+use crate::caller::{self, Section};
 use crate::interrupt::{self, Call};
 use crate::iov::{MAX_BLOCKS, Transfer, blocks};
 use crate::socket::{Reply, ask_until_interrupt, now_us, tell};
@@ -19,6 +21,10 @@ use crate::{death, errno, real};
 
 /// Most blocks of one question.
 const MAX_FILL: usize = 64;
+/// This epoch never becomes safe, so the sidecar evicts no block that has it.
+const PINNED: u32 = u32::MAX;
+/// The error of a wait that was abandoned for an [`interrupt`]. Only reads are.
+const INTERRUPTED: c_int = libc::ECANCELED;
 
 /// A managed file as one process has it open.
 #[derive(Clone, Copy)]
@@ -28,20 +34,11 @@ pub(crate) struct File {
     pub(crate) region: Region,
 }
 
-/// Why a block is not there.
-enum Unavailable {
-    /// The tier refused it for good.
-    Refused,
-    /// The wait was abandoned for an [`interrupt`]. Only reads are.
-    Interrupted,
-}
-
 /// Reads at an offset, filling what is absent.
-pub(crate) fn read(file: File, into: &impl Transfer, offset: off_t) -> ssize_t {
+pub(crate) fn read(file: File, into: &impl Transfer, offset: off_t) -> Result<ssize_t, c_int> {
     let (first, end) = blocks(offset as u64, into.bytes());
-    // An unlinked file whose slot is another's by now: what it holds is of no interest, but must not be mixed up.
-    if offset < 0 || first == end || !file.region.is_current(file.of) {
-        return transfer_in(file.fd, into, offset);
+    if offset < 0 || first == end {
+        return Ok(into.read_at(file.fd, offset));
     }
     read_ahead(file, first, end);
     // Nearly every read is of one block: the small array costs nothing to clear.
@@ -62,7 +59,7 @@ fn read_ahead(file: File, first: u32, end: u32) {
     }
 }
 
-fn read_sized<const N: usize>(file: File, into: &impl Transfer, offset: off_t) -> ssize_t {
+fn read_sized<const N: usize>(file: File, into: &impl Transfer, offset: off_t) -> Result<ssize_t, c_int> {
     let (first, last) = blocks(offset as u64, into.bytes());
     let mut seen = [0u64; N];
     loop {
@@ -70,17 +67,17 @@ fn read_sized<const N: usize>(file: File, into: &impl Transfer, offset: off_t) -
         for block in first..end {
             match present(file, block, end, Some(Call::Read)) {
                 Ok(word) => seen[(block - first) as usize] = word.bits(),
-                Err(Unavailable::Refused) => return errno::fail(libc::EIO) as ssize_t,
-                Err(Unavailable::Interrupted) => return interrupt::fail_read() as ssize_t,
+                Err(INTERRUPTED) => return Ok(interrupt::fail_read() as ssize_t),
+                Err(error) => return Err(error),
             }
         }
-        let result = transfer_in(file.fd, into, offset);
+        let result = into.read_at(file.fd, offset);
         // Pairs with the evictor: had it punched a hole before our read, its word would be visible now.
         fence(Ordering::SeqCst);
         let unchanged = end == last.min(with_words(file))
             && (first..end).all(|block| load(file, block).bits() == seen[(block - first) as usize]);
         if unchanged {
-            return result;
+            return Ok(result);
         }
         let repeated = &file.region.control().counters.reads_repeated;
         repeated.fetch_add(1, Ordering::Relaxed);
@@ -88,10 +85,10 @@ fn read_sized<const N: usize>(file: File, into: &impl Transfer, offset: off_t) -
 }
 
 /// Writes at an offset.
-pub(crate) fn write(file: File, from: &impl Transfer, offset: off_t) -> ssize_t {
+pub(crate) fn write(file: File, from: &impl Transfer, offset: off_t) -> Result<ssize_t, c_int> {
     let (first, end) = blocks(offset as u64, from.bytes());
-    if offset < 0 || first == end || !file.region.is_current(file.of) {
-        return transfer_out(file.fd, from, offset);
+    if offset < 0 || first == end {
+        return Ok(from.write_at(file.fd, offset));
     }
     if end - first <= 4 {
         write_sized::<4>(file, from, offset)
@@ -100,7 +97,7 @@ pub(crate) fn write(file: File, from: &impl Transfer, offset: off_t) -> ssize_t 
     }
 }
 
-fn write_sized<const N: usize>(file: File, from: &impl Transfer, offset: off_t) -> ssize_t {
+fn write_sized<const N: usize>(file: File, from: &impl Transfer, offset: off_t) -> Result<ssize_t, c_int> {
     let (first, end) = blocks(offset as u64, from.bytes());
     let end = end.min(get_words(file, end));
     let needs_space = |word: Word| word.bits() == 0 || word.state() != State::Present;
@@ -109,15 +106,16 @@ fn write_sized<const N: usize>(file: File, from: &impl Transfer, offset: off_t) 
     }
     let page = PAGE_SIZE as u64;
     let (begin, stop) = (offset as u64, offset as u64 + from.bytes() as u64);
+    let section = Section::enter()?;
     // What each block falls back to if the write does not reach its end.
     let mut before = [Word::from_bits(0); N];
     for block in first..end {
         let whole = begin <= u64::from(block) * page && (u64::from(block) + 1) * page <= stop;
-        match lock(file, block, !whole) {
+        match lock(&section, file, block, !whole) {
             Ok(word) => before[(block - first) as usize] = word,
-            Err(_) => {
+            Err(error) => {
                 (first..block).for_each(|locked| release(file, locked, before[(locked - first) as usize]));
-                return errno::fail(libc::EIO) as ssize_t;
+                return Err(error);
             }
         }
     }
@@ -125,12 +123,12 @@ fn write_sized<const N: usize>(file: File, from: &impl Transfer, offset: off_t) 
     let is_one_page = from.bytes() == PAGE_SIZE && begin.is_multiple_of(page) && first < end;
     let was_present = before[0].state() == State::Present && before[0].bits() != 0;
     let sets_hints = is_one_page && was_present && sets_only_hints(file.fd, from, offset);
-    let result = transfer_out(file.fd, from, offset);
+    let result = from.write_at(file.fd, offset);
     let kept = errno::Kept::now();
     let written = begin + u64::try_from(result).unwrap_or(0);
     let epoch = match sets_hints {
         true => before[0].epoch(),
-        false => file.region.control().epoch.load(Ordering::SeqCst),
+        false => write_epoch(file),
     };
     for block in first..end {
         let old = before[(block - first) as usize];
@@ -142,7 +140,7 @@ fn write_sized<const N: usize>(file: File, from: &impl Transfer, offset: off_t) 
         }
     }
     drop(kept);
-    result
+    Ok(result)
 }
 
 /// Compares the page that is about to be written with the one in the file, whose block this process holds.
@@ -158,44 +156,61 @@ fn sets_only_hints(fd: c_int, from: &impl Transfer, offset: off_t) -> bool {
     }
 }
 
-/// Cuts the file: the blocks that go are local, so that the file grows again with local ones.
-pub(crate) fn truncate(file: File, len: off_t) -> c_int {
-    let (_, end) = blocks(0, usize::try_from(real::size(file.fd)).unwrap_or(usize::MAX));
-    if len >= 0 && file.region.is_current(file.of) {
-        let end = end.min(with_words(file));
-        let (_, keep) = blocks(0, len as usize);
-        if !(len as usize).is_multiple_of(PAGE_SIZE)
-            && keep <= end
-            && present(file, keep - 1, keep, None).is_err()
-        {
-            return errno::fail(libc::EIO);
-        }
-        let epoch = file.region.control().epoch.load(Ordering::SeqCst);
-        for block in keep..end {
-            if let Ok(old) = lock(file, block, false) {
-                store(file, block, old.next(State::Busy, 0).next(State::Present, epoch));
-            }
-        }
+/// The epoch of blocks that the caller has changed and still holds.
+fn write_epoch(file: File) -> u32 {
+    match file.region.inodes().pin(file.of) {
+        Pin::None => file.region.control().epoch.load(Ordering::SeqCst),
+        _ => PINNED,
     }
-    // SAFETY: the caller's descriptor.
-    unsafe { real::ftruncate()(file.fd, len) }
 }
 
-/// Makes every block present for good, for readers that do not come through here again. False if the tier refuses.
-pub(crate) fn fill_all(file: File) -> bool {
-    let (_, end) = blocks(0, usize::try_from(real::size(file.fd)).unwrap_or(usize::MAX));
-    let stays = |block| {
-        // The last epoch never becomes safe, so the sidecar leaves the block where it is.
-        let locked = present(file, block, end, None).and_then(|_| lock(file, block, true));
-        locked.map(|word| {
-            store(
-                file,
-                block,
-                word.next(State::Busy, 0).next(State::Present, u32::MAX),
-            )
-        })
-    };
-    !file.region.is_current(file.of) || (0..end.min(get_words(file, end))).all(|block| stays(block).is_ok())
+/// `ftruncate`. The removed blocks become present, so that the file grows again with local ones.
+pub(crate) fn truncate(file: File, len: off_t) -> Result<(), c_int> {
+    // SAFETY: no pointers, here and below.
+    if len < 0 || unsafe { real::fcntl()(file.fd, libc::F_GETFL) } & libc::O_ACCMODE == libc::O_RDONLY {
+        return Err(libc::EINVAL);
+    }
+    if !(len as usize).is_multiple_of(PAGE_SIZE) {
+        pin(file)?;
+    }
+    let (_, end) = blocks(0, real::fstat(file.fd)?.st_size as usize);
+    let removed = blocks(0, len as usize).1..end.min(with_words(file));
+    let section = Section::enter()?;
+    // Held until they are gone, or a reader would find the hole of an absent block.
+    for block in removed.clone() {
+        lock(&section, file, block, false)?;
+    }
+    while unsafe { real::ftruncate()(file.fd, len) } != 0 {
+        match errno::get() {
+            libc::EINTR => {}
+            error if removed.is_empty() => return Err(error),
+            // Which of the blocks were absent is no longer known.
+            error => death::end(format_args!("cannot truncate a relation file: errno {error}")),
+        }
+    }
+    let epoch = write_epoch(file);
+    removed.for_each(|block| store(file, block, load(file, block).next(State::Present, epoch)));
+    Ok(())
+}
+
+/// Makes every block present for good, after which the shim ignores the file. Does not use the descriptor.
+pub(crate) fn pin(file: File) -> Result<(), c_int> {
+    // From here on, a writer pins its blocks itself, including those that get words later.
+    file.region.inodes().raise_pin(file.of, Pin::Requested);
+    fence(Ordering::SeqCst);
+    let end = with_words(file);
+    for block in 0..end {
+        present(file, block, end, None)?;
+        let section = Section::enter()?;
+        let word = lock(&section, file, block, true)?;
+        store(
+            file,
+            block,
+            word.next(State::Busy, 0).next(State::Present, PINNED),
+        );
+    }
+    file.region.inodes().raise_pin(file.of, Pin::Complete);
+    Ok(())
 }
 
 /// Asks the sidecar for blocks that will be read soon, from the first absent one to the last.
@@ -208,22 +223,6 @@ pub(crate) fn ask_ahead(file: File, first: u32, count: u32) {
             first,
             count: absent.next_back().unwrap_or(first) + 1 - first,
         }));
-    }
-}
-
-fn transfer_in(fd: c_int, into: &impl Transfer, offset: off_t) -> ssize_t {
-    // SAFETY: the caller's descriptor and buffers.
-    match into.buffers() {
-        [one] => unsafe { real::pread()(fd, one.iov_base, one.iov_len, offset) },
-        many => unsafe { real::preadv()(fd, many.as_ptr(), many.len() as c_int, offset) },
-    }
-}
-
-fn transfer_out(fd: c_int, from: &impl Transfer, offset: off_t) -> ssize_t {
-    // SAFETY: the caller's descriptor and buffers.
-    match from.buffers() {
-        [one] => unsafe { real::pwrite()(fd, one.iov_base, one.iov_len, offset) },
-        many => unsafe { real::pwritev()(fd, many.as_ptr(), many.len() as c_int, offset) },
     }
 }
 
@@ -244,7 +243,7 @@ fn get_words(file: File, end: u32) -> u32 {
 
 /// Gets memory for the page that a word is in. False if there is none left: the kernel has to find the page of a futex,
 /// and says so where a touch of ours would end the process.
-fn get_memory(word: &AtomicU32) -> bool {
+pub(crate) fn get_memory(word: &AtomicU32) -> bool {
     // SAFETY: a word in the shared mapping, which nobody waits on.
     let woken = unsafe { libc::syscall(libc::SYS_futex, core::ptr::from_ref(word), libc::FUTEX_WAKE, 1) };
     woken >= 0 || errno::get() != libc::EFAULT
@@ -266,8 +265,8 @@ fn release(file: File, block: u32, before: Word) {
 }
 
 /// Makes the block ours if its word is still this one.
-fn claim(file: File, block: u32, word: Word) -> bool {
-    let busy = word.next(State::Busy, death::pid());
+fn claim(section: &Section, file: File, block: u32, word: Word) -> bool {
+    let busy = word.next(State::Busy, section.owner);
     let place = file.region.word(file.of.slot, block);
     place
         .compare_exchange(word.bits(), busy.bits(), Ordering::AcqRel, Ordering::Relaxed)
@@ -276,7 +275,7 @@ fn claim(file: File, block: u32, word: Word) -> bool {
 
 /// Waits until the block is present; fills absent ones, this and those that follow it up to `end`, in one question.
 /// An interrupt ends the wait if `call` can be abandoned.
-fn present(file: File, block: u32, end: u32, call: Option<Call>) -> Result<Word, Unavailable> {
+fn present(file: File, block: u32, end: u32, call: Option<Call>) -> Result<Word, c_int> {
     let mut patience = Patience::new();
     loop {
         let word = load(file, block);
@@ -288,21 +287,25 @@ fn present(file: File, block: u32, end: u32, call: Option<Call>) -> Result<Word,
             }
             State::Present => return Ok(word),
             State::Absent => fill_run(file, block, end, call)?,
-            State::Busy if patience.is_stalled() && call.is_some_and(interrupt::can_abandon) => {
-                return Err(Unavailable::Interrupted);
+            State::Busy if patience.is_stalled() && call.is_some_and(caller::can_abandon) => {
+                return Err(INTERRUPTED);
             }
-            State::Busy | State::Evicting => patience.wait(word),
+            State::Busy | State::Evicting => {
+                caller::may_wait()?;
+                patience.wait(word);
+            }
         }
     }
 }
 
 /// Claims what is absent from `first` on without a gap, and has it filled.
-fn fill_run(file: File, first: u32, end: u32, call: Option<Call>) -> Result<(), Unavailable> {
+fn fill_run(file: File, first: u32, end: u32, call: Option<Call>) -> Result<(), c_int> {
+    let section = Section::enter()?;
     let mut before = [Word::ABSENT; MAX_FILL];
     let mut count = 0;
     for block in (first..end).take(MAX_FILL) {
         let word = load(file, block);
-        if word.state() != State::Absent || !claim(file, block, word) {
+        if word.state() != State::Absent || !claim(&section, file, block, word) {
             break;
         }
         before[count] = word;
@@ -325,13 +328,13 @@ fn fill_run(file: File, first: u32, end: u32, call: Option<Call>) -> Result<(), 
 
 /// Takes a block for writing and returns the word it had. With `must_fill`, an absent block is filled first and the word
 /// returned says present.
-fn lock(file: File, block: u32, must_fill: bool) -> Result<Word, Unavailable> {
+fn lock(section: &Section, file: File, block: u32, must_fill: bool) -> Result<Word, c_int> {
     let mut patience = Patience::new();
     loop {
         let word = load(file, block);
         match word.state() {
             State::Busy | State::Evicting => patience.wait(word),
-            State::Present | State::Absent if !claim(file, block, word) => {}
+            State::Present | State::Absent if !claim(section, file, block, word) => {}
             State::Absent if must_fill => {
                 if let Err(unavailable) = fill(file, block, 1, None) {
                     release(file, block, word);
@@ -345,7 +348,7 @@ fn lock(file: File, block: u32, must_fill: bool) -> Result<Word, Unavailable> {
 }
 
 /// Has the sidecar put blocks that we hold into the file.
-fn fill(file: File, first: u32, count: u32, call: Option<Call>) -> Result<(), Unavailable> {
+fn fill(file: File, first: u32, count: u32, call: Option<Call>) -> Result<(), c_int> {
     let begin = now_us();
     let of = file.of;
     let reply = ask_until_interrupt(&Question::Fill(Blocks { of, first, count }), call);
@@ -360,8 +363,8 @@ fn fill(file: File, first: u32, count: u32, call: Option<Call>) -> Result<(), Un
                 .fetch_add(u64::from(count), Ordering::Relaxed);
             Ok(())
         }
-        Some(_) => Err(Unavailable::Refused),
-        None => Err(Unavailable::Interrupted),
+        Some(_) => Err(libc::EIO),
+        None => Err(INTERRUPTED),
     }
 }
 

@@ -7,22 +7,23 @@
 //! * [`end`] stops the process and the postmaster. It leaves with status 2, which the postmaster takes for a crash,
 //!   so everything stops even when its own signal got lost; restarting after a crash must be off.
 
-use core::ptr;
-use core::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr, AtomicU32, Ordering};
+use core::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 
 use lakebed_shim_abi::region::{Life, Region};
 use libc::{c_int, c_ulong};
 
-use crate::{log, real, socket, start};
+use crate::postgres::process::is_forking_log_collector;
+use crate::{connection, log, socket, start};
 
 static POSTMASTER: AtomicI32 = AtomicI32::new(0);
-/// This process, known without a system call: it marks blocks as busy.
+/// This process, known without a system call.
 static SELF: AtomicU32 = AtomicU32::new(0);
 /// Whether this process is the logging collector that was started with the postmaster.
 static IS_COLLECTOR: AtomicBool = AtomicBool::new(false);
-/// `syslogPipe` and `redirection_done` of Postgres (`postmaster/syslogger.c`); null in other programs.
-static LOG_PIPE: AtomicPtr<c_int> = AtomicPtr::new(ptr::null_mut());
-static LOG_REDIRECTED: AtomicPtr<bool> = AtomicPtr::new(ptr::null_mut());
+/// Whether this process is the postmaster or its child.
+static IS_SERVER: AtomicBool = AtomicBool::new(true);
+/// A child has the `pthread_t` of the thread that forked it.
+static MAIN_THREAD: AtomicU64 = AtomicU64::new(0);
 
 /// This process's id.
 pub(crate) fn pid() -> u32 {
@@ -34,17 +35,19 @@ pub(crate) fn is_postmaster() -> bool {
     pid() as c_int == POSTMASTER.load(Ordering::Relaxed)
 }
 
+/// False in a process that an extension has forked.
+pub(crate) fn is_server_process() -> bool {
+    IS_SERVER.load(Ordering::Relaxed)
+}
+
 /// In the constructor: this process is the postmaster.
 pub(crate) fn tie_to_sidecar(region: &Region) {
-    if let (Some(pipe), Some(redirected)) = (real::symbol(c"syslogPipe"), real::symbol(c"redirection_done")) {
-        LOG_PIPE.store(pipe.cast(), Ordering::Relaxed);
-        LOG_REDIRECTED.store(redirected.cast(), Ordering::Relaxed);
-    }
     // SAFETY: plain system calls, and a handler that only makes such.
     unsafe {
         let pid = libc::getpid();
         POSTMASTER.store(pid, Ordering::Relaxed);
         SELF.store(pid as u32, Ordering::Relaxed);
+        MAIN_THREAD.store(libc::pthread_self(), Ordering::Relaxed);
         // Under a wrapper (a debugger) the parent is another: then the signal would come from its end.
         if libc::getppid() as u32 == region.control().sidecar_pid.load(Ordering::Relaxed) {
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGQUIT);
@@ -53,22 +56,18 @@ pub(crate) fn tie_to_sidecar(region: &Region) {
     }
 }
 
-/// The postmaster creates the pipe, forks the collector, and only then redirects its own output.
-fn is_forking_collector() -> bool {
-    let pipe = LOG_PIPE.load(Ordering::Relaxed);
-    // SAFETY: variables of Postgres with these types, the same in versions 15 to 18.
-    is_postmaster() && !pipe.is_null() && unsafe { *pipe >= 0 && !*LOG_REDIRECTED.load(Ordering::Relaxed) }
-}
-
 unsafe extern "C" fn after_fork() {
     let parent = SELF.load(Ordering::Relaxed);
     // A postmaster that fails at startup may exit before the collector has run at all.
-    let is_collector = is_forking_collector();
+    let is_collector = is_postmaster() && is_forking_log_collector();
+    IS_SERVER.store(is_postmaster(), Ordering::Relaxed);
     IS_COLLECTOR.store(is_collector, Ordering::Relaxed);
     // SAFETY: plain system calls.
     unsafe {
         SELF.store(libc::getpid() as u32, Ordering::Relaxed);
-        if !is_collector {
+        // The signal comes when the forking *thread* ends.
+        let thread = libc::pthread_self();
+        if MAIN_THREAD.swap(thread, Ordering::Relaxed) == thread && !is_collector {
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
             // Died between the fork and the line above: no signal will come.
             if libc::getppid() as u32 != parent {
@@ -76,7 +75,7 @@ unsafe extern "C" fn after_fork() {
             }
         }
     }
-    socket::forget();
+    connection::forget();
 }
 
 /// The signal to arm when a process calls `prctl(PR_SET_PDEATHSIG, requested)`.
@@ -95,6 +94,14 @@ pub(crate) fn parent_death_signal(requested: c_ulong) -> c_ulong {
 /// Returns if Postgres may go on, else ends it. Asks the kernel, not only the region: a sidecar that was killed could
 /// write nothing.
 pub(crate) fn check() {
+    check_region();
+    if socket::is_closed() {
+        end(format_args!("the sidecar is gone"));
+    }
+}
+
+/// The same during a request, which notices a closed connection itself.
+pub(crate) fn check_region() {
     let Some(region) = start::region() else {
         return;
     };
@@ -105,7 +112,7 @@ pub(crate) fn check() {
         )),
         Life::Stopped => end(format_args!("the sidecar has stopped")),
     }
-    if !process_lives(region.control().sidecar_pid.load(Ordering::Relaxed)) || socket::is_closed() {
+    if !process_lives(region.control().sidecar_pid.load(Ordering::Relaxed)) {
         end(format_args!("the sidecar is gone"));
     }
 }
@@ -121,6 +128,9 @@ pub(crate) fn process_lives(pid: u32) -> bool {
 /// Stops this process and the postmaster, without returning to what was waited for.
 pub(crate) fn end(why: core::fmt::Arguments<'_>) -> ! {
     log::line(format_args!("{why}; stopping"));
+    if let Some(region) = start::region() {
+        region.control().stop_reason.set(&log::format(why));
+    }
     let postmaster = POSTMASTER.load(Ordering::Relaxed);
     // SAFETY: a signal to our own postmaster; `_exit` runs no handlers of Postgres.
     unsafe {

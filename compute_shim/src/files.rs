@@ -5,115 +5,100 @@
 //! (sparse, at its right size) and says where the states of its blocks are. `stat` and `access` ask only when there is no
 //! local file.
 
-use core::ffi::CStr;
 use core::sync::atomic::Ordering;
-use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
 
 use lakebed_shim_abi::PAGE_SIZE;
-use lakebed_shim_abi::file_table::{Directory, Failure, FileState, SharedFile};
+use lakebed_shim_abi::file_table::{Failure, FileState, SharedFile};
 use lakebed_shim_abi::message::{Outcome, Question};
-use lakebed_shim_abi::path::{
-    DirKind, MAX_PATH_BYTES, PathKind, WalSegment, classify, classify_dir, relative,
-};
+use lakebed_shim_abi::path::{PathKind, WalSegment};
 use lakebed_shim_abi::region::{Region, SlotRef};
-use libc::{DIR, FILE, c_char, c_int, mode_t, off_t};
+use libc::{c_int, mode_t, off_t};
 
-use crate::blocks::{self, File};
-use crate::fds::{self, Meaning};
+use crate::descriptor::{self, Access, keep_if};
 use crate::interrupt::Call;
-use crate::socket::{Reply, ask, ask_or_raise, greet};
-use crate::tablespaces::{Name, through_link};
-use crate::{death, errno, listing, new_relations, real, replica, start, walsender};
-
-/// The path below the data directory and what it is; nothing while the shim is inert.
-///
-/// # Safety
-/// `path` is null or a C string that outlives the result.
-unsafe fn known<'a>(path: *const c_char) -> Option<(Region, Name<'a>, PathKind)> {
-    let region = start::region()?;
-    if path.is_null() {
-        return None;
-    }
-    // SAFETY: by the caller.
-    let bytes = unsafe { CStr::from_ptr(path) }.to_bytes();
-    let path = relative(bytes, start::data_directory()).map(Name::Given);
-    let path = path.or_else(|| through_link(bytes))?;
-    if path.len() > MAX_PATH_BYTES {
-        return None;
-    }
-    let kind = classify(&path);
-    Some((region, path, kind))
-}
+use crate::place::{Known, Place};
+use crate::socket::{Reply, ask, ask_or_raise};
+use crate::{blocks, errno, log, new_relations, real, replica, transfer, walsender};
 
 /// Whether a managed file is known to exist neither locally nor in the tier.
-///
-/// # Safety
-/// `path` is a C string.
-unsafe fn is_nowhere(path: *const c_char, name: &[u8]) -> bool {
-    // SAFETY: by the caller.
-    new_relations::contains(name)
-        && unsafe { real::access()(path, libc::F_OK) } != 0
-        && errno::get() == libc::ENOENT
+fn is_nowhere(place: Place<'_>, name: &[u8]) -> bool {
+    new_relations::contains(name) && place.status().err() == Some(libc::ENOENT)
 }
 
-/// Whether the tier has it; then it exists locally now.
-fn materialise(path: &[u8]) -> bool {
-    let create = false;
-    matches!(
-        ask_or_raise(&Question::Open { create, path }, Call::Lookup),
-        Reply::Opened(Outcome::Existing, _)
-    )
+/// Takes the result of an `open`.
+fn owned(fd: c_int) -> Result<OwnedFd, c_int> {
+    match fd {
+        // SAFETY: just opened by us.
+        0.. => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
+        _ => Err(errno::get()),
+    }
 }
 
-/// `open`.
-///
-/// # Safety
-/// As `open`.
-pub(crate) unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    // SAFETY: the caller's arguments, here and below.
-    let plain = |flags| unsafe { real::open()(path, flags, mode) };
-    let fd = match unsafe { known(path) } {
-        Some((region, name, PathKind::Managed)) if flags & libc::O_DIRECTORY == 0 => {
-            if let Some(result) = open_shared(region, &name, flags, plain) {
-                return result;
-            }
-            if flags & libc::O_CREAT == 0 && unsafe { is_nowhere(path, &name) } {
-                return errno::fail(libc::ENOENT);
-            }
-            return open_managed(region, &name, flags, plain);
+/// Makes the local file, if the tier has it.
+fn materialise(path: &[u8]) -> Result<(), c_int> {
+    match ask_or_raise(&Question::Open { create: false, path }, Call::Lookup) {
+        Reply::Opened(Outcome::Existing, _) => Ok(()),
+        Reply::Opened(..) => Err(libc::ENOENT),
+        Reply::Done | Reply::Removed { .. } | Reply::Refused => Err(libc::EIO),
+    }
+}
+
+/// `openat`.
+pub(crate) fn open(place: Place<'_>, flags: c_int, mode: mode_t) -> c_int {
+    // A program that inherited the descriptor would use it without the shim.
+    let plain = |flags| place.open(flags | libc::O_CLOEXEC, mode);
+    let known = place.known();
+    if let Some((region, name, PathKind::Managed)) = &known
+        && flags & libc::O_DIRECTORY == 0
+    {
+        if let Some(result) = open_shared(*region, name, flags, plain) {
+            return result;
         }
-        Some((_, name, PathKind::Wal(segment))) => return open_wal(&name, segment, flags, plain),
-        _ => plain(flags),
-    };
-    fds::clear(fd);
-    fd
+        if flags & libc::O_CREAT == 0 && is_nowhere(place, name) {
+            return errno::fail(libc::ENOENT);
+        }
+        return open_managed(*region, name, flags, plain);
+    }
+    if flags & (libc::O_TRUNC | libc::O_APPEND) != 0
+        && let Err(error) = descriptor::expose_at(place, Access::Write)
+    {
+        return errno::fail(error);
+    }
+    if let Some((_, name, PathKind::Wal(segment))) = known {
+        return open_wal(&name, segment, flags, plain);
+    }
+    // The name may be a link to a managed file.
+    let fd = place.open(flags, mode);
+    keep_if(fd, || descriptor::expose(fd, Access::Read))
 }
 
 /// The result of `open`, if the file table decides it.
 fn open_shared(region: Region, path: &[u8], flags: c_int, plain: impl Fn(c_int) -> c_int) -> Option<c_int> {
     let file = SharedFile::find(region, path)?;
     let create = flags & libc::O_CREAT != 0;
-    let open_with = |more| match plain(flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC) | more) {
-        // SAFETY: just opened by us.
-        fd @ 0.. => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
-        _ => Err(errno::get()),
+    let open_with = |more| {
+        owned(plain(
+            flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC) | more,
+        ))
     };
-    let opened = match create.then(|| file.create(|| open_with(libc::O_CREAT | libc::O_TRUNC))) {
-        Some(Err(Failure::Exists)) if flags & libc::O_EXCL == 0 => file.open(|| open_with(0)),
-        Some(created) => created,
-        None => file.open(|| open_with(0)),
+    let register = |fd: &OwnedFd, slot| {
+        real::fstat(fd.as_raw_fd()).is_ok_and(|status| {
+            region
+                .inodes()
+                .register(real::inode(&status), slot, blocks::get_memory)
+        })
     };
+    let opened =
+        match create.then(|| file.create_registered(|| open_with(libc::O_CREAT | libc::O_TRUNC), register)) {
+            Some(Err(Failure::Exists)) if flags & libc::O_EXCL == 0 => file.open(|| open_with(0)),
+            Some(created) => created,
+            None => file.open(|| open_with(0)),
+        };
     Some(match opened {
         Ok((fd, of)) => {
             region.control().counters.opens.fetch_add(1, Ordering::Relaxed);
-            finish_open(
-                File {
-                    fd: fd.into_raw_fd(),
-                    of,
-                    region,
-                },
-                flags,
-            )
+            finish_open(region, fd.into_raw_fd(), of, flags)
         }
         // The file was removed meanwhile, or the sidecar has yet to create its directory.
         Err(Failure::Missing | Failure::System(libc::ENOENT)) if create => return None,
@@ -166,36 +151,34 @@ fn open_managed(region: Region, path: &[u8], flags: c_int, plain: impl Fn(c_int)
             }
             return fd;
         }
-        return finish_open(File { fd, of, region }, flags);
+        return finish_open(region, fd, of, flags);
     }
 }
 
-fn finish_open(file: File, flags: c_int) -> c_int {
-    if !has_meaning(file.fd, managed(file.of)) {
-        return errno::fail(libc::EMFILE);
-    }
-    if flags & libc::O_TRUNC != 0 && blocks::truncate(file, 0) != 0 {
-        return errno::fail(libc::EIO);
-    }
-    file.fd
-}
-
-/// A file without a slot (generation 0) is whole, and local from now on.
-fn managed(of: SlotRef) -> Meaning {
-    if of.generation == 0 {
-        Meaning::None
-    } else {
-        Meaning::Managed(of)
-    }
+fn finish_open(region: Region, fd: c_int, of: SlotRef, flags: c_int) -> c_int {
+    keep_if(fd, || {
+        if of != SlotRef::default() && region.inodes().slot(real::inode(&real::fstat(fd)?)) != Some(of) {
+            return Err(match region.is_current(of) {
+                true => log::refusal("a relation file that was replaced, or whose inode number has changed"),
+                false => libc::ENOENT,
+            });
+        }
+        // The offset of a write would not say which blocks it changes.
+        if flags & libc::O_APPEND != 0 {
+            descriptor::expose(fd, Access::Write)?;
+        }
+        if flags & libc::O_TRUNC != 0 {
+            transfer::truncate(fd, 0)?;
+        }
+        Ok(())
+    })
 }
 
 fn open_wal(path: &[u8], segment: WalSegment, flags: c_int, plain: impl Fn(c_int) -> c_int) -> c_int {
     // A writer that probes for a segment must not get one from the tier.
     let reads = flags & (libc::O_ACCMODE | libc::O_CREAT) == libc::O_RDONLY;
     if replica::is_replica() {
-        let fd = replica::wal_refusal(segment, reads).map_or_else(|| plain(flags), replica::refuse);
-        fds::clear(fd);
-        return fd;
+        return replica::wal_refusal(segment, reads).map_or_else(|| plain(flags), replica::refuse);
     }
     // A reader may want WAL from before this compute, which even the local boot segment lacks. The startup process needs
     // only the boot checkpoint, and must not wait for a download.
@@ -203,95 +186,48 @@ fn open_wal(path: &[u8], segment: WalSegment, flags: c_int, plain: impl Fn(c_int
         let create = false;
         if !matches!(ask(&Question::Open { create, path }), Reply::Opened(..)) {
             // Postgres reports a missing segment as removed.
-            let incomplete = plain(flags);
-            if incomplete < 0 {
-                return incomplete;
-            }
-            // SAFETY: just opened by us.
-            unsafe { real::close()(incomplete) };
-            return errno::fail(libc::EIO);
+            return keep_if(plain(flags), || Err(libc::EIO));
         }
     }
-    let fd = plain(flags);
-    if fd >= 0 && !has_meaning(fd, Meaning::Wal(segment)) {
-        return errno::fail(libc::EMFILE);
-    }
-    fd
+    plain(flags)
 }
 
-/// Closes a descriptor that cannot be given its meaning.
-fn has_meaning(fd: c_int, meaning: Meaning) -> bool {
-    let set = fds::set(fd, meaning);
-    if !set {
-        // SAFETY: just opened by us.
-        unsafe { real::close()(fd) };
-    }
-    set
-}
-
-/// `fopen`. libc reads the file behind our back afterwards, so all of it is made local first.
-///
-/// # Safety
-/// As `fopen`.
-pub(crate) unsafe fn fopen(path: *const c_char, mode: *const c_char) -> *mut FILE {
-    // SAFETY: the caller's arguments, here and below.
-    unsafe {
-        let known = known(path);
-        if known.as_ref().is_some_and(|(_, name, _)| replica::hides(name)) {
+/// Before libc opens a file without the shim, as for a stream. It cannot create a managed file that way.
+pub(crate) fn expose(place: Place<'_>, access: Access) -> Result<(), c_int> {
+    match place.known() {
+        Some((_, name, _)) if replica::hides(&name) => {
             replica::refuse("it cannot be promoted; start a primary compute on the branch instead");
-            return core::ptr::null_mut();
+            Err(errno::get())
         }
-        if let Some((region, _, PathKind::Managed | PathKind::Wal(_))) = known
-            && *mode == b'r' as c_char
-        {
-            let fd = open(path, libc::O_RDONLY, 0);
-            if fd < 0 {
-                return core::ptr::null_mut();
-            }
-            let filled = match fds::get(fd) {
-                Meaning::Managed(of) => blocks::fill_all(File { fd, of, region }),
-                Meaning::None | Meaning::Wal(_) => true,
-            };
-            let kept = errno::Kept::now();
-            fds::clear(fd);
-            real::close()(fd);
-            drop(kept);
-            if !filled {
-                errno::set(libc::EIO);
-                return core::ptr::null_mut();
-            }
+        Some((_, _, PathKind::Managed | PathKind::Wal(_))) => {
+            descriptor::expose(owned(open(place, libc::O_RDONLY, 0))?.as_raw_fd(), access)
         }
-        let file = real::fopen()(path, mode);
-        if !file.is_null() {
-            fds::clear(libc::fileno(file));
-        }
-        file
+        _ => descriptor::expose_at(place, access),
     }
 }
 
 /// The file's name in the file table.
-///
-/// # Safety
-/// `path` is null or a C string.
-unsafe fn shared(path: *const c_char) -> Option<SharedFile> {
-    // SAFETY: by the caller.
-    match unsafe { known(path) }? {
-        (region, name, PathKind::Managed) => SharedFile::find(region, &name),
+fn shared(known: Option<&Known<'_>>) -> Option<SharedFile> {
+    match known? {
+        (region, name, PathKind::Managed) => SharedFile::find(*region, name),
         _ => None,
     }
 }
 
-/// `stat` or `lstat`. A remote file stays remote, and has the owner and times of the data directory.
+/// `fstatat`. A remote file stays remote, and has the owner and times of the current directory.
 ///
 /// # Safety
-/// As `stat`.
-pub(crate) unsafe fn stat(path: *const c_char, status: *mut libc::stat, follow: bool) -> c_int {
+/// `status` has room for the result.
+pub(crate) unsafe fn stat(place: Place<'_>, status: *mut libc::stat, flags: c_int) -> c_int {
+    let known = place.known();
     // SAFETY: the caller's arguments.
     unsafe {
-        let Some(FileState::Remote(blocks)) = shared(path).map(|file| file.state()) else {
-            return exists_after_all(path, || real::stat(path, status, follow));
+        let Some(FileState::Remote(blocks)) = shared(known.as_ref()).map(|file| file.state()) else {
+            return exists_after_all(known, || {
+                real::stat(place.directory, place.path.as_ptr(), status, flags)
+            });
         };
-        let result = real::stat(c".".as_ptr(), status, true);
+        let result = real::stat(libc::AT_FDCWD, c".".as_ptr(), status, 0);
         if result == 0 {
             let status = &mut *status;
             status.st_mode = libc::S_IFREG | 0o600;
@@ -303,151 +239,108 @@ pub(crate) unsafe fn stat(path: *const c_char, status: *mut libc::stat, follow: 
 }
 
 /// A call that answers ENOENT when there is no local file, and is made again when the tier has it.
-///
-/// # Safety
-/// `path` is a C string.
-pub(crate) unsafe fn exists_after_all(path: *const c_char, call: impl Fn() -> c_int) -> c_int {
-    // SAFETY: by the caller.
-    if replica::is_replica() && unsafe { known(path) }.is_some_and(|(_, name, _)| replica::hides(&name)) {
+pub(crate) fn exists_after_all(known: Option<Known<'_>>, call: impl Fn() -> c_int) -> c_int {
+    if known.as_ref().is_some_and(|(_, name, _)| replica::hides(name)) {
         return errno::fail(libc::ENOENT);
     }
     let result = call();
-    if result == 0 || errno::get() != libc::ENOENT {
-        return result;
-    }
-    // SAFETY: by the caller.
-    match unsafe { known(path) } {
-        Some((region, name, PathKind::Managed)) => {
+    match known {
+        Some((region, name, PathKind::Managed)) if result != 0 && errno::get() == libc::ENOENT => {
             let exists = match SharedFile::find(region, &name).map(|file| file.state()) {
-                Some(FileState::Missing) => false,
-                Some(FileState::Present(_)) => true,
-                _ => !new_relations::contains(&name) && materialise(&name),
+                Some(FileState::Missing) => Err(libc::ENOENT),
+                Some(FileState::Present(_)) => Ok(()),
+                _ if new_relations::contains(&name) => Err(libc::ENOENT),
+                _ => materialise(&name),
             };
-            if exists { call() } else { errno::fail(libc::ENOENT) }
+            exists.map_or_else(errno::fail, |()| call())
         }
         _ => result,
     }
 }
 
 /// `truncate`.
-///
-/// # Safety
-/// As `truncate`.
-pub(crate) unsafe fn truncate(path: *const c_char, len: off_t) -> c_int {
-    // SAFETY: the caller's arguments.
-    unsafe {
-        let Some((region, _, PathKind::Managed)) = known(path) else {
-            return real::truncate()(path, len);
-        };
-        let fd = open(path, libc::O_RDWR, 0);
-        if fd < 0 {
-            return fd;
-        }
-        let result = match fds::get(fd) {
-            Meaning::Managed(of) => blocks::truncate(File { fd, of, region }, len),
-            Meaning::None | Meaning::Wal(_) => real::ftruncate()(fd, len),
-        };
-        let _kept = errno::Kept::now();
-        fds::clear(fd);
-        real::close()(fd);
-        result
+pub(crate) fn truncate(place: Place<'_>, len: off_t, plain: impl FnOnce() -> c_int) -> Result<c_int, c_int> {
+    if let Some((_, _, PathKind::Managed)) = place.known() {
+        return transfer::truncate(owned(open(place, libc::O_RDWR, 0))?.as_raw_fd(), len).map(|()| 0);
     }
+    descriptor::expose_at(place, Access::Write)?;
+    Ok(plain())
 }
 
 /// `unlink`. The file table or the sidecar removes a managed or carried file and records that in one step: otherwise
 /// another process could get the file back from the tier in between, or lose one created under the same name.
-///
-/// # Safety
-/// As `unlink`.
-pub(crate) unsafe fn unlink(path: *const c_char) -> c_int {
-    // SAFETY: the caller's arguments, here and below.
-    let remove = || match unsafe { real::unlink()(path) } == 0 || errno::get() == libc::ENOENT {
+pub(crate) fn unlink(place: Place<'_>, plain: impl Fn() -> c_int) -> Result<c_int, c_int> {
+    let known = place.known();
+    // A removed file has no block states, so its remaining readers would find holes. Postgres empties most files itself.
+    if let Some((region, _, PathKind::Managed)) = known
+        && place
+            .status()
+            .is_ok_and(|status| status.st_size > 0 && descriptor::slot(region, &status).is_some())
+    {
+        transfer::truncate(
+            owned(place.open(libc::O_RDWR | libc::O_CLOEXEC, 0))?.as_raw_fd(),
+            0,
+        )?;
+    }
+    let remove = || match plain() == 0 || errno::get() == libc::ENOENT {
         true => Ok(()),
         false => Err(errno::get()),
     };
-    match unsafe { shared(path) }.map(|file| file.remove(remove).map_err(error_of)) {
-        Some(Ok(())) => return 0,
-        Some(Err(Some(error))) => return errno::fail(error),
+    match shared(known.as_ref()).map(|file| file.remove(remove).map_err(error_of)) {
+        Some(Ok(())) => return Ok(0),
+        Some(Err(Some(error))) => return Err(error),
         Some(Err(None)) | None => {}
     }
-    match unsafe { known(path) } {
-        Some((_, name, PathKind::Managed)) if unsafe { is_nowhere(path, &name) } => errno::fail(libc::ENOENT),
+    match known {
+        Some((_, name, PathKind::Managed)) if is_nowhere(place, &name) => Err(libc::ENOENT),
         // Postgres removes the statistics when it has read them. The tier keeps them for the next start.
         Some((_, path, PathKind::Managed | PathKind::Carried)) if !path.starts_with(b"pg_stat/") => {
             match ask(&Question::Unlink { path: &path }) {
-                Reply::Removed { existed: true } => 0,
-                Reply::Removed { existed: false } => errno::fail(libc::ENOENT),
-                Reply::Done | Reply::Opened(..) | Reply::Refused => errno::fail(libc::EIO),
+                Reply::Removed { existed: true } => Ok(0),
+                Reply::Removed { existed: false } => Err(libc::ENOENT),
+                Reply::Done | Reply::Opened(..) | Reply::Refused => Err(libc::EIO),
             }
         }
-        _ => unsafe { real::unlink()(path) },
+        _ => Ok(plain()),
+    }
+}
+
+/// The name of a managed file says which pages of the tier it has, and Postgres never gives one to another file.
+fn refuse_managed(known: Option<&Known<'_>>) -> Result<(), c_int> {
+    match known {
+        Some((_, _, PathKind::Managed)) => Err(log::refusal("to rename or replace a relation file")),
+        _ => Ok(()),
+    }
+}
+
+/// A hard link outlives the compute, and other programs read it.
+pub(crate) fn before_link(from: Place<'_>, to: Place<'_>) -> Result<(), c_int> {
+    refuse_managed(to.known().as_ref())?;
+    match from.known() {
+        Some((_, _, PathKind::Managed)) => expose(from, Access::Read),
+        _ => descriptor::expose_at(from, Access::Read),
     }
 }
 
 /// `rename`. If a carried file took part, returns when the tier has it.
-///
-/// # Safety
-/// As `rename`.
-pub(crate) unsafe fn rename(from: *const c_char, to: *const c_char) -> c_int {
-    // SAFETY: the caller's arguments, here and below.
-    if replica::is_replica() && unsafe { known(to) }.is_some_and(|(_, to, _)| *to == *b"postgresql.auto.conf")
+pub(crate) fn rename(from: Place<'_>, to: Place<'_>, plain: impl FnOnce() -> c_int) -> Result<c_int, c_int> {
+    let (from, to) = (from.known(), to.known());
+    refuse_managed(from.as_ref())?;
+    refuse_managed(to.as_ref())?;
+    if replica::is_replica()
+        && to
+            .as_ref()
+            .is_some_and(|(_, to, _)| **to == *b"postgresql.auto.conf")
     {
-        return replica::refuse("run ALTER SYSTEM on the primary");
+        return Ok(replica::refuse("run ALTER SYSTEM on the primary"));
     }
-    let result = unsafe { real::rename()(from, to) };
-    if result != 0 {
-        return result;
-    }
-    let (Some((_, from, old)), Some((_, to, new))) = (unsafe { known(from) }, unsafe { known(to) }) else {
-        return result;
-    };
-    if old != PathKind::Carried && new != PathKind::Carried {
-        return result;
-    }
-    let (from, to) = (&*from, &*to);
-    match ask(&Question::Renamed { from, to }) {
-        Reply::Done => result,
-        Reply::Opened(..) | Reply::Removed { .. } | Reply::Refused => errno::fail(libc::EIO),
-    }
-}
-
-/// `opendir`. Every name must be known before the directory is read (size functions, `CREATE DATABASE … file_copy`).
-/// Not for the postmaster: it looks for left-over temporary files at its start, in every database.
-///
-/// # Safety
-/// As `opendir`.
-pub(crate) unsafe fn opendir(directory: *const c_char) -> *mut DIR {
-    // SAFETY: the caller's argument, here and below.
-    if let Some((region, path, _)) = unsafe { known(directory) }
-        && classify_dir(&path) == DirKind::Managed
-        && !death::is_postmaster()
-    {
-        if is_database(&path) && replica::is_before_replay() {
-            // A replica may need no other file before it accepts connections.
-            greet();
-            return unsafe { real::opendir()(directory) };
+    match (plain(), from, to) {
+        (0, Some((_, from, old)), Some((_, to, new))) if [old, new].contains(&PathKind::Carried) => {
+            match ask(&Question::Renamed { from: &from, to: &to }) {
+                Reply::Done => Ok(0),
+                Reply::Opened(..) | Reply::Removed { .. } | Reply::Refused => Err(libc::EIO),
+            }
         }
-        let path = path.strip_suffix(b"/").unwrap_or(&path);
-        if ask_or_raise(&Question::ListDir { path }, Call::Lookup) != Reply::Done {
-            errno::set(libc::EIO);
-            return core::ptr::null_mut();
-        }
-        if let Some(shared) = Directory::find(region, path).filter(Directory::has_remote_files) {
-            return unsafe { listing::open(directory, shared) };
-        }
+        (result, ..) => Ok(result),
     }
-    unsafe { real::opendir()(directory) }
-}
-
-/// Whether the tier may have files of this directory.
-///
-/// # Safety
-/// `directory` is null or a C string.
-pub(crate) unsafe fn is_managed_directory(directory: *const c_char) -> bool {
-    // SAFETY: by the caller.
-    unsafe { known(directory) }.is_some_and(|(_, path, _)| classify_dir(&path) == DirKind::Managed)
-}
-
-fn is_database(directory: &[u8]) -> bool {
-    directory.starts_with(b"base/") || directory.starts_with(b"pg_tblspc/")
 }

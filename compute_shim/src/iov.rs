@@ -3,7 +3,9 @@
 //! A longer transfer is cut: a short read or write is legal, and its caller comes back for the rest.
 
 use lakebed_shim_abi::{PAGE_SIZE, SEGMENT_BLOCKS};
-use libc::{c_int, iovec};
+use libc::{c_int, iovec, off_t, ssize_t};
+
+use crate::real;
 
 /// Most blocks of one transfer. Postgres transfers at most 128 (`io_combine_limit`).
 pub(crate) const MAX_BLOCKS: usize = 512;
@@ -63,6 +65,22 @@ pub(crate) struct One(iovec);
 pub(crate) trait Transfer {
     fn buffers(&self) -> &[iovec];
     fn bytes(&self) -> usize;
+
+    fn read_at(&self, fd: c_int, offset: off_t) -> ssize_t {
+        // SAFETY: the caller's descriptor and buffers.
+        match self.buffers() {
+            [one] => unsafe { real::pread()(fd, one.iov_base, one.iov_len, offset) },
+            many => unsafe { real::preadv()(fd, many.as_ptr(), many.len() as c_int, offset) },
+        }
+    }
+
+    fn write_at(&self, fd: c_int, offset: off_t) -> ssize_t {
+        // SAFETY: the caller's descriptor and buffers.
+        match self.buffers() {
+            [one] => unsafe { real::pwrite()(fd, one.iov_base, one.iov_len, offset) },
+            many => unsafe { real::pwritev()(fd, many.as_ptr(), many.len() as c_int, offset) },
+        }
+    }
 }
 
 impl Transfer for Buffers {

@@ -1,11 +1,11 @@
 //! The library that the sidecar preloads into an unmodified Postgres, so that the storage tier is its disk.
 //!
-//! It replaces the file calls of libc. What a call means is decided once, when a descriptor is opened:
+//! It replaces the file calls of libc. What a call means follows from the file of its [`descriptor`] or [`place`]:
 //!
 //! * *Managed* files, the segments of relations and SLRUs ([`files`], [`blocks`]): local sparse files whose blocks
-//!   the sidecar fills on demand. A present block costs one load more than a plain `pread`.
-//! * *WAL* segments ([`wal`]): each write is published to the sidecar; `fdatasync` returns when a quorum has it. Every
-//!   other sync is a no-op, for the tier is the disk. Followers get only WAL that the quorum has ([`walsender`]).
+//!   the sidecar fills on demand. A present block costs one `fstat` more than a plain `pread`.
+//! * *WAL* segments ([`wal`]): each write is published to the sidecar; `fdatasync` returns when a quorum has it. Other
+//!   syncs in the data directory do nothing. Followers get only WAL that the quorum has ([`walsender`]).
 //! * *Carried* files: a rename waits until the tier has the file.
 //! * Extension [`libraries`]: loading one that may depend on full page writes waits until they are on.
 //! * A wait for a pageserver ends with an [`interrupt`] of Postgres, such as a query cancel.
@@ -19,16 +19,18 @@
 //! Stages of a process: [`start`] in the constructor maps the shared region and cleans the environment; [`death`]
 //! ties it to the sidecar, now and after each fork; then [`exports`] is entered from Postgres.
 //!
-//! The host is a forking program without threads but with signal handlers, hence: no threads, no allocation, no
-//! locks that a fork could leave held, `errno` kept, and everything process-wide is an atomic. Handlers of Postgres
-//! call `write` and `close` on pipes; those take the untouched path.
+//! Postgres forks and has signal handlers, and extensions add other [`caller`]s. So the shim starts no threads, does not
+//! allocate in file calls, waits for no lock that a fork could leave held, and keeps `errno`. A [`watchdog`] checks its work.
 
 mod backpressure;
 mod blocks;
+mod caller;
+mod connection;
 mod death;
+mod descriptor;
+mod directories;
 mod errno;
 mod exports;
-mod fds;
 mod files;
 mod interrupt;
 mod iov;
@@ -37,6 +39,7 @@ mod listing;
 mod log;
 mod loopback;
 mod new_relations;
+mod place;
 mod postgres;
 mod real;
 mod replica;
@@ -44,6 +47,9 @@ mod session;
 mod socket;
 mod start;
 mod tablespaces;
+mod text;
+mod transfer;
 mod user;
 mod wal;
 mod walsender;
+mod watchdog;

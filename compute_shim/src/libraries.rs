@@ -30,7 +30,7 @@ pub(crate) fn admit(path: &CStr, status: &libc::stat) -> c_int {
     let Some(region) = start::region().filter(|_| is_library) else {
         return 0;
     };
-    if ADMITTED.each_ref().map(|part| part.load(Ordering::Relaxed)) == file || !is_main_thread() {
+    if ADMITTED.each_ref().map(|part| part.load(Ordering::Relaxed)) == file || !crate::caller::is_postgres() {
         return 0;
     }
     let preloaded = death::is_postmaster();
@@ -56,7 +56,7 @@ pub(crate) fn before_reading(path: &CStr) {
     let Some(region) = start::region() else {
         return;
     };
-    if !must_fix(&region) || !path.to_bytes().ends_with(b".conf") || !is_main_thread() {
+    if !must_fix(&region) || !path.to_bytes().ends_with(b".conf") || !crate::caller::is_postgres() {
         return;
     }
     if death::is_postmaster() {
@@ -80,10 +80,4 @@ fn fix_setting() {
     FIXED.store(true, Ordering::Relaxed);
     // It raises no error for this setting and value outside a transaction.
     settings::fix(c"full_page_writes", c"on");
-}
-
-/// Threads of an embedded interpreter load libraries too, and must not use this process's connection.
-fn is_main_thread() -> bool {
-    // SAFETY: no arguments.
-    unsafe { libc::syscall(libc::SYS_gettid) == i64::from(death::pid()) }
 }

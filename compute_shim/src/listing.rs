@@ -50,35 +50,38 @@ fn find(owner: *mut DIR) -> Option<&'static Stream> {
         .find(|stream| !owner.is_null() && stream.owner.load(Ordering::Acquire) == owner)
 }
 
-/// `opendir` of such a directory.
-///
-/// # Safety
-/// As `opendir`.
-pub(crate) unsafe fn open(path: *const c_char, directory: Directory) -> *mut DIR {
-    // SAFETY: the caller's argument; the stream is ours once it is claimed; all zeros is a valid `dirent`.
+/// `opendir` or `fdopendir`, with the directory if it has remote files.
+pub(crate) fn open(
+    directory: Option<Directory>,
+    plain: impl FnOnce() -> *mut DIR,
+) -> Result<*mut DIR, c_int> {
+    let Some(directory) = directory else {
+        return Ok(plain());
+    };
+    // Reserved first, because a failed `fdopendir` must leave its descriptor open.
+    let reserve = |stream: &&Stream| {
+        stream
+            .owner
+            .compare_exchange(
+                ptr::null_mut(),
+                ptr::dangling_mut(),
+                Ordering::AcqRel,
+                Ordering::Relaxed,
+            )
+            .is_ok()
+    };
+    let stream = STREAMS.iter().find(reserve).ok_or(libc::EMFILE)?;
+    // SAFETY: the stream is ours; all zeros is a valid `dirent`.
     unsafe {
-        let owner = real::opendir()(path);
-        if owner.is_null() {
-            return owner;
-        }
-        for stream in &STREAMS {
-            let claimed =
-                stream
-                    .owner
-                    .compare_exchange(ptr::null_mut(), owner, Ordering::AcqRel, Ordering::Relaxed);
-            if claimed.is_ok() {
-                *stream.listing.get() = Some(Listing {
-                    directory,
-                    cursor: 0,
-                    entry: core::mem::zeroed(),
-                });
-                return owner;
-            }
-        }
-        real::closedir()(owner);
-    }
-    errno::set(libc::EMFILE);
-    ptr::null_mut()
+        *stream.listing.get() = Some(Listing {
+            directory,
+            cursor: 0,
+            entry: core::mem::zeroed(),
+        })
+    };
+    let owner = plain();
+    stream.owner.store(owner, Ordering::Release);
+    Ok(owner)
 }
 
 /// `readdir`.

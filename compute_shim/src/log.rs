@@ -5,34 +5,28 @@ use core::fmt::{self, Write};
 /// Room for the longest text from the sidecar, and a prefix.
 const LINE_BYTES: usize = 1280;
 
-struct Line {
-    bytes: [u8; LINE_BYTES],
-    len: usize,
-}
+pub(crate) type Line = crate::text::Text<LINE_BYTES>;
 
-impl Write for Line {
-    /// Cuts what does not fit.
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        let count = text.len().min(self.bytes.len() - self.len);
-        self.bytes[self.len..self.len + count].copy_from_slice(&text.as_bytes()[..count]);
-        self.len += count;
-        Ok(())
-    }
+/// Truncates what does not fit.
+pub(crate) fn format(message: fmt::Arguments<'_>) -> Line {
+    let mut line = Line::new();
+    let _ = line.write_fmt(message);
+    line
 }
 
 /// Writes one line.
 pub(crate) fn line(message: fmt::Arguments<'_>) {
     let _kept = crate::errno::Kept::now();
-    let mut line = Line {
-        bytes: [0; LINE_BYTES],
-        len: 0,
-    };
-    let pid = std::process::id();
-    let _ = write!(line, "lakebed shim [{pid}]: {message}");
-    let end = line.len.min(line.bytes.len() - 1);
-    line.bytes[end] = b'\n';
-    // SAFETY: the buffer has end + 1 bytes. A failure to log cannot be reported anywhere.
-    unsafe { crate::real::write()(2, line.bytes.as_ptr().cast(), end + 1) };
+    format(format_args!("lakebed shim [{}]: {message}", std::process::id())).with_newline(|line| {
+        // SAFETY: the slice. A failure to log cannot be reported anywhere.
+        unsafe { crate::real::write()(2, line.as_ptr().cast(), line.len()) };
+    });
+}
+
+/// Logs what is refused, and returns the `errno` for it.
+pub(crate) fn refusal(what: &str) -> libc::c_int {
+    line(format_args!("refused {what}"));
+    libc::EPERM
 }
 
 /// Text from outside, made printable.

@@ -204,7 +204,7 @@ fn redirect(fd: c_int, socket: &sockaddr_un) -> c_int {
             && libc::fcntl(unix, libc::F_SETFL, libc::fcntl(fd, libc::F_GETFL)) == 0
             && real::dup3()(unix, fd, if closes { libc::O_CLOEXEC } else { 0 }) == fd;
         let _kept = errno::Kept::now();
-        real::close()(unix);
+        libc::close(unix);
         if is_done { 0 } else { -1 }
     }
 }

@@ -7,6 +7,7 @@
 //! Unless a function says otherwise, it is for the main thread of a [server](is_server). Postgres raises errors by `longjmp`,
 //! so nothing with a destructor may be alive during a call into it.
 
+pub(crate) mod commits;
 pub(crate) mod errors;
 mod hash_tables;
 pub(crate) mod hooks;
@@ -29,6 +30,7 @@ use core::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use self::table::Table;
 
 pub(crate) const TABLES: &[&Table] = &[
+    &commits::TABLE,
     &errors::TABLE,
     &hash_tables::TABLE,
     &hooks::TABLE,

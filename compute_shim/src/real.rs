@@ -1,14 +1,15 @@
 //! The functions that this library hides, found behind it in the search order.
 //!
-//! Each is looked up at its first use, because constructors of other libraries call `open` before ours has run.
+//! The constructor looks them all up, which a signal handler must not do. Constructors of other libraries may need one earlier.
 #![allow(clippy::unused_unit)] // The macro needs a return type.
 
-use core::ffi::CStr;
 use core::ptr;
 use core::sync::atomic::{AtomicPtr, Ordering};
 
-use libc::{DIR, FILE, c_char, c_int, c_uint, c_void, iovec, off_t, size_t, ssize_t};
+use lakebed_shim_abi::inodes::Inode;
+use libc::{DIR, FILE, aiocb, c_char, c_int, c_uint, c_ulong, c_void, iovec, mode_t, off_t, size_t, ssize_t};
 
+use crate::errno;
 use crate::listing::{Filter, Order};
 
 macro_rules! real {
@@ -20,7 +21,12 @@ macro_rules! real {
             // SAFETY: the symbol is this function of libc, whose C declaration has this type.
             unsafe { core::mem::transmute::<*mut c_void, unsafe extern "C" fn($($arg),* $(, $dots)?) -> $ret>(found) }
         }
-    )* };
+    )*
+        /// In the constructor.
+        pub(crate) fn find_all() {
+            $($name();)*
+        }
+    };
 }
 
 real! {
@@ -34,8 +40,6 @@ real! {
     open: fn(*const c_char, c_int; ...) -> c_int;
     openat: fn(c_int, *const c_char, c_int; ...) -> c_int;
     fopen: fn(*const c_char, *const c_char) -> *mut FILE;
-    fclose: fn(*mut FILE) -> c_int;
-    close: fn(c_int) -> c_int;
     dup: fn(c_int) -> c_int;
     dup2: fn(c_int, c_int) -> c_int;
     dup3: fn(c_int, c_int, c_int) -> c_int;
@@ -53,15 +57,42 @@ real! {
     fdatasync: fn(c_int) -> c_int;
     syncfs: fn(c_int) -> c_int;
     sync_file_range: fn(c_int, off_t, off_t, c_uint) -> c_int;
-    unlink: fn(*const c_char) -> c_int;
     access: fn(*const c_char, c_int) -> c_int;
-    rename: fn(*const c_char, *const c_char) -> c_int;
     opendir: fn(*const c_char) -> *mut DIR;
     readdir: fn(*mut DIR) -> *mut libc::dirent;
     readdir_r: fn(*mut DIR, *mut libc::dirent, *mut *mut libc::dirent) -> c_int;
-    scandir: fn(*const c_char, *mut *mut *mut libc::dirent, Filter, Order) -> c_int;
     rewinddir: fn(*mut DIR) -> ();
     closedir: fn(*mut DIR) -> c_int;
+    fdopendir: fn(c_int) -> *mut DIR;
+    scandirat: fn(c_int, *const c_char, *mut *mut *mut libc::dirent, Filter, Order) -> c_int;
+    glob: fn(*const c_char, c_int, *mut c_void, *mut c_void) -> c_int;
+    ftw: fn(*const c_char, *mut c_void, c_int) -> c_int;
+    nftw: fn(*const c_char, *mut c_void, c_int, c_int) -> c_int;
+    fts_open: fn(*const *const c_char, c_int, *mut c_void) -> *mut u8;
+    faccessat: fn(c_int, *const c_char, c_int, c_int) -> c_int;
+    statx: fn(c_int, *const c_char, c_int, c_uint, *mut c_void) -> c_int;
+    unlinkat: fn(c_int, *const c_char, c_int) -> c_int;
+    linkat: fn(c_int, *const c_char, c_int, *const c_char, c_int) -> c_int;
+    renameat2: fn(c_int, *const c_char, c_int, *const c_char, c_uint) -> c_int;
+    freopen: fn(*const c_char, *const c_char, *mut FILE) -> *mut FILE;
+    fdopen: fn(c_int, *const c_char) -> *mut FILE;
+    fcntl: fn(c_int, c_int; ...) -> c_int;
+    ioctl: fn(c_int, c_ulong; ...) -> c_int;
+    lseek: fn(c_int, off_t, c_int) -> off_t;
+    fallocate: fn(c_int, c_int, off_t, off_t) -> c_int;
+    readv: fn(c_int, *const iovec, c_int) -> ssize_t;
+    writev: fn(c_int, *const iovec, c_int) -> ssize_t;
+    preadv2: fn(c_int, *const iovec, c_int, off_t, c_int) -> ssize_t;
+    pwritev2: fn(c_int, *const iovec, c_int, off_t, c_int) -> ssize_t;
+    aio_read: fn(*mut aiocb) -> c_int;
+    aio_write: fn(*mut aiocb) -> c_int;
+    lio_listio: fn(c_int, *const *mut aiocb, c_int, *mut c_void) -> c_int;
+    posix_spawn_file_actions_adddup2: fn(*mut c_void, c_int, c_int) -> c_int;
+    posix_spawn_file_actions_addopen: fn(*mut c_void, c_int, *const c_char, c_int, mode_t) -> c_int;
+    sendmsg: fn(c_int, *const libc::msghdr, c_int) -> ssize_t;
+    sendmmsg: fn(c_int, *mut libc::mmsghdr, c_uint, c_int) -> c_int;
+    sendfile: fn(c_int, c_int, *mut off_t, size_t) -> ssize_t;
+    splice: fn(c_int, *mut off_t, c_int, *mut off_t, size_t, c_uint) -> ssize_t;
     copy_file_range: fn(c_int, *mut off_t, c_int, *mut off_t, size_t, c_uint) -> ssize_t;
 }
 
@@ -81,28 +112,42 @@ fn find(found: &AtomicPtr<c_void>, name: &'static str) -> *mut c_void {
     symbol
 }
 
-/// A function or variable that the program exports.
-pub(crate) fn symbol(name: &CStr) -> Option<*mut c_void> {
-    // SAFETY: a C string.
-    let found = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
-    (!found.is_null()).then_some(found)
-}
-
-/// `stat` or `lstat` as a system call: the libc symbol has another name in glibc before 2.33.
+/// `fstatat` as a system call: the libc symbol has another name in glibc before 2.33.
 ///
 /// # Safety
-/// As `stat`.
-pub(crate) unsafe fn stat(path: *const c_char, status: *mut libc::stat, follow: bool) -> c_int {
-    let flags = if follow { 0 } else { libc::AT_SYMLINK_NOFOLLOW };
+/// As `fstatat`.
+pub(crate) unsafe fn stat(
+    directory: c_int,
+    path: *const c_char,
+    status: *mut libc::stat,
+    flags: c_int,
+) -> c_int {
     // SAFETY: the caller's pointers; on 64-bit Linux the kernel's structure is libc's.
-    unsafe { libc::syscall(libc::SYS_newfstatat, libc::AT_FDCWD, path, status, flags) as c_int }
+    unsafe { libc::syscall(libc::SYS_newfstatat, directory, path, status, flags) as c_int }
+}
+
+/// The result of a call that fills a `stat`. Keeps `errno`.
+pub(crate) fn status(call: impl FnOnce(*mut libc::stat) -> c_int) -> Result<libc::stat, c_int> {
+    let _kept = errno::Kept::now();
+    // SAFETY: all zeros is a valid `stat`.
+    let mut status: libc::stat = unsafe { core::mem::zeroed() };
+    if call(&raw mut status) == 0 {
+        Ok(status)
+    } else {
+        Err(errno::get())
+    }
+}
+
+pub(crate) fn fstat(fd: c_int) -> Result<libc::stat, c_int> {
+    // SAFETY: a valid structure; a bad descriptor only fails.
+    status(|status| unsafe { libc::syscall(libc::SYS_fstat, fd, status) as c_int })
+}
+
+pub(crate) fn inode(status: &libc::stat) -> Inode {
+    Inode::new(status.st_dev, status.st_ino)
 }
 
 /// Size of an open file.
 pub(crate) fn size(fd: c_int) -> u64 {
-    // SAFETY: all zeros is a valid `stat`.
-    let mut status: libc::stat = unsafe { core::mem::zeroed() };
-    // SAFETY: a valid structure; a bad descriptor only fails.
-    let result = unsafe { libc::syscall(libc::SYS_fstat, fd, &raw mut status) };
-    if result == 0 { status.st_size as u64 } else { 0 }
+    fstat(fd).map_or(0, |status| status.st_size as u64)
 }

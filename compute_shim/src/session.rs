@@ -50,6 +50,7 @@ fn begin() {
 }
 
 unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int {
+    crate::watchdog::check_acknowledgement(kind);
     if kind == b'Z' && !HAS_BEGUN.swap(true, Relaxed) {
         begin();
     }

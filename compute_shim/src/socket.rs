@@ -1,37 +1,26 @@
-//! Questions to the sidecar: one connection per process, one question at a time.
+//! Requests to the sidecar, over a [`connection`].
 //!
 //! A question returns when it is answered; `Retry` is obeyed here, so the caller sees final answers only. Postgres
 //! panics on an error inside a critical section, so a tier that is away means waiting, with a line in the log every
 //! ten seconds, unless an [`interrupt`] allows the question to be cancelled. A connection that breaks means the sidecar is
 //! gone, hence the end of this process.
 
-use core::ffi::CStr;
-use core::sync::atomic::{AtomicI32, AtomicU32, AtomicU64, Ordering};
+use core::sync::atomic::{AtomicU64, Ordering};
 
 use lakebed_shim_abi::frame::{HEADER_BYTES, Header, MAX_BODY_BYTES};
 use lakebed_shim_abi::message::{Answer, Outcome, Question};
 use lakebed_shim_abi::region::SlotRef;
-use lakebed_shim_abi::{MAGIC, VERSION};
 use libc::{c_int, c_void};
 
 use crate::interrupt::{self, Call};
-use crate::{death, errno, log, new_relations, real};
+use crate::{caller, connection, death, errno, log, new_relations};
 
-/// How often a wait looks whether the sidecar still lives.
-const CHECK_MS: i64 = 200;
 /// A shorter wait is not cancelled: the response is probably about to arrive.
 const STALL_MS: i64 = 100;
 /// How often a long wait is logged.
 const COMPLAIN_MS: i64 = 10_000;
 
-static FD: AtomicI32 = AtomicI32::new(-1);
-/// Who made the connection.
-static OWNER: AtomicU32 = AtomicU32::new(0);
 static NUMBER: AtomicU64 = AtomicU64::new(0);
-static mut ADDRESS: libc::sockaddr_un = libc::sockaddr_un {
-    sun_family: libc::AF_UNIX as libc::sa_family_t,
-    sun_path: [0; 108],
-};
 
 /// A final answer, without borrowed text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,30 +29,6 @@ pub(crate) enum Reply {
     Opened(Outcome, SlotRef),
     Removed { existed: bool },
     Refused,
-}
-
-/// In the constructor. False if too long.
-pub(crate) fn set_path(path: &CStr) -> bool {
-    let bytes = path.to_bytes();
-    let address = &raw mut ADDRESS;
-    // SAFETY: the process has one thread and no connection yet.
-    let address = unsafe { &mut *address };
-    if bytes.len() >= address.sun_path.len() {
-        return false;
-    }
-    for (to, from) in address.sun_path.iter_mut().zip(bytes) {
-        *to = *from as libc::c_char;
-    }
-    true
-}
-
-/// After a fork: the connection is the parent's.
-pub(crate) fn forget() {
-    let fd = FD.swap(-1, Ordering::Relaxed);
-    if fd >= 0 {
-        // SAFETY: our own copy of the descriptor.
-        unsafe { real::close()(fd) };
-    }
 }
 
 /// Asks and waits for the final answer.
@@ -87,7 +52,7 @@ pub(crate) fn ask_until_interrupt(question: &Question<'_>, call: Option<Call>) -
     debug_assert!(call.is_none() || question.is_cancellable());
     let _kept = errno::Kept::now();
     loop {
-        match ask_once(question, call) {
+        match connection::with(|fd| ask_once(fd, question, call)).unwrap_or(Ok(Some(Reply::Refused))) {
             Ok(reply) => return reply,
             Err(after_ms) => {
                 death::check();
@@ -99,35 +64,30 @@ pub(crate) fn ask_until_interrupt(question: &Question<'_>, call: Option<Call>) -
 
 /// Sends a question that has no answer, unless the sidecar is behind: then it is dropped.
 pub(crate) fn tell(question: &Question<'_>) {
-    let _kept = errno::Kept::now();
     let frame = question.encode(0);
-    let fd = connection();
+    let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
     // A short frame is sent whole or not at all, for the kernel puts it into one buffer.
     // SAFETY: the frame's bytes.
-    unsafe {
-        let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-        libc::send(fd, frame.bytes().as_ptr().cast(), frame.bytes().len(), flags);
-    }
+    connection::with(|fd| unsafe {
+        libc::send(fd, frame.bytes().as_ptr().cast(), frame.bytes().len(), flags)
+    });
 }
 
 /// Connects, which tells the sidecar that the shim is loaded.
 pub(crate) fn greet() {
-    let _kept = errno::Kept::now();
-    connection();
+    connection::with(drop);
 }
 
 /// Whether the sidecar has closed the connection (made now if there was none).
 pub(crate) fn is_closed() -> bool {
-    let fd = connection();
     let mut byte = 0u8;
     let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
     // SAFETY: one byte of room.
-    unsafe { libc::recv(fd, (&raw mut byte).cast(), 1, flags) == 0 }
+    connection::with(|fd| unsafe { libc::recv(fd, (&raw mut byte).cast(), 1, flags) }) == Some(0)
 }
 
-fn ask_once(question: &Question<'_>, call: Option<Call>) -> Result<Option<Reply>, u32> {
+fn ask_once(fd: c_int, question: &Question<'_>, call: Option<Call>) -> Result<Option<Reply>, u32> {
     let number = NUMBER.fetch_add(1, Ordering::Relaxed) + 1;
-    let fd = connection();
     send_all(fd, question.encode(number).bytes());
     let mut header = [0; HEADER_BYTES];
     receive(fd, &mut header, call);
@@ -161,54 +121,7 @@ fn ask_once(question: &Question<'_>, call: Option<Call>) -> Result<Option<Reply>
     }
 }
 
-fn connection() -> c_int {
-    let fd = FD.load(Ordering::Relaxed);
-    if fd >= 0 && OWNER.load(Ordering::Relaxed) == death::pid() {
-        return fd;
-    }
-    forget();
-    let fd = connect();
-    OWNER.store(death::pid(), Ordering::Relaxed);
-    FD.store(fd, Ordering::Relaxed);
-    let hello = Question::Hello {
-        magic: MAGIC,
-        version: VERSION,
-        pid: death::pid(),
-    };
-    send_all(fd, hello.encode(0).bytes());
-    fd
-}
-
-fn connect() -> c_int {
-    // SAFETY: a socket of our own, an address that was written before, a timeout on the stack.
-    unsafe {
-        let fd = libc::socket(libc::AF_UNIX, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0);
-        if fd < 0 {
-            death::end(format_args!("cannot create a socket: errno {}", errno::get()));
-        }
-        // With a timeout every wait comes back now and then to see whether the sidecar lives.
-        let timeout = libc::timeval {
-            tv_sec: 0,
-            tv_usec: CHECK_MS * 1000,
-        };
-        let size = size_of::<libc::timeval>() as libc::socklen_t;
-        for option in [libc::SO_RCVTIMEO, libc::SO_SNDTIMEO] {
-            libc::setsockopt(fd, libc::SOL_SOCKET, option, (&raw const timeout).cast(), size);
-        }
-        let address = (&raw const ADDRESS).cast();
-        let size = size_of::<libc::sockaddr_un>() as libc::socklen_t;
-        while libc::connect(fd, address, size) != 0 {
-            match errno::get() {
-                // The sidecar's queue of connections is full, or a signal came.
-                libc::EAGAIN | libc::EINTR => sleep_ms(1),
-                error => death::end(format_args!("cannot reach the sidecar: errno {error}")),
-            }
-        }
-        fd
-    }
-}
-
-fn send_all(fd: c_int, mut bytes: &[u8]) {
+pub(crate) fn send_all(fd: c_int, mut bytes: &[u8]) {
     while !bytes.is_empty() {
         // SAFETY: the slice.
         let sent = unsafe { libc::send(fd, bytes.as_ptr().cast(), bytes.len(), libc::MSG_NOSIGNAL) };
@@ -233,7 +146,7 @@ fn receive(fd: c_int, mut room: &mut [u8], mut call: Option<Call>) {
             _ => {
                 interrupted_or_end();
                 let waited_ms = (now_us() - begin) as i64 / 1000;
-                if waited_ms >= STALL_MS && call.take_if(|call| interrupt::can_abandon(*call)).is_some() {
+                if waited_ms >= STALL_MS && call.take_if(|call| caller::can_abandon(*call)).is_some() {
                     send_all(fd, Question::Cancel.encode(0).bytes());
                 }
                 if waited_ms >= complained_ms + COMPLAIN_MS {
@@ -249,7 +162,7 @@ fn receive(fd: c_int, mut room: &mut [u8], mut call: Option<Call>) {
 fn interrupted_or_end() {
     match errno::get() {
         libc::EINTR => {}
-        libc::EAGAIN => death::check(),
+        libc::EAGAIN => death::check_region(),
         error => death::end(format_args!("lost the sidecar: errno {error}")),
     }
 }

@@ -12,7 +12,7 @@ use lakebed_shim_abi::region::Region;
 use lakebed_shim_abi::{ENV_DATA, ENV_SHM, ENV_SOCKET, EXIT_REFUSED};
 use libc::{c_char, c_int};
 
-use crate::{death, log, real, socket};
+use crate::{death, log, real};
 
 /// Set last in the constructor and never cleared.
 static ACTIVE: AtomicBool = AtomicBool::new(false);
@@ -59,11 +59,16 @@ extern "C" fn start() {
     let Some(shm) = variable(ENV_SHM) else {
         return;
     };
+    match server {
+        Ok(()) => crate::walsender::install(),
+        Err(crate::postgres::Unsupported::NoServer) if !started_as_postgres() => {}
+        Err(why) => refuse(&format!("{why}; check --pg-bin")),
+    }
     let (Some(socket_path), Some(data)) = (variable(ENV_SOCKET), variable(ENV_DATA)) else {
         refuse("LAKEBED_SHM is set, LAKEBED_SOCKET or LAKEBED_DATA is not");
     };
     let data = data.to_bytes();
-    if data.len() > MAX_PATH_BYTES || !socket::set_path(socket_path) {
+    if data.len() > MAX_PATH_BYTES || !crate::connection::set_path(socket_path) {
         refuse("a path in the environment is too long");
     }
     let region = map(shm);
@@ -78,11 +83,10 @@ extern "C" fn start() {
         // SAFETY: a C string; no other thread looks at the environment.
         unsafe { libc::unsetenv(name.as_ptr()) };
     }
-    match server {
-        Ok(()) => crate::walsender::install(),
-        Err(crate::postgres::Unsupported::NoServer) if !started_as_postgres() => {}
-        Err(why) => refuse(&format!("{why}; check --pg-bin")),
+    if crate::place::install().is_none() {
+        refuse("the data directory is not accessible");
     }
+    real::find_all();
     death::tie_to_sidecar(&region);
     ACTIVE.store(true, Ordering::Release);
 }
@@ -114,7 +118,7 @@ fn map(path: &CStr) -> Region {
     // SAFETY: the first mapping is used no more; the descriptor is ours.
     unsafe {
         libc::munmap(first.cast(), 4096);
-        real::close()(fd);
+        libc::close(fd);
     }
     // SAFETY: mapped with this size, and never unmapped.
     match unsafe { Region::attach(base, layout.total_bytes(), layout) } {

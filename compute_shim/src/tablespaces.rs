@@ -1,87 +1,68 @@
 //! Files of tablespaces by the place where they are.
 //!
 //! Postgres opens them through the links in `pg_tblspc`, and only a base backup by where the links lead (`sendTablespace`
-//! of `backup/basebackup.c`). Both names mean the same file; else the backup would have zeros for what is not local.
+//! of `backup/basebackup.c`). Both names mean the same file; else the backup would lack the files that are not local.
 
 use core::ffi::CStr;
-use core::ops::Deref;
+use core::mem::offset_of;
 
-use crate::{errno, real};
+use libc::{c_int, dirent64};
 
-/// Room for the longest name of a relation's segment, with a good deal to spare.
-const MAX_BYTES: usize = 128;
+use crate::place::{Name, Path, Place};
+use crate::{errno, real, start};
+
 /// The place of each tablespace has one directory, `PG_15_202209061` or the like.
-const VERSION_DIRECTORY: &[u8] = b"PG_";
-
-/// A path relative to the data directory.
-pub(crate) enum Name<'a> {
-    /// A part of the caller's path.
-    Given(&'a [u8]),
-    /// Put together here.
-    Made([u8; MAX_BYTES], usize),
-}
-
-impl Deref for Name<'_> {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        match self {
-            Name::Given(path) => path,
-            Name::Made(bytes, len) => &bytes[..*len],
-        }
-    }
-}
+const VERSION_DIRECTORY: &[u8] = b"/PG_";
 
 /// The name through the link for an absolute path into a tablespace; none for any other.
 pub(crate) fn through_link(path: &[u8]) -> Option<Name<'static>> {
-    // Nearly all paths end here.
-    let may_be_one = path.first() == Some(&b'/') && path.windows(4).any(|part| part == b"/PG_");
-    if !may_be_one {
-        return None;
+    let mut parts = path.strip_prefix(b"/")?.windows(VERSION_DIRECTORY.len());
+    // Nearly all paths end here. A database's directory has a file `PG_VERSION`.
+    let mut slash = parts.rposition(|part| part == VERSION_DIRECTORY)?;
+    if path.ends_with(b"/PG_VERSION") {
+        slash = parts.rposition(|part| part == VERSION_DIRECTORY)?;
     }
+    let (location, inside) = path.split_at(slash + 2);
+    name_in(location, inside)
+}
+
+#[cold]
+fn name_in(location: &[u8], inside: &[u8]) -> Option<Name<'static>> {
     let _kept = errno::Kept::now();
-    // SAFETY: a C string. The data directory is the current directory of every process.
-    let links = unsafe { real::opendir()(c"pg_tblspc".as_ptr()) };
-    if links.is_null() {
+    let location = Place::at(libc::AT_FDCWD, Path::join(&[location])?.as_c_str())
+        .status()
+        .ok()?;
+    let links = Path::join(&[start::data_directory(), b"pg_tblspc"])?;
+    let links = Place::at(libc::AT_FDCWD, links.as_c_str()).open(libc::O_DIRECTORY | libc::O_CLOEXEC, 0);
+    if links < 0 {
         return None;
     }
-    let mut found = None;
-    while found.is_none() {
-        // SAFETY: an open directory.
-        let entry = unsafe { libc::readdir(links) };
-        if entry.is_null() {
-            break;
-        }
-        let mut place = [0u8; libc::PATH_MAX as usize];
-        // SAFETY: the entry is valid until the next one is read; the kernel writes at most as much as there is room for.
-        let (link, len) = unsafe {
-            let link = CStr::from_ptr((*entry).d_name.as_ptr());
-            let room = (place.as_mut_ptr().cast(), place.len());
-            (
-                link,
-                libc::readlinkat(libc::dirfd(links), link.as_ptr(), room.0, room.1),
-            )
-        };
-        let place = usize::try_from(len).ok().and_then(|len| place.get(..len));
-        let inside = place.and_then(|place| path.strip_prefix(place)?.strip_prefix(b"/"));
-        found = inside
-            .filter(|inside| inside.starts_with(VERSION_DIRECTORY))
-            .and_then(|inside| join([b"pg_tblspc", link.to_bytes(), inside]));
-    }
+    let found = find_entry(links, |link| {
+        let target = Place::at(links, link).status().ok()?;
+        let leads_there = real::inode(&target) == real::inode(&location);
+        leads_there.then(|| Name::join(&[b"pg_tblspc", link.to_bytes(), inside]))?
+    });
     // SAFETY: opened above.
-    unsafe { libc::closedir(links) };
+    unsafe { libc::close(links) };
     found
 }
 
-fn join(parts: [&[u8]; 3]) -> Option<Name<'static>> {
-    let (mut bytes, mut len) = ([0; MAX_BYTES], 0);
-    for part in parts {
-        if len > 0 {
-            *bytes.get_mut(len)? = b'/';
-            len += 1;
+/// Reads a directory without `opendir`, which allocates.
+fn find_entry<T>(directory: c_int, check: impl Fn(&CStr) -> Option<T>) -> Option<T> {
+    let mut buffer = [0u8; 512];
+    loop {
+        // SAFETY: room of the given size.
+        let read =
+            unsafe { libc::syscall(libc::SYS_getdents64, directory, buffer.as_mut_ptr(), buffer.len()) };
+        let mut entries = &buffer[..usize::try_from(read).ok().filter(|read| *read > 0)?];
+        while !entries.is_empty() {
+            if let Some(found) =
+                check(CStr::from_bytes_until_nul(&entries[offset_of!(dirent64, d_name)..]).ok()?)
+            {
+                return Some(found);
+            }
+            let bytes = u16::from_ne_bytes(*entries[offset_of!(dirent64, d_reclen)..].first_chunk()?);
+            entries = &entries[usize::from(bytes)..];
         }
-        bytes.get_mut(len..len + part.len())?.copy_from_slice(part);
-        len += part.len();
     }
-    Some(Name::Made(bytes, len))
 }

@@ -6,45 +6,108 @@
 //! `fsync` of a segment does not wait: `durable_rename` calls it with names of segments while it holds locks. The
 //! sidecar starts Postgres with `fsync=on` and `wal_sync_method=fdatasync`, else nothing would ever wait.
 
+use core::fmt::Write;
 use core::ptr;
 use core::sync::atomic::{AtomicU32, Ordering};
 
 use lakebed_shim_abi::path::WalSegment;
 use lakebed_shim_abi::region::Region;
 use lakebed_shim_abi::ring::{Wait, WalWrite};
-use libc::off_t;
+use libc::{c_int, off_t, ssize_t};
 
+use crate::caller::{self, Section};
+use crate::iov::Transfer;
 use crate::socket::now_us;
-use crate::{backpressure, death, errno};
+use crate::text::Text;
+use crate::{backpressure, death, errno, place, postgres, real, replica};
 
 /// How often a wait looks whether the sidecar still lives.
 const CHECK_NS: i64 = 100_000_000;
 
-/// After a successful write.
-pub(crate) fn written(region: &Region, segment: WalSegment, offset: off_t, len: usize) {
+/// The segment that Postgres is writing, or the next one.
+#[derive(Clone, Copy)]
+pub(crate) struct Segment {
+    region: Region,
+    number: u64,
+    name: WalSegment,
+}
+
+impl Segment {
+    /// Compares a file with the two that have those names now. Postgres recycles segments, so nothing is remembered.
+    pub(crate) fn identify(region: Region, status: &libc::stat) -> Option<Segment> {
+        let (bytes, latest) = region
+            .wal_segment()
+            .filter(|(bytes, _)| status.st_size == off_t::from(*bytes))?;
+        let per_log = (1 << 32) / u64::from(bytes);
+        (latest..=latest + 1).find_map(|number| {
+            let name = WalSegment {
+                timeline: 1,
+                log: (number / per_log) as u32,
+                segment: (number % per_log) as u32,
+            };
+            let mut path = Text::<32>::new();
+            write!(
+                path,
+                "pg_wal/{:08X}{:08X}{:08X}",
+                name.timeline, name.log, name.segment
+            )
+            .ok()?;
+            (place::inode_of(&path)? == real::inode(status)).then_some(Segment { region, number, name })
+        })
+    }
+
+    /// Writes, and publishes the range.
+    pub(crate) fn write(self, fd: c_int, from: &impl Transfer, offset: off_t) -> Result<ssize_t, c_int> {
+        let start = u32::try_from(offset).map_err(|_| libc::EINVAL)?;
+        let _section = Section::enter()?;
+        let written = from.write_at(fd, offset);
+        if written > 0 {
+            if self
+                .region
+                .wal_segment()
+                .is_some_and(|(_, latest)| latest < self.number)
+            {
+                self.region.wal_enter_segment(self.number);
+            }
+            publish(
+                &self.region,
+                WalWrite {
+                    segment: self.name,
+                    offset: start,
+                    len: written as u32,
+                },
+            );
+        }
+        Ok(written)
+    }
+}
+
+/// Whether Postgres takes the current call for a write of WAL that the quorum must get.
+pub(crate) fn is_being_written() -> bool {
+    postgres::commits::is_writing_wal() && caller::is_postgres() && !replica::is_replica()
+}
+
+fn publish(region: &Region, write: WalWrite) {
     let _kept = errno::Kept::now();
-    let (Ok(offset), Ok(len)) = (u32::try_from(offset), u32::try_from(len)) else {
-        death::end(format_args!("a write beyond a WAL segment: {offset} + {len}"));
-    };
     let sequence = region.wal_reserve();
     while let Some(wait) = region.wal_wait_for_room(sequence) {
         let full = &region.control().counters.ring_full;
         full.fetch_add(1, Ordering::Relaxed);
         sleep(&wait);
     }
-    let write = WalWrite { segment, offset, len };
     if let Some(word) = region.wal_publish(sequence, write) {
         wake(word);
     }
-    backpressure::wal(region, len as usize);
+    backpressure::wal(region, write.len as usize);
 }
 
 /// Returns when a quorum has all that was written before the call; otherwise never.
-pub(crate) fn flush(region: &Region) {
+pub(crate) fn flush(region: &Region) -> Result<(), c_int> {
+    caller::may_wait()?;
     let _kept = errno::Kept::now();
     let sequence = region.wal_reserved();
     let Some(mut wait) = region.wal_wait_for_ack(sequence) else {
-        return;
+        return Ok(());
     };
     let counters = &region.control().counters;
     counters.flush_waits.fetch_add(1, Ordering::Relaxed);
@@ -58,6 +121,7 @@ pub(crate) fn flush(region: &Region) {
     }
     let waited = now_us() - begin;
     counters.flush_wait_us.fetch_add(waited, Ordering::Relaxed);
+    Ok(())
 }
 
 /// Returns when a quorum has the boot checkpoint, which Postgres considers flushed from the start.

@@ -14,6 +14,7 @@ mod console;
 mod controller_rpc;
 mod controllers;
 mod deletion;
+mod descriptors;
 mod detach;
 mod differential;
 mod disaster;

@@ -150,7 +150,7 @@ pub enum Failure<E> {
     System(E),
 }
 
-fn hash(value: u64) -> u64 {
+pub(crate) fn hash(value: u64) -> u64 {
     let mixed = (value ^ value >> 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     (mixed ^ mixed >> 29).wrapping_mul(0xBF58_476D_1CE4_E5B9) >> 32
 }
@@ -437,8 +437,18 @@ impl SharedFile {
         }
     }
 
-    /// Creates the file, if it is missing, with `create`, which must leave an empty local file.
+    /// As [`SharedFile::create_registered`], for a file that the shim need not recognise.
     pub fn create<T, E>(&self, create: impl FnOnce() -> Result<T, E>) -> Result<(T, SlotRef), Failure<E>> {
+        self.create_registered(create, |_, _| true)
+    }
+
+    /// Creates the file, if it is missing, with `create`, which must leave an empty local file. It gets a slot only if
+    /// `register` has entered that in the [`Inodes`](crate::inodes::Inodes).
+    pub fn create_registered<T, E>(
+        &self,
+        create: impl FnOnce() -> Result<T, E>,
+        register: impl FnOnce(&T, u32) -> bool,
+    ) -> Result<(T, SlotRef), Failure<E>> {
         let place = self.place().ok_or(Failure::Undecided)?;
         let word = FileWord(place.load(SeqCst));
         match word.phase() {
@@ -455,21 +465,27 @@ impl SharedFile {
             place.store(held.with_phase(MISSING).0, SeqCst);
             Failure::System(error)
         })?;
-        let of = self.new_slot().unwrap_or_default();
+        let of = self.new_slot(|slot| register(&file, slot)).unwrap_or_default();
         place.store(FileWord::present(held.incarnation(), of).0, SeqCst);
         self.table().changes.fetch_add(1, SeqCst);
         Ok((file, of))
     }
 
     /// Half of the slots are kept for files of the tier, which are downloaded in full without one.
-    fn new_slot(&self) -> Option<SlotRef> {
+    fn new_slot(&self, register: impl FnOnce(u32) -> bool) -> Option<SlotRef> {
         if !self.name.is_main_fork() || !self.table().tracks_new_files.load(SeqCst) {
             return None;
         }
         let region = &self.directory.region;
         let of = SlotRef::live(self.table().take_slot(region.slots() / 2)?);
-        region.slot(of.slot)?.generation.store(of.generation, SeqCst);
-        Some(of)
+        let is_registered = register(of.slot);
+        let generation = if is_registered {
+            of.generation
+        } else {
+            SlotRef::REMOVED
+        };
+        region.slot(of.slot)?.generation.store(generation, SeqCst);
+        is_registered.then_some(of)
     }
 
     /// Removes the file, if it is present, with `unlink`.

@@ -6,7 +6,8 @@
 //! * [`region`]: one mapped file with the state of both, the ring of WAL writes ([`ring`]) and one state word
 //!   ([`word`]) for each block of each relation file that is open anywhere;
 //! * [`file_table`]: the part of the region that says which relation files exist;
-//! * [`message`]: questions over a unix stream socket, one connection per process, one question at a time;
+//! * [`inodes`]: the part that says which open file has which block states;
+//! * [`message`]: requests over a Unix stream socket, one at a time on each connection;
 //! * [`path`]: which file names mean what.
 //!
 //! Both sides come from one build, so a version that differs is refused, never translated. Nothing here allocates
@@ -22,17 +23,19 @@ pub mod demand;
 pub mod file_table;
 pub mod frame;
 pub mod hints;
+pub mod inodes;
 pub mod message;
 pub mod path;
 pub mod read_ahead;
 pub mod region;
 pub mod ring;
+pub mod stop_reason;
 pub mod word;
 
 /// First eight bytes of the shared region and of each connection.
 pub const MAGIC: u64 = u64::from_le_bytes(*b"lakebed\x01");
 /// Raised with every change of layout or message.
-pub const VERSION: u32 = 7;
+pub const VERSION: u32 = 8;
 
 /// Path of the shared region's file.
 pub const ENV_SHM: &str = "LAKEBED_SHM";

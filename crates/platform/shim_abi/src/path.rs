@@ -96,6 +96,14 @@ pub fn classify(path: &[u8]) -> PathKind {
     }
 }
 
+/// Whether a path could name a managed file or a database directory, whatever its directories lead to.
+pub fn may_be_managed(path: &[u8]) -> bool {
+    let mut parts = path.rsplit(|byte| *byte == b'/');
+    parts.next().is_some_and(|name| is_relation(name) || is_slru(name))
+        // Postgres opens a segment of these local SLRUs for each page.
+        && !matches!(parts.next(), Some(b"pg_subtrans" | b"pg_notify" | b"pg_serial"))
+}
+
 /// Says what the directory at this relative path is.
 pub fn classify_dir(path: &[u8]) -> DirKind {
     let mut parts = Parts::new(path.strip_suffix(b"/").unwrap_or(path));

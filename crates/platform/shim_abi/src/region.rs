@@ -6,6 +6,7 @@
 //! | 4096 | the ring of WAL writes ([`crate::ring`]) |
 //! | then, page-aligned | one [`SlotHeader`] for each slot |
 //! | then, page-aligned | the [`FileTable`] |
+//! | then, page-aligned | the buckets of the [`Inodes`], and one entry for each slot |
 //! | then, 1 MiB-aligned | the arena: slot *n* has [`SEGMENT_BLOCKS`] state words at 1 MiB × *n* |
 //!
 //! A *slot* is the state of one file of at most 1 GiB. The file is sparse (up to a TiB of it), so a slot costs what
@@ -23,7 +24,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use crate::backpressure::Backpressure;
 use crate::file_table::FileTable;
+use crate::inodes::{BUCKETS, InodeEntry, Inodes};
 use crate::ring::WalEntry;
+use crate::stop_reason::StopReason;
 use crate::{MAGIC, SEGMENT_BLOCKS, VERSION};
 
 /// Bytes of a slot's words.
@@ -72,6 +75,8 @@ pub struct Control {
     pub counters: Counters,
     /// Set by the sidecar: a [`crate::demand::MissCost`].
     pub miss_cost: AtomicU32,
+    /// Set by the shim when it stops Postgres.
+    pub stop_reason: StopReason,
 }
 
 /// Positions of the WAL ring; see [`crate::ring`].
@@ -85,6 +90,10 @@ pub(crate) struct WalLines {
     pub(crate) acked: Padded,
     /// An LSN, unlike the others: see [`Region::wal_durable`].
     pub(crate) durable: Padded,
+    /// Zero in a replica.
+    pub(crate) segment_bytes: AtomicU32,
+    /// The number of the latest segment that was written.
+    pub(crate) segment: AtomicU64,
 }
 
 /// A position that one side raises and the other waits for, on a line of its own.
@@ -190,9 +199,16 @@ impl Layout {
         (self.slot_table() + self.slots as usize * size_of::<SlotHeader>()).next_multiple_of(PAGE)
     }
 
-    /// Where the words begin. Everything before them is used by every compute.
+    /// Where the buckets of the [`Inodes`] are. Everything up to their end is used by every compute.
+    pub fn inode_buckets(&self) -> core::ops::Range<usize> {
+        let start = (self.file_table() + size_of::<FileTable>()).next_multiple_of(PAGE);
+        start..start + size_of::<[AtomicU32; BUCKETS]>()
+    }
+
+    /// Where the words begin.
     pub fn arena(&self) -> usize {
-        (self.file_table() + size_of::<FileTable>()).next_multiple_of(SLOT_BYTES)
+        (self.inode_buckets().end + self.slots as usize * size_of::<InodeEntry>())
+            .next_multiple_of(SLOT_BYTES)
     }
 
     /// Size of the file.
@@ -290,6 +306,22 @@ impl Region {
     pub fn files(&self) -> &FileTable {
         // SAFETY: before the arena, page-aligned, atomics alone.
         unsafe { &*self.base.add(self.layout.file_table()).cast::<FileTable>() }
+    }
+
+    /// The slots by inode.
+    pub fn inodes(&self) -> Inodes<'_> {
+        let buckets = self.layout.inode_buckets();
+        // SAFETY: before the arena, page-aligned, atomics alone.
+        unsafe {
+            Inodes {
+                region: self,
+                buckets: &*self.base.add(buckets.start).cast(),
+                entries: core::slice::from_raw_parts(
+                    self.base.add(buckets.end).cast(),
+                    self.layout.slots as usize,
+                ),
+            }
+        }
     }
 
     /// How many slots there are.

@@ -103,8 +103,28 @@ impl Padded {
     }
 }
 
+/// Whether Postgres's flush LSN covers a whole record beyond the `durable` LSN, which must be loaded after it.
+///
+/// A flush ends with a record or with a page. In the second case, only a known end of a commit record proves a loss.
+pub fn flush_bypassed_quorum(durable: u64, flushed: u64, commit_end: u64) -> bool {
+    let ends_record = !flushed.is_multiple_of(crate::PAGE_SIZE as u64);
+    durable < flushed && (ends_record || (durable < commit_end && commit_end <= flushed))
+}
+
 /// The shim's side.
 impl Region {
+    /// The size of a segment and the number of the latest one that was written. None in a replica.
+    pub fn wal_segment(&self) -> Option<(u32, u64)> {
+        let wal = &self.control().wal;
+        let bytes = wal.segment_bytes.load(Ordering::SeqCst);
+        (bytes > 0).then(|| (bytes, wal.segment.load(Ordering::SeqCst)))
+    }
+
+    /// Raises the number of [`Region::wal_segment`].
+    pub fn wal_enter_segment(&self, number: u64) {
+        self.control().wal.segment.fetch_max(number, Ordering::SeqCst);
+    }
+
     /// Takes the next sequence number.
     pub fn wal_reserve(&self) -> u64 {
         self.control().wal.reserved.fetch_add(1, Ordering::SeqCst) + 1
@@ -155,6 +175,15 @@ impl Region {
 
 /// The sidecar's side.
 impl Region {
+    /// Tells the shim where Postgres will write WAL. Idempotent.
+    pub fn wal_begin(&self, lsn: u64, segment_bytes: u32) {
+        self.wal_enter_segment(lsn / u64::from(segment_bytes));
+        self.control()
+            .wal
+            .segment_bytes
+            .store(segment_bytes, Ordering::SeqCst);
+    }
+
     /// The write with this number, once it is published. Numbers start at 1 and have no gaps.
     pub fn wal_entry(&self, sequence: u64) -> Option<WalWrite> {
         let entry = self.ring_entry(sequence);
@@ -277,5 +306,25 @@ mod tests {
                 region.wal_consumed(sequence);
             }
         });
+    }
+
+    #[test]
+    fn only_a_flush_beyond_a_whole_record_has_bypassed_the_quorum() {
+        for (durable, flushed, commit_end, expected, what) in [
+            (800, 800, 800, false, "a commit"),
+            (904, 800, 800, false, "a later flush has completed"),
+            (800, 800, 904, false, "an asynchronous commit"),
+            (800, 8192, 800, false, "a flush inside a record"),
+            (800, 8192, 8256, false, "a flush inside an asynchronous commit"),
+            (800, 904, 0, true, "a prepared transaction"),
+            (800, 8192, 8192, true, "a commit that ends its page"),
+            (800, 16384, 904, true, "a commit before a long record"),
+        ] {
+            assert_eq!(
+                flush_bypassed_quorum(durable, flushed, commit_end),
+                expected,
+                "{what}"
+            );
+        }
     }
 }

@@ -75,6 +75,8 @@ impl CommitPath {
             page_images,
             stop: Arc::default(),
         };
+        // Postgres may start before the thread does.
+        source.announce();
         let (stop, (report, result)) = (source.stop.clone(), oneshot::channel());
         let body = move || {
             go_first();

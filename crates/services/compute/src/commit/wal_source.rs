@@ -110,11 +110,17 @@ struct Reader {
 }
 
 impl WalSource {
+    /// Until then, the shim refuses writes of WAL.
+    pub(crate) fn announce(&self) {
+        self.region.wal_begin(self.start.0, self.format.segment_bytes);
+    }
+
     /// Ships the boot checkpoint, then what Postgres writes, until told to stop.
     ///
     /// # Errors
     /// See [`SourceError`]; the compute must stop then.
     pub fn run(self) -> Result<(), SourceError> {
+        self.announce();
         let mut reader = Reader {
             decoder: WalDecoder::new(self.format, self.start, self.previous).with_blocks(BLOCK_BYTES),
             open: None,

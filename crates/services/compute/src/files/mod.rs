@@ -300,7 +300,7 @@ impl Files {
             match file.state() {
                 FileState::Present(of) => return Ok((Outcome::Existing, of)),
                 FileState::Missing if !create => return Ok((Outcome::Missing, SlotRef::default())),
-                FileState::Missing => match file.create(|| self.create(path, 0)) {
+                FileState::Missing => match self.slots.create(file, || self.create(path, 0)) {
                     Ok((_, of)) => return Ok((Outcome::Created, of)),
                     Err(Failure::System(error)) => return Err(error),
                     Err(_) => tokio::time::sleep(BUSY_POLL).await,

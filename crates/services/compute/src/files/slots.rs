@@ -6,10 +6,13 @@
 //! fetched, and get slots only so that their pages may go again ([`crate::local_cache`]); the second half is not for them.
 
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use lakebed_shim_abi::file_table::{Failure, SharedFile};
+use lakebed_shim_abi::inodes::Inode;
 use lakebed_shim_abi::region::{Region, SlotRef};
 use lakebed_shim_abi::word::{State, Word};
 use lakebed_types::{PageKey, RelTag, SlruKind};
@@ -133,7 +136,8 @@ impl Slots {
         let header = self
             .region
             .slot(slot)
-            .filter(|_| there_is_room && self.region.extend(slot, absent, shared_memory::get) >= absent);
+            .filter(|_| there_is_room && self.region.extend(slot, absent, shared_memory::get) >= absent)
+            .filter(|_| self.register(&file.file, slot));
         let Some(header) = header else {
             self.warn_once(given.open);
             return None;
@@ -148,6 +152,23 @@ impl Slots {
         given.spare = None;
         given.insert(slot, file);
         Some(of)
+    }
+
+    /// Creates a file of the file table, which gives it a slot if there is room.
+    pub(super) fn create<E>(
+        &self,
+        file: SharedFile,
+        create: impl FnOnce() -> Result<File, E>,
+    ) -> Result<(File, SlotRef), Failure<E>> {
+        file.create_registered(create, |file, slot| self.register(file, slot))
+    }
+
+    /// Lets the shim recognise the file. If that fails, the file must not get the slot.
+    fn register(&self, file: &File, slot: u32) -> bool {
+        let inode = file
+            .metadata()
+            .map(|status| Inode::new(status.dev(), status.ino()));
+        inode.is_ok_and(|inode| self.region.inodes().register(inode, slot, shared_memory::get))
     }
 
     fn warn_once(&self, open: usize) {

@@ -218,7 +218,9 @@ impl Instance {
     /// Waits for one of the failures that end a compute of either kind.
     pub(crate) async fn failed(&self, running: &Running) -> Ended {
         tokio::select! {
-            status = running.postgres.exited() => Ended::Postgres(status),
+            status = running.postgres.exited() => {
+                Ended::Postgres(self.region().control().stop_reason.get().unwrap_or(status))
+            }
             reason = running.storage.history.lost() => Ended::History(reason),
             revoked = self.revoked() => revoked,
         }

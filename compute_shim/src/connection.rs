@@ -1,0 +1,121 @@
+//! Connections to the sidecar. Each carries one request at a time.
+//!
+//! The main thread of a process keeps one. Other threads, children that share its memory, and signal handlers that have
+//! interrupted a request connect for each request.
+
+use core::ffi::CStr;
+use core::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use core::sync::atomic::{AtomicBool, AtomicI32, AtomicU64};
+
+use lakebed_shim_abi::message::Question;
+use lakebed_shim_abi::{MAGIC, VERSION};
+use libc::c_int;
+
+use crate::socket::{send_all, sleep_ms};
+use crate::{caller, death, errno, real};
+
+/// How often a wait checks that the sidecar still lives.
+const CHECK_MS: i64 = 200;
+
+static KEPT: AtomicI32 = AtomicI32::new(-1);
+/// Other code may close the kept descriptor and reuse its number.
+static KEPT_INODE: AtomicU64 = AtomicU64::new(0);
+static KEPT_IS_BUSY: AtomicBool = AtomicBool::new(false);
+static mut ADDRESS: libc::sockaddr_un = libc::sockaddr_un {
+    sun_family: libc::AF_UNIX as libc::sa_family_t,
+    sun_path: [0; 108],
+};
+
+/// In the constructor. False if too long.
+pub(crate) fn set_path(path: &CStr) -> bool {
+    let bytes = path.to_bytes();
+    let address = &raw mut ADDRESS;
+    // SAFETY: the process has one thread and no connection yet.
+    let address = unsafe { &mut *address };
+    if bytes.len() >= address.sun_path.len() {
+        return false;
+    }
+    for (to, from) in address.sun_path.iter_mut().zip(bytes) {
+        *to = *from as libc::c_char;
+    }
+    true
+}
+
+/// After a fork: the connection is the parent's.
+pub(crate) fn forget() {
+    if let Some(fd) = kept() {
+        // SAFETY: our own copy of the descriptor.
+        unsafe { libc::close(fd) };
+    }
+    KEPT.store(-1, Relaxed);
+    KEPT_IS_BUSY.store(false, Release);
+}
+
+fn socket_inode(fd: c_int) -> Option<u64> {
+    let status = real::fstat(fd).ok()?;
+    (status.st_mode & libc::S_IFMT == libc::S_IFSOCK).then_some(status.st_ino)
+}
+
+fn kept() -> Option<c_int> {
+    Some(KEPT.load(Relaxed)).filter(|fd| socket_inode(*fd) == Some(KEPT_INODE.load(Relaxed)))
+}
+
+/// Runs `request` on a connection that nothing else uses meanwhile. `None` if a caller other than Postgres gets no socket.
+pub(crate) fn with<T>(request: impl FnOnce(c_int) -> T) -> Option<T> {
+    let _kept = errno::Kept::now();
+    if !caller::is_main_thread() || KEPT_IS_BUSY.swap(true, Acquire) {
+        let fd = connect()?;
+        let result = request(fd);
+        // SAFETY: opened above.
+        unsafe { libc::close(fd) };
+        return Some(result);
+    }
+    let fd = kept().or_else(|| {
+        let fd = connect()?;
+        KEPT_INODE.store(socket_inode(fd)?, Relaxed);
+        KEPT.store(fd, Relaxed);
+        Some(fd)
+    });
+    // Postgres takes some failed lookups for a missing file.
+    if fd.is_none() && death::is_server_process() {
+        death::end(format_args!("cannot create a socket: errno {}", errno::get()));
+    }
+    let result = fd.map(request);
+    KEPT_IS_BUSY.store(false, Release);
+    result
+}
+
+fn connect() -> Option<c_int> {
+    // SAFETY: a socket of our own, an address that was written before, a timeout on the stack.
+    unsafe {
+        let fd = libc::socket(libc::AF_UNIX, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0);
+        if fd < 0 {
+            return None;
+        }
+        // With a timeout every wait comes back now and then to see whether the sidecar lives.
+        let timeout = libc::timeval {
+            tv_sec: 0,
+            tv_usec: CHECK_MS * 1000,
+        };
+        let size = size_of::<libc::timeval>() as libc::socklen_t;
+        for option in [libc::SO_RCVTIMEO, libc::SO_SNDTIMEO] {
+            libc::setsockopt(fd, libc::SOL_SOCKET, option, (&raw const timeout).cast(), size);
+        }
+        let address = (&raw const ADDRESS).cast();
+        let size = size_of::<libc::sockaddr_un>() as libc::socklen_t;
+        while libc::connect(fd, address, size) != 0 {
+            match errno::get() {
+                // The sidecar's queue of connections is full, or a signal came.
+                libc::EAGAIN | libc::EINTR => sleep_ms(1),
+                error => death::end(format_args!("cannot reach the sidecar: errno {error}")),
+            }
+        }
+        let hello = Question::Hello {
+            magic: MAGIC,
+            version: VERSION,
+            pid: death::pid(),
+        };
+        send_all(fd, hello.encode(0).bytes());
+        Some(fd)
+    }
+}

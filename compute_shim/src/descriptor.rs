@@ -1,0 +1,100 @@
+//! What a descriptor means.
+//!
+//! The shim keeps no table of descriptors, because any code can make, copy and close them unseen. Each call asks the
+//! kernel for the inode, and looks that up in [shared memory](lakebed_shim_abi::inodes).
+
+use lakebed_shim_abi::inodes::Pin;
+use lakebed_shim_abi::region::{Region, SlotRef};
+use libc::c_int;
+
+use crate::blocks::{self, File};
+use crate::place::Place;
+use crate::wal::Segment;
+use crate::{errno, log, real, start};
+
+/// What a descriptor is to the shim.
+#[derive(Clone, Copy)]
+pub(crate) enum Meaning {
+    /// Not a regular file, or the shim is inert.
+    None,
+    /// A regular file whose bytes are all local, and stay so.
+    Local,
+    /// A segment of a relation or an SLRU that may have absent blocks.
+    Tracked(File),
+    /// The WAL segment that Postgres is writing, or the next one.
+    Wal(Segment),
+}
+
+/// A descriptor that cannot be identified cannot be used: the error is that of the caller's call.
+pub(crate) fn meaning(fd: c_int) -> Result<Meaning, c_int> {
+    match start::region() {
+        Some(region) => Ok(meaning_of(region, fd, &real::fstat(fd)?)),
+        None => Ok(Meaning::None),
+    }
+}
+
+fn meaning_of(region: Region, fd: c_int, status: &libc::stat) -> Meaning {
+    if status.st_mode & libc::S_IFMT != libc::S_IFREG {
+        return Meaning::None;
+    }
+    if let Some(segment) = Segment::identify(region, status) {
+        return Meaning::Wal(segment);
+    }
+    slot(region, status).map_or(Meaning::Local, |of| Meaning::Tracked(File { fd, of, region }))
+}
+
+/// The slot of a file that may have absent blocks.
+pub(crate) fn slot(region: Region, status: &libc::stat) -> Option<SlotRef> {
+    let inodes = region.inodes();
+    inodes
+        .slot(real::inode(status))
+        .filter(|of| inodes.pin(*of) != Pin::Complete)
+}
+
+/// What may be done to a file without the shim.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
+
+impl Access {
+    pub(crate) fn writing_if(writes: bool) -> Access {
+        if writes { Access::Write } else { Access::Read }
+    }
+}
+
+/// Prepares a file for accesses that the shim will not see: pins its blocks, or refuses a write to current WAL.
+pub(crate) fn expose(fd: c_int, access: Access) -> Result<(), c_int> {
+    expose_file(meaning(fd)?, access)
+}
+
+/// The same by name. A file that cannot be found needs nothing.
+pub(crate) fn expose_at(place: Place<'_>, access: Access) -> Result<(), c_int> {
+    match start::region().and_then(|region| Some(meaning_of(region, -1, &place.status().ok()?))) {
+        Some(meaning) => expose_file(meaning, access),
+        None => Ok(()),
+    }
+}
+
+fn expose_file(meaning: Meaning, access: Access) -> Result<(), c_int> {
+    match meaning {
+        Meaning::Tracked(file) => blocks::pin(file),
+        Meaning::Wal(_) if access == Access::Write => Err(log::refusal(
+            "a change to the current WAL segment that the safekeepers would not get",
+        )),
+        Meaning::None | Meaning::Local | Meaning::Wal(_) => Ok(()),
+    }
+}
+
+/// Returns a new descriptor, or closes it and fails if `check` does.
+pub(crate) fn keep_if(fd: c_int, check: impl FnOnce() -> Result<(), c_int>) -> c_int {
+    if fd >= 0
+        && let Err(error) = check()
+    {
+        // SAFETY: the caller has just opened it.
+        unsafe { libc::close(fd) };
+        return errno::fail(error);
+    }
+    fd
+}

@@ -1,0 +1,41 @@
+//! libc's functions that list directories without calling the shim. They allocate, and so may these.
+
+use core::ffi::CStr;
+
+use libc::{c_char, c_int, c_void};
+
+use crate::{directories, real, start};
+
+/// `glob_t` of glibc, with the functions that `GLOB_ALTDIRFUNC` selects.
+#[repr(C)]
+struct Glob {
+    results: [usize; 3],
+    flags: c_int,
+    functions: [*const (); 5],
+}
+
+const _: () = assert!(size_of::<Glob>() == size_of::<libc::glob_t>());
+
+exports! {
+    glob glob64: fn(pattern: *const c_char, flags: c_int, on_error: *mut c_void, found: *mut Glob) -> c_int {
+        if start::region().is_none() || found.is_null() || flags & libc::GLOB_ALTDIRFUNC != 0 {
+            return Ok(real::glob()(pattern, flags, on_error, found.cast()));
+        }
+        (*found).functions = [libc::closedir as _, libc::readdir as _, libc::opendir as _, libc::lstat as _, libc::stat as _];
+        real::glob()(pattern, flags | libc::GLOB_ALTDIRFUNC, on_error, found.cast())
+    }
+    ftw ftw64: fn(root: *const c_char, visit: *mut c_void, descriptors: c_int) -> c_int {
+        directories::materialise_tree(CStr::from_ptr(root))?;
+        real::ftw()(root, visit, descriptors)
+    }
+    nftw nftw64: fn(root: *const c_char, visit: *mut c_void, descriptors: c_int, flags: c_int) -> c_int {
+        directories::materialise_tree(CStr::from_ptr(root))?;
+        real::nftw()(root, visit, descriptors, flags)
+    }
+    fts_open fts64_open: fn(roots: *const *const c_char, options: c_int, order: *mut c_void) -> *mut u8 {
+        for root in (0..).map(|index| *roots.add(index)).take_while(|root| !root.is_null()) {
+            directories::materialise_tree(CStr::from_ptr(root))?;
+        }
+        real::fts_open()(roots, options, order)
+    }
+}

@@ -1,0 +1,82 @@
+//! A second defence against the two silent losses. Neither check relies on how [`crate::descriptor`] identifies a
+//! file, and each stops the compute before the wrong result reaches a client.
+
+use lakebed_shim_abi::PAGE_SIZE;
+use lakebed_shim_abi::file_table::{FileState, SharedFile};
+use lakebed_shim_abi::inodes::Pin;
+use lakebed_shim_abi::message::Question;
+use lakebed_shim_abi::path::{PathKind, classify};
+use lakebed_shim_abi::region::{Region, SlotRef};
+use lakebed_shim_abi::ring::flush_bypassed_quorum;
+use libc::c_int;
+
+use crate::iov::Transfer;
+use crate::place::{Name, inode_of};
+use crate::socket::{Reply, ask};
+use crate::{death, log, postgres, real, start, wal};
+
+/// Before a message to the client: the quorum must have what Postgres considers flushed.
+pub(crate) fn check_acknowledgement(kind: u8) {
+    // CommandComplete and ReadyForQuery.
+    let Some(region) = start::region().filter(|_| matches!(kind, b'C' | b'Z')) else {
+        return;
+    };
+    if postgres::commits::last_record_start() < region.wal_durable().max(1) {
+        return;
+    }
+    wal::wait_for_boot_record(&region);
+    // In this order: the durable LSN rises before a flush returns.
+    let flushed = postgres::xlog::flush_lsn();
+    let durable = region.wal_durable();
+    if flush_bypassed_quorum(durable, flushed, postgres::commits::last_commit_end()) {
+        death::end(format_args!(
+            "a WAL flush bypassed the safekeepers, which lack its last {} bytes; check the loaded extensions",
+            flushed - durable
+        ));
+    }
+}
+
+/// After a read that ignored block states: if it returned a page of zeros, the file's *name* must have none either.
+pub(crate) fn check_untracked_read(fd: c_int, into: &impl Transfer, mut count: usize) {
+    let has_zero_page = count >= PAGE_SIZE
+        && into
+            .buffers()
+            .iter()
+            .filter(|buffer| buffer.iov_len > 0)
+            .any(|buffer| {
+                let len = buffer.iov_len.min(count);
+                count -= len;
+                // SAFETY: the kernel has just filled this much of the caller's buffer.
+                let bytes = unsafe { core::slice::from_raw_parts(buffer.iov_base.cast::<u8>(), len) };
+                bytes.as_chunks::<PAGE_SIZE>().0.contains(&[0; PAGE_SIZE])
+            });
+    if has_zero_page && let Some(region) = start::region() {
+        check_by_name(region, fd);
+    }
+}
+
+#[cold]
+fn check_by_name(region: Region, fd: c_int) {
+    let Some(name) = Name::of_descriptor(fd).filter(|name| classify(name) == PathKind::Managed) else {
+        return;
+    };
+    let of = match SharedFile::find(region, &name).map(|file| file.state()) {
+        Some(FileState::Present(of)) => of,
+        Some(FileState::Missing) => return,
+        _ => match ask(&Question::Open {
+            create: false,
+            path: &name,
+        }) {
+            Reply::Opened(_, of) => of,
+            _ => return,
+        },
+    };
+    let is_whole = of == SlotRef::default() || region.inodes().pin(of) == Pin::Complete;
+    // The name may have passed to another file since the read.
+    if !is_whole && real::fstat(fd).is_ok_and(|status| inode_of(&name) == Some(real::inode(&status))) {
+        death::end(format_args!(
+            "a read of {} bypassed the pageservers and returned zeros; check the loaded extensions",
+            log::Text(&name)
+        ));
+    }
+}
