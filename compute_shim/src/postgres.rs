@@ -2,11 +2,12 @@
 //!
 //! Each submodule lists what it uses in one [`declare!`](table::declare), is named in [`TABLES`], and offers narrow functions.
 //! `tests/headers.rs` compiles this module alone and compares the tables with Postgres's headers, so it must not use the
-//! rest of the crate.
+//! rest of the crate. What no header declares has [`checks`] at run time.
 //!
 //! Unless a function says otherwise, it is for the main thread of a [server](is_server). Postgres raises errors by `longjmp`,
 //! so nothing with a destructor may be alive during a call into it.
 
+pub(crate) mod checks;
 pub(crate) mod commits;
 pub(crate) mod errors;
 mod hash_tables;
@@ -88,6 +89,7 @@ pub(crate) fn bind() -> Result<(), Unsupported> {
         (table.bind)(major).map_err(Unsupported::Symbol)?;
     }
     process::check_undeclared().map_err(Unsupported::Symbol)?;
+    sequences::check_table_name();
     MAJOR.store(major, Relaxed);
     Ok(())
 }

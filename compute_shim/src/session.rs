@@ -24,8 +24,8 @@ use std::sync::OnceLock;
 use libc::c_int;
 
 use crate::postgres::hooks::{self, Event};
-use crate::postgres::memory;
 use crate::postgres::output::{self, PutMessage};
+use crate::postgres::{memory, statements};
 
 /// The function that our hook replaces.
 static OUTPUT: OnceLock<PutMessage> = OnceLock::new();
@@ -54,6 +54,7 @@ unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int
     if kind == b'Z' && !HAS_BEGUN.swap(true, Relaxed) {
         begin();
     }
+    statements::check_parse(kind);
     // SAFETY: the body has `len` bytes, and is null only if it is empty.
     unsafe {
         let body = if len == 0 {

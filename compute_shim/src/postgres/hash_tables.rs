@@ -1,14 +1,19 @@
 //! Finds hash tables that Postgres does not export. Their keys are OIDs.
+//!
+//! No header declares `HTAB`, so the search must first find a table that the shim has created itself.
 
 use core::ffi::{CStr, c_int};
+use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use core::{ptr, slice};
 
 use super::table::declare;
-use super::{Opaque, errors, memory};
+use super::{Opaque, Text, memory};
 
 declare! {
     headers { "utils/hsearch.h" }
     symbols {
+        hash_create: unsafe extern "C" fn(Text, i64, Opaque, c_int) -> Opaque;
+        hash_destroy: unsafe extern "C" fn(Opaque);
         hash_get_num_entries: unsafe extern "C" fn(Opaque) -> usize;
         hash_seq_init: unsafe extern "C" fn(Opaque, Opaque);
         hash_seq_search: unsafe extern "C" fn(Opaque) -> Opaque;
@@ -16,35 +21,79 @@ declare! {
     }
     constants {
         HASH_FIND: c_int = 0;
+        HASH_ELEM: c_int = 0x08;
+        HASH_BLOBS: c_int = 0x20;
     }
-    facts { "sizeof(HASH_SEQ_STATUS) <= 64" }
+    fields {
+        KEY_BYTES: usize = HASHCTL.keysize [32; 4];
+        ENTRY_BYTES: usize = HASHCTL.entrysize [40; 4];
+    }
+    facts { "sizeof(HASH_SEQ_STATUS) <= 64" "sizeof(HASHCTL) <= 128" }
 }
 
-/// `HTAB` has its memory context and its name as these words, and is at most `MAX_TABLE_WORDS` long.
+/// The length of `HTAB`, and the positions of its memory context and its name. The name itself follows the table.
+const TABLE_WORDS: usize = 12;
 const CONTEXT_WORD: usize = 6;
 const NAME_WORD: usize = 7;
-const MAX_TABLE_WORDS: usize = 16;
+/// `HTAB` begins with a pointer to `HASHHDR`, which has the sizes of a key and of an entry here.
+const SIZES_WORD: usize = 100;
+
+/// A table is not laid out as expected.
+pub(super) struct Mismatch;
 
 /// It must not be kept after the hook returns.
 #[derive(Clone, Copy)]
 pub(super) struct HashTable(Opaque);
 
 impl HashTable {
-    /// A table's memory context points to its name, which is stored just after it.
-    pub fn named(name: &CStr) -> Option<HashTable> {
+    /// The table with this name, whose entries must have this size.
+    pub fn named(name: &CStr, entry_bytes: usize) -> Result<Option<HashTable>, Mismatch> {
+        static IS_CHECKED: AtomicBool = AtomicBool::new(false);
+        if !IS_CHECKED.load(Relaxed) && !HashTable::finds_own() {
+            return Err(Mismatch);
+        }
+        IS_CHECKED.store(true, Relaxed);
+        match HashTable::locate(name) {
+            // SAFETY: the search has found our own table.
+            Some((table, context)) if unsafe { table.matches(context, entry_bytes) } => Ok(Some(table)),
+            Some(_) => Err(Mismatch),
+            None => Ok(None),
+        }
+    }
+
+    /// Where the table should be, and its memory context, which points to its name.
+    fn locate(name: &CStr) -> Option<(HashTable, Opaque)> {
         let (context, name) = memory::find_context(c"dynahash", name)?;
-        // SAFETY: the search moves back through the `HTAB`.
-        let table = unsafe {
-            (NAME_WORD + 1..=MAX_TABLE_WORDS)
-                .map(|words| name.cast::<usize>().sub(words))
-                .find(|table| {
-                    *table.add(NAME_WORD) == name.addr() && *table.add(CONTEXT_WORD) == context.addr()
-                })
-        };
-        let Some(table) = table else {
-            errors::raise(c"cannot find the sequence values in this build of Postgres");
-        };
-        Some(HashTable(table.cast_mut().cast()))
+        let table = name.cast_mut().cast::<usize>().wrapping_sub(TABLE_WORDS);
+        Some((HashTable(table.cast()), context))
+    }
+
+    /// # Safety
+    /// It points to a table that is [`TABLE_WORDS`] long.
+    unsafe fn matches(self, context: Opaque, entry_bytes: usize) -> bool {
+        let words = self.0.cast::<*mut usize>();
+        // SAFETY: the header is read only if it is in the context's first block of 8 KiB, just after the name.
+        unsafe {
+            let (header, name) = (*words, words.add(TABLE_WORDS).addr());
+            (*words.add(CONTEXT_WORD)).addr() == context.addr()
+                && (*words.add(NAME_WORD)).addr() == name
+                && (name..name + 1024).contains(&header.addr())
+                && *header.add(SIZES_WORD).cast::<[usize; 2]>() == [size_of::<u32>(), entry_bytes]
+        }
+    }
+
+    fn finds_own() -> bool {
+        let (name, entry_bytes, mut options) = (c"lakebed check", 56, [0usize; 16]);
+        let options = options.as_mut_ptr().cast();
+        // SAFETY: the buffer is larger than `HASHCTL`, and only the table that was just created is read.
+        unsafe {
+            (*KEY_BYTES.of(options), *ENTRY_BYTES.of(options)) = (size_of::<u32>(), entry_bytes);
+            let own = hash_create(name.as_ptr(), 1, options, HASH_ELEM | HASH_BLOBS);
+            let is_found = HashTable::locate(name)
+                .is_some_and(|(table, context)| table.0 == own && table.matches(context, entry_bytes));
+            hash_destroy(own);
+            is_found
+        }
     }
 
     pub fn entries<'a>(self) -> &'a [Opaque] {

@@ -1,5 +1,6 @@
 //! The libraries that this process has loaded.
 
+use super::checks::check;
 use super::table::declare;
 use super::{Text, memory};
 
@@ -22,9 +23,21 @@ fn paths<'a>() -> &'a [u8] {
     }
 }
 
+/// Checks that the list has the form that [`paths`] describes.
+fn checked_paths<'a>() -> &'a [u8] {
+    let list = paths();
+    let is_path = |entry: &[u8]| matches!(entry, [path @ .., 0] if !path.is_empty() && !path.iter().any(u8::is_ascii_control));
+    let entries = list.strip_suffix(&[0]);
+    check(
+        entries.is_some_and(|entries| entries.split_inclusive(|&byte| byte == 0).all(is_path)),
+        "the list of libraries",
+    );
+    list
+}
+
 /// The file names, in the order of their loading.
 pub(crate) fn files<'a>() -> impl Iterator<Item = &'a [u8]> + Clone {
-    paths()
+    checked_paths()
         .split(|&byte| byte == 0)
         .filter(|path| !path.is_empty())
         .filter_map(|path| path.rsplit(|&byte| byte == b'/').next())

@@ -41,6 +41,11 @@ pub(super) fn in_message_context() -> bool {
     unsafe { CurrentMemoryContext.read() == MessageContext.read() }
 }
 
+pub(super) fn current_name<'a>() -> &'a [u8] {
+    // SAFETY: the context is live, and its name is a static C string.
+    unsafe { bytes(*NAME.of(CurrentMemoryContext.read())) }
+}
+
 /// A child of the top context, and the address of its identifier.
 pub(super) fn find_context(name: &CStr, identifier: &CStr) -> Option<(Opaque, Text)> {
     let present = |context: Opaque| (!context.is_null()).then_some(context);

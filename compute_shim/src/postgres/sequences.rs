@@ -1,11 +1,16 @@
 //! Reads and sets a session's `currval()` and `lastval()` without changing any sequence. All of it needs a transaction.
+//!
+//! The table and its entries are private to Postgres. What is read from them or written to them is compared with the results
+//! of those two functions.
 
 use core::ffi::{CStr, c_int};
+use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use super::checks::{self, check};
 use super::hash_tables::HashTable;
-use super::hooks::F_LASTVAL;
+use super::hooks::{F_CURRVAL, F_LASTVAL};
 use super::table::declare;
-use super::{Opaque, errors};
+use super::{Opaque, errors, program};
 
 declare! {
     headers {
@@ -48,6 +53,7 @@ declare! {
 }
 
 const TABLE_NAME: &CStr = c"Sequence values";
+const SUBJECT: &str = "sequence values";
 
 /// `SeqTableData` of `commands/sequence.c`. Only `DISCARD` frees one.
 #[repr(C)]
@@ -63,12 +69,51 @@ struct Entry {
     increment: i64,
 }
 
+/// Under another name, the table would seem not to exist yet.
+pub(super) fn check_table_name() {
+    check(
+        program::after_constant(TABLE_NAME.to_bytes_with_nul()).is_some(),
+        SUBJECT,
+    );
+}
+
+fn table() -> Option<HashTable> {
+    let found = HashTable::named(TABLE_NAME, size_of::<Entry>());
+    check(found.is_ok(), SUBJECT);
+    found.ok()?
+}
+
 /// The sequences that the session has opened. It must not be kept after the hook returns.
 pub(crate) struct Sequences(&'static [Opaque]);
 
 impl Sequences {
-    pub fn of_session() -> Sequences {
-        Sequences(HashTable::named(TABLE_NAME).map_or(&[], HashTable::entries))
+    /// `None` if a check has failed.
+    pub fn of_session() -> Option<Sequences> {
+        let all = Sequences(table().map_or(&[], HashTable::entries));
+        (checks::failed().is_none() && check(all.agree_with_postgres(), SUBJECT)).then_some(all)
+    }
+
+    fn agree_with_postgres(&self) -> bool {
+        // A comparison locks a sequence, and one settles the matter for this process.
+        static IS_COMPARED: AtomicBool = AtomicBool::new(false);
+        if IS_COMPARED.load(Relaxed) {
+            return true;
+        }
+        // SAFETY: the entries are live, and have the expected size.
+        if self
+            .valid_entries()
+            .any(|entry| unsafe { (*entry).is_valid } != 1)
+        {
+            return false;
+        }
+        let last = errors::CAN_CATCH.then(|| call(F_LASTVAL, None)).flatten();
+        let Some(value) = last.or_else(|| call(F_CURRVAL, Some(self.values().next()?.0))) else {
+            return true;
+        };
+        IS_COMPARED.store(true, Relaxed);
+        // SAFETY: as above. The call has locked its sequence.
+        self.valid_entries()
+            .any(|entry| unsafe { (*entry).last == value && (*entry).locked_in != 0 })
     }
 
     pub fn count(&self) -> usize {
@@ -96,11 +141,19 @@ impl Sequences {
         // SAFETY: the entries are live. After an error, a sequence is merely locked once more.
         unsafe {
             self.valid_entries().for_each(|entry| (*entry).locked_in = 0);
-            call(F_LASTVAL, None);
-            let locked = self.valid_entries().find(|&entry| (*entry).locked_in != 0);
-            locked.map(|entry| (*entry).sequence)
+            let value = call(F_LASTVAL, None)?;
+            let mut locked = self.valid_entries().filter(|&entry| (*entry).locked_in != 0);
+            match (locked.next(), locked.next()) {
+                (Some(entry), None) if (*entry).last == value => Some((*entry).sequence),
+                _ => raise_mismatch(),
+            }
         }
     }
+}
+
+fn raise_mismatch() -> ! {
+    check(false, SUBJECT);
+    errors::raise(c"cannot carry currval() and lastval() to another backend in this build of Postgres")
 }
 
 pub(crate) fn exists(sequence: u32) -> bool {
@@ -154,19 +207,30 @@ fn call(oid: u32, sequence: Option<u32>) -> Option<i64> {
 pub(crate) fn restore(sequence: u32, value: i64, is_last_used: bool) {
     // This creates the entry and takes the lock, so nothing below waits.
     call(F_PG_SEQUENCE_LAST_VALUE, Some(sequence));
-    let entry = HashTable::named(TABLE_NAME).and_then(|table| table.get(sequence));
-    let entry = entry.expect("an opened sequence has an entry").cast::<Entry>();
+    let Some(entry) = table().and_then(|table| table.get(sequence)) else {
+        raise_mismatch();
+    };
+    let entry = entry.cast::<Entry>();
     // SAFETY: the entry is live, and the flag is a static variable.
     unsafe {
-        ((*entry).is_valid, (*entry).last) = (1, value);
+        if (*entry).locked_in == 0 || (*entry).is_valid > 1 {
+            raise_mismatch();
+        }
+        // With `cached` equal to `last`, the next `nextval()` reads the sequence and its increment.
+        ((*entry).is_valid, (*entry).last, (*entry).cached) = (1, value, value);
         if is_last_used {
             // Only `nextval()` selects the sequence of `lastval()`. With a cached value, it writes nothing.
             ((*entry).cached, (*entry).increment) = (!value, 0);
             let was_read_only = XactReadOnly.replace(false);
-            nextval_internal(sequence, false);
+            let next = nextval_internal(sequence, false);
             XactReadOnly.write(was_read_only);
+            (*entry).cached = value;
+            if next != value {
+                raise_mismatch();
+            }
         }
-        // Nothing is cached, so the next `nextval()` reads the sequence and its increment.
-        (*entry).cached = value;
+    }
+    if call(F_CURRVAL, Some(sequence)) != Some(value) {
+        raise_mismatch();
     }
 }

@@ -5,6 +5,7 @@ use core::sync::atomic::{AtomicPtr, Ordering::Relaxed};
 use core::{ptr, slice};
 use std::sync::OnceLock;
 
+use super::checks::{self, check};
 use super::table::declare;
 use super::{Opaque, Text, bytes};
 
@@ -207,8 +208,11 @@ pub(crate) fn create_placeholder(name: &CStr) {
 /// Replaces a byte in the name of each placeholder for which `change` returns an offset and the new byte.
 ///
 /// Since 16, the hash table's key is that same string, and the entry keeps its first hash. So a lookup finds the
-/// placeholder only while it has its first name.
+/// placeholder only while it has its first name. It does nothing after a failed check.
 pub(crate) fn rename_placeholders(mut change: impl FnMut(&Setting) -> Option<(usize, u8)>) {
+    if checks::failed().is_some() {
+        return;
+    }
     for setting in all().iter().filter(|setting| setting.is_placeholder()) {
         if let Some((offset, byte)) = change(setting) {
             assert!(offset < setting.name().len());
@@ -225,6 +229,19 @@ pub(crate) fn rename_placeholders(mut change: impl FnMut(&Setting) -> Option<(us
     if let Some(array) = sorted_array() {
         // SAFETY: the array is on the heap, and not in use.
         unsafe { &mut *array }.sort_by(Setting::order);
+    }
+}
+
+/// Checks that [`rename_placeholders`] can hide and reveal a placeholder. It leaves one with a space in its name.
+pub(crate) fn check_renaming() {
+    let (name, dot, subject) = (c"lakebed.rename_check", "lakebed".len(), "custom settings");
+    create_placeholder(name);
+    let own = find(name.to_bytes()).map(|setting| setting.0);
+    let is_sorted = all().is_sorted_by(|left, right| left.order(right).is_le());
+    check(is_sorted && is_placeholder(name), subject);
+    for byte in *b" . " {
+        rename_placeholders(|setting| (Some(setting.0) == own).then_some((dot, byte)));
+        check(is_placeholder(name) == (byte == b'.'), subject);
     }
 }
 
@@ -260,24 +277,25 @@ pub(crate) fn fix(name: &CStr, value: &CStr) {
     unsafe { SetConfigOption(name.as_ptr(), value.as_ptr(), PGC_SIGHUP, PGC_S_OVERRIDE) }
 }
 
-/// Calls `notify` for every way to set `seed`. False if the setting does not have Postgres's own check hook.
-pub(crate) fn watch_seed(notify: fn()) -> bool {
+/// Calls `notify` for every way to set `seed`.
+pub(crate) fn watch_seed(notify: fn()) {
     static NOTIFY: OnceLock<fn()> = OnceLock::new();
-    unsafe extern "C" fn check(value: *mut f64, extra: Opaque, source: c_int) -> bool {
+    unsafe extern "C" fn on_seed(value: *mut f64, extra: Opaque, source: c_int) -> bool {
         NOTIFY.get().expect("set with the hook")();
         // SAFETY: the caller's arguments.
         unsafe { check_random_seed(value, extra, source) }
     }
     NOTIFY.get_or_init(|| notify);
     // SAFETY: the setting is in a static, writable array of `config_real`.
-    find(b"seed").is_some_and(|seed| unsafe {
+    let is_hooked = find(b"seed").is_some_and(|seed| unsafe {
         let hook = REAL_CHECK_HOOK.of(seed.0);
         let is_original = (*hook).is_some_and(|hook| ptr::fn_addr_eq(hook, *check_random_seed));
         if is_original {
-            *hook = Some(check);
+            *hook = Some(on_seed);
         }
         is_original
-    })
+    });
+    check(is_hooked, "the setting seed");
 }
 
 /// Where Postgres keeps the value of a setting of the shim.

@@ -1,10 +1,12 @@
 //! The running request, prepared statements and the constants in their parse trees.
 
 use core::ffi::{CStr, c_int};
-use core::slice;
+use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use core::{ptr, slice};
 
+use super::checks::{self, check};
 use super::table::declare;
-use super::{Opaque, Text, bytes, memory};
+use super::{Opaque, Text, bytes, errors, memory};
 
 type WalkQuery = unsafe extern "C" fn(Opaque, Walker, Opaque, c_int) -> bool;
 type WalkExpression = unsafe extern "C" fn(Opaque, Walker, Opaque) -> bool;
@@ -24,6 +26,7 @@ declare! {
         expression_tree_walker: WalkExpression, in ..16;
         expression_tree_walker_impl: WalkExpression, in 16..;
         UtilityContainsQuery: unsafe extern "C" fn(Opaque) -> Opaque;
+        GetMemoryChunkContext: unsafe extern "C" fn(Opaque) -> Opaque, in 16..;
         datumGetSize: unsafe extern "C" fn(usize, bool, c_int) -> usize;
     }
     versioned {
@@ -41,9 +44,15 @@ declare! {
         IS_BY_VALUE: bool = Const.constbyval [33; 4];
         LOCATION: c_int = Const.location [36; 4];
         PLAN_SOURCE: Opaque = PreparedStatement.plansource [64; 4];
+        CONTEXT: Opaque = CachedPlanSource.context [80, 80, 80, 104];
         QUERIES: Opaque = CachedPlanSource.query_list [88, 88, 88, 112];
     }
 }
+
+const SUBJECT: &str = "prepared statements";
+
+/// The last analysis ran in a memory context that no Parse is known to use.
+static IS_UNLIKE_PARSE: AtomicBool = AtomicBool::new(false);
 
 /// The text of the running request; empty between requests.
 pub(crate) fn current_query<'a>() -> &'a [u8] {
@@ -58,12 +67,29 @@ pub(super) unsafe fn command_name(statement: Opaque) -> &'static [u8] {
     unsafe { bytes(GetCommandTagName(CreateCommandTag(statement))) }
 }
 
+pub(crate) fn is_prepared(name: &CStr) -> bool {
+    // SAFETY: a C string. With `false`, an unknown name is no error.
+    !unsafe { FetchPreparedStatement(name.as_ptr(), false) }.is_null()
+}
+
 /// The queries of a prepared statement.
 pub(crate) fn prepared(name: &CStr) -> Option<Tree> {
     // SAFETY: with `false`, an unknown name is no error. Postgres clears the list before it frees the queries.
     unsafe {
         let statement = FetchPreparedStatement(name.as_ptr(), false);
-        (!statement.is_null()).then(|| Tree(*QUERIES.of(*PLAN_SOURCE.of(statement))))
+        if statement.is_null() {
+            return None;
+        }
+        // A plan source is allocated in its own context. In 15, the word before an allocation points to that.
+        let source = *PLAN_SOURCE.of(statement);
+        let owner = GetMemoryChunkContext.find().map_or_else(
+            || *source.cast::<Opaque>().sub(1),
+            |context_of| context_of(source),
+        );
+        if !check(*CONTEXT.of(source) == owner, SUBJECT) || checks::failed() == Some(SUBJECT) {
+            errors::raise(c"cannot read prepared statements in this build of Postgres");
+        }
+        Some(Tree(*QUERIES.of(source)))
     }
 }
 
@@ -80,13 +106,34 @@ impl Analysis {
     /// # Safety
     /// The pointers are the arguments of `post_parse_analyze_hook`.
     pub(super) unsafe fn new(parser: Opaque, query: Opaque) -> Analysis {
+        // SAFETY: the caller's promise.
+        let (tag, is_top_level) = unsafe {
+            (
+                *TAG.of(query),
+                *SOURCE_TEXT.of(parser) == debug_query_string.read(),
+            )
+        };
+        // `exec_parse_message` gives only the unnamed statement a memory context of its own.
+        let is_named = memory::in_message_context();
+        IS_UNLIKE_PARSE.store(
+            is_top_level && !is_named && memory::current_name() != b"unnamed prepared statement",
+            Relaxed,
+        );
+        // A build with further node types numbers them differently.
+        let is_query = check(tag == QUERY_TAG.get(), SUBJECT);
         Analysis {
-            tree: Tree(query),
-            // SAFETY: the caller's promise.
-            is_top_level: unsafe { *SOURCE_TEXT.of(parser) == debug_query_string.read() },
-            // `exec_parse_message` gives only the unnamed statement a memory context of its own.
-            is_named: memory::in_message_context(),
+            tree: Tree(if is_query { query } else { ptr::null_mut() }),
+            is_top_level,
+            is_named,
         }
+    }
+}
+
+/// For each message to the client. At ParseComplete, checks that [`Analysis::is_named`] was one of the two known cases.
+pub(crate) fn check_parse(kind: u8) {
+    if kind != b'N' && IS_UNLIKE_PARSE.load(Relaxed) {
+        IS_UNLIKE_PARSE.store(false, Relaxed);
+        check(kind != b'1', SUBJECT);
     }
 }
 

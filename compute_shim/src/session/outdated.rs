@@ -18,7 +18,7 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
     let fields = || body.split(|&byte| byte == 0);
     match kind {
         // The gateway describes every statement before it moves the session again.
-        b'T' if describes_stand_in(body) && statements::prepared(SCRIPT_STATEMENT).is_none() => {
+        b'T' if describes_stand_in(body) && !statements::is_prepared(SCRIPT_STATEMENT) => {
             IS_REFUSING.store(true, Relaxed);
             errors::raise(c"cannot describe an outdated statement")
         }

@@ -16,7 +16,7 @@ use libc::{c_char, c_int};
 use super::markers::{GRANTED, MASK, PINNED, STALE_BACKEND, STALE_SESSION};
 use super::{IS_NAMED, defaults, is_listed, placeholders, startup, state};
 use crate::postgres::settings::{self, Context, Variable};
-use crate::postgres::{Opaque, Text, hooks, memory, statements};
+use crate::postgres::{Opaque, Text, checks, hooks, memory, statements};
 
 /// The agent's `server_reset_query`.
 const RESET_QUERY: &[u8] = b"DISCARD ALL /* pool */";
@@ -126,7 +126,11 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
 }
 
 fn is_reusable() -> bool {
-    !(has_login_state() || IS_STALE.load(Relaxed) || defaults::has_reloaded() || placeholders::is_cluttered())
+    checks::failed().is_none()
+        && !(has_login_state()
+            || IS_STALE.load(Relaxed)
+            || defaults::has_reloaded()
+            || placeholders::is_cluttered())
 }
 
 fn stays_pinned() -> bool {
@@ -160,7 +164,8 @@ fn is_resetting() -> bool {
 unsafe extern "C" fn on_command(value: *mut Text, _extra: Opaque, _source: c_int) -> bool {
     // SAFETY: the setting's default is not null, so each value is a C string.
     let command = unsafe { CStr::from_ptr(*value) }.to_bytes();
-    if command == b"join" {
+    if command == b"join" && !is_member() {
+        settings::check_renaming();
         // Listing can raise an error, which must not jump out of `get_or_init`.
         let has_login_state = hooks::has_login_triggers()
             || settings::all()

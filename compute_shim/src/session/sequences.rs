@@ -32,18 +32,20 @@ pub(super) fn note_read() {
 
 /// Whether the next backend needs the setting. A restored session must list it again, even if the sequences were dropped.
 pub(super) fn are_used() -> bool {
-    IS_RESTORED.load(Relaxed) || Sequences::of_session().count() > 0
+    Sequences::of_session().is_some_and(|all| IS_RESTORED.load(Relaxed) || all.count() > 0)
 }
 
 /// Whether the session may read a value that cannot be carried over. Needs a transaction.
 pub(super) fn are_stuck() -> bool {
-    Sequences::of_session()
-        .values()
-        .any(|(sequence, _)| !may_advance(sequence) && (HAS_READ.load(Relaxed) || may_select(sequence)))
+    let is_stuck = |(sequence, _)| !may_advance(sequence) && (HAS_READ.load(Relaxed) || may_select(sequence));
+    Sequences::of_session().is_some_and(|all| all.values().any(is_stuck))
 }
 
 extern "C" fn show() -> Text {
-    let all = Sequences::of_session();
+    // Postgres 15 also calls this for `pg_settings`, which must keep working. A failed check pins the session.
+    let Some(all) = Sequences::of_session() else {
+        return c"".as_ptr();
+    };
     let (last_used, text) = (all.last_used(), memory::allocate(all.count() * ITEM_BYTES + 1));
     let mut rest = &mut text[..];
     for (sequence, value) in all.values().filter(|&(sequence, _)| may_advance(sequence)) {

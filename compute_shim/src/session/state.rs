@@ -7,7 +7,7 @@ use core::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use super::{is_listed, literals, modules, placeholders, pool, sequences};
 use crate::postgres::settings::{self, Context, Setting, Variable};
-use crate::postgres::{Text, hooks, libraries, memory, xlog};
+use crate::postgres::{Text, checks, hooks, libraries, memory, xlog};
 
 /// Libraries that keep only caches and settings between transactions.
 const STATELESS: &[u8] = b"_int amcheck autoinc bloom btree_gin btree_gist citext cube dict_int dict_snowball dict_xsyn \
@@ -28,10 +28,9 @@ static DECLARED_STATELESS: Variable = Variable::new();
 
 pub(super) fn begin() {
     static UNUSED: [Variable; 2] = [const { Variable::new() }; 2];
+    settings::watch_seed(note_seed);
     // A login trigger runs before the hook exists.
-    if !settings::watch_seed(note_seed)
-        || hooks::has_login_triggers() && settings::find(b"seed").is_some_and(Setting::is_set_by_session)
-    {
+    if hooks::has_login_triggers() && settings::find(b"seed").is_some_and(Setting::is_set_by_session) {
         note_seed();
     }
     PRELOADED_LIBRARIES.store(libraries::files().count(), Relaxed);
@@ -76,7 +75,10 @@ pub(super) fn is_needed(setting: &Setting) -> bool {
 
 /// State that only the end of the backend removes, as the two parts of its description.
 pub(super) fn held<'a>() -> Option<[&'a [u8]; 2]> {
-    if IS_SEEDED.load(Relaxed) {
+    let library = stateful_library();
+    if let Some(subject) = checks::failed() {
+        Some([b"a Postgres build with an unknown layout of ", subject.as_bytes()])
+    } else if IS_SEEDED.load(Relaxed) {
         Some([b"a seed for random()", b""])
     } else if pool::has_login_state() {
         Some([b"the effects of a login trigger", b""])
@@ -92,7 +94,7 @@ pub(super) fn held<'a>() -> Option<[&'a [u8]; 2]> {
     } else if xlog::has_backup() {
         Some([b"a running backup", b""])
     } else {
-        Some([b"the memory of library ", stateful_library()?])
+        Some([b"the memory of library ", library?])
     }
 }
 
@@ -141,7 +143,8 @@ extern "C" fn show_held() -> Text {
         ];
         (!pool::is_member() && sequences::are_stuck()).then_some(what)
     };
-    concatenate(held().or_else(stuck).into_iter().flatten())
+    // Reading the sequences runs further checks.
+    concatenate(held().or_else(stuck).or_else(held).into_iter().flatten())
 }
 
 pub(super) fn concatenate<'a>(parts: impl Iterator<Item = &'a [u8]> + Clone) -> Text {

@@ -2,11 +2,12 @@
 //! `pooling`, `differential`, `handover` and `suites` use a whole cluster instead.
 
 mod agent;
+mod builds;
 mod connecting;
 mod differential;
 mod handover;
 mod idle;
 mod logins;
-mod pooling;
+pub mod pooling;
 mod rig;
 mod suites;

@@ -127,6 +127,16 @@ impl Installation {
         tested
     }
 
+    /// One release of each major version, even in a run that is not full.
+    pub fn every_major() -> Vec<Installation> {
+        let mut later = RELEASES[1..].to_vec();
+        later.dedup_by_key(|(major, _)| *major);
+        let later = later
+            .into_iter()
+            .map(|(major, minor)| Installation::need(major, minor));
+        [Installation::default_15()].into_iter().chain(later).collect()
+    }
+
     /// Runs a test against each of [`Installation::tested`], as many at a time as there are processors. The next one begins as soon as one is done:
     /// they take from seconds to minutes, since some compress WAL slowly.
     ///
@@ -206,6 +216,19 @@ impl Installation {
             18 => self.minor >= 6,
             19.. => true,
         }
+    }
+
+    /// The directory of the server's headers. A build without any gets Debian's for its major version.
+    ///
+    /// # Panics
+    /// When they are missing, with the command that provides them.
+    pub fn headers(&self) -> PathBuf {
+        ["../include/server", "../include/postgresql/server"]
+            .map(|own| self.bin_dir.join(own))
+            .into_iter()
+            .chain([cache_dir().join(format!("headers-{}", self.major))])
+            .find(|directory| directory.exists())
+            .unwrap_or_else(|| panic!("the headers of Postgres {self} are not here: run `./test --setup`"))
     }
 
     fn suites_dir(&self) -> PathBuf {
