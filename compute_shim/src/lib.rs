@@ -10,6 +10,7 @@
 //! * Extension [`libraries`]: loading one that may depend on full page writes waits until they are on.
 //! * A wait for a pageserver ends with an [`interrupt`] of Postgres, such as a query cancel.
 //! * Writes slow down while the disk is nearly full ([`backpressure`]).
+//! * On an isolated branch, the background [`workers`] of extensions do not run.
 //! * A read [`replica`] publishes no WAL and cannot be promoted.
 //! * A compute with a [`user`] ID of its own has a Unix socket in place of its [`loopback`] port.
 //! * Everything else goes through untouched, and without `LAKEBED_SHM` in the environment everything does.
@@ -53,3 +54,4 @@ mod user;
 mod wal;
 mod walsender;
 mod watchdog;
+mod workers;

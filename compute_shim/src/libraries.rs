@@ -23,6 +23,8 @@ static FIXED: AtomicBool = AtomicBool::new(false);
 
 /// After a successful `stat`: its result, once the file may be loaded.
 pub(crate) fn admit(path: &CStr, status: &libc::stat) -> c_int {
+    // A second defence: a worker looks for its library even if that is loaded.
+    crate::workers::admit();
     let (path, file) = (path.to_bytes(), [status.st_ino, status.st_dev]);
     let is_library = status.st_mode & libc::S_IFMT == libc::S_IFREG
         && path.len() <= MAX_PATH_BYTES

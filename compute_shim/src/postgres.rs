@@ -22,6 +22,7 @@ pub(crate) mod sequences;
 pub(crate) mod settings;
 pub(crate) mod statements;
 pub(crate) mod table;
+pub(crate) mod workers;
 pub(crate) mod xlog;
 
 use core::ffi::{CStr, c_char, c_void};
@@ -43,6 +44,7 @@ pub(crate) const TABLES: &[&Table] = &[
     &sequences::TABLE,
     &settings::TABLE,
     &statements::TABLE,
+    &workers::TABLE,
     &xlog::TABLE,
 ];
 

@@ -16,6 +16,7 @@ mod pool;
 mod sequences;
 mod startup;
 mod state;
+mod workers;
 
 use core::slice;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -47,6 +48,7 @@ fn begin() {
     modules::begin();
     sequences::begin();
     pool::begin();
+    workers::begin();
 }
 
 unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int {
@@ -55,6 +57,7 @@ unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int
         begin();
     }
     statements::check_parse(kind);
+    workers::outgoing(kind);
     // SAFETY: the body has `len` bytes, and is null only if it is empty.
     unsafe {
         let body = if len == 0 {

@@ -54,6 +54,7 @@ extern "C" fn start() {
     }
     let server = crate::postgres::bind();
     if server.is_ok() {
+        crate::workers::install().unwrap_or_else(|| refuse("cannot map the list of workers"));
         crate::session::install();
     }
     let Some(shm) = variable(ENV_SHM) else {

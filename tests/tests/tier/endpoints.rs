@@ -8,6 +8,7 @@ mod options;
 mod planned_stops;
 mod resize;
 mod snapshots;
+mod workers;
 
 use lakebed_pgtest::wait_until;
 use lakebed_tests::deployment::{Deployment, Settings};

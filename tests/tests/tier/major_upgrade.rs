@@ -168,8 +168,7 @@ fn main_is_checked_rehearsed_switched_and_taken_back() {
 
     sql(&main, "alter system set shared_preload_libraries = auth_delay");
     let (trial, messages) = local.upgrade("trial", &new, true);
-    assert_mentions(&messages, &["is not started", "auth_delay"]);
-    assert!(!messages.contains("collecting"), "{messages}");
+    assert_mentions(&messages, &["collecting"]);
     assert_mentions(
         &local.run("branch reset trial", false).1,
         &["is an upgrade of", "--from"],
@@ -181,11 +180,10 @@ fn main_is_checked_rehearsed_switched_and_taken_back() {
     assert_eq!(sql(&connection_of(&trial), contents), "10000|0|large|7MB|8|0");
     assert_eq!(sql(&main, "select pg_postmaster_start_time()"), started);
 
-    // A switch starts an isolated branch no more than a rehearsal does.
+    // Isolation covers any preloaded library, so a switch starts an isolated branch too.
     local.run("branch create isolated --from dev", true);
     let (_, messages) = local.upgrade("isolated --switch", &new, true);
-    assert_mentions(&messages, &["is not started", "auth_delay"]);
-    assert!(!messages.contains("collecting"), "{messages}");
+    assert_mentions(&messages, &["collecting"]);
 
     let earlier = sql(&main, "select pg_current_wal_flush_lsn()");
     sql(&main, "insert into t (n) values (0)");

@@ -21,7 +21,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit of one database's list of forks: several million.
 const MAX_LIST_BYTES: usize = 128 << 20;
 
-/// The start of the notice with which an upgrade's worker keeps the controller from starting the new branch.
+/// The start of the notice with which the upgrade worker of an earlier release keeps the controller from starting the new branch.
 pub const NOT_STARTED: &str = "the new branch is not started";
 
 /// The branch to create.

@@ -29,6 +29,7 @@ pub mod registration;
 pub mod tenant;
 pub mod trust;
 pub mod unanswered;
+pub mod workers;
 
 pub use branch::Branch;
 pub use named::Named;

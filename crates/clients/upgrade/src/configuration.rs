@@ -26,17 +26,6 @@ const NEEDED: [&str; 8] = [
     "session_preload_libraries",
     "shared_preload_libraries",
 ];
-/// Libraries that have no background worker that acts on other systems, or whose workers isolation stops.
-const ISOLATED: [&str; 8] = [
-    "auto_explain",
-    "pg_cron",
-    "pg_partman_bgw",
-    "pg_prewarm",
-    "pg_stat_statements",
-    "pgaudit",
-    "timescaledb",
-    "vector",
-];
 /// No scheduler or subscription may run, and no file has to survive a crash.
 const TEMPORARY: &str = "max_worker_processes = 0\nmax_logical_replication_workers = 0\nfsync = off\n\
                          full_page_writes = off\nwal_init_zero = off\njit = off\nlc_messages = 'C'\n";
@@ -85,15 +74,6 @@ impl BranchConfiguration {
 
     pub fn get(&self, name: &str) -> &str {
         self.effective.get(name).map_or("", String::as_str)
-    }
-
-    /// The preloaded libraries that might act on other systems even on an isolated branch.
-    pub fn unisolated_libraries(&self) -> Vec<&str> {
-        let listed = self.get("shared_preload_libraries").split(',');
-        listed
-            .map(|name| name.trim().trim_matches('"').trim_start_matches("$libdir/"))
-            .filter(|name| !name.is_empty() && !ISOLATED.contains(name))
-            .collect()
     }
 
     /// Fails with every setting that the new version refuses.

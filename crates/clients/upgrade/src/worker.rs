@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use lakebed_control_client::bootstrap::CONTROL_FILE;
 use lakebed_control_client::branch::Branch;
-use lakebed_control_client::branch_import::NOT_STARTED;
 use lakebed_pgconf::syntax;
 use lakebed_pghost::programs::version_of;
 use lakebed_proto::v1;
@@ -189,13 +188,6 @@ async fn upgrade(workspace: &Workspace, job: &Job) -> anyhow::Result<Report> {
     report_losses(&facts, &configuration, branch.version);
     // Only the import of a switch expires.
     let is_final_run = request.ttl_seconds != 0;
-    let unknown = configuration.unisolated_libraries();
-    if !unknown.is_empty() {
-        report(Report::Notice(format!(
-            "{NOT_STARTED}, because isolation would not stop background workers of {unknown:?}; before you connect, remove \
-             those that act on other systems from shared_preload_libraries, and then run `vacuumdb --all --analyze-only`"
-        )));
-    }
     if programs.remove_column_versions(&facts).await? {
         report(Report::Notice(format!(
             "this release of Postgres {version} does not know the column option {COLUMN_VERSION}, which is left out; it may \

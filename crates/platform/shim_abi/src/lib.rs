@@ -49,6 +49,10 @@ pub const ENV_LOOPBACK: &str = "LAKEBED_LOOPBACK";
 pub const ENV_USER_NAME: &str = "LAKEBED_USER_NAME";
 /// With [`ENV_USER_NAME`]: that user's home directory.
 pub const ENV_USER_HOME: &str = "LAKEBED_USER_HOME";
+/// Optional: the only libraries whose background workers run, separated by commas. It means that the branch is isolated.
+pub const ENV_WORKERS_ONLY: &str = "LAKEBED_WORKERS_ONLY";
+/// Optional: libraries whose background workers never run, separated by commas.
+pub const ENV_WORKERS_EXCEPT: &str = "LAKEBED_WORKERS_EXCEPT";
 /// Exit status of a process whose shim cannot start, for example because only [`ENV_SHM`] is set.
 pub const EXIT_REFUSED: i32 = 3;
 

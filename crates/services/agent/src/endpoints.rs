@@ -22,6 +22,7 @@ mod suspend;
 mod tunnel;
 mod upgrades;
 mod usage;
+mod workers;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -397,7 +398,7 @@ impl Agent {
             while run.wait_until_idle().await {
                 let _changing = slot.changing.lock().await;
                 if run.is_idle() {
-                    let _ = agent.suspend(&slot, &run).await;
+                    let _ = agent.suspend(&slot, &run, suspend::Cause::Idle).await;
                 }
             }
             agent.after_exit(&slot, &run).await;

@@ -6,3 +6,4 @@ pub mod isolation;
 pub(crate) mod libraries;
 pub mod own_config;
 pub(crate) mod settings;
+pub(crate) mod workers;

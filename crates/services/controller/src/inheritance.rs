@@ -2,6 +2,7 @@
 //!
 //! Access rules are inherited by the state machine itself.
 
+use lakebed_control_client::workers::ALLOWED_WORKERS;
 use lakebed_placement::endpoint::{Endpoint, EndpointChange, EndpointName, Options};
 use lakebed_placement::{Rejection, State, TimelineState};
 use lakebed_proto::resources::is_minimum;
@@ -15,7 +16,8 @@ use crate::raft_node::ProposeError;
 const MAX_ATTEMPTS: usize = 10;
 
 /// Settings that go with the size of a compute, or that two computes must not share.
-const NOT_INHERITED: [&str; 11] = [
+const NOT_INHERITED: [&str; 12] = [
+    ALLOWED_WORKERS,
     "autovacuum_work_mem",
     "effective_cache_size",
     "huge_page_size",

@@ -260,7 +260,7 @@ fn cron_jobs_with_the_address_of_the_parent_stay_on_the_branch() {
     );
     cluster.run(&["endpoint", "restart", "acme-dev"]);
     assert_eq!(cluster.sql("acme-dev", "show cron.use_background_workers"), "off");
-    let is_stopped = "select current_setting('max_worker_processes') = '0' or current_setting('cron.launch_active_jobs', true) = 'off'";
+    let is_stopped = "select count(*) = 0 from pg_stat_activity where backend_type = 'pg_cron launcher'";
     assert_eq!(cluster.sql("acme-dev", is_stopped), "t");
     let notices = cluster.show("acme-dev")["notices"].to_string();
     assert!(notices.contains("no job runs"), "{notices}");

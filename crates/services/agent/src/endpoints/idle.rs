@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::workers::Workers;
+
 /// The most reasons in a status.
 pub(super) const MAX_REASONS: usize = 16;
 
@@ -29,6 +31,7 @@ pub(super) struct Observation {
     pub subscribes: bool,
     /// `cron.launch_active_jobs` is not off.
     pub schedules: bool,
+    pub workers: Workers,
 }
 
 impl Observation {
@@ -65,7 +68,7 @@ impl Observation {
                 ("client backend", _) => "a running query",
                 ("walsender", _) => "a replication connection",
                 ("autovacuum worker", _) => return Some("autovacuum".to_owned()),
-                ("pg_cron launcher", _) if self.schedules => {
+                ("pg_cron launcher", _) if self.schedules && !self.workers.may_suspend("pg_cron") => {
                     return Some("pg_cron, whose jobs would not run".to_owned());
                 }
                 (kind, "active") if kind != "parallel worker" && !kind.starts_with("logical replication") => {
@@ -83,6 +86,12 @@ impl Observation {
             .chain(subscription)
             .collect();
         all.into_iter().take(MAX_REASONS).collect()
+    }
+
+    /// What prevents an automatic suspension: also workers that are merely waiting for work.
+    pub fn reasons_to_run(&self) -> Vec<String> {
+        let all = self.blockers().into_iter().chain(self.workers.blockers());
+        all.take(MAX_REASONS).collect()
     }
 
     /// The work outside sessions that a restart interrupts, except what Postgres resumes automatically.

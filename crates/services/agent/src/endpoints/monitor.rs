@@ -19,6 +19,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Config, NoTls};
 
 use super::idle::{Backend, Observation};
+use super::workers::Workers;
 use crate::computes::Access;
 
 /// Limit on logging in and one request.
@@ -45,7 +46,9 @@ const TOTALS: &str = "
     select (select coalesce(sum(sessions), 0) from pg_stat_database)::int8,
            not pg_is_in_recovery() and current_setting('max_logical_replication_workers')::int > 0
                and exists (select from pg_subscription where subenabled),
-           coalesce(current_setting('cron.launch_active_jobs', true), 'on') <> 'off'";
+           coalesce(current_setting('cron.launch_active_jobs', true), 'on') <> 'off',
+           coalesce(current_setting('lakebed.workers', true), ''),
+           coalesce(current_setting('lakebed.suspendable_workers', true), '')";
 const ROLES: &str = "
     select rolname::text, rolpassword, nullif(rolvaliduntil, 'infinity')
     from pg_authid
@@ -191,6 +194,10 @@ impl Monitor {
                 sessions: totals.try_get::<_, i64>(0)? - self.logins.load(Ordering::Relaxed),
                 subscribes: totals.try_get(1)?,
                 schedules: totals.try_get(2)?,
+                workers: Workers {
+                    report: totals.try_get(3)?,
+                    suspendable: totals.try_get(4)?,
+                },
             })
         })
         .await

@@ -38,6 +38,7 @@ struct Activity {
     blockers: Vec<String>,
     /// Why the last attempt to suspend failed, and when that ended.
     refusal: Option<(Instant, Vec<String>)>,
+    worker_notices: Vec<String>,
     /// The `replica` object in the compute's status.
     replica: serde_json::Value,
 }
@@ -92,6 +93,7 @@ impl Run {
                 connections: 0,
                 blockers: Vec::new(),
                 refusal: None,
+                worker_notices: Vec::new(),
                 replica: serde_json::Value::Null,
             }),
         });
@@ -226,7 +228,7 @@ impl Run {
         let seen = seen.map_err(|error| format!("its sessions cannot be checked: {error:#}"));
         activity.blockers = seen
             .as_ref()
-            .map_or_else(|reason| vec![reason.clone()], Observation::blockers);
+            .map_or_else(|reason| vec![reason.clone()], Observation::reasons_to_run);
         let seen = seen?;
         // Sessions before the first look came through a gateway, which counts as activity, or came at the start.
         let has_new_sessions = activity
@@ -250,6 +252,7 @@ impl Run {
             }
         }
         activity.connections = seen.clients().count() as u32;
+        activity.worker_notices = seen.workers.notices().collect();
         Ok(seen)
     }
 
@@ -377,6 +380,7 @@ impl Run {
         notices
             .extend((!pooler_error.is_empty()).then(|| format!("the pooler is not running: {pooler_error}")));
         let activity = lock(&self.activity);
+        notices.extend_from_slice(&activity.worker_notices);
         let awake_because = match &activity.refusal {
             _ if self.process.is_pinned() => {
                 vec!["it was started by `lakebed up` or `lakebed compute start`".to_owned()]

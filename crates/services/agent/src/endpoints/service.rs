@@ -128,12 +128,15 @@ impl Agent {
                 self.stop_run(&slot).await;
                 self.ensure_running(&name, &slot, by_hand).await?;
             }
-            (EndpointAction::Suspend, Some(run)) => self.suspend(&slot, run).await.map_err(|blockers| {
-                Status::failed_precondition(format!(
-                    "endpoint {name} is kept awake by {}; --force stops it regardless",
-                    blockers.join(", ")
-                ))
-            })?,
+            (EndpointAction::Suspend, Some(run)) => self
+                .suspend(&slot, run, super::suspend::Cause::Request)
+                .await
+                .map_err(|blockers| {
+                    Status::failed_precondition(format!(
+                        "endpoint {name} is kept awake by {}; --force stops it regardless",
+                        blockers.join(", ")
+                    ))
+                })?,
             (EndpointAction::Forget, _) if pinned.is_some() => drop(self.detach_run(&slot).await),
             (EndpointAction::Release, Some(run)) if pinned.is_some() => {
                 return Err(Status::failed_precondition(format!(

@@ -143,8 +143,15 @@ impl Link {
 
 const BUSY: &str = "a client that has just become active";
 
+/// Why a suspension is attempted.
+#[derive(Clone, Copy)]
+pub(super) enum Cause {
+    Idle,
+    Request,
+}
+
 /// What keeps the compute awake; nothing if the gateways hold all its sessions back.
-async fn examine(run: &Run, links: &[Link], round: u64) -> Vec<String> {
+async fn examine(run: &Run, links: &[Link], round: u64, cause: Cause) -> Vec<String> {
     let (mut examined, mut blockers) = (BTreeSet::new(), Vec::new());
     for answer in join_all(links.iter().map(|link| link.ask(round, ANSWER_TIMEOUT))).await {
         match answer {
@@ -168,7 +175,10 @@ async fn examine(run: &Run, links: &[Link], round: u64) -> Vec<String> {
         Ok(seen) => seen,
         Err(reason) => return vec![reason],
     };
-    blockers = seen.blockers();
+    blockers = match cause {
+        Cause::Idle => seen.reasons_to_run(),
+        Cause::Request => seen.blockers(),
+    };
     if blockers.is_empty() {
         blockers.extend(seen.unexamined(&examined));
     }
@@ -180,9 +190,9 @@ async fn examine(run: &Run, links: &[Link], round: u64) -> Vec<String> {
 
 impl Agent {
     /// Suspends the endpoint, or says what keeps it awake. The caller holds `slot.changing`.
-    pub(super) async fn suspend(&self, slot: &Slot, run: &Run) -> Result<(), Vec<String>> {
+    pub(super) async fn suspend(&self, slot: &Slot, run: &Run, cause: Cause) -> Result<(), Vec<String>> {
         let (links, round) = (run.gateways.links(), run.gateways.next_round());
-        let examined = tokio::time::timeout(ROUND_TIMEOUT, examine(run, &links, round)).await;
+        let examined = tokio::time::timeout(ROUND_TIMEOUT, examine(run, &links, round, cause)).await;
         let mut blockers =
             examined.unwrap_or_else(|_| vec!["its sessions could not be checked in time".to_owned()]);
         if !blockers.is_empty() {

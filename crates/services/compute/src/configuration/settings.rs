@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use lakebed_control_client::endpoint::{FIRST_XID, FORCE_ISOLATION};
+use lakebed_control_client::workers::ALLOWED_WORKERS;
 use lakebed_pgconf::managed::{self, MANAGED, Rule};
 use lakebed_pgconf::{AUTO_FILE, Configuration, MAIN_FILE, Setting, canonical, quote};
 use lakebed_types::PgVersion;
@@ -17,10 +18,12 @@ use serde_json::json;
 use crate::config::ComputeConfig;
 use crate::configuration::config_files::{LocalFiles, unstored};
 use crate::configuration::isolation::{self, Isolation};
+use crate::configuration::workers::WorkerPolicy;
 use crate::lifecycle::data_dir::OWN_CONFIG;
 
 const ISOLATED: &str = "the branch is isolated";
 const NO_PORT: &str = "the agent isolates its computes, which have only their own Unix sockets";
+const NOT_IN_FILES: &str = "every new branch would inherit it; set it with `lakebed endpoint update --set`";
 const OPTION: &str = "the compute was started with this setting";
 
 /// Parses and checks the `name=value` options of a compute.
@@ -61,6 +64,7 @@ pub(crate) struct Settings {
     pinned: BTreeMap<String, (String, &'static str)>,
     options: BTreeMap<String, String>,
     isolation: Isolation,
+    pub(crate) workers: WorkerPolicy,
 }
 
 impl Settings {
@@ -72,7 +76,10 @@ impl Settings {
     ) -> anyhow::Result<Settings> {
         let major = u32::from(version);
         let mut options = options(&config.settings)?;
-        options.remove(FORCE_ISOLATION);
+        // A temporary compute has the options of an endpoint, but must not do its work.
+        if options.remove(FORCE_ISOLATION).is_some() {
+            options.remove(ALLOWED_WORKERS);
+        }
         options.remove(FIRST_XID);
         let main_file = options
             .remove("config_file")
@@ -83,6 +90,7 @@ impl Settings {
             pinned: BTreeMap::new(),
             options,
             isolation,
+            workers: WorkerPolicy::default(),
         };
         let files = settings.files();
         let in_files = |name| files.get(name).map(|setting| setting.value.as_str());
@@ -142,18 +150,18 @@ impl Settings {
         }
         // After the options, which `lakebed up` gives to every branch.
         if settings.isolation.isolated {
-            let name = "shared_preload_libraries";
-            let preloaded = settings.options.get(name).map(String::as_str).or(in_files(name));
-            if preloaded.is_some_and(|list| isolation::has_old_cron(list, &config.pg_bin)) {
-                // Nothing else stops its scheduler, and its functions fail unless it is preloaded.
-                pin("max_worker_processes", "0", ISOLATED);
-                pin("cron.use_background_workers", "off", ISOLATED);
-            }
-            for (name, value) in isolation::held_off(major, preloaded.unwrap_or_default()) {
+            for (name, value) in isolation::held_off(major) {
                 pin(name, value, ISOLATED);
             }
+            settings.isolate_workers();
         }
         Ok(settings)
+    }
+
+    /// The part of isolation that also applies to a replica.
+    pub(crate) fn isolate_workers(&mut self) {
+        self.workers
+            .isolate(self.options.get(ALLOWED_WORKERS).map_or("", String::as_str));
     }
 
     fn files(&self) -> Configuration {
@@ -201,7 +209,7 @@ impl Settings {
 
     /// Whether pg_cron's scheduler will connect to the addresses of its jobs.
     pub(crate) fn runs_cron(&self) -> bool {
-        !self.isolation.isolated && self.loads_cron() && !self.is_on("cron.use_background_workers")
+        self.workers.allows("pg_cron") && self.loads_cron() && !self.is_on("cron.use_background_workers")
     }
 
     /// What is held off, and which parts of the current configuration are not applied or not stored.
@@ -212,8 +220,9 @@ impl Settings {
                 "this branch is isolated: subscriptions, synchronous standbys and job schedulers are off \
                               until `lakebed branch activate`"
                     .to_owned();
-            if matches!(self.pinned.get("max_worker_processes"), Some((_, ISOLATED))) {
-                notice += "; so are parallel queries and all background workers, because this pg_cron cannot be paused";
+            notice += "; so are other background workers of extensions";
+            if let Some(allowed) = self.options.get(ALLOWED_WORKERS).filter(|list| !list.is_empty()) {
+                notice += &format!("; {ALLOWED_WORKERS} exempts {allowed}");
             }
             if !self.isolation.dropped_slots.is_empty() {
                 notice += &format!(
@@ -256,6 +265,7 @@ impl Settings {
     fn why_not_applied(&self, setting: &Setting) -> Option<&'static str> {
         match self.pinned.get(&setting.name) {
             Some((value, _)) if *value == setting.value => None,
+            _ if setting.name == ALLOWED_WORKERS => Some(NOT_IN_FILES),
             // Options are the usual way to override what initdb wrote, but ALTER SYSTEM is expected to win.
             Some((_, OPTION)) => (setting.file == Path::new(AUTO_FILE)).then_some(OPTION),
             Some((_, reason)) if managed::find(&setting.name).is_none() => Some(reason),
@@ -332,8 +342,6 @@ mod tests {
             (PgVersion::V15, true, "synchronous_standby_names", Some("")),
             (PgVersion::V16, true, "synchronized_standby_slots", None),
             (PgVersion::V17, true, "synchronized_standby_slots", Some("")),
-            (PgVersion::V15, false, "cron.launch_active_jobs", None),
-            (PgVersion::V15, true, "cron.launch_active_jobs", Some("off")),
         ];
         for (version, isolated, name, expected) in table {
             let isolation = Isolation {
@@ -341,11 +349,39 @@ mod tests {
                 ..Isolation::default()
             };
             let settings = Settings::new(&config, version, isolation).unwrap();
+            assert_eq!(settings.runs_cron(), !isolated);
             assert_eq!(
                 settings.pinned.get(name).map(|(value, _)| &**value),
                 expected,
                 "{name} on {version}"
             );
+        }
+    }
+
+    #[test]
+    fn only_an_option_of_the_endpoints_own_compute_allows_workers() {
+        let (home, allow) = (tempfile::tempdir().unwrap(), "lakebed.allowed_workers=a, pg_cron");
+        let table = [
+            (vec![], false),
+            (vec![allow], true),
+            (vec![allow, "lakebed.force_isolation=on"], false),
+        ];
+        for (options, expected) in table {
+            let config = json!({
+                "dir": home.path(), "shim": "", "pg_port": 1, "admin_listen": "127.0.0.1:0", "settings": options,
+            });
+            let config: ComputeConfig = serde_json::from_value(config).unwrap();
+            std::fs::create_dir_all(config.data_dir()).unwrap();
+            let file = "shared_preload_libraries = pg_cron\nlakebed.allowed_workers = pg_cron";
+            std::fs::write(config.data_dir().join(MAIN_FILE), file).unwrap();
+            let isolation = Isolation {
+                isolated: true,
+                ..Isolation::default()
+            };
+            let settings = Settings::new(&config, PgVersion::V15, isolation).unwrap();
+            assert_eq!(settings.runs_cron(), expected, "{options:?}");
+            assert!(settings.workers.allows("pg_prewarm") && !settings.workers.allows("cron"));
+            assert!(settings.notices().concat().contains(NOT_IN_FILES));
         }
     }
 }

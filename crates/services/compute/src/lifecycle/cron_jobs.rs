@@ -16,7 +16,7 @@ use lakebed_control_client::endpoint::is_written_since;
 use lakebed_types::Lsn;
 use postgres_protocol::escape::escape_literal;
 
-use crate::configuration::isolation::{has_old_cron, short_name};
+use crate::configuration::isolation::short_name;
 use crate::configuration::settings::Settings;
 use crate::lifecycle::branch_point::first_xid;
 use crate::lifecycle::instance::Instance;
@@ -107,7 +107,7 @@ pub(crate) async fn readdress(
     }
     Ok(Some(format!(
         "could not update the addresses of pg_cron's jobs in database {database}, so until a restart {}; see {}",
-        fall_back(settings, &config.pg_bin, has_foreign),
+        fall_back(settings, has_foreign),
         config.log_path().display()
     )))
 }
@@ -124,25 +124,17 @@ async fn untried(instance: &Instance, settings: &Settings) -> String {
 }
 
 /// Keeps the scheduler from using the stored addresses, and says how. A background worker would run another server's job here.
-fn fall_back(settings: &mut Settings, pg_bin: &Path, has_foreign: bool) -> &'static str {
-    let preloaded = settings
-        .configured("shared_preload_libraries")
-        .unwrap_or_default();
-    let (name, value, effect) = match (has_foreign, has_old_cron(&preloaded, pg_bin)) {
-        (false, _) => (
-            "cron.use_background_workers",
-            "on",
-            "they all run in local background workers",
-        ),
-        (true, false) => ("cron.launch_active_jobs", "off", "no job runs"),
-        (true, true) => (
-            "max_worker_processes",
-            "0",
-            "no job runs, nor any background worker",
-        ),
-    };
-    settings.pin(name, value, "the jobs may have another compute's address");
-    effect
+fn fall_back(settings: &mut Settings, has_foreign: bool) -> &'static str {
+    if has_foreign {
+        settings.workers.stop("pg_cron");
+        return "no job runs";
+    }
+    settings.pin(
+        "cron.use_background_workers",
+        "on",
+        "the jobs may have another compute's address",
+    );
+    "they all run in local background workers"
 }
 
 /// Reads and removes a file that Postgres may have written.

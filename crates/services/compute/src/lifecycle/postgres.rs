@@ -150,6 +150,7 @@ fn command(
         .env(ENV_SHM, shm)
         .env(ENV_SOCKET, config.shim_socket())
         .env(ENV_DATA, &data);
+    settings.workers.apply(&mut command);
     if let Some(clients) = config.client_sockets() {
         command
             .env(ENV_LOOPBACK, clients.join(format!(".s.PGSQL.{}", config.pg_port)))

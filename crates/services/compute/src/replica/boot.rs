@@ -87,6 +87,12 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     prepare_recovery(&instance, at, &mut control, &in_progress)
         .context("preparing the data directory for recovery")?;
     let mut settings = Settings::new(&config, branch.version, Isolation::default())?;
+    let stored = backup.catalogue.configuration(false).await;
+    let stored = stored.context("cannot determine whether the branch is isolated")?;
+    // An earlier state of an active branch is as far behind other systems as a restored one.
+    if !follows || Isolation::of(&branch, &stored).isolated {
+        settings.isolate_workers();
+    }
     configuration::pin_recovery(&mut settings, &config, branch.version, follows);
     let limits = configuration::pin_limits(&mut settings, control.standby_limits(), in_progress.xids.len());
     let catalogue = backup.catalogue.clone();

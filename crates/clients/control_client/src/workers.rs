@@ -1,0 +1,15 @@
+//! The rules for background workers that computes, agents and controllers share.
+//!
+//! Workers are identified by their library's name, without directory, version and extension.
+
+/// A compute's option: the libraries whose workers run although the branch is isolated.
+pub const ALLOWED_WORKERS: &str = "lakebed.allowed_workers";
+/// A Postgres setting: the libraries whose idle workers do not keep an endpoint awake.
+pub const SUSPENDABLE_WORKERS: &str = "lakebed.suspendable_workers";
+/// Libraries whose workers neither act on other systems nor miss anything during a suspension.
+pub const HARMLESS: &[&str] = &["pg_prewarm", "pg_wait_sampling"];
+
+/// The names in the value of either setting.
+pub fn libraries(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|name| !name.is_empty())
+}
