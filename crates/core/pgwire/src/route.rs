@@ -2,7 +2,7 @@
 //!
 //! It may be named by the TLS server name, by the setting `lakebed.endpoint`, or by a database name `DB@NAME`. The first two
 //! must agree, and a suffix that differs from them is part of the database's name. The last two are removed from the startup
-//! packet, because Postgres does not know them.
+//! packet, because Postgres does not know them. A user name `ROLE@NAME` is the last resort: see [`take_from_user`].
 
 use std::ops::Range;
 
@@ -113,6 +113,17 @@ pub fn take(
     }
 }
 
+/// Finds the route in a user name `ROLE@NAME`, and leaves the role in `startup`. Only for a connection that has no other
+/// route, because a role's own name may contain `@`.
+pub fn take_from_user(startup: &mut Startup) -> Option<Route> {
+    let sent = startup.qualified_user.take()?;
+    let at = sent.iter().rposition(|&byte| byte == b'@').filter(|at| *at > 0)?;
+    let route = Route::parse(&sent[at + 1..]).ok()?;
+    let (_, user) = startup.parameters.iter_mut().find(|(name, _)| name == b"user")?;
+    user.truncate(at);
+    Some(route)
+}
+
 /// Removes our setting from `options`, in each spelling that Postgres accepts, and returns its values.
 fn take_options(options: &mut Vec<u8>) -> Vec<Vec<u8>> {
     let value = |assignment: &[u8]| {
@@ -183,6 +194,32 @@ mod tests {
             rest("database"),
             rest("options")
         )
+    }
+
+    #[test]
+    fn a_user_name_is_split_before_it_is_truncated() {
+        let long = "r".repeat(70);
+        for (user, role, endpoint) in [
+            ("me@dev", "me", Some("dev")),
+            ("me@example.com@Dev-pooler", "me@example.com", Some("dev")),
+            ("me@example.com", "me@example.com", None),
+            ("@dev", "@dev", None),
+            ("me@", "me@", None),
+            (
+                &format!("{}@main-copy", &long[..58]),
+                &long[..58],
+                Some("main-copy"),
+            ),
+            (&format!("{long}@dev"), &long[..63], Some("dev")),
+        ] {
+            let mut packet = BytesMut::new();
+            frontend::startup(&mut packet, &[("user", user)]);
+            let Ok(Some(Request::Session(mut startup))) = Request::split(&mut packet, 1000) else {
+                panic!("not a session");
+            };
+            let found = take_from_user(&mut startup).map(|route| route.endpoint);
+            assert_eq!((startup.user(), found.as_deref()), (role.as_bytes(), endpoint));
+        }
     }
 
     #[test]

@@ -130,6 +130,8 @@ impl CancelKey {
 pub struct Startup {
     minor: u16,
     pub(crate) parameters: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The user name as it was sent, if it has an `@`. Truncation could turn its suffix into another endpoint's name.
+    pub(crate) qualified_user: Option<Vec<u8>>,
 }
 
 fn is_protocol_option(name: &[u8]) -> bool {
@@ -140,13 +142,14 @@ impl Startup {
     fn parse(minor: u16, mut body: &[u8]) -> Result<Startup, StartupError> {
         const UNTERMINATED: StartupError =
             StartupError::Malformed("the parameters must end with a zero byte");
-        let mut parameters = Vec::new();
+        let (mut parameters, mut qualified_user) = (Vec::new(), None);
         while body != [0] {
             let (name, rest) = split_text(body)
                 .filter(|(name, _)| !name.is_empty())
                 .ok_or(UNTERMINATED)?;
             let (value, rest) = split_text(rest).ok_or(UNTERMINATED)?;
             let limit = if name == b"user" {
+                qualified_user = value.contains(&b'@').then(|| value.to_vec());
                 MAX_NAME_BYTES
             } else {
                 usize::MAX
@@ -164,7 +167,11 @@ impl Startup {
                 return Err(StartupError::Repeated(single));
             }
         }
-        let startup = Startup { minor, parameters };
+        let startup = Startup {
+            minor,
+            parameters,
+            qualified_user,
+        };
         match startup.user().len() {
             1..=MAX_NAME_BYTES => Ok(startup),
             _ => Err(StartupError::User),

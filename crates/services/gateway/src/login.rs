@@ -52,6 +52,8 @@ pub struct Account {
     key: Option<ClientKey>,
     /// Only the client can answer the backend's challenge.
     pub was_relayed: bool,
+    /// The client's user name is `ROLE@ENDPOINT`.
+    pub is_routed_by_user: bool,
 }
 
 /// A backend that is ready for a query.
@@ -99,6 +101,7 @@ impl Account {
             address,
             key: None,
             was_relayed: false,
+            is_routed_by_user: false,
         })
     }
 
@@ -557,6 +560,9 @@ impl Login<'_> {
                     return Err(Reason::Forbidden
                         .because("Postgres asks for a cleartext password, which requires TLS")
                         .into());
+                }
+                Authentication::Md5 { .. } if self.account.is_routed_by_user => {
+                    return Err(Refusal::md5_with_endpoint().into());
                 }
                 Authentication::Other(_) => {
                     return Err(Reason::Forbidden

@@ -61,6 +61,13 @@ pub struct Refusal {
 }
 
 impl Refusal {
+    /// The client would hash its password with the whole user name, and Postgres with the role's name.
+    pub fn md5_with_endpoint() -> Refusal {
+        Reason::Forbidden
+            .because("an MD5 password cannot be used with the user name ROLE@ENDPOINT")
+            .hint("Give the role a SCRAM password with `lakebed endpoint password`, or name the endpoint in another way.")
+    }
+
     pub fn hint(self, hint: impl Into<String>) -> Refusal {
         Refusal {
             hint: hint.into(),

@@ -326,17 +326,23 @@ impl Shared {
                 .hint("Connect with sslmode=require or stricter.")
                 .into());
         }
+        let mut is_routed_by_user = false;
         let route = match (
             route::take(&mut startup, server_name.as_deref(), config.domain.as_deref()),
             &config.default_endpoint,
         ) {
             (Err(RouteError::Missing), Some(default)) => Route::parse(default.as_bytes()),
+            (Err(RouteError::Missing), None) => {
+                is_routed_by_user = true;
+                route::take_from_user(&mut startup).ok_or(RouteError::Missing)
+            }
             (route, _) => route,
         };
         let route = route.map_err(|error| {
             let host = config.domain.as_ref().map(|domain| format!("the host name NAME.{domain}, "));
             Reason::Route.because(error).hint(format!(
-                "Name one endpoint, with {}the option \"-c lakebed.endpoint=NAME\" or the database name DATABASE@NAME.",
+                "Name one endpoint, with {}the option \"-c lakebed.endpoint=NAME\", the database name DATABASE@NAME or the \
+                 user name ROLE@NAME.",
                 host.unwrap_or_default()
             ))
         })?;
@@ -354,6 +360,7 @@ impl Shared {
             ))
         })?;
         let mut account = Account::new(self, route, startup, address).await?;
+        account.is_routed_by_user = is_routed_by_user;
         let backend = Login::run(self, &mut account, client, false).await?;
         Ok((account, backend, permit))
     }

@@ -74,6 +74,36 @@ fn challenges_of_postgres_are_answered_or_relayed() {
 }
 
 #[test]
+fn a_user_name_selects_the_endpoint_only_if_nothing_else_does() {
+    let rig = Rig::start_with(&Installation::default_15(), "host all all 127.0.0.1/32 md5");
+    rig.cluster.sql("create role \"app@dev\" login password 'secret'");
+    let (plain, with_default) = (
+        rig.gateway(json!({})),
+        rig.gateway(json!({"default_endpoint": "dev"})),
+    );
+    // The gateway verifies SCRAM itself, or relays it.
+    for is_blind in [false, true] {
+        rig.script.state().is_blind = is_blind;
+        for (gateway, login, role) in [
+            (&plain, "user=app@dev dbname=postgres", "app"),
+            (&plain, "user=app@dev@dev dbname=postgres", "app@dev"),
+            (&plain, "user=app@dev dbname=postgres@dev", "app@dev"),
+            (&with_default, "user=app@dev dbname=postgres", "app@dev"),
+        ] {
+            assert_eq!(gateway.psql(login, "select session_user"), role, "{login}");
+        }
+        assert_has(
+            &plain.refusal("user=app@dev dbname=postgres password=wrong"),
+            "28P01",
+        );
+        assert_has(
+            &plain.refusal("user=old@dev dbname=postgres"),
+            "an MD5 password cannot",
+        );
+    }
+}
+
+#[test]
 fn clients_are_checked_before_a_wake_and_again_after_it() {
     let rig = Rig::start();
     let (script, gateway) = (
