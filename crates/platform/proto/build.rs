@@ -16,6 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "health",
         "keys",
         "lake",
+        "logs",
         "passwords",
         "controller",
         "raft",
@@ -46,6 +47,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     tonic_prost_build::configure()
         .bytes(".")
+        .type_attribute(".lakebed.v1.ComputeLog", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ComputeLogRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.EndpointLogRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.LogBlock", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.LogPage", "#[non_exhaustive]")
         .extern_path(".lakebed.v1.StreamEnd", "::lakebed_transport::frame::StreamEnd")
         .compile_fds(fds)?;
     Ok(())

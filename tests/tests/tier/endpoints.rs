@@ -4,6 +4,7 @@ mod api;
 mod continuity;
 mod drain;
 mod lifecycle;
+mod logs;
 mod options;
 mod planned_stops;
 mod resize;

@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use lakebed_control_client::bootstrap::CONTROL_FILE;
+use lakebed_control_client::bootstrap::{Selection, select};
 use lakebed_control_client::branch::Branch;
 use lakebed_pgconf::syntax;
+use lakebed_pghost::extension_files::{Origin, origin};
 use lakebed_pghost::programs::version_of;
 use lakebed_proto::v1;
 use lakebed_scratch::Scratch;
@@ -183,6 +185,7 @@ async fn upgrade(workspace: &Workspace, job: &Job) -> anyhow::Result<Report> {
     configuration.check(job)?;
     configuration.write_temporary(&old, branch.version)?;
     remove_slots(&old)?;
+    report_extension_files(&old)?;
     let programs = Programs { workspace, job };
     let facts = programs.facts().await?;
     report_losses(&facts, &configuration, branch.version);
@@ -233,6 +236,20 @@ fn remove_slots(data: &Path) -> anyhow::Result<()> {
     if !names.is_empty() {
         report(Report::Notice(format!(
             "replication slots do not carry over, so create them again and resynchronize their consumers: {names:?}"
+        )));
+    }
+    Ok(())
+}
+
+/// Those outside Postgres's own directories are copied with the configuration.
+fn report_extension_files(data: &Path) -> anyhow::Result<()> {
+    let mut lost = Vec::from_iter(crate::workspace::files_below(data)?);
+    lost.retain(|path| origin(path) == Origin::Extension && select(path) != Selection::Auxiliary);
+    if !lost.is_empty() {
+        report(Report::Notice(format!(
+            "pg_upgrade does not copy the files of extensions in Postgres's own directories ({} in all): {:?}",
+            lost.len(),
+            &lost[..lost.len().min(10)]
         )));
     }
     Ok(())

@@ -83,9 +83,10 @@ pub enum Command {
     /// Stop `lakebed up` and wait for it. The data stays.
     #[command(visible_alias = "stop")]
     Down(DownArgs),
-    /// Print the logs of Postgres and the services of `lakebed up`.
+    /// Print the log of Postgres on a branch or endpoint, or the logs of the services of `lakebed up`.
     #[command(after_help = examples(&[
         "logs main --follow",
+        "logs shop/main --since '1 day ago' --output json",
         "logs pageserver --tail 100",
     ]))]
     Logs(LogsArgs),

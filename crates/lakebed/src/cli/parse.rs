@@ -167,6 +167,7 @@ fn try_parse(
     }
     match &mut cli.command {
         Command::Up(args) => args.given = given,
+        Command::Logs(args) => args.given = given,
         Command::Compute(args) => args.run.given = given,
         _ => {}
     }

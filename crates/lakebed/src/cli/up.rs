@@ -68,7 +68,7 @@ pub struct DownArgs {
 
 #[derive(Debug, Args)]
 pub struct LogsArgs {
-    /// A branch, a read-only endpoint, or a service such as `up`, `pageserver` or `safekeeper-2`. Default: all.
+    /// A branch or an endpoint. With `lakebed up` also a service such as `up`, `pageserver` or `safekeeper-2`, and by default all.
     pub source: Option<String>,
     /// Keep printing new lines.
     #[arg(long, short)]
@@ -76,9 +76,13 @@ pub struct LogsArgs {
     /// Number of lines from the end of each log.
     #[arg(long, short = 'n', default_value_t = 20, value_name = "N")]
     pub tail: usize,
-    /// Data directory of `lakebed up`. Default: as for that command.
-    #[arg(long)]
-    pub dir: Option<PathBuf>,
+    /// Print all that Postgres has logged since this time.
+    #[arg(long, value_name = "TIME", value_parser = lakebed_input::unix_micros, requires = "source", conflicts_with = "tail")]
+    pub since: Option<i64>,
+    #[command(flatten)]
+    pub client: super::ClientArgs,
+    #[arg(skip)]
+    pub given: Given,
 }
 
 fn address(text: &str) -> Result<SocketAddr, &'static str> {

@@ -17,6 +17,7 @@ pub mod import;
 mod key_usage;
 pub mod lake;
 pub mod login;
+pub mod logs;
 pub mod node;
 pub mod point;
 #[cfg(test)]

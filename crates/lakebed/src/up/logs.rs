@@ -1,9 +1,10 @@
-//! `lakebed logs`: the log files in the directory of `lakebed up`, whether or not it runs.
+//! `lakebed logs`: the log files in the directory of `lakebed up`, whether or not it runs. While it does, and for a cluster,
+//! the log of one branch or endpoint comes from [`crate::client::logs`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,11 +12,17 @@ use anyhow::{Context, bail};
 use lakebed_agent::layout;
 use lakebed_agent::target::Target;
 use lakebed_agent::tenant::TENANT;
+use lakebed_fs::beneath::{Beneath, is_unavailable};
+use lakebed_pghost::server_log::{COLLECTED, STANDARD_ERROR, collected};
 use serde_json::json;
 
 use crate::cli::LogsArgs;
+use crate::client::logs::{self as remote, EndpointLog, print_line};
+use crate::output::invalid;
 
 const POLL: Duration = Duration::from_millis(250);
+/// The files are most needed when the tier does not respond.
+const TIER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A longer line is printed in parts.
 const MAX_LINE_BYTES: u64 = 1 << 20;
 
@@ -25,10 +32,20 @@ struct Log {
     source: String,
     /// Postgres's own log comes after its sidecar's.
     is_postgres: bool,
-    path: PathBuf,
+    /// Orders the files of one Postgres.
+    rank: usize,
+    directory: PathBuf,
+    file: PathBuf,
 }
 
 impl Log {
+    fn open(&self) -> io::Result<File> {
+        match self.is_postgres {
+            true => Beneath::open(&self.directory)?.file(&self.file),
+            false => File::open(self.directory.join(&self.file)),
+        }
+    }
+
     fn is_of(&self, wanted: &str) -> bool {
         self.source == wanted
             || match self.is_compute {
@@ -47,16 +64,25 @@ fn list(directory: &Path) -> io::Result<BTreeSet<Log>> {
             continue;
         };
         let compute = name.strip_prefix("compute-");
-        let log = |is_postgres, path| Log {
+        let log = |is_postgres, rank, directory, file| Log {
             is_compute: compute.is_some(),
             source: compute.unwrap_or(name).trim_start_matches('+').replace('@', "/"),
             is_postgres,
-            path,
+            rank,
+            directory,
+            file,
         };
-        logs.insert(log(false, entry.path()));
+        logs.insert(log(false, 0, directory.join("log"), entry.file_name().into()));
         if let Some(compute) = compute {
             let home = Target::new(TENANT, compute).directory(&directory.join("computes"));
-            logs.insert(log(true, home.join("postgres.log")));
+            logs.insert(log(true, 0, home.clone(), STANDARD_ERROR.into()));
+            let files = match Beneath::open(&home) {
+                Err(error) if is_unavailable(&error) => continue,
+                opened => collected(&opened?)?,
+            };
+            for (rank, (name, _)) in (1..).zip(files) {
+                logs.insert(log(true, rank, home.clone(), Path::new(COLLECTED).join(name)));
+            }
         }
     }
     Ok(logs)
@@ -71,17 +97,8 @@ struct Cursor {
 
 impl Cursor {
     /// The last `limit` complete lines since the previous call.
-    fn read(&mut self, path: &Path, limit: usize) -> io::Result<VecDeque<String>> {
+    fn read(&mut self, mut file: File, limit: usize) -> io::Result<VecDeque<String>> {
         let mut lines = VecDeque::new();
-        // A Postgres superuser can replace its log by a link or a pipe.
-        let mut file = match File::options()
-            .read(true)
-            .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
-            .open(path)
-        {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(lines),
-            file => file?,
-        };
         let found = file.metadata()?;
         if found.ino() != self.inode || found.len() < self.offset {
             (self.inode, self.offset) = (found.ino(), 0);
@@ -106,14 +123,75 @@ impl Cursor {
     }
 }
 
+/// Prints the last `limit` new lines of each log. The files of one Postgres count as one log.
+fn print(
+    logs: &[Log],
+    cursors: &mut BTreeMap<PathBuf, Cursor>,
+    limit: usize,
+    as_json: bool,
+) -> anyhow::Result<()> {
+    for files in logs.chunk_by(|a, b| a.is_postgres && a.directory == b.directory) {
+        let mut lines = VecDeque::new();
+        for log in files {
+            let path = log.directory.join(&log.file);
+            let read = match log.open() {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                file => file.and_then(|file| cursors.entry(path.clone()).or_default().read(file, limit)),
+            };
+            let read = read.with_context(|| format!("cannot read {}", path.display()))?;
+            lines.extend(read.into_iter().map(|line| (log, line)));
+            lines.drain(..lines.len().saturating_sub(limit));
+        }
+        for (log, line) in lines {
+            print_line(
+                &log.source,
+                &line,
+                as_json.then(|| json!({ "file": log.file.to_string_lossy() })),
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Prints each log's last lines, and with `--follow` all later ones.
 pub async fn run(args: LogsArgs, as_json: bool) -> anyhow::Result<()> {
-    let directory = layout::directory(args.dir.as_deref())?;
-    layout::read(&directory)?;
-    let logs =
-        || list(&directory).with_context(|| format!("cannot list the logs in {}", directory.display()));
+    let local = layout::directory(args.client.dir.as_deref())
+        .and_then(|directory| layout::read(&directory).map(|_| directory));
+    let source = args.source.as_deref();
+    let logs = local
+        .iter()
+        .flat_map(|directory| list(directory).unwrap_or_default());
+    let is_service = logs
+        .filter(|log| !log.is_compute)
+        .any(|log| source.is_none_or(|wanted| log.is_of(wanted)));
+    // Only `lakebed up` has logs of services, so a cluster that is merely the default does not apply to them.
+    let is_cluster = args.client.connect.is_some()
+        && (!is_service || args.given.has("connect") || args.given.has("context"));
+    if is_cluster || args.since.is_some() {
+        let source = source.ok_or_else(|| {
+            invalid("name a branch or an endpoint; the services of a cluster log to their standard error")
+        })?;
+        return remote::run(&args, source, as_json).await;
+    }
+    let mut endpoint = None;
+    if let Some(source) = source.filter(|_| !is_service) {
+        let found =
+            tokio::time::timeout(TIER_TIMEOUT, EndpointLog::find(&args.client, source, as_json)).await;
+        endpoint = found.ok().and_then(Result::ok);
+    }
+    run_locally(&args, &local?, endpoint, as_json).await
+}
+
+/// The log of `endpoint` takes the place of Postgres's files unless it is empty, because it follows renames.
+async fn run_locally(
+    args: &LogsArgs,
+    directory: &Path,
+    mut endpoint: Option<EndpointLog>,
+    as_json: bool,
+) -> anyhow::Result<()> {
+    let logs = || list(directory).with_context(|| format!("cannot list the logs in {}", directory.display()));
     let is_wanted = |log: &Log| args.source.as_ref().is_none_or(|wanted| log.is_of(wanted));
-    if let Some(wanted) = &args.source
+    if let (Some(wanted), None) = (&args.source, &endpoint)
         && !logs()?.iter().any(is_wanted)
     {
         let sources: Vec<_> = logs()?
@@ -123,26 +201,30 @@ pub async fn run(args: LogsArgs, as_json: bool) -> anyhow::Result<()> {
             .collect();
         bail!("{wanted} has no log; there are logs of {}", sources.join(", "));
     }
-    let (mut cursors, mut limit) = (BTreeMap::<PathBuf, Cursor>::new(), args.tail);
+    let mut cursors = BTreeMap::new();
+    let mut print_files = |with_postgres: bool, limit| {
+        let wanted = logs()?
+            .into_iter()
+            .filter(|log| is_wanted(log) && (with_postgres || !log.is_postgres));
+        print(&wanted.collect::<Vec<_>>(), &mut cursors, limit, as_json)
+    };
+    if let Some(log) = &mut endpoint {
+        print_files(false, args.tail)?;
+        if !log.print_history(args).await.unwrap_or(false) {
+            endpoint = None;
+        }
+    }
+    print_files(endpoint.is_none(), args.tail)?;
+    if !args.follow {
+        return Ok(());
+    }
     loop {
-        for Log { source, path, .. } in logs()?.into_iter().filter(is_wanted) {
-            let lines = cursors.entry(path.clone()).or_default().read(&path, limit);
-            for line in lines.with_context(|| format!("cannot read {}", path.display()))? {
-                match as_json {
-                    true => println!("{}", json!({ "source": source, "line": line })),
-                    // Postgres logs its clients' text, which must not control the terminal.
-                    false => println!(
-                        "{source:<12} | {}",
-                        line.replace(|c: char| c.is_control() && c != '\t', "\u{fffd}")
-                    ),
-                }
-            }
-        }
-        if !args.follow {
-            return Ok(());
-        }
-        limit = usize::MAX;
         tokio::time::sleep(POLL).await;
+        print_files(endpoint.is_none(), usize::MAX)?;
+        if let Some(log) = &mut endpoint {
+            // The tier may be stopped and started again; the next call continues at the same place.
+            let _ = log.print_new().await;
+        }
     }
 }
 
@@ -160,7 +242,7 @@ mod tests {
             ("g\n", &["g"]),
         ] {
             fs::write(&file, contents).unwrap();
-            assert_eq!(cursor.read(file.path(), 2).unwrap(), expected);
+            assert_eq!(cursor.read(file.reopen().unwrap(), 2).unwrap(), expected);
         }
     }
 }

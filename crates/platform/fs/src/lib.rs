@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod atomic;
+pub mod beneath;
 pub mod discard;
 pub mod log_files;
 pub mod owner;

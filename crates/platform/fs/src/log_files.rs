@@ -5,9 +5,11 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rustix::fs::{Mode, OFlags};
 use tokio_util::sync::CancellationToken;
 
 /// From this size on a log begins anew.
@@ -31,12 +33,26 @@ pub async fn bound(directory: PathBuf, stop: CancellationToken) {
 fn begin_anew(directory: &Path, most_bytes: u64) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let log = entry?.path();
-        if log.extension() != Some("log".as_ref()) || fs::metadata(&log)?.len() < most_bytes {
+        if log.extension() != Some("log".as_ref()) || fs::symlink_metadata(&log)?.len() < most_bytes {
             continue;
         }
-        let copied = fs::copy(&log, log.with_extension("log.1"));
+        // A Postgres superuser can put a link in the place of either file.
+        let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let mut file = File::from(rustix::fs::open(&log, flags, Mode::empty())?);
+        let (older, status) = (log.with_extension("log.1"), file.metadata()?);
+        // If this fails, so does the creation.
+        let _ = fs::remove_file(&older);
+        let copy = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(status.mode() & 0o666)
+            .open(older);
+        let copied = copy.and_then(|mut copy| {
+            io::copy(&mut file, &mut copy)?;
+            fchown(&copy, Some(status.uid()), None)
+        });
         // Also when there was no room for the copy: this makes some.
-        File::options().write(true).open(&log)?.set_len(0)?;
+        file.set_len(0)?;
         copied?;
     }
     Ok(())
@@ -56,11 +72,13 @@ mod tests {
             home.path().join("postgres.log.1"),
         );
         fs::write(home.path().join("data"), [0; 100]).unwrap();
+        std::os::unix::fs::symlink("data", &older).unwrap();
         let mut writer = File::options().create(true).append(true).open(&log).unwrap();
         for round in 0..48 {
             writeln!(writer, "line {round:04}").unwrap();
             begin_anew(home.path(), 50).unwrap();
         }
+        assert_eq!(fs::read(home.path().join("data")).unwrap(), [0; 100]);
         let of = |path| fs::read_to_string(path).unwrap();
         let lines = |from: u32, to: u32| {
             (from..to)

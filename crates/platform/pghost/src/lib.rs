@@ -2,11 +2,13 @@
 #![forbid(unsafe_code)]
 
 pub mod directory;
+pub mod extension_files;
 pub mod initdb;
 pub mod installed;
 pub mod own_user;
 pub mod programs;
 pub mod requirements;
+pub mod server_log;
 pub mod settings;
 
 /// The environment variable in which an agent gives a compute its endpoint's admin role.

@@ -29,6 +29,7 @@ use crate::config::IsolationConfig;
 use crate::endpoints::credentials;
 use crate::lock;
 use crate::ports::{Reservation, usual_port};
+use crate::server_logs::ServerLogs;
 use crate::target::{Target, compute_directory};
 pub(crate) use access::{Access, Stream, as_user};
 use users::{Lease, Users};
@@ -239,6 +240,7 @@ pub(crate) struct Computes {
     pub common: Common,
     /// The user of computes that are not isolated.
     pub shared_owner: Owner,
+    pub server_logs: Arc<ServerLogs>,
     users: Option<Arc<Users>>,
     entries: Mutex<BTreeMap<Key, Entry>>,
 }
@@ -262,6 +264,8 @@ impl Computes {
         }
         Ok(Computes {
             shared_owner: owner_of(&common.run_as)?,
+            server_logs: ServerLogs::open(&common.directory, &common.logs)
+                .with_context(|| format!("cannot read {}", common.logs.display()))?,
             users,
             common,
             entries: Mutex::default(),
@@ -388,6 +392,12 @@ impl Computes {
         });
         let reserved = reserved.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
         let directory = self.directory(&key);
+        if let Some(endpoint) = endpoint {
+            // Before the lease, which may empty the directory.
+            tokio::task::block_in_place(|| self.server_logs.assign(&directory, endpoint)).map_err(
+                |error| Status::unavailable(format!("cannot prepare the log of Postgres: {error}")),
+            )?;
+        }
         let holder = endpoint.map(|endpoint| format!("endpoint {} {}", endpoint.id, endpoint.name));
         let lease = self.lease(&directory, &holder.unwrap_or_default()).await?;
         let access = Access {
@@ -431,6 +441,11 @@ impl Computes {
             stop: CancellationToken::new(),
         });
         lock(&self.entries).entry(key).or_default().last = Some(process.clone());
+        tokio::spawn(
+            self.server_logs
+                .clone()
+                .follow(process.directory.clone(), process.ended.clone()),
+        );
         let mut recipe = self.recipe(target, &process, endpoint);
         recipe.environment.extend(lease.as_ref().map(Lease::variable));
         let mut running = match recipe.start_unless(&process.stop).await {
@@ -595,6 +610,13 @@ impl Computes {
 
     /// Forgets computes that have not run for a long time, since their branches may be gone.
     pub fn sweep(&self) -> std::io::Result<()> {
+        let logs = self.server_logs.clone();
+        // It may take long, and the caller sends the heartbeats.
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = logs.sweep() {
+                tracing::warn!(%error, "cannot remove old logs of Postgres");
+            }
+        });
         self.users.iter().try_for_each(Users::sweep)?;
         let mut entries = lock(&self.entries);
         let is_busy = |entry: &Entry| {

@@ -8,6 +8,7 @@ pub(crate) mod credentials;
 mod heartbeat;
 mod idle;
 mod lake;
+mod logs;
 mod monitor;
 mod monitoring;
 mod passwords;

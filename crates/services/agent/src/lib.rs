@@ -23,6 +23,7 @@ pub mod ports;
 mod programs;
 pub mod progress;
 mod spawner;
+mod server_logs;
 pub mod target;
 pub mod tenant;
 

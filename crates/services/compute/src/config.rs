@@ -211,6 +211,6 @@ impl ComputeConfig {
 
     /// The log of Postgres.
     pub fn log_path(&self) -> PathBuf {
-        self.dir.join("postgres.log")
+        self.dir.join(lakebed_pghost::server_log::STANDARD_ERROR)
     }
 }

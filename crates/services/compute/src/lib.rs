@@ -14,6 +14,7 @@
 mod commit;
 pub mod config;
 mod configuration;
+mod extension_files;
 mod feedback;
 pub mod files;
 mod lifecycle;

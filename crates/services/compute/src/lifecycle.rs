@@ -11,4 +11,5 @@ pub(crate) mod instance;
 pub mod postgres;
 pub mod programs;
 pub(crate) mod running;
+pub(crate) mod server_log;
 pub mod unused;

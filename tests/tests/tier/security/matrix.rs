@@ -29,7 +29,7 @@ const TENANT_READS: &str = "ListBranchTree ListSnapshots GetSnapshotSchedule \
 const TENANT_CHANGES: &str = "SetRetention CreateBranch RestoreBranch ResetBranch DetachBranch DeleteBranch UndeleteBranch \
     UpdateBranch CreateSnapshot DeleteSnapshot RestoreSnapshot SetSnapshotSchedule \
     ProtectBranch ChangeSettings CreateEndpoint UpdateEndpoint DeleteEndpoint ControlEndpoint ControlLakeJob DeleteLakeJob EraseLakeJob \
-    UpdateTenant HandOverEndpoint UpgradeBranch GetBranchUpgrade AbortBranchUpgrade";
+    UpdateTenant HandOverEndpoint UpgradeBranch GetBranchUpgrade AbortBranchUpgrade ReadEndpointLog";
 const BRANCH_READS: &str = "GetMember ResolveBranch GetTimelineStatus ReadWal FollowWal FindBoundary GetRelation ListRelations \
     GetLsnByTime LeaseHistory GetConfiguration GetKeyCondition ReportXmin PAGES";
 const BRANCH_WRITES: &str =
@@ -148,8 +148,8 @@ impl Victim {
             // One of them forwards to the leader.
             "AgentPlacement" | "BranchImports" | "BranchUpgrades" | "Controller" | "EndpointRestarts"
             | "NodeHealth" | "TenantSettings" => &["c1", "c2"],
-            "Branches" | "LakeErasure" => &["c1", "c2"],
-            "ComputeUsage" | "SettingChecks" | "UpgradeSteps" => &["a1"],
+            "Branches" | "EndpointLogs" | "LakeErasure" => &["c1", "c2"],
+            "ComputeLogs" | "ComputeUsage" | "SettingChecks" | "UpgradeSteps" => &["a1"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],
             "Pageserver" | "StandbyFeedback" => &["p101"],

@@ -125,6 +125,7 @@ fn main_is_an_endpoint_with_one_string_and_keeps_its_released_port() {
     local.run("endpoint update main --idle-timeout=1h");
     let released = "postgresql://postgres@127.0.0.1:55432/postgres";
     sql(released, "do $$ begin raise log 'row %', (table t); end $$");
+    assert_eq!(local.run("logs main --tail=1000").matches("row 7").count(), 1);
 
     assert_eq!(local.json("down")["was_running"], true);
     assert!(TcpStream::connect("127.0.0.1:55432").is_err());

@@ -214,4 +214,9 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
               .only_if(r.image_deltas.or(r.image_bytes).is_some() || r.protected.or(r.secondaries).is_some(), ADMINS),
               tenant, window_seconds, window_bytes, image_deltas, image_bytes, protected, secondaries }
     }
+    EndpointLogs {
+        // Not for viewers: a log has statements and their values.
+        ReadEndpointLog(EndpointLogRequest) -> LogPage
+            { Resend, MANAGERS, Never, |r| endpoint(&r.endpoint), endpoint }
+    }
 }}}

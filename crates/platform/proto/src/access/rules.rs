@@ -113,7 +113,7 @@ pub fn rule(path: &str) -> Option<Rule> {
         }
         ("Agent", "Attach" | "GetVerifier") => Some(rule!(TUNNELS)),
         ("Agent", "Control" | "InspectCompute") | ("Raft", "Deliver") => Some(rule!(CONTROLLERS)),
-        ("ComputeRestarts", "ReplaceCompute") => Some(rule!(CONTROLLERS)),
+        ("ComputeRestarts", "ReplaceCompute") | ("ComputeLogs", "ReadComputeLog") => Some(rule!(CONTROLLERS)),
         ("ComputeUsage", "GetUsage") | ("SettingChecks", "CheckSettings") => Some(rule!(CONTROLLERS)),
         ("EndpointPasswords", "SavePasswords" | "ApplyPasswords") => Some(rule!(CONTROLLERS)),
         // `lakebed recover` delivers keys.

@@ -49,7 +49,10 @@ impl Agent {
 
     pub(super) async fn say_goodbye(&self, running: Vec<v1::EndpointReport>) {
         // Without it, the controllers notice the silence.
-        let _ = self.register(running, true).await;
+        let released = self.register(running, true).await.unwrap_or_default().endpoints;
+        if let Err(error) = tokio::task::block_in_place(|| self.computes.server_logs.release(&released)) {
+            tracing::warn!(%error, "cannot update the logs of Postgres");
+        }
     }
 
     /// Sends heartbeats until the agent has stopped.

@@ -1,12 +1,13 @@
 //! The gRPC service for gateways and controllers.
 
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use lakebed_control_client::health::Checks;
 use lakebed_proto::access::protect;
 use lakebed_proto::round::HANDOVER_HEADER;
 use lakebed_proto::v1::agent_server::AgentServer;
+use lakebed_proto::v1::compute_logs_server::ComputeLogsServer;
 use lakebed_proto::v1::compute_restarts_server::ComputeRestartsServer;
 use lakebed_proto::v1::compute_usage_server::ComputeUsageServer;
 use lakebed_proto::v1::control_request::Action;
@@ -29,10 +30,12 @@ use super::monitor::Roles;
 use super::suspend::{self, Orders};
 use super::upgrades::Upgrades;
 use super::{Agent, detached, tunnel};
+use crate::computes::Process;
 use crate::lock;
 
 /// tonic's default.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
+const NOTICES_TIMEOUT: Duration = Duration::from_millis(500);
 /// Sent by gateways that can serve the pool's pinned backends.
 const PINNING_HEADER: &str = "lakebed-pinning";
 const LAST_CRASH_HEADER: &str = "lakebed-last-crash";
@@ -56,6 +59,7 @@ impl Agent {
         );
         let connections = door.admit(listener, move |socket| tunnel::serve(agent.clone(), socket));
         let mut routes = Routes::new(AgentServer::new(Service(self.clone())))
+            .add_service(ComputeLogsServer::new(Service(self.clone())))
             .add_service(ComputeRestartsServer::new(Service(self.clone())))
             .add_service(ComputeUsageServer::new(Service(self.clone())))
             .add_service(SettingChecksServer::new(Service(self.clone())))
@@ -240,6 +244,7 @@ impl v1::agent_server::Agent for Service {
             run.update(&info);
             run.tend_pooler().await;
         }
+        let mut current = Vec::new();
         match action {
             Some(Action::Password(v1::RolePassword { role, scram })) => {
                 // Postgres would take any other text for a password, and cut a long name short.
@@ -267,7 +272,8 @@ impl v1::agent_server::Agent for Service {
             Some(Action::Run(action)) => match EndpointAction::try_from(action) {
                 Ok(EndpointAction::Unspecified) => {
                     if let Some(run) = slot.run() {
-                        let _ = tokio::join!(run.observe(), run.read_lag());
+                        (_, (), current) =
+                            tokio::join!(run.observe(), run.read_lag(), current_notices(&run.process));
                     }
                 }
                 Ok(action) => detached(self.0.clone().act(name, action)).await?,
@@ -276,9 +282,21 @@ impl v1::agent_server::Agent for Service {
             None => return Err(Status::invalid_argument("the request has no action")),
         }
         let mut status = slot.status();
+        current.retain(|notice| !status.notices.contains(notice));
+        status.notices.extend(current);
         status
             .notices
             .extend(super::pooler::notice(&options.unwrap_or_default()).await);
         Ok(Response::new(status))
     }
+}
+
+/// Includes those that have arisen since the compute started. Empty if it does not respond in time.
+async fn current_notices(process: &Process) -> Vec<String> {
+    let (_, body) = process
+        .admin_get("/v1/status", NOTICES_TIMEOUT)
+        .await
+        .unwrap_or_default();
+    let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+    serde_json::from_value(status["notices"].clone()).unwrap_or_default()
 }

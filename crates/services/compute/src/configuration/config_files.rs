@@ -274,6 +274,15 @@ pub(crate) fn unstored(data: &Path, configuration: &Configuration) -> Vec<String
     paths.iter().filter_map(notice).collect()
 }
 
+/// The paths that this module stores, or reports as [`unstored`].
+pub(crate) fn claimed(data: &Path) -> io::Result<BTreeSet<String>> {
+    let referenced = referenced(data, &Configuration::of_data_directory(&LocalFiles(data)));
+    let referenced = referenced
+        .iter()
+        .filter_map(|path| path.to_str().map(str::to_owned));
+    Ok(read(data)?.into_keys().chain(referenced).collect())
+}
+
 /// The configuration files of a data directory. Symbolic links are not followed.
 pub(crate) fn read(data: &Path) -> io::Result<Snapshot> {
     let referenced = referenced(data, &Configuration::of_data_directory(&LocalFiles(data)));

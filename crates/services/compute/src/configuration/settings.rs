@@ -190,6 +190,12 @@ impl Settings {
         self.options.get(name).cloned().or_else(in_files)
     }
 
+    /// The value with which Postgres starts, unless it is the default.
+    pub(crate) fn applied(&self, name: &str) -> Option<String> {
+        let pinned = self.pinned.get(name).map(|(value, _)| value.clone());
+        pinned.or_else(|| self.configured(name))
+    }
+
     /// Whether the user has set it, by an option or in a file.
     pub(crate) fn is_set(&self, name: &str) -> bool {
         self.options.contains_key(name) || self.files().get(name).is_some()

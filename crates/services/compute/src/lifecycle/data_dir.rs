@@ -61,6 +61,10 @@ pub async fn receive(
             continue;
         }
         if chunk.path.ends_with('/') {
+            // A compute crashed after a directory had replaced a stored file, and before it had stored the deletion.
+            if path.is_file() {
+                fs::remove_file(&path).with_context(failed)?;
+            }
             make_directories(&path, owner).with_context(failed)?;
             continue;
         }

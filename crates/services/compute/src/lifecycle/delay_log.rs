@@ -1,6 +1,5 @@
 //! Writes the cause of waiting requests to Postgres's log. The shim cannot: a backend may be waiting for a prefetch.
 
-use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,7 +14,7 @@ pub(super) async fn run(mut delays: watch::Receiver<String>, log: PathBuf) {
         let (delay, log) = (delays.borrow_and_update().clone(), log.clone());
         tracing::warn!("{delay}");
         let line = format!("lakebed: {delay}\n");
-        let append = move || File::options().append(true).open(log)?.write_all(line.as_bytes());
+        let append = move || super::server_log::open(&log, None)?.write_all(line.as_bytes());
         // If this fails, the sidecar's own log has the line.
         let _ = tokio::task::spawn_blocking(append).await;
         tokio::time::sleep(PAUSE).await;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use lakebed_control_client::branch::Branch;
+use lakebed_fs::beneath::Beneath;
 use lakebed_fs::log_files;
 use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_page_client::history_lease::HistoryLease;
@@ -92,6 +93,16 @@ impl Instance {
 
     pub(crate) fn owner(&self) -> Owner {
         self.directory.owner
+    }
+
+    /// The compute's directory, for access to files that Postgres controls.
+    pub(crate) fn open_home(&self) -> anyhow::Result<Beneath> {
+        let home = Beneath::open(&self.config.dir)
+            .with_context(|| format!("opening {}", self.config.dir.display()))?;
+        Ok(home.of_user(
+            self.owner()
+                .map_or(rustix::process::geteuid().as_raw(), |(uid, _)| uid),
+        ))
     }
 
     pub(crate) fn region(&self) -> Region {

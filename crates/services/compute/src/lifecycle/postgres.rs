@@ -158,7 +158,7 @@ fn command(
             .env(ENV_USER_HOME, &config.dir)
             .env("HOME", &config.dir);
     }
-    let log = File::options().create(true).append(true).open(config.log_path());
+    let log = super::server_log::open(&config.log_path(), owner);
     let log = log.with_context(|| format!("opening {}", config.log_path().display()))?;
     // See `wait_for_log_writers`. Without the lock, only the explanation of a failed start may be incomplete.
     let _ = flock(&log, FlockOperation::NonBlockingLockShared);

@@ -1,5 +1,6 @@
 //! The state that a running primary and replica have in common, and the ways in which they end.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use lakebed_control_client::branch::Branch;
@@ -9,6 +10,7 @@ use serde_json::{Value, json};
 use super::postgres::Postgres;
 use crate::config::ComputeConfig;
 use crate::configuration::settings::Settings;
+use crate::extension_files::ExtensionFiles;
 use crate::feedback::Problem;
 use crate::local_cache::Storage;
 use crate::prewarm::Prewarm;
@@ -23,6 +25,7 @@ pub(crate) struct Running {
     pub(crate) prewarm: Prewarm,
     pub(crate) settings: Settings,
     pub(crate) feedback_problem: Problem,
+    pub(crate) extension_files: Arc<ExtensionFiles>,
     pub(crate) boot: Duration,
 }
 
@@ -30,6 +33,7 @@ impl Running {
     pub(crate) fn notices(&self) -> Vec<String> {
         let mut notices = self.settings.notices();
         notices.extend(self.feedback_problem.notice());
+        notices.extend(self.extension_files.notices());
         notices
     }
 

@@ -25,6 +25,7 @@ use super::{Position, Replica, ReplicaStatus, configuration};
 use crate::config::ComputeConfig;
 use crate::configuration::isolation::Isolation;
 use crate::configuration::settings::Settings;
+use crate::extension_files::ExtensionFiles;
 use crate::feedback::Relay;
 use crate::feedback::reporter::{Received, Reporter};
 use crate::lifecycle::clean_stop::StartKind;
@@ -32,6 +33,7 @@ use crate::lifecycle::data_dir::{self, Owner, give, write_file};
 use crate::lifecycle::directory::Directory;
 use crate::lifecycle::instance::{BootPoint, Instance};
 use crate::lifecycle::running::Running;
+use crate::lifecycle::server_log::ServerLog;
 use crate::local_cache::PageWriter;
 use crate::old_wal::OldWal;
 
@@ -95,6 +97,8 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     }
     configuration::pin_recovery(&mut settings, &config, branch.version, follows);
     let limits = configuration::pin_limits(&mut settings, control.standby_limits(), in_progress.xids.len());
+    let log = ServerLog::prepare(&instance, &mut settings)?;
+    let extension_files = ExtensionFiles::restore(&instance, log, None, false)?;
     let catalogue = backup.catalogue.clone();
     let old_wal = OldWal::new(branch.clone(), safekeepers.told(), owner);
     let storage = instance.serve_files(backup, old_wal, StartKind::default())?;
@@ -135,6 +139,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     if follows {
         instance.spawn(configuration::follow(catalogue, data, owner, postgres.clone()));
     }
+    instance.spawn(extension_files.clone().follow());
     let running = Running {
         prewarm: instance.start_maintenance(&storage, PageWriter::Replay(progress.clone())),
         feedback_problem: reporter.problem.clone(),
@@ -143,6 +148,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
         postgres,
         storage,
         settings,
+        extension_files,
         boot,
     };
     Ok(Replica {

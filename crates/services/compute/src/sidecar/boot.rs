@@ -26,6 +26,7 @@ use crate::configuration::full_page_writes::{Switch, Told};
 use crate::configuration::isolation::{self, Isolation};
 use crate::configuration::own_config::OwnConfig;
 use crate::configuration::settings::Settings;
+use crate::extension_files::ExtensionFiles;
 use crate::feedback::Relay;
 use crate::feedback::collector::Collector;
 use crate::feedback::hold::Login;
@@ -34,6 +35,7 @@ use crate::lifecycle::directory::Directory;
 use crate::lifecycle::failed_start::FailedStart;
 use crate::lifecycle::instance::{BootPoint, HANDSHAKE_TIMEOUT, Instance};
 use crate::lifecycle::running::{Ended, Running};
+use crate::lifecycle::server_log::ServerLog;
 use crate::lifecycle::{branch_point, cron_jobs, data_dir, unused};
 use crate::local_cache::PageWriter;
 use crate::metrics::Metrics;
@@ -100,7 +102,17 @@ pub(super) async fn boot(
         settings.pin(FIRST_XID, &xid.to_string(), "the agent reads it");
     }
     let old_wal = old_wal.boot(&data.join("pg_wal"), won, &commit.standing).await?;
-    let storage = instance.serve_files(backup, old_wal, StartKind::take(&data, at.lsn)?)?;
+    let (start, log) = (
+        StartKind::take(&data, at.lsn)?,
+        ServerLog::prepare(&instance, &mut settings)?,
+    );
+    let extension_files = ExtensionFiles::restore(
+        &instance,
+        log,
+        Some((at.term, commit.standing.clone())),
+        !start.is_clean,
+    )?;
+    let storage = instance.serve_files(backup, old_wal, start)?;
     let (set_page_images, page_images) = watch::channel(None);
     if commit.acks.winding_down.is_cancelled() {
         return Err(wound_down(&commit.standing));
@@ -143,6 +155,7 @@ pub(super) async fn boot(
     tracing::info!(branch = branch.name, term = at.term.0, start = %at.lsn, ?boot, "Postgres accepts connections");
 
     let writer = PageWriter::Sessions(Box::new(own_connection), commit.pace.clone());
+    instance.spawn(extension_files.clone().follow());
     let running = Running {
         prewarm: instance.start_maintenance(&storage, writer),
         feedback_problem: collector.problem.clone(),
@@ -151,6 +164,7 @@ pub(super) async fn boot(
         postgres,
         storage,
         settings,
+        extension_files,
         boot,
     };
     instance.spawn(collector.run());

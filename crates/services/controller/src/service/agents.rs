@@ -15,6 +15,9 @@ use crate::leader::maintenance::yield_to_compute;
 use crate::raft_node::unix_micros;
 use crate::wire;
 
+/// Keeps a response below the limit on messages.
+const MAX_RELEASED: usize = 8192;
+
 impl Service {
     pub(super) async fn register_agent(
         &self,
@@ -50,12 +53,29 @@ impl Service {
         }
     }
 
+    /// The response lists the endpoints that the agent had, which it notes in their logs.
     async fn agent_stopped(&self, agent: Name) -> Result<v1::RegisterAgentResponse, Status> {
         tracing::info!(%agent, "agent stopped");
+        let released = self.look(|state| {
+            let own = state
+                .endpoints()
+                .filter(|found| found.endpoint.agent.as_ref() == Some(&agent));
+            let brief = |found| v1::EndpointInfo {
+                options: None,
+                status: None,
+                gateway: None,
+                ..self.0.describe(found)
+            };
+            Ok(own.take(MAX_RELEASED).map(brief).collect())
+        });
+        let endpoints = released.await?;
         if self.0.raft.state().cluster.is_some() {
             self.propose(EndpointChange::Unassign { agent }).await?;
         }
-        Ok(v1::RegisterAgentResponse::default())
+        Ok(v1::RegisterAgentResponse {
+            endpoints,
+            ..Default::default()
+        })
     }
 
     pub(super) async fn claim_endpoint(

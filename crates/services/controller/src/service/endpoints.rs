@@ -2,6 +2,7 @@
 
 mod drain;
 pub(super) mod handover;
+mod logs;
 mod look_back;
 pub(super) mod pause;
 mod restart;

@@ -10,6 +10,7 @@ use lakebed_proto::v1::branch_imports_server::BranchImportsServer;
 use lakebed_proto::v1::branch_upgrades_server::BranchUpgradesServer;
 use lakebed_proto::v1::branches_server::BranchesServer;
 use lakebed_proto::v1::controller_server::ControllerServer;
+use lakebed_proto::v1::endpoint_logs_server::EndpointLogsServer;
 use lakebed_proto::v1::endpoint_restarts_server::EndpointRestartsServer;
 use lakebed_proto::v1::lake_erasure_server::LakeErasureServer;
 use lakebed_proto::v1::node_health_server::NodeHealthServer;
@@ -46,6 +47,9 @@ impl Service {
             )
             .add_service(
                 NodeHealthServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
+            )
+            .add_service(
+                EndpointLogsServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
             )
             .add_service(TenantSettingsServer::from_arc(service).max_decoding_message_size(MAX_REQUEST_BYTES))
     }

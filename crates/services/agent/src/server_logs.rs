@@ -1,0 +1,342 @@
+//! The logs of Postgres, by endpoint.
+//!
+//! A compute's directory is named after its branch, passes to later branches of that name, and is under a superuser's
+//! control. So the agent copies new lines from there into a [`journal`] of the endpoint, in a private directory:
+//!
+//! ```text
+//! endpoints/TENANT-ID-NAME/   a journal
+//! positions/COMPUTE.json      the endpoint that last ran in a compute's directory, and how far its files are copied
+//! ```
+//!
+//! Positions are stored after the lines, so a crash of the agent can repeat lines but loses none.
+
+mod journal;
+mod tail;
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use lakebed_fs::beneath::Beneath;
+use lakebed_pghost::server_log::{COLLECTED, collected};
+use lakebed_proto::v1;
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use crate::lock;
+use journal::Writer;
+use tail::{Positions, Tail};
+
+/// Between two copies of a running compute's lines. A read copies them too.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Of all journals, after a sweep.
+const MAX_TOTAL_BYTES: u64 = 4 << 30;
+const VERSION: u32 = 1;
+
+/// The state of one compute's directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Source {
+    version: u32,
+    journal: String,
+    positions: Positions,
+}
+
+/// See the module header. The methods that are not `async` block.
+#[derive(Debug)]
+pub(crate) struct ServerLogs {
+    computes: PathBuf,
+    journals: PathBuf,
+    positions: PathBuf,
+    /// The journal of each compute's directory.
+    holders: Mutex<BTreeMap<PathBuf, String>>,
+    /// The time of each journal's last block. Its lock also guards the [`Source`]s that name the journal.
+    writers: Mutex<BTreeMap<String, Arc<Mutex<Option<i64>>>>>,
+}
+
+/// The ID alone is not unique: the backup that a restore leaves gets an endpoint with the original's.
+fn journal_of(endpoint: &v1::EndpointInfo) -> String {
+    let tenant = endpoint
+        .timeline
+        .iter()
+        .flat_map(|timeline| timeline.tenant.iter());
+    let tenant = tenant.fold(0_u128, |id, byte| id << 8 | u128::from(*byte));
+    format!(
+        "{tenant:032x}-{:016x}-{}",
+        endpoint.id,
+        endpoint.name.replace('/', "_")
+    )
+}
+
+fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|entry| Ok(entry?.path())).collect(),
+    }
+}
+
+fn create_private(directory: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)
+}
+
+/// The largest size to which the journals can be cut so that they fit in `total`.
+fn fair_share(mut sizes: Vec<u64>, mut total: u64) -> Option<u64> {
+    sizes.sort_unstable();
+    for (index, size) in sizes.iter().enumerate() {
+        let share = total / (sizes.len() - index) as u64;
+        if *size > share {
+            return Some(share);
+        }
+        total -= size;
+    }
+    None
+}
+
+impl ServerLogs {
+    /// `computes` is the parent of the computes' directories.
+    pub fn open(computes: &Path, logs: &Path) -> io::Result<Arc<ServerLogs>> {
+        let logs = ServerLogs {
+            computes: computes.to_owned(),
+            journals: logs.join("endpoints"),
+            positions: logs.join("positions"),
+            holders: Mutex::default(),
+            writers: Mutex::default(),
+        };
+        for record in entries(&logs.positions)? {
+            let home = logs.computes.join(record.file_stem().unwrap_or_default());
+            if let Some(source) = logs.load(&home)? {
+                lock(&logs.holders).insert(home, source.journal);
+            }
+        }
+        Ok(Arc::new(logs))
+    }
+
+    fn record(&self, home: &Path) -> PathBuf {
+        self.positions
+            .join(home.file_name().unwrap_or_default())
+            .with_added_extension("json")
+    }
+
+    fn load(&self, home: &Path) -> io::Result<Option<Source>> {
+        let source = match fs::read(self.record(home)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            bytes => serde_json::from_slice::<Source>(&bytes?)
+                .ok()
+                .filter(|source| source.version == VERSION),
+        };
+        if source.is_none() {
+            tracing::warn!(path = %self.record(home).display(), "ignoring a file that is corrupt or of a newer release");
+        }
+        Ok(source)
+    }
+
+    fn store(&self, home: &Path, source: &Source) -> io::Result<()> {
+        create_private(&self.positions)?;
+        lakebed_fs::atomic::replace(&self.record(home), &serde_json::to_vec(source)?).map(drop)
+    }
+
+    fn locked<T>(&self, journal: &str, work: impl FnOnce(&mut Option<i64>) -> T) -> T {
+        let writer = lock(&self.writers).entry(journal.to_owned()).or_default().clone();
+        work(&mut lock(&writer))
+    }
+
+    /// Before a compute starts in `home`: lines that are there already stay their endpoint's, and later ones are this one's.
+    pub fn assign(&self, home: &Path, endpoint: &v1::EndpointInfo) -> io::Result<()> {
+        self.copy(home, true);
+        let (journal, previous) = (journal_of(endpoint), lock(&self.holders).get(home).cloned());
+        self.locked(&journal, |_| {
+            journal::note_generation(&self.journals.join(&journal), endpoint.generation)
+        })?;
+        // The sweep takes the same lock before it forgets a directory.
+        self.locked(previous.as_ref().unwrap_or(&journal), |_| {
+            if self.load(home)?.is_some_and(|source| source.journal == journal) {
+                lock(&self.holders).insert(home.to_owned(), journal.clone());
+                return fs::File::open(self.record(home))?.set_modified(std::time::SystemTime::now());
+            }
+            if previous.as_ref().is_some_and(|previous| *previous != journal) && home.exists() {
+                // `pg_ls_logdir()` would show them.
+                let home = Beneath::open(home)?;
+                for (name, _) in collected(&home)? {
+                    home.directory(COLLECTED)?.remove(&name)?;
+                }
+            }
+            let mut source = Source {
+                version: VERSION,
+                journal: journal.clone(),
+                positions: Positions::new(),
+            };
+            tail::skip(home, &mut source.positions)?;
+            self.store(home, &source)?;
+            lock(&self.holders).insert(home.to_owned(), source.journal);
+            Ok(())
+        })
+    }
+
+    /// When the agent stops, its endpoints get a generation without an agent, which is no gap in their logs.
+    pub fn release(&self, endpoints: &[v1::EndpointInfo]) -> io::Result<()> {
+        for endpoint in endpoints {
+            let journal = journal_of(endpoint);
+            for generation in [endpoint.generation, endpoint.generation.saturating_add(1)] {
+                self.locked(&journal, |_| {
+                    journal::note_generation(&self.journals.join(&journal), generation)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn try_copy(&self, home: &Path, has_stopped: bool) -> io::Result<()> {
+        let Some(journal) = lock(&self.holders).get(home).cloned() else {
+            return Ok(());
+        };
+        self.locked(&journal, |last| {
+            let Some(before) = self.load(home)?.filter(|source| source.journal == journal) else {
+                return Ok(());
+            };
+            let (directory, mut source) = (self.journals.join(&journal), before.clone());
+            let mut writer = Writer::new(&directory, last);
+            let copied =
+                Tail::new(has_stopped, |block| writer.append(block)).read(home, &mut source.positions);
+            if source != before {
+                writer.sync()?;
+                self.store(home, &source)?;
+            }
+            copied
+        })
+    }
+
+    /// A failure is logged, and the next call continues at the same place.
+    fn copy(&self, home: &Path, has_stopped: bool) {
+        if let Err(error) = self.try_copy(home, has_stopped) {
+            tracing::warn!(directory = %home.display(), %error, "cannot copy the log of Postgres");
+        }
+    }
+
+    /// Copies a compute's lines until it has `ended`, and then once more.
+    pub async fn follow(self: Arc<Self>, home: PathBuf, ended: CancellationToken) {
+        let mut is_running = true;
+        while is_running {
+            is_running = ended
+                .run_until_cancelled(tokio::time::sleep(INTERVAL))
+                .await
+                .is_some();
+            let (logs, home) = (self.clone(), home.clone());
+            // The collector, or the next compute, may still be in the middle of a line.
+            let _ = tokio::task::spawn_blocking(move || logs.copy(&home, false)).await;
+        }
+    }
+
+    /// A page of an endpoint's log, as the response of the agent with this name.
+    pub fn read(
+        &self,
+        agent: &str,
+        endpoint: &v1::EndpointInfo,
+        from: i64,
+        backward: bool,
+    ) -> io::Result<v1::ComputeLog> {
+        let journal = journal_of(endpoint);
+        let is_own = |(home, holder): (&PathBuf, &String)| (*holder == journal).then(|| home.clone());
+        let homes: Vec<_> = lock(&self.holders).iter().filter_map(is_own).collect();
+        let (mut log, directory) = (v1::ComputeLog::default(), self.journals.join(&journal));
+        (log.generations, log.expired_before) = journal::generations(&directory)?;
+        let page = log.page.get_or_insert_default();
+        // A full disk must not hide the older lines.
+        if let Err(error) = homes.iter().try_for_each(|home| self.try_copy(home, false)) {
+            page.warnings
+                .push(format!("the latest lines on agent {agent} are missing: {error}"));
+        }
+        let (blocks, more) = journal::read(&directory, from, backward)?;
+        page.more = more;
+        for stored in blocks {
+            let mut block = v1::LogBlock::default();
+            (block.agent, block.unix_micros) = (agent.to_owned(), stored.unix_micros);
+            (block.file, block.text) = (stored.file, stored.text);
+            page.blocks.push(block);
+        }
+        Ok(log)
+    }
+
+    /// Copies what the computes of an earlier agent left, and applies the limits on age and total size.
+    pub fn sweep(&self) -> io::Result<()> {
+        let holders = lock(&self.holders).clone();
+        for (home, journal) in holders {
+            self.copy(&home, false);
+            self.locked(&journal, |_| {
+                if !home.exists() && journal::is_expired(&self.record(&home)) {
+                    lock(&self.holders).remove(&home);
+                    fs::remove_file(self.record(&home))?;
+                }
+                io::Result::Ok(())
+            })?;
+        }
+        if let Some(share) = fair_share(self.trim(journal::MAX_BYTES)?, MAX_TOTAL_BYTES) {
+            self.trim(share)?;
+        }
+        lock(&self.writers).retain(|_, writer| Arc::strong_count(writer) > 1);
+        Ok(())
+    }
+
+    /// Returns the sizes that are left.
+    fn trim(&self, limit: u64) -> io::Result<Vec<u64>> {
+        let trim = |directory: PathBuf| {
+            self.locked(
+                &directory.file_name().unwrap_or_default().to_string_lossy(),
+                |_| {
+                    let size = journal::trim(&directory, limit);
+                    // Fails unless it is empty.
+                    let _ = fs::remove_dir(&directory);
+                    size
+                },
+            )
+        };
+        entries(&self.journals)?.into_iter().map(trim).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_largest_journals_are_cut() {
+        assert_eq!(fair_share(vec![90, 10], 100), None);
+        assert_eq!(fair_share(vec![90, 10, 50], 100), Some(45));
+    }
+
+    #[test]
+    fn lines_stay_with_their_endpoint_when_the_agent_restarts_or_the_directory_is_reused() {
+        let root = tempfile::tempdir().unwrap();
+        let (root, home) = (root.path(), root.path().join("v1.2"));
+        fs::create_dir(&home).unwrap();
+        let write = |text| fs::write(home.join("postgres.log"), text).unwrap();
+        let [first, second] = [1, 2].map(|id| v1::EndpointInfo {
+            id,
+            ..Default::default()
+        });
+        write("unknown\n");
+        ServerLogs::open(root, root)
+            .unwrap()
+            .assign(&home, &first)
+            .unwrap();
+        write("unknown\nfirst\n");
+        let logs = ServerLogs::open(root, root).unwrap();
+        logs.assign(&home, &second).unwrap();
+        write("unknown\nfirst\nsecond\n");
+        logs.sweep().unwrap();
+        for (endpoint, expected) in [(first, "first\n"), (second, "second\n")] {
+            let blocks = logs.read("a", &endpoint, 0, false).unwrap().page.unwrap().blocks;
+            assert_eq!(
+                String::from_iter(blocks.into_iter().map(|block| block.text)),
+                expected
+            );
+        }
+        let golden = r#"{"version":1,"journal":"j","positions":{"f":{"offset":1,"fingerprint":2,"modified_micros":3}}}"#;
+        assert_eq!(
+            serde_json::to_string(&serde_json::from_str::<Source>(golden).unwrap()).unwrap(),
+            golden
+        );
+    }
+}

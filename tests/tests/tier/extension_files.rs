@@ -1,0 +1,128 @@
+//! Files in the data directory that are not Postgres's own, through stops, crashes, branches and replicas.
+
+use lakebed_pgtest::{Cluster, wait_until};
+use lakebed_tests::{Compute, Shape, Tier};
+
+/// Runs a command in the data directory, as the user of Postgres.
+fn shell(compute: &Compute, command: &str) {
+    compute.sql(&[&format!(
+        "copy (select where false) to program $$set -e; {command}$$"
+    )]);
+}
+
+fn read(compute: &Compute, path: &str) -> String {
+    compute.sql(&[&format!(
+        "select coalesce(pg_read_file('{path}', 0, 9, true), 'absent')"
+    )])
+}
+
+#[track_caller]
+fn assert_notice(compute: &Compute, parts: &[&str]) {
+    let notices = compute.status()["notices"].clone();
+    let mut all = notices
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(|notice| notice.as_str());
+    assert!(
+        all.any(|notice| parts.iter().all(|part| notice.contains(part))),
+        "no {parts:?} in {notices:#}"
+    );
+}
+
+#[test]
+fn they_are_kept_or_reported() {
+    let source = Cluster::init();
+    std::fs::write(source.data_dir().join("imported"), vec![b'i'; 9 << 20]).unwrap();
+    let shape = Shape {
+        safekeepers: 1,
+        ..Shape::default()
+    };
+    let tier = Tier::start_from(&shape, Some(&source.data_dir()));
+    let restart = |compute: Compute| {
+        compute.stop();
+        tier.compute("main", "main")
+    };
+    let compute = tier.compute("main", "main");
+    shell(&compute, "mkdir ../space");
+    let in_tablespace = compute.sql(&[
+        &format!(
+            "create tablespace space location '{}/space'",
+            compute.directory().display()
+        ),
+        "create table t () tablespace space",
+        "create database d oid 50000 strategy file_copy",
+        "select pg_relation_filepath('t') || '.own'",
+    ]);
+    let paths = [
+        "top",
+        "own/deep/file",
+        "global/own",
+        "pg_stat/own.stat",
+        "base/50000/own",
+        &in_tablespace,
+    ];
+    shell(
+        &compute,
+        &format!(
+            "mkdir -p own/deep spool; printf 1 | tee {}; chmod +x top",
+            paths.join(" ")
+        ),
+    );
+    shell(
+        &compute,
+        "truncate -s 9M large; ln -s ../postgres.log link; ln -s .. up; mkfifo pipe; touch standby.signal origin:1",
+    );
+
+    let compute = restart(compute);
+    assert_eq!(paths.map(|path| read(&compute, path)), ["1"; 6]);
+    shell(
+        &compute,
+        "test -d spool; test -x top; test ! -x global/own; test -s imported",
+    );
+    for path in ["large", "link", "up", "pipe", "standby.signal", "origin:1"] {
+        assert_eq!(read(&compute, path), "absent");
+        assert_notice(&compute, &["were not kept", &format!("{path:?}")]);
+    }
+    tier.client(&["branch", "create", "before"]);
+    compute.sql(&["drop database d"]);
+    shell(
+        &compute,
+        "printf 2 >global/own; rm -r imported top own spool pg_stat/own.stat; mkdir top; printf 2 | tee own top/file",
+    );
+
+    let compute = restart(compute);
+    assert_eq!(
+        ["global/own", "own", "top/file"].map(|path| read(&compute, path)),
+        ["2"; 3]
+    );
+    shell(
+        &compute,
+        "for path in imported spool pg_stat/own.stat base/50000; do test ! -e $path; done",
+    );
+    assert_eq!(compute.status()["notices"].to_string(), "[]");
+    assert_eq!(read(&tier.compute("before", "before"), "global/own"), "1");
+
+    let replica = tier.compute_with("main", "replica", &["--replica"]);
+    assert_eq!(read(&replica, "own"), "2");
+    shell(&replica, "printf 9 >own");
+    let log = replica.directory().join("postgres.log");
+    replica.stop();
+    assert!(
+        std::fs::read_to_string(log)
+            .unwrap()
+            .contains("when it stops: \"own\"")
+    );
+
+    shell(&compute, "rm top/file; printf 3 >late");
+    wait_until("a store while Postgres runs", || {
+        compute.sidecar.log().contains("\"late\"")
+    });
+    compute.kill();
+    let compute = tier.compute("main", "main");
+    assert_eq!(
+        ["late", "own", "top/file"].map(|path| read(&compute, path)),
+        ["3", "2", "absent"]
+    );
+    assert_notice(&compute, &["may lack their latest changes", "late"]);
+}
