@@ -1,6 +1,7 @@
 //! The tier as its users rely on it: real processes, real Postgres, real disks.
 
 mod back_pressure;
+mod backups;
 mod branch_isolation;
 mod branch_versions;
 mod branches;
@@ -27,6 +28,7 @@ mod encryption;
 mod endpoint_campaign;
 mod endpoints;
 mod explain;
+mod extension_files;
 mod extensions;
 mod failover;
 mod faults;
