@@ -8,6 +8,8 @@
 //! so nothing with a destructor may be alive during a call into it.
 
 pub(crate) mod checks;
+#[cfg(test)]
+pub(crate) mod claims;
 pub(crate) mod commits;
 pub(crate) mod errors;
 mod hash_tables;

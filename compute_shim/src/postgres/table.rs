@@ -54,7 +54,7 @@ macro_rules! declare {
             struct $struct { $($part: $part_type,)* }
 
             #[cfg(test)]
-            impl $crate::Spelled for $struct {
+            impl $crate::postgres::claims::Spelled for $struct {
                 fn spelling() -> String {
                     stringify!($struct).to_owned()
                 }
@@ -89,7 +89,7 @@ pub(crate) struct Table {
     /// Looks up the symbols of a major version, or names a missing one.
     pub bind: fn(u32) -> Result<(), &'static str>,
     #[cfg(test)]
-    pub describe: fn(&mut crate::Claims),
+    pub describe: fn(&mut super::claims::Claims),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
