@@ -9,7 +9,7 @@ use lakebed_shim_abi::demand::{self, MissCost};
 use lakebed_shim_abi::inodes::Pin;
 use lakebed_shim_abi::message::{Blocks, Question};
 use lakebed_shim_abi::region::{Region, SlotRef};
-use lakebed_shim_abi::word::{State, Word};
+use lakebed_shim_abi::word::{PINNED, State, Word};
 use lakebed_shim_abi::{PAGE_SIZE, hints};
 use libc::{c_int, off_t, ssize_t};
 
@@ -17,12 +17,11 @@ use crate::caller::{self, Section};
 use crate::interrupt::{self, Call};
 use crate::iov::{MAX_BLOCKS, Transfer, blocks};
 use crate::socket::{Reply, ask_until_interrupt, now_us, tell};
+use crate::status::Status;
 use crate::{death, errno, real};
 
 /// Most blocks of one question.
 const MAX_FILL: usize = 64;
-/// This epoch never becomes safe, so the sidecar evicts no block that has it.
-const PINNED: u32 = u32::MAX;
 /// The error of a wait that was abandoned for an [`interrupt`]. Only reads are.
 const INTERRUPTED: c_int = libc::ECANCELED;
 
@@ -173,7 +172,7 @@ pub(crate) fn truncate(file: File, len: off_t) -> Result<(), c_int> {
     if !(len as usize).is_multiple_of(PAGE_SIZE) {
         pin(file)?;
     }
-    let (_, end) = blocks(0, real::fstat(file.fd)?.st_size as usize);
+    let (_, end) = blocks(0, Status::of(file.fd)?.size as usize);
     let removed = blocks(0, len as usize).1..end.min(with_words(file));
     let section = Section::enter()?;
     // Held until they are gone, or a reader would find the hole of an absent block.
@@ -292,7 +291,7 @@ fn present(file: File, block: u32, end: u32, call: Option<Call>) -> Result<Word,
             }
             State::Busy | State::Evicting => {
                 caller::may_wait()?;
-                patience.wait(word);
+                patience.wait(file, block, word);
             }
         }
     }
@@ -333,7 +332,7 @@ fn lock(section: &Section, file: File, block: u32, must_fill: bool) -> Result<Wo
     loop {
         let word = load(file, block);
         match word.state() {
-            State::Busy | State::Evicting => patience.wait(word),
+            State::Busy | State::Evicting => patience.wait(file, block, word),
             State::Present | State::Absent if !claim(section, file, block, word) => {}
             State::Absent if must_fill => {
                 if let Err(unavailable) = fill(file, block, 1, None) {
@@ -390,7 +389,7 @@ impl Patience {
         self.slept_us >= Patience::STALLED_US
     }
 
-    fn wait(&mut self, word: Word) {
+    fn wait(&mut self, file: File, block: u32, word: Word) {
         let _kept = errno::Kept::now();
         self.rounds = self.rounds.wrapping_add(1);
         if self.rounds <= Patience::YIELDS {
@@ -411,7 +410,9 @@ impl Patience {
             death::check();
             // Whoever died while writing may have left half a page, and nobody here can know: start afresh.
             if let Some(owner) = word.owner()
-                && !death::process_lives(owner)
+                && death::has_ended(owner)
+                // It may have released the block first.
+                && load(file, block) == word
             {
                 death::end(format_args!("process {owner} died while it held a block"));
             }

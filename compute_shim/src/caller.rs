@@ -46,7 +46,7 @@ pub(crate) fn may_wait() -> Result<(), c_int> {
     }
 }
 
-/// A span in which a thread may hold blocks or a place in the WAL ring. The thread cannot be cancelled meanwhile.
+/// A span in which a thread may hold blocks, a name or a place in the WAL ring. No cancellation unwinds it.
 pub(crate) struct Section {
     /// The ID under which it holds blocks.
     pub(crate) owner: u32,

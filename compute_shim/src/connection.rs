@@ -4,22 +4,23 @@
 //! interrupted a request connect for each request.
 
 use core::ffi::CStr;
-use core::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use core::sync::atomic::{AtomicBool, AtomicI32, AtomicU64};
+use core::sync::atomic::AtomicBool;
+use core::sync::atomic::Ordering::{Acquire, Release};
 
+use lakebed_shim_abi::inodes::Inode;
 use lakebed_shim_abi::message::Question;
 use lakebed_shim_abi::{MAGIC, VERSION};
 use libc::c_int;
 
 use crate::socket::{send_all, sleep_ms};
-use crate::{caller, death, errno, real};
+use crate::status::Status;
+use crate::{caller, death, errno};
 
 /// How often a wait checks that the sidecar still lives.
 const CHECK_MS: i64 = 200;
 
-static KEPT: AtomicI32 = AtomicI32::new(-1);
-/// Other code may close the kept descriptor and reuse its number.
-static KEPT_INODE: AtomicU64 = AtomicU64::new(0);
+/// With its inode, because other code may close it and reuse its number. For the holder of [`KEPT_IS_BUSY`].
+static mut KEPT: Option<(c_int, Inode)> = None;
 static KEPT_IS_BUSY: AtomicBool = AtomicBool::new(false);
 static mut ADDRESS: libc::sockaddr_un = libc::sockaddr_un {
     sun_family: libc::AF_UNIX as libc::sa_family_t,
@@ -47,17 +48,13 @@ pub(crate) fn forget() {
         // SAFETY: our own copy of the descriptor.
         unsafe { libc::close(fd) };
     }
-    KEPT.store(-1, Relaxed);
     KEPT_IS_BUSY.store(false, Release);
 }
 
-fn socket_inode(fd: c_int) -> Option<u64> {
-    let status = real::fstat(fd).ok()?;
-    (status.st_mode & libc::S_IFMT == libc::S_IFSOCK).then_some(status.st_ino)
-}
-
 fn kept() -> Option<c_int> {
-    Some(KEPT.load(Relaxed)).filter(|fd| socket_inode(*fd) == Some(KEPT_INODE.load(Relaxed)))
+    // SAFETY: the caller holds the flag, or is the only thread of a new process.
+    let (fd, inode) = unsafe { KEPT }?;
+    (Status::of(fd).ok()?.inode == inode).then_some(fd)
 }
 
 /// Runs `request` on a connection that nothing else uses meanwhile. `None` if a caller other than Postgres gets no socket.
@@ -72,8 +69,9 @@ pub(crate) fn with<T>(request: impl FnOnce(c_int) -> T) -> Option<T> {
     }
     let fd = kept().or_else(|| {
         let fd = connect()?;
-        KEPT_INODE.store(socket_inode(fd)?, Relaxed);
-        KEPT.store(fd, Relaxed);
+        let inode = Status::of(fd).ok()?.inode;
+        // SAFETY: we hold the flag.
+        unsafe { KEPT = Some((fd, inode)) };
         Some(fd)
     });
     // Postgres takes some failed lookups for a missing file.
@@ -88,7 +86,12 @@ pub(crate) fn with<T>(request: impl FnOnce(c_int) -> T) -> Option<T> {
 fn connect() -> Option<c_int> {
     // SAFETY: a socket of our own, an address that was written before, a timeout on the stack.
     unsafe {
-        let fd = libc::socket(libc::AF_UNIX, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0);
+        let mut fd = libc::socket(libc::AF_UNIX, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0);
+        // A caller that has closed a standard descriptor expects its next `open` to get that number.
+        if let standard @ 0..=libc::STDERR_FILENO = fd {
+            fd = libc::fcntl(standard, libc::F_DUPFD_CLOEXEC, libc::STDERR_FILENO + 1);
+            libc::close(standard);
+        }
         if fd < 0 {
             return None;
         }

@@ -13,7 +13,8 @@ use lakebed_shim_abi::region::{Life, Region};
 use libc::{c_int, c_ulong};
 
 use crate::postgres::process::is_forking_log_collector;
-use crate::{connection, log, socket, start};
+use crate::text::Text;
+use crate::{connection, log, real, socket, start};
 
 static POSTMASTER: AtomicI32 = AtomicI32::new(0);
 /// This process, known without a system call.
@@ -123,6 +124,23 @@ pub(crate) fn process_lives(pid: u32) -> bool {
     // SAFETY: signal 0 only asks.
     let asked = unsafe { libc::kill(pid as c_int, 0) };
     asked == 0 || crate::errno::get() != libc::ESRCH
+}
+
+/// Whether a thread or process has ended, even if its parent, which may be the caller, has not waited for it.
+pub(crate) fn has_ended(id: u32) -> bool {
+    let _kept = crate::errno::Kept::now();
+    let path = log::format(format_args!("/proc/{id}/stat"));
+    // SAFETY: room of the given size, and our own descriptor; the calls only fail if there is none.
+    let status = Text::<64>::filled_by(|room| unsafe {
+        let fd = real::open()(path.as_c_str().as_ptr(), libc::O_CLOEXEC);
+        let read = real::read()(fd, room.as_mut_ptr().cast(), room.len() - 1);
+        libc::close(fd);
+        read
+    });
+    let state = status
+        .as_deref()
+        .and_then(|status| status.rsplit(|byte| *byte == b')').next());
+    state.is_some_and(|state| state.starts_with(b" Z")) || !process_lives(id)
 }
 
 /// Stops this process and the postmaster, without returning to what was waited for.

@@ -9,8 +9,9 @@ use libc::c_int;
 
 use crate::blocks::{self, File};
 use crate::place::Place;
+use crate::status::Status;
 use crate::wal::Segment;
-use crate::{errno, log, real, start};
+use crate::{errno, log, start};
 
 /// What a descriptor is to the shim.
 #[derive(Clone, Copy)]
@@ -28,13 +29,13 @@ pub(crate) enum Meaning {
 /// A descriptor that cannot be identified cannot be used: the error is that of the caller's call.
 pub(crate) fn meaning(fd: c_int) -> Result<Meaning, c_int> {
     match start::region() {
-        Some(region) => Ok(meaning_of(region, fd, &real::fstat(fd)?)),
+        Some(region) => Ok(meaning_of(region, fd, &Status::of(fd)?)),
         None => Ok(Meaning::None),
     }
 }
 
-fn meaning_of(region: Region, fd: c_int, status: &libc::stat) -> Meaning {
-    if status.st_mode & libc::S_IFMT != libc::S_IFREG {
+fn meaning_of(region: Region, fd: c_int, status: &Status) -> Meaning {
+    if status.kind != libc::S_IFREG {
         return Meaning::None;
     }
     if let Some(segment) = Segment::identify(region, status) {
@@ -44,10 +45,10 @@ fn meaning_of(region: Region, fd: c_int, status: &libc::stat) -> Meaning {
 }
 
 /// The slot of a file that may have absent blocks.
-pub(crate) fn slot(region: Region, status: &libc::stat) -> Option<SlotRef> {
+pub(crate) fn slot(region: Region, status: &Status) -> Option<SlotRef> {
     let inodes = region.inodes();
     inodes
-        .slot(real::inode(status))
+        .slot(status.inode)
         .filter(|of| inodes.pin(*of) != Pin::Complete)
 }
 

@@ -11,6 +11,7 @@ use lakebed_shim_abi::message::Question;
 use lakebed_shim_abi::path::{DirKind, classify_dir};
 use libc::c_int;
 
+use crate::caller::Section;
 use crate::interrupt::Call;
 use crate::place::{Name, Place};
 use crate::socket::{Reply, ask_or_raise, greet};
@@ -58,13 +59,19 @@ pub(crate) fn materialise_tree(root: &CStr) -> Result<(), c_int> {
     else {
         return Ok(());
     };
-    let top = match Name::of_path(root.as_os_str().as_bytes()) {
-        Some(_) => root,
-        None if data.starts_with(root) => data,
-        None => return Ok(()),
-    };
+    // A query cancel must not jump over the destructors here.
+    let _section = Section::enter()?;
     // The deepest file is pg_tblspc/OID/VERSION/DATABASE/FILE.
-    materialise(&top, 5).map_err(|error| error.raw_os_error().unwrap_or(libc::EIO))
+    let walk = |top: &Path| materialise(top, 5).map_err(|error| error.raw_os_error().unwrap_or(libc::EIO));
+    if Name::of_path(root.as_os_str().as_bytes()).is_some() {
+        return walk(&root);
+    }
+    let links = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten();
+    let locations = links.filter_map(|link| fs::canonicalize(link.ok()?.path()).ok());
+    locations
+        .chain([data])
+        .filter(|top| top.starts_with(&root))
+        .try_for_each(|top| walk(&top))
 }
 
 /// Its calls go through the shim, whose `access` does the work.

@@ -15,10 +15,12 @@ use lakebed_shim_abi::path::{PathKind, WalSegment};
 use lakebed_shim_abi::region::{Region, SlotRef};
 use libc::{c_int, mode_t, off_t};
 
+use crate::caller::Section;
 use crate::descriptor::{self, Access, keep_if};
 use crate::interrupt::Call;
 use crate::place::{Known, Place};
 use crate::socket::{Reply, ask, ask_or_raise};
+use crate::status::Status;
 use crate::{blocks, errno, log, new_relations, real, replica, transfer, walsender};
 
 /// Whether a managed file is known to exist neither locally nor in the tier.
@@ -83,18 +85,18 @@ fn open_shared(region: Region, path: &[u8], flags: c_int, plain: impl Fn(c_int) 
         ))
     };
     let register = |fd: &OwnedFd, slot| {
-        real::fstat(fd.as_raw_fd()).is_ok_and(|status| {
-            region
-                .inodes()
-                .register(real::inode(&status), slot, blocks::get_memory)
-        })
+        Status::of(fd.as_raw_fd())
+            .is_ok_and(|status| region.inodes().register(status.inode, slot, blocks::get_memory))
     };
-    let opened =
-        match create.then(|| file.create_registered(|| open_with(libc::O_CREAT | libc::O_TRUNC), register)) {
-            Some(Err(Failure::Exists)) if flags & libc::O_EXCL == 0 => file.open(|| open_with(0)),
-            Some(created) => created,
-            None => file.open(|| open_with(0)),
-        };
+    let create_file = || {
+        let _section = Section::enter().map_err(Failure::System)?;
+        file.create_registered(|| open_with(libc::O_CREAT | libc::O_TRUNC), register)
+    };
+    let opened = match create.then(create_file) {
+        Some(Err(Failure::Exists)) if flags & libc::O_EXCL == 0 => file.open(|| open_with(0)),
+        Some(created) => created,
+        None => file.open(|| open_with(0)),
+    };
     Some(match opened {
         Ok((fd, of)) => {
             region.control().counters.opens.fetch_add(1, Ordering::Relaxed);
@@ -157,14 +159,14 @@ fn open_managed(region: Region, path: &[u8], flags: c_int, plain: impl Fn(c_int)
 
 fn finish_open(region: Region, fd: c_int, of: SlotRef, flags: c_int) -> c_int {
     keep_if(fd, || {
-        if of != SlotRef::default() && region.inodes().slot(real::inode(&real::fstat(fd)?)) != Some(of) {
+        if of != SlotRef::default() && region.inodes().slot(Status::of(fd)?.inode) != Some(of) {
             return Err(match region.is_current(of) {
                 true => log::refusal("a relation file that was replaced, or whose inode number has changed"),
                 false => libc::ENOENT,
             });
         }
-        // The offset of a write would not say which blocks it changes.
-        if flags & libc::O_APPEND != 0 {
+        // The offset of an append does not say which blocks it changes, and libc uses the standard descriptors itself.
+        if flags & libc::O_APPEND != 0 || fd <= libc::STDERR_FILENO {
             descriptor::expose(fd, Access::Write)?;
         }
         if flags & libc::O_TRUNC != 0 {
@@ -275,7 +277,7 @@ pub(crate) fn unlink(place: Place<'_>, plain: impl Fn() -> c_int) -> Result<c_in
     if let Some((region, _, PathKind::Managed)) = known
         && place
             .status()
-            .is_ok_and(|status| status.st_size > 0 && descriptor::slot(region, &status).is_some())
+            .is_ok_and(|status| status.size > 0 && descriptor::slot(region, &status).is_some())
     {
         transfer::truncate(
             owned(place.open(libc::O_RDWR | libc::O_CLOEXEC, 0))?.as_raw_fd(),
@@ -286,7 +288,11 @@ pub(crate) fn unlink(place: Place<'_>, plain: impl Fn() -> c_int) -> Result<c_in
         true => Ok(()),
         false => Err(errno::get()),
     };
-    match shared(known.as_ref()).map(|file| file.remove(remove).map_err(error_of)) {
+    let remove_shared = |file: SharedFile| {
+        let _section = Section::enter()?;
+        file.remove(remove).map_err(error_of)
+    };
+    match shared(known.as_ref()).map(remove_shared) {
         Some(Ok(())) => return Ok(0),
         Some(Err(Some(error))) => return Err(error),
         Some(Err(None)) | None => {}

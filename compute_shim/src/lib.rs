@@ -3,7 +3,7 @@
 //! It replaces the file calls of libc. What a call means follows from the file of its [`descriptor`] or [`place`]:
 //!
 //! * *Managed* files, the segments of relations and SLRUs ([`files`], [`blocks`]): local sparse files whose blocks
-//!   the sidecar fills on demand. A present block costs one `fstat` more than a plain `pread`.
+//!   the sidecar fills on demand. A present block costs one `statx` more than a plain `pread`.
 //! * *WAL* segments ([`wal`]): each write is published to the sidecar; `fdatasync` returns when a quorum has it. Other
 //!   syncs in the data directory do nothing. Followers get only WAL that the quorum has ([`walsender`]).
 //! * *Carried* files: a rename waits until the tier has the file.
@@ -47,6 +47,7 @@ mod replica;
 mod session;
 mod socket;
 mod start;
+mod status;
 mod tablespaces;
 mod text;
 mod transfer;

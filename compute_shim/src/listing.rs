@@ -84,6 +84,11 @@ pub(crate) fn open(
     Ok(owner)
 }
 
+/// Whether the stream also lists remote files.
+pub(crate) fn is_extended(owner: *mut DIR) -> bool {
+    find(owner).is_some()
+}
+
 /// `readdir`.
 ///
 /// # Safety

@@ -15,6 +15,7 @@ use lakebed_shim_abi::path::{
 use lakebed_shim_abi::region::Region;
 use libc::{c_char, c_int};
 
+use crate::status::Status;
 use crate::text::Text;
 use crate::{errno, real, start, tablespaces};
 
@@ -30,7 +31,7 @@ static DATA: OnceLock<(Inode, Vec<u8>)> = OnceLock::new();
 pub(crate) fn install() -> Option<()> {
     use std::os::unix::ffi::{OsStrExt, OsStringExt};
     let given = Path::join(&[start::data_directory()])?;
-    let inode = real::inode(&Place::at(libc::AT_FDCWD, given.as_c_str()).status().ok()?);
+    let inode = Place::at(libc::AT_FDCWD, given.as_c_str()).status().ok()?.inode;
     let resolved = std::fs::canonicalize(std::ffi::OsStr::from_bytes(&given)).ok()?;
     DATA.set((inode, resolved.into_os_string().into_vec())).ok()
 }
@@ -51,11 +52,11 @@ impl Name<'static> {
     /// The name of what the kernel calls `path`; empty for the data directory.
     pub(crate) fn of_path(path: &[u8]) -> Option<Name<'static>> {
         let (_, data) = DATA.get()?;
-        match relative(path, data) {
-            _ if path == data => Name::join(&[]),
-            Some(name) if path.starts_with(b"/") => Name::join(&[name]),
-            _ => tablespaces::through_link(path),
+        if path == data {
+            return Name::join(&[]);
         }
+        let inside = || relative(path, data).filter(|_| path.starts_with(b"/"));
+        tablespaces::through_link(path).or_else(|| Name::join(&[inside()?]))
     }
 
     /// The name of an open file or directory.
@@ -89,9 +90,7 @@ pub(crate) fn path_of(fd: c_int) -> Option<Path> {
 /// The inode of a file below the data directory, whatever the current directory is.
 pub(crate) fn inode_of(name: &[u8]) -> Option<Inode> {
     let path = Path::join(&[start::data_directory(), name])?;
-    Some(real::inode(
-        &Place::at(libc::AT_FDCWD, path.as_c_str()).status().ok()?,
-    ))
+    Some(Place::at(libc::AT_FDCWD, path.as_c_str()).status().ok()?.inode)
 }
 
 /// A path as the `*at` calls take it.
@@ -124,9 +123,8 @@ impl<'a> Place<'a> {
     }
 
     /// Of the local file. Keeps `errno`.
-    pub(crate) fn status(self) -> Result<libc::stat, c_int> {
-        // SAFETY: a C string, and room for the result.
-        real::status(|status| unsafe { real::stat(self.directory, self.path.as_ptr(), status, 0) })
+    pub(crate) fn status(self) -> Result<Status, c_int> {
+        Status::at(self.directory, self.path, 0)
     }
 
     /// Opens the local file.
@@ -139,8 +137,9 @@ impl<'a> Place<'a> {
     pub(crate) fn known(self) -> Option<Known<'a>> {
         let region = start::region()?;
         let path = self.path.to_bytes();
-        let literal = relative(path, start::data_directory()).map(Name::Given);
-        let literal = literal.or_else(|| tablespaces::through_link(path));
+        // A tablespace may be inside the data directory.
+        let literal = tablespaces::through_link(path)
+            .or_else(|| relative(path, start::data_directory()).map(Name::Given));
         let name = match literal.filter(|name| name.len() <= MAX_PATH_BYTES) {
             Some(name) if classify(&name) != PathKind::Other || classify_dir(&name) == DirKind::Managed => {
                 if path.starts_with(b"/") || self.starts_in_data_directory() {
@@ -159,7 +158,7 @@ impl<'a> Place<'a> {
     fn starts_in_data_directory(self) -> bool {
         let start = Place::at(self.directory, c".").status();
         DATA.get()
-            .is_some_and(|(data, _)| start.is_ok_and(|start| real::inode(&start) == *data))
+            .is_some_and(|(data, _)| start.is_ok_and(|start| start.inode == *data))
     }
 
     /// The name of an existing file or directory, after all links.

@@ -6,10 +6,8 @@
 use core::ptr;
 use core::sync::atomic::{AtomicPtr, Ordering};
 
-use lakebed_shim_abi::inodes::Inode;
 use libc::{DIR, FILE, aiocb, c_char, c_int, c_uint, c_ulong, c_void, iovec, mode_t, off_t, size_t, ssize_t};
 
-use crate::errno;
 use crate::listing::{Filter, Order};
 
 macro_rules! real {
@@ -61,6 +59,7 @@ real! {
     opendir: fn(*const c_char) -> *mut DIR;
     readdir: fn(*mut DIR) -> *mut libc::dirent;
     readdir_r: fn(*mut DIR, *mut libc::dirent, *mut *mut libc::dirent) -> c_int;
+    telldir: fn(*mut DIR) -> libc::c_long;
     rewinddir: fn(*mut DIR) -> ();
     closedir: fn(*mut DIR) -> c_int;
     fdopendir: fn(c_int) -> *mut DIR;
@@ -101,8 +100,20 @@ fn find(found: &AtomicPtr<c_void>, name: &'static str) -> *mut c_void {
     if !known.is_null() {
         return known;
     }
+    // Before glibc 2.36, `dlsym` returns the oldest version.
+    let version = match name {
+        "nftw\0" => Some(c"GLIBC_2.3.3"),
+        "glob\0" => Some(c"GLIBC_2.27"),
+        _ => None,
+    };
     // SAFETY: the name ends with a zero byte.
-    let symbol = unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr().cast()) };
+    let symbol = unsafe {
+        let current =
+            version.map(|version| libc::dlvsym(libc::RTLD_NEXT, name.as_ptr().cast(), version.as_ptr()));
+        current
+            .filter(|symbol| !symbol.is_null())
+            .unwrap_or_else(|| libc::dlsym(libc::RTLD_NEXT, name.as_ptr().cast()))
+    };
     if symbol.is_null() {
         // Nothing that could be done without the function that was called.
         // SAFETY: never returns.
@@ -124,30 +135,4 @@ pub(crate) unsafe fn stat(
 ) -> c_int {
     // SAFETY: the caller's pointers; on 64-bit Linux the kernel's structure is libc's.
     unsafe { libc::syscall(libc::SYS_newfstatat, directory, path, status, flags) as c_int }
-}
-
-/// The result of a call that fills a `stat`. Keeps `errno`.
-pub(crate) fn status(call: impl FnOnce(*mut libc::stat) -> c_int) -> Result<libc::stat, c_int> {
-    let _kept = errno::Kept::now();
-    // SAFETY: all zeros is a valid `stat`.
-    let mut status: libc::stat = unsafe { core::mem::zeroed() };
-    if call(&raw mut status) == 0 {
-        Ok(status)
-    } else {
-        Err(errno::get())
-    }
-}
-
-pub(crate) fn fstat(fd: c_int) -> Result<libc::stat, c_int> {
-    // SAFETY: a valid structure; a bad descriptor only fails.
-    status(|status| unsafe { libc::syscall(libc::SYS_fstat, fd, status) as c_int })
-}
-
-pub(crate) fn inode(status: &libc::stat) -> Inode {
-    Inode::new(status.st_dev, status.st_ino)
-}
-
-/// Size of an open file.
-pub(crate) fn size(fd: c_int) -> u64 {
-    fstat(fd).map_or(0, |status| status.st_size as u64)
 }

@@ -40,7 +40,8 @@ pub(crate) fn ask(question: &Question<'_>) -> Reply {
 /// As [`ask`], but an interrupt during a stall raises its error: the callers must hold nothing with a destructor.
 pub(crate) fn ask_or_raise(question: &Question<'_>, call: Call) -> Reply {
     loop {
-        match ask_until_interrupt(question, Some(call)) {
+        // The jump must not leave a section, as it would from a signal handler.
+        match ask_until_interrupt(question, caller::may_wait().is_ok().then_some(call)) {
             Some(reply) => return reply,
             None => interrupt::raise(),
         }

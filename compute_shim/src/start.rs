@@ -88,6 +88,9 @@ extern "C" fn start() {
         refuse("the data directory is not accessible");
     }
     real::find_all();
+    if crate::postgres::is_server() && crate::postgres::backup::refuse_file_copies().is_none() {
+        refuse("cannot disable pg_backup_start() in this build of Postgres");
+    }
     death::tie_to_sidecar(&region);
     ACTIVE.store(true, Ordering::Release);
 }
@@ -112,7 +115,7 @@ fn map(path: &CStr) -> Region {
     let Ok(layout) = (unsafe { Region::probe(first) }) else {
         refuse("the shared region is of another build");
     };
-    if real::size(fd) < layout.total_bytes() as u64 {
+    if !crate::status::Status::of(fd).is_ok_and(|status| status.size as usize >= layout.total_bytes()) {
         refuse("the shared region is shorter than it says");
     }
     let base = map_bytes(fd, layout.total_bytes());

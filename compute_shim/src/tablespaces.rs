@@ -9,7 +9,7 @@ use core::mem::offset_of;
 use libc::{c_int, dirent64};
 
 use crate::place::{Name, Path, Place};
-use crate::{errno, real, start};
+use crate::{errno, start};
 
 /// The place of each tablespace has one directory, `PG_15_202209061` or the like.
 const VERSION_DIRECTORY: &[u8] = b"/PG_";
@@ -39,7 +39,7 @@ fn name_in(location: &[u8], inside: &[u8]) -> Option<Name<'static>> {
     }
     let found = find_entry(links, |link| {
         let target = Place::at(links, link).status().ok()?;
-        let leads_there = real::inode(&target) == real::inode(&location);
+        let leads_there = target.inode == location.inode;
         leads_there.then(|| Name::join(&[b"pg_tblspc", link.to_bytes(), inside]))?
     });
     // SAFETY: opened above.

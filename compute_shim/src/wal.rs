@@ -18,8 +18,9 @@ use libc::{c_int, off_t, ssize_t};
 use crate::caller::{self, Section};
 use crate::iov::Transfer;
 use crate::socket::now_us;
+use crate::status::Status;
 use crate::text::Text;
-use crate::{backpressure, death, errno, place, postgres, real, replica};
+use crate::{backpressure, death, errno, place, postgres, replica, start};
 
 /// How often a wait looks whether the sidecar still lives.
 const CHECK_NS: i64 = 100_000_000;
@@ -34,10 +35,10 @@ pub(crate) struct Segment {
 
 impl Segment {
     /// Compares a file with the two that have those names now. Postgres recycles segments, so nothing is remembered.
-    pub(crate) fn identify(region: Region, status: &libc::stat) -> Option<Segment> {
+    pub(crate) fn identify(region: Region, status: &Status) -> Option<Segment> {
         let (bytes, latest) = region
             .wal_segment()
-            .filter(|(bytes, _)| status.st_size == off_t::from(*bytes))?;
+            .filter(|(bytes, _)| status.size == off_t::from(*bytes))?;
         let per_log = (1 << 32) / u64::from(bytes);
         (latest..=latest + 1).find_map(|number| {
             let name = WalSegment {
@@ -52,7 +53,7 @@ impl Segment {
                 name.timeline, name.log, name.segment
             )
             .ok()?;
-            (place::inode_of(&path)? == real::inode(status)).then_some(Segment { region, number, name })
+            (place::inode_of(&path)? == status.inode).then_some(Segment { region, number, name })
         })
     }
 
@@ -84,7 +85,8 @@ impl Segment {
 
 /// Whether Postgres takes the current call for a write of WAL that the quorum must get.
 pub(crate) fn is_being_written() -> bool {
-    postgres::commits::is_writing_wal() && caller::is_postgres() && !replica::is_replica()
+    let is_primary = start::region().is_some() && !replica::is_replica();
+    is_primary && postgres::commits::is_writing_wal() && caller::is_postgres()
 }
 
 fn publish(region: &Region, write: WalWrite) {

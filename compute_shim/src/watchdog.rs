@@ -1,5 +1,5 @@
 //! A second defence against the two silent losses. Neither check relies on how [`crate::descriptor`] identifies a
-//! file, and each stops the compute before the wrong result reaches a client.
+//! file, and each stops the compute.
 
 use lakebed_shim_abi::PAGE_SIZE;
 use lakebed_shim_abi::file_table::{FileState, SharedFile};
@@ -13,7 +13,8 @@ use libc::c_int;
 use crate::iov::Transfer;
 use crate::place::{Name, inode_of};
 use crate::socket::{Reply, ask};
-use crate::{death, log, postgres, real, start, wal};
+use crate::status::Status;
+use crate::{death, log, postgres, start, wal};
 
 /// Before a message to the client: the quorum must have what Postgres considers flushed.
 pub(crate) fn check_acknowledgement(kind: u8) {
@@ -73,7 +74,7 @@ fn check_by_name(region: Region, fd: c_int) {
     };
     let is_whole = of == SlotRef::default() || region.inodes().pin(of) == Pin::Complete;
     // The name may have passed to another file since the read.
-    if !is_whole && real::fstat(fd).is_ok_and(|status| inode_of(&name) == Some(real::inode(&status))) {
+    if !is_whole && Status::of(fd).is_ok_and(|status| inode_of(&name) == Some(status.inode)) {
         death::end(format_args!(
             "a read of {} bypassed the pageservers and returned zeros; check the loaded extensions",
             log::Text(&name)

@@ -4,11 +4,12 @@
 
 use core::ffi::CStr;
 
+use lakebed_shim_abi::path::may_be_managed;
 use libc::{AT_FDCWD, FILE, aiocb, c_char, c_int, c_uint, c_ulong, c_void, mode_t, off_t, size_t, ssize_t};
 
 use crate::descriptor::{Access, expose, keep_if};
 use crate::place::Place;
-use crate::{files, libraries, real};
+use crate::{files, libraries, log, real, start};
 
 /// `linux/fs.h`.
 const FS_IOC_FIEMAP: c_ulong = 0xC020_660B;
@@ -21,7 +22,10 @@ exports! {
         checked_stream(real::fopen()(path, mode), mode)?
     }
     freopen freopen64: fn(path: *const c_char, mode: *const c_char, stream: *mut FILE) -> *mut FILE {
-        files::expose(Place::new(AT_FDCWD, path), stream_access(mode))?;
+        match path.is_null() {
+            true => expose(libc::fileno(stream), stream_access(mode))?,
+            false => files::expose(Place::new(AT_FDCWD, path), stream_access(mode))?,
+        }
         checked_stream(real::freopen()(path, mode, stream), mode)?
     }
     fdopen: fn(fd: c_int, mode: *const c_char) -> *mut FILE {
@@ -31,7 +35,9 @@ exports! {
 
     mmap mmap64: fn(at: *mut c_void, len: size_t, protection: c_int, flags: c_int, fd: c_int, offset: off_t) -> *mut c_void {
         if flags & libc::MAP_ANONYMOUS == 0 {
-            expose(fd, Access::writing_if(protection & libc::PROT_WRITE != 0 && flags & libc::MAP_SHARED != 0))?;
+            // `mprotect` can add what the descriptor allows.
+            let is_writable = libc::syscall(libc::SYS_fcntl, fd, libc::F_GETFL) as c_int & libc::O_ACCMODE != libc::O_RDONLY;
+            expose(fd, Access::writing_if(is_writable && flags & libc::MAP_SHARED != 0))?;
         }
         // Not libc's function: looking that up may allocate, and allocators call this.
         let [protection, flags, fd] = [protection, flags, fd].map(libc::c_long::from);
@@ -99,7 +105,10 @@ exports! {
             libc::F_SETFL if argument as c_int & libc::O_APPEND != 0 => expose(fd, Access::Write)?,
             _ => {}
         }
-        real::fcntl()(fd, command, argument)
+        match real::fcntl()(fd, command, argument) {
+            standard @ 0..=2 if command == libc::F_DUPFD_CLOEXEC => keep_if(standard, || expose(standard, Access::Read)),
+            result => result,
+        }
     }
     posix_spawn_file_actions_adddup2: fn(actions: *mut c_void, fd: c_int, to: c_int) -> c_int {
         match expose(fd, Access::Read) {
@@ -112,7 +121,12 @@ exports! {
         actions: *mut c_void, fd: c_int, path: *const c_char, flags: c_int, mode: mode_t
     ) -> c_int {
         let access = Access::writing_if(flags & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY);
-        match files::expose(Place::new(AT_FDCWD, path), access) {
+        let (place, name) = (Place::new(AT_FDCWD, path), CStr::from_ptr(path).to_bytes());
+        match files::expose(place, access) {
+            // The child may be in another directory by then.
+            Ok(()) if start::region().is_some() && !name.starts_with(b"/") && may_be_managed(name) && place.status().is_err() => {
+                log::refusal("a spawn action that may open a relation file; give it an absolute path")
+            }
             Ok(()) => real::posix_spawn_file_actions_addopen()(actions, fd, path, flags, mode),
             Err(error) => error,
         }

@@ -128,6 +128,13 @@ exports! {
     ) -> c_int {
         scandirat(AT_FDCWD, path, list, filter, order)
     }
+    telldir: fn(stream: *mut DIR) -> libc::c_long {
+        // `seekdir` could not return to a remote file.
+        if listing::is_extended(stream) {
+            return Err(libc::ENOTSUP);
+        }
+        real::telldir()(stream)
+    }
     rewinddir: fn(stream: *mut DIR) -> () {
         listing::rewind(stream);
         real::rewinddir()(stream);

@@ -4,6 +4,7 @@ use libc::{c_int, c_uint, c_void, iovec, off_t, size_t, ssize_t};
 
 use crate::descriptor::{Access, Meaning, expose, meaning};
 use crate::iov::Buffers;
+use crate::status::Status;
 use crate::{backpressure, blocks, iov, real, start, transfer, wal};
 
 exports! {
@@ -68,7 +69,7 @@ exports! {
     lseek lseek64 __lseek: fn(fd: c_int, offset: off_t, whence: c_int) -> off_t {
         // An absent block is data, so the only hole is the end of the file.
         if matches!(whence, libc::SEEK_DATA | libc::SEEK_HOLE) && matches!(meaning(fd)?, Meaning::Tracked(_)) {
-            let size = real::fstat(fd)?.st_size;
+            let size = Status::of(fd)?.size;
             if !(0..size).contains(&offset) {
                 return Err(libc::ENXIO);
             }

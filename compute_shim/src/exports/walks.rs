@@ -1,10 +1,10 @@
-//! libc's functions that list directories without calling the shim. They allocate, and so may these.
+//! libc's functions that list directories without calling the shim. For managed directories, these allocate.
 
 use core::ffi::CStr;
 
 use libc::{c_char, c_int, c_void};
 
-use crate::{directories, real, start};
+use crate::{directories, place, real, start};
 
 /// `glob_t` of glibc, with the functions that `GLOB_ALTDIRFUNC` selects.
 #[repr(C)]
@@ -23,6 +23,16 @@ exports! {
         }
         (*found).functions = [libc::closedir as _, libc::readdir as _, libc::opendir as _, libc::lstat as _, libc::stat as _];
         real::glob()(pattern, flags | libc::GLOB_ALTDIRFUNC, on_error, found.cast())
+    }
+    getdents64: fn(fd: c_int, entries: *mut c_void, room: usize) -> libc::ssize_t {
+        if libc::lseek(fd, 0, libc::SEEK_CUR) == 0 && directories::of_descriptor(fd)?.is_some() {
+            directories::materialise_tree(place::path_of(fd).ok_or(libc::EIO)?.as_c_str())?;
+        }
+        libc::syscall(libc::SYS_getdents64, fd, entries, room.min(c_int::MAX as usize)) as libc::ssize_t
+    }
+    getdirentries getdirentries64: fn(fd: c_int, entries: *mut c_void, room: usize, start: *mut libc::off_t) -> libc::ssize_t {
+        *start = libc::lseek(fd, 0, libc::SEEK_CUR);
+        getdents64(fd, entries, room)
     }
     ftw ftw64: fn(root: *const c_char, visit: *mut c_void, descriptors: c_int) -> c_int {
         directories::materialise_tree(CStr::from_ptr(root))?;

@@ -92,6 +92,7 @@ fn value(session: &mut Client, sql: &str) -> Result<String, postgres::Error> {
 fn ways(random: &mut StdRng) -> Vec<String> {
     let mut ways = vec![
         "backend read_only none failed_truncate".to_owned(),
+        "fork stdin none stdin".to_owned(),
         "backend append none append_page".to_owned(),
     ];
     ways.extend(CONTEXTS.split(' ').map(|way| format!("{way} open none pread")));
@@ -213,6 +214,7 @@ fn a_write_is_noticed_or_refused() {
     }
     for (way, expected) in [
         ("inherit", "ECHILD"),
+        ("spawn_chdir", "EPERM"),
         ("renamed", "EPERM"),
         ("unlinked", "0 bytes"),
     ] {
@@ -230,6 +232,16 @@ fn a_write_is_noticed_or_refused() {
         let rows = format!("select count(*), max(right(v, 8)) from t{table}");
         assert_eq!(compute.sql(&[&rows]), format!("{BLOCKS}|changed!"), "{way}");
     }
+    compute.stop();
+
+    // A child dies during a write, and its parent reads that block before it reaps the child.
+    let mut compute = fixture.cold("third");
+    let mut session = compute.connection();
+    value(&mut session, &call("backend open none inherit", 0, 7)).unwrap();
+    fixture.tier.pause_role(&fixture.tier.names("pageserver")[0]);
+    value(&mut session, &call("backend open none zombie", 0, 7)).unwrap_err();
+    assert!(!compute.sidecar.wait().success());
+    assert!(compute.sidecar.log().contains("died while it held a block"));
 }
 
 #[test]

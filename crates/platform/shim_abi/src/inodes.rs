@@ -1,8 +1,8 @@
-//! Which inode has which slot, so that the meaning of a descriptor follows from `fstat` alone.
+//! Which inode has which slot, so that the meaning of a descriptor follows from its inode alone.
 //!
 //! It is a hash table with one entry for each slot. A file is registered before it has an absent block and before its
-//! name is published. The sidecar keeps such a file open until its slot is removed, so its inode number cannot pass to
-//! another file earlier. Entries are never unlinked: when an inode is reused, its entry points to the new slot.
+//! name is published. The sidecar keeps a file with absent blocks open until its slot is removed, so its inode number cannot
+//! pass to another file earlier. Entries are never unlinked: when an inode is reused, its entry points to the new slot.
 
 use core::sync::atomic::Ordering::SeqCst;
 use core::sync::atomic::{AtomicU32, AtomicU64};

@@ -37,6 +37,9 @@ pub enum State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Word(u64);
 
+/// The epoch of a block that is never evicted.
+pub const PINNED: u32 = u32::MAX;
+
 const VERSION_MASK: u64 = (1 << 29) - 1;
 const UNREAD: u64 = 1 << 31;
 

@@ -62,6 +62,7 @@ static int open_file(void) {
     int fd = -1;
     if (IS(opening, "open")) return open(call->path, O_RDWR);
     if (IS(opening, "read_only")) return open(call->path, O_RDONLY);
+    if (IS(opening, "stdin")) return close(0), open(call->path, O_RDONLY);
     if (IS(opening, "append")) return open(call->path, O_RDWR | O_APPEND);
     if (IS(opening, "dots")) return sprintf(other, "global/..//%s", call->path), open(other, O_RDWR | O_CREAT, 0600);
     if (IS(opening, "proc_cwd")) return sprintf(other, "/proc/self/cwd/%s", call->path), open(other, O_RDWR);
@@ -118,6 +119,10 @@ static ssize_t run_head(int fd, int output) {
         posix_spawn_file_actions_adddup2(&actions, fd, 0);
     } else {
         if (IS(action, "spawn_open")) posix_spawn_file_actions_addopen(&actions, fd, call->path, O_RDONLY, 0);
+        if (IS(action, "spawn_chdir")) {
+            posix_spawn_file_actions_addchdir_np(&actions, "base");
+            if ((errno = posix_spawn_file_actions_addopen(&actions, fd, strchr(call->path, '/') + 1, O_RDONLY, 0))) return -1;
+        }
         if (IS(action, "inherit_fcntl")) fcntl(fd, F_SETFD, 0);
         if (IS(action, "inherit_ioctl")) ioctl(fd, FIONCLEX);
         sprintf(command, "exec dd if=/dev/fd/%d bs=8192 skip=%ld count=1 status=none", fd, call->block);
@@ -150,6 +155,7 @@ static ssize_t read_page(int fd, char *page, const int pipes[2], int scratch) {
     off_t at = lseek(fd, call->block * PAGE, SEEK_SET);
     struct iovec halves[] = {{page, 100}, {page + 100, PAGE - 100}};
     if (IS(action, "read")) return read(fd, page, PAGE);
+    if (IS(action, "stdin")) return fread(page, 1, PAGE, stdin);
     if (IS(action, "readv")) return readv(fd, halves, 2);
     if (IS(action, "preadv")) return preadv(fd, halves, 2, at);
     if (IS(action, "preadv2")) return preadv2(fd, halves, 2, -1, 0);
@@ -169,6 +175,11 @@ static ssize_t read_page(int fd, char *page, const int pipes[2], int scratch) {
     }
     if (IS(action, "failed_truncate") && ftruncate(fd, 0) == 0) abort();
     if (IS(action, "append_page") && pwrite(fd, page, PAGE, at) < 0) return -1;
+    if (IS(action, "zombie") && fork() == 0) {
+        signal(SIGALRM, SIG_DFL), alarm(1);
+        _exit(pwrite(fd, page, 1, at));
+    }
+    if (IS(action, "zombie")) waitid(P_ALL, 0, &(siginfo_t){0}, WEXITED | WNOWAIT);
     if (IS(action, "fsync") && fsync(fd) != 0) return -1;
     if (IS(action, "unlinked") && unlink(call->path) != 0) return -1;
     if (IS(action, "renamed") && rename(call->path, "alias") != 0) return -1;

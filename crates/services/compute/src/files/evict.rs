@@ -21,7 +21,7 @@ use lakebed_redo::page;
 use lakebed_shim_abi::SEGMENT_BLOCKS;
 use lakebed_shim_abi::backpressure::{Consumer, MAX_PAUSES, PAUSE};
 use lakebed_shim_abi::region::SlotRef;
-use lakebed_shim_abi::word::{State, Word};
+use lakebed_shim_abi::word::{PINNED, State, Word};
 use lakebed_types::{ForkNumber, Lsn, PAGE_SIZE};
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -232,8 +232,7 @@ impl<'a> Sweep<'a> {
         let bits = place.load(Ordering::Acquire);
         let word = Word::from_bits(bits);
         // Nobody has written a block whose word is 0, so it has no bytes; or it had no word then, and stays.
-        // The shim pins a block with the last epoch.
-        if bits == 0 || word.state() != State::Present || word.epoch() == u32::MAX {
+        if bits == 0 || word.state() != State::Present || word.epoch() == PINNED {
             return None;
         }
         // While written pages wait for a round, the writer's own read-ahead would be the first to go.

@@ -300,7 +300,7 @@ impl Files {
             match file.state() {
                 FileState::Present(of) => return Ok((Outcome::Existing, of)),
                 FileState::Missing if !create => return Ok((Outcome::Missing, SlotRef::default())),
-                FileState::Missing => match self.slots.create(file, || self.create(path, 0)) {
+                FileState::Missing => match self.slots.create(file, || self.create(path)) {
                     Ok((_, of)) => return Ok((Outcome::Created, of)),
                     Err(Failure::System(error)) => return Err(error),
                     Err(_) => tokio::time::sleep(BUSY_POLL).await,
@@ -376,8 +376,8 @@ impl Files {
         fetched.map_err(|error| FileError::Wal(path.to_owned(), format!("{error:#}")))
     }
 
-    /// Makes the local file, this many bytes long.
-    fn create(&self, path: &str, bytes: u64) -> Result<File, FileError> {
+    /// Makes an empty local file. It must get no holes before it has a slot, because a link may lead a reader to it.
+    fn create(&self, path: &str) -> Result<File, FileError> {
         let local = self.data.join(path);
         let failed = self.io(path);
         if let Some(directory) = local.parent()
@@ -386,10 +386,9 @@ impl Files {
             make_directories(directory, self.owner).map_err(&failed)?;
         }
         let mut options = File::options();
-        options.read(true).write(true).create(true).truncate(false);
+        options.read(true).write(true).create(true).truncate(true);
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         let file = options.open(&local).map_err(&failed)?;
-        file.set_len(bytes).map_err(&failed)?;
         give(&local, self.owner).map_err(&failed)?;
         Ok(file)
     }
@@ -424,7 +423,7 @@ impl Files {
         if source == rel {
             return self.attach(path, pages, blocks).await;
         }
-        let file = self.create(path, u64::from(blocks) * PAGE_SIZE as u64)?;
+        let file = self.create(path)?;
         self.fetch_whole(path, pages, blocks, &file).await?;
         Ok(PathState::Local)
     }
@@ -486,12 +485,12 @@ impl Files {
                 let first = segment.saturating_mul(RELATION_SEGMENT_BLOCKS);
                 self.attach(path, Pages::Relation { rel, first }, 0).await
             }
-            _ => self.create(path, 0).map(|_| PathState::Local),
+            _ => self.create(path).map(|_| PathState::Local),
         }
     }
 
     async fn attach(&self, path: &str, pages: Pages, blocks: u32) -> Result<PathState, FileError> {
-        let file = self.create(path, u64::from(blocks) * PAGE_SIZE as u64)?;
+        let file = self.create(path)?;
         if blocks == 0 && !self.bounded {
             return Ok(PathState::Local);
         }
@@ -503,7 +502,13 @@ impl Files {
             path: path_of_it,
         };
         match self.slots.give(slot_file, blocks) {
-            Some(of) => Ok(PathState::Slotted(of)),
+            Some(of) => {
+                let sized = copy.set_len(u64::from(blocks) * PAGE_SIZE as u64);
+                sized
+                    .inspect_err(|_| self.slots.remove(of))
+                    .map_err(self.io(path))?;
+                Ok(PathState::Slotted(of))
+            }
             None if blocks == 0 => Ok(PathState::Local),
             None => {
                 self.fetch_whole(path, pages, blocks, &copy).await?;
