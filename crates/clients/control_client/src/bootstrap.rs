@@ -14,6 +14,7 @@
 mod cluster_upload;
 mod configuration;
 mod error;
+mod file_reader;
 mod files;
 mod report;
 mod selection;

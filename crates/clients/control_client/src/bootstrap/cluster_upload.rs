@@ -34,7 +34,7 @@ pub struct FileUpload {
     kind: FileKind,
     piece: BytesMut,
     offset: u64,
-    /// Shards that need the file's size.
+    /// Shards that still need the file's size.
     shards: BTreeSet<u8>,
 }
 
@@ -104,7 +104,7 @@ impl ClusterUpload {
             file.piece.extend_from_slice(now);
             data = later;
             if file.piece.len() == PIECE_BYTES {
-                self.send_piece(file).await?;
+                self.send_piece(file, false).await?;
             }
         }
         Ok(())
@@ -115,7 +115,7 @@ impl ClusterUpload {
     /// # Errors
     /// A shard failed.
     pub async fn close(&mut self, mut file: FileUpload) -> Result<(), BootstrapError> {
-        self.send_piece(&mut file).await?;
+        self.send_piece(&mut file, true).await?;
         let last = FileChunk {
             path: file.path,
             offset: file.offset,
@@ -159,7 +159,8 @@ impl ClusterUpload {
         self.close(file).await
     }
 
-    async fn send_piece(&mut self, file: &mut FileUpload) -> Result<(), BootstrapError> {
+    /// The `last` piece carries the file's size, so a small file takes one message.
+    async fn send_piece(&mut self, file: &mut FileUpload, last: bool) -> Result<(), BootstrapError> {
         let (data, offset) = (file.piece.split().freeze(), file.offset);
         file.offset += data.len() as u64;
         // The receiver's files are sparse.
@@ -184,10 +185,16 @@ impl ClusterUpload {
             path: file.path.clone(),
             offset,
             data,
+            file_bytes: if last { file.offset } else { 0 },
+            last,
             ..FileChunk::default()
         };
         for shard in shards {
-            file.shards.insert(shard);
+            if last {
+                file.shards.remove(&shard);
+            } else {
+                file.shards.insert(shard);
+            }
             self.send(shard, Message::Chunk(chunk.clone())).await?;
         }
         Ok(())

@@ -13,10 +13,9 @@ use lakebed_types::RelTag;
 use lakebed_types::data_directory::{FileKind, check_size, classify, tablespace_of};
 use lakebed_wal::control::ControlFile;
 use lakebed_wal::segment::file_name;
-use tokio::io::AsyncReadExt;
 
-use super::cluster_upload::PIECE_BYTES;
 use super::configuration::{Configuration, Layout, data_directory_of};
+use super::file_reader::{Piece, first_pieces, next_piece};
 use super::{
     BootstrapError, CONTROL_FILE, ClusterUpload, FileUpload, ImportNote, ImportSource, ImportTarget,
     Selection,
@@ -276,24 +275,32 @@ impl DataDirectory {
         for (oid, location) in &self.tablespaces {
             upload.tablespace(*oid, location.as_os_str().as_bytes()).await?;
         }
-        let mut buffer = vec![0; PIECE_BYTES];
-        for path in &self.files {
-            let full = self.root.join(path);
-            let mut source = tokio::fs::File::open(&full)
-                .await
-                .map_err(BootstrapError::io(&full))?;
-            let mut file = FileUpload::new(path);
-            while let count @ 1.. = source
-                .read(&mut buffer)
-                .await
-                .map_err(BootstrapError::io(&full))?
-            {
-                upload.write(&mut file, &buffer[..count]).await?;
-                self.sent_bytes.fetch_add(count as u64, Ordering::Relaxed);
+        let mut files = &self.files[..];
+        while !files.is_empty() {
+            for piece in first_pieces(&self.root, files).await? {
+                self.send_file(&mut upload, &files[0], piece).await?;
+                files = &files[1..];
             }
-            upload.close(file).await?;
         }
         Ok(upload)
+    }
+
+    async fn send_file(
+        &self,
+        upload: &mut ClusterUpload,
+        path: &str,
+        mut piece: Piece,
+    ) -> Result<(), BootstrapError> {
+        let mut file = FileUpload::new(path);
+        loop {
+            upload.write(&mut file, &piece.data).await?;
+            self.sent_bytes
+                .fetch_add(piece.data.len() as u64, Ordering::Relaxed);
+            let Some(rest) = piece.rest else {
+                return upload.close(file).await;
+            };
+            piece = next_piece(rest, &self.root.join(path)).await?;
+        }
     }
 
     fn add(&mut self, path: String, bytes: u64) -> Result<(), BootstrapError> {
