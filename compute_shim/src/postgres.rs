@@ -7,6 +7,7 @@
 //! Unless a function says otherwise, it is for the main thread of a [server](is_server). Postgres raises errors by `longjmp`,
 //! so nothing with a destructor may be alive during a call into it.
 
+pub(crate) mod backup;
 pub(crate) mod checks;
 #[cfg(test)]
 pub(crate) mod claims;
@@ -35,6 +36,7 @@ use self::table::Table;
 
 pub(crate) const TABLES: &[&Table] = &[
     &commits::TABLE,
+    &backup::TABLE,
     &errors::TABLE,
     &hash_tables::TABLE,
     &hooks::TABLE,
