@@ -366,6 +366,9 @@ fn an_encrypting_agent_turns_isolation_on() {
         wake(&cluster);
         let kept = fs::read_to_string(mount.join("log/compute-acme@main.postgres.log.old")).unwrap();
         assert!(kept.contains("shared user"), "{kept}");
+        cluster.sql("acme-main", "do $$begin raise log 'own user'; end$$");
+        let log = cluster.run(&["logs", "acme-main", "--tail=1000"]);
+        assert!(log.contains("shared user") && log.contains("own user"), "{log}");
 
         let home = mount.join("computes/acme@main");
         let of_suspended = witness(&home, mount.join("of-suspended"));
