@@ -40,9 +40,14 @@ struct Log {
 
 impl Log {
     fn open(&self) -> io::Result<File> {
-        match self.is_postgres {
-            true => Beneath::open(&self.directory)?.file(&self.file),
-            false => File::open(self.directory.join(&self.file)),
+        if !self.is_postgres {
+            return File::open(self.directory.join(&self.file));
+        }
+        let home = Beneath::open(&self.directory)?;
+        match home.file(&self.file) {
+            // Earlier releases created it as root.
+            Err(_) if self.file == Path::new(STANDARD_ERROR) => home.of_user(0).file(&self.file),
+            opened => opened,
         }
     }
 

@@ -131,6 +131,11 @@ fn main_is_an_endpoint_with_one_string_and_keeps_its_released_port() {
     assert!(TcpStream::connect("127.0.0.1:55432").is_err());
     assert_eq!(local.json("stop")["was_running"], false);
     assert!(local.run("logs main --tail=1000").contains("row 7"));
+    // In earlier releases, the log belonged to the user of `lakebed up`.
+    let log = local.0.join("computes/main/postgres.log");
+    std::fs::copy(&log, log.with_extension("old")).unwrap();
+    std::fs::rename(log.with_extension("old"), log).unwrap();
+    assert!(local.run("logs main --tail=1000").contains("row 7"));
     assert!(!local.run("logs up --tail=1000").contains("past exited"));
     assert!(local.run("logs up").ends_with("| stopping\n"));
     assert!(refused(&mut local.command("logs nope")).contains("safekeeper-1"));

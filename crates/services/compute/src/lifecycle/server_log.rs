@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{fchown, symlink};
+use std::os::unix::fs::{MetadataExt, fchown, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,8 +76,13 @@ impl ServerLog {
 
 /// Opens the standard error of Postgres for appending. A superuser may have replaced it by a link or a pipe.
 pub(crate) fn open(path: &Path, owner: Owner) -> io::Result<File> {
-    if path.symlink_metadata().is_ok_and(|status| !status.is_file()) {
-        std::fs::remove_file(path)?;
+    match path.symlink_metadata() {
+        Ok(status) if !status.is_file() => std::fs::remove_file(path)?,
+        // Earlier releases created it as root. It is not given away, because a superuser can rename any file here.
+        Ok(status) if owner.is_some_and(|(uid, _)| uid != status.uid()) => {
+            std::fs::rename(path, path.with_added_extension("1"))?;
+        }
+        _ => {}
     }
     let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     match rustix::fs::open(
