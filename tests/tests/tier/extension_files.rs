@@ -1,5 +1,8 @@
 //! Files in the data directory that are not Postgres's own, through stops, crashes, branches and replicas.
 
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
 use lakebed_pgtest::{Cluster, wait_until};
 use lakebed_tests::{Compute, Shape, Tier};
 
@@ -30,15 +33,20 @@ fn assert_notice(compute: &Compute, parts: &[&str]) {
     );
 }
 
-#[test]
-fn they_are_kept_or_reported() {
+/// Its branch has an imported file that exceeds the limits.
+fn start_tier() -> Tier {
     let source = Cluster::init();
-    std::fs::write(source.data_dir().join("imported"), vec![b'i'; 9 << 20]).unwrap();
+    fs::write(source.data_dir().join("imported"), vec![b'i'; 9 << 20]).unwrap();
     let shape = Shape {
         safekeepers: 1,
         ..Shape::default()
     };
-    let tier = Tier::start_from(&shape, Some(&source.data_dir()));
+    Tier::start_from(&shape, Some(&source.data_dir()))
+}
+
+#[test]
+fn they_are_kept_or_reported() {
+    let tier = start_tier();
     let restart = |compute: Compute| {
         compute.stop();
         tier.compute("main", "main")
@@ -109,7 +117,7 @@ fn they_are_kept_or_reported() {
     let log = replica.directory().join("postgres.log");
     replica.stop();
     assert!(
-        std::fs::read_to_string(log)
+        fs::read_to_string(log)
             .unwrap()
             .contains("when it stops: \"own\"")
     );
@@ -125,4 +133,45 @@ fn they_are_kept_or_reported() {
         ["3", "2", "absent"]
     );
     assert_notice(&compute, &["may lack their latest changes", "late"]);
+}
+
+#[test]
+fn a_restart_is_not_misled_by_times_owners_links_or_tablespaces() {
+    let tier = start_tier();
+    let compute = tier.compute("main", "main");
+    let home = compute.directory().to_owned();
+    let (data, log) = (home.join("data"), home.join("postgres.log"));
+    shell(
+        &compute,
+        "touch imported; chmod +x imported; mkdir -p space run log/link/new ../log; mkfifo run/pipe",
+    );
+    compute.sql(&[
+        &format!("create tablespace space location '{}/space'", data.display()),
+        "create table t tablespace space as select 7",
+        "alter system set logging_collector = on",
+    ]);
+    // If the sidecar is root, Postgres cannot write here.
+    let foreign = home.with_file_name("foreign");
+    fs::create_dir(&foreign).unwrap();
+    shell(&compute, &format!("ln -s {} ../log/link", foreign.display()));
+    compute.stop();
+    // As an earlier release left it.
+    fs::remove_file(&log).unwrap();
+    fs::write(&log, "").unwrap();
+
+    let compute = tier.compute("main", "main");
+    assert_eq!(compute.sql(&["table t"]), "7");
+    let [of_data, of_log, of_foreign] = [&data, &log, &foreign].map(|path| path.metadata().unwrap().uid());
+    let imported = data.join("imported").metadata();
+    let checks = [
+        (
+            "imported file",
+            imported.is_ok_and(|status| status.mode() & 0o100 != 0),
+        ),
+        ("no copy of the table", fs::remove_dir(data.join("space")).is_ok()),
+        ("directory of a pipe", data.join("run").is_dir()),
+        ("link", foreign.join("new").exists() == (of_foreign == of_data)),
+        ("owner of the log", of_log == of_data),
+    ];
+    assert!(checks.iter().all(|(_, holds)| *holds), "{checks:?}");
 }

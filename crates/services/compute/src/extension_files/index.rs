@@ -35,7 +35,6 @@ impl Index {
     /// Files that are kept already come first, so that a new file never displaces one. Then smaller files come first.
     pub fn next(&self, listing: &Listing, is_imported: impl Fn(&str, Entry) -> bool) -> Index {
         let mut entries: Vec<_> = listing.entries.iter().collect();
-        entries.retain(|(path, entry)| !is_imported(path, **entry));
         entries.sort_by_key(|(path, entry)| match entry {
             Entry::File(stamp) => (!self.files.contains(*path), stamp.bytes),
             _ => (!self.directories.contains(*path), 0),
@@ -51,6 +50,9 @@ impl Index {
         for (path, entry) in entries {
             let (room, exceeded) = &mut budgets[usize::from(path.starts_with("pg_stat/"))];
             match entry {
+                Entry::File(stamp) if is_imported(path, *entry) => {
+                    next.executable.extend(stamp.is_executable.then(|| path.clone()));
+                }
                 Entry::Refused(reason) => next.omit(path, reason),
                 _ if next.files.len() + next.directories.len() == MAX_ENTRIES => {
                     next.omit(path, "over the limit of 1000 files");

@@ -45,6 +45,7 @@ impl Stamp {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Entry {
     File(Stamp),
+    /// Also one with only sockets, links and the like.
     EmptyDirectory,
     Refused(&'static str),
 }
@@ -55,6 +56,18 @@ pub(super) struct Listing {
     pub unlisted: usize,
     /// These are stored, or reported, as configuration files.
     pub configuration: BTreeSet<String>,
+}
+
+impl Listing {
+    /// Whether a directory has an entry with which it is restored. `prefix` ends with a slash.
+    fn has_content(&self, prefix: &str) -> bool {
+        let entries = self.entries.range(prefix.to_owned()..);
+        let configuration = self.configuration.range(prefix.to_owned()..).next();
+        configuration.is_some_and(|path| path.starts_with(prefix))
+            || entries
+                .take_while(|(path, _)| path.starts_with(prefix))
+                .any(|(_, entry)| !matches!(entry, Entry::Refused(_)))
+    }
 }
 
 /// A data directory, in which a Postgres superuser can replace anything at any time.
@@ -78,6 +91,19 @@ impl Tree {
         self.root()?
             .linked_directory(link)?
             .directory(self.version.tablespace_directory())
+    }
+
+    /// Whether this is one of those directories. A location may be inside the data directory.
+    fn is_tablespace(&self, status: &Metadata) -> io::Result<bool> {
+        let links = self.root()?.directory("pg_tblspc")?;
+        for link in links.names()? {
+            let location = links.linked_directory(link?);
+            let found = location.and_then(|location| location.status(self.version.tablespace_directory()));
+            if found.is_ok_and(|found| (found.dev(), found.ino()) == (status.dev(), status.ino())) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     pub fn open(&self, path: &str) -> io::Result<File> {
@@ -155,11 +181,17 @@ impl Tree {
                 .walk(&self.tablespace(path)?, &prefix, stored, listing)
                 .map(|()| None);
         }
-        let (kind, is_shared) = (parent.status(name)?.file_type(), origin(path) == Origin::Shared);
+        let status = parent.status(name)?;
+        if name == self.version.tablespace_directory() && self.is_tablespace(&status)? {
+            return Ok(None);
+        }
+        let (kind, is_shared) = (status.file_type(), origin(path) == Origin::Shared);
         Ok(if kind.is_dir() {
-            let directory = parent.directory(name)?;
-            self.walk(&directory, &format!("{path}/"), stored, listing)?;
-            (!is_shared && directory.names()?.next().is_none()).then_some(Entry::EmptyDirectory)
+            let (directory, prefix) = (parent.directory(name)?, format!("{path}/"));
+            self.walk(&directory, &prefix, stored, listing)?;
+            // The configuration may name files that do not exist.
+            let is_empty = !listing.has_content(&prefix) || directory.names()?.next().is_none();
+            (!is_shared && is_empty).then_some(Entry::EmptyDirectory)
         } else if kind.is_file() && is_shared {
             Some(Entry::Refused("its name is reserved"))
         } else if kind.is_file() {

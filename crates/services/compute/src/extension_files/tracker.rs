@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use lakebed_fs::beneath::is_unavailable;
-use lakebed_fs::owner::{Owner, make_directories};
+use lakebed_fs::owner::{Owner, as_owner, make_directories};
 use lakebed_pghost::extension_files::{Origin, origin};
 
 use super::index::{INDEX_FILE, Index, named};
@@ -18,12 +18,11 @@ use super::scan::{Entry, Listing, Stamp, Tree};
 /// Restored files are made this much older, so that a write changes their time on any file system.
 const BACKDATING: Duration = Duration::from_secs(2);
 
-/// What is known of a file in the tier.
+/// What is known of a file in the tier: its local stamp, and a hash of its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stored {
     /// It came with an import and does not count towards the limits.
-    Imported(Stamp),
-    /// With a hash of its content.
+    Imported(Stamp, u64),
     Saved(Stamp, u64),
     /// A request for it has not completed.
     Unknown,
@@ -68,8 +67,8 @@ impl Tracker {
             parents.all(|parent| origin(parent) != Origin::Shared || tree.data.join(parent).is_dir())
         };
         for path in index.directories.iter().filter(has_place) {
-            // A failure is reported below.
-            let _ = make_directories(&tree.data.join(path), owner);
+            // The link to the logs leads to where an earlier Postgres may have left links. A failure is reported below.
+            let _ = as_owner(owner, || make_directories(&tree.data.join(path), None));
         }
         let expected = index.files.iter().chain(&index.directories).filter(has_place);
         let missing = named(expected.filter(|path| !tree.data.join(path).exists()));
@@ -111,12 +110,13 @@ impl Tracker {
             }
             file.set_modified(SystemTime::now() - BACKDATING)?;
             *stamp = Stamp::of(&file.metadata()?);
-            let mut stored = Stored::Imported(*stamp);
-            if self.index.files.contains(path) {
-                let mut content = Vec::new();
-                file.read_to_end(&mut content)?;
-                stored = Stored::Saved(*stamp, self.hasher.hash_one(&content));
-            }
+            let mut content = Vec::new();
+            file.read_to_end(&mut content)?;
+            let hash = self.hasher.hash_one(&content);
+            let stored = match self.index.files.contains(path) {
+                true => Stored::Saved(*stamp, hash),
+                false => Stored::Imported(*stamp, hash),
+            };
             self.stored.insert(path.clone(), stored);
         }
         Ok(())
@@ -128,14 +128,31 @@ impl Tracker {
         self.previous = std::mem::replace(&mut self.listing, listing).entries;
         self.stored
             .retain(|path, _| !self.listing.configuration.contains(path));
+        self.compare_imported()?;
         self.index = self
             .index
             .next(&self.listing, |path, entry| self.is_imported(path, entry));
         Ok(())
     }
 
+    /// An imported file may exceed the limits, so it would be lost if a new time or mode counted as a change.
+    fn compare_imported(&mut self) -> io::Result<()> {
+        for (path, stored) in &mut self.stored {
+            if let Stored::Imported(then, hash) = *stored
+                && let Some(&Entry::File(now)) = self.listing.entries.get(path)
+                && now != then
+                && now.bytes == then.bytes
+                && let Some(content) = read(&self.tree, path, now)?
+                && self.hasher.hash_one(&content) == hash
+            {
+                *stored = Stored::Imported(now, hash);
+            }
+        }
+        Ok(())
+    }
+
     fn is_imported(&self, path: &str, entry: Entry) -> bool {
-        matches!(entry, Entry::File(stamp) if self.stored.get(path) == Some(&Stored::Imported(stamp)))
+        matches!(self.stored.get(path), Some(Stored::Imported(stamp, _)) if entry == Entry::File(*stamp))
     }
 
     pub fn omissions(&self) -> Option<String> {
@@ -149,7 +166,9 @@ impl Tracker {
                 .entries
                 .iter()
                 .filter(|(path, entry)| match (entry, self.stored.get(*path)) {
-                    (Entry::File(now), Some(Stored::Imported(then) | Stored::Saved(then, _))) => now != then,
+                    (Entry::File(now), Some(Stored::Imported(then, _) | Stored::Saved(then, _))) => {
+                        now != then
+                    }
                     _ => matches!(entry, Entry::File(_)),
                 });
         named(written.map(|(path, _)| path))
