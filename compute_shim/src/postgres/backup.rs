@@ -10,25 +10,18 @@ use core::ffi::c_int;
 use core::{ptr, slice};
 
 use super::table::declare;
-use super::{Opaque, Text, bytes};
+use super::{Opaque, Text, bytes, errors};
 
 type Function = unsafe extern "C" fn(Opaque) -> usize;
 
 declare! {
-    headers { "catalog/objectaccess.h" "utils/elog.h" "utils/fmgroids.h" "utils/fmgrtab.h" }
+    headers { "catalog/objectaccess.h" "utils/fmgroids.h" "utils/fmgrtab.h" }
     symbols {
         fmgr_builtins: Opaque;
         fmgr_nbuiltins: *const c_int;
         object_access_hook: *mut Option<unsafe extern "C" fn(c_int, u32, u32, c_int, Opaque)>;
-        errstart: unsafe extern "C" fn(c_int, Text) -> bool;
-        errcode: unsafe extern "C" fn(c_int) -> c_int;
-        errmsg_internal: unsafe extern "C" fn(Text, ...) -> c_int;
-        errhint: unsafe extern "C" fn(Text, ...) -> c_int;
-        errfinish: unsafe extern "C" fn(Text, c_int, Text) -> !;
     }
     constants {
-        ERROR: c_int = 21;
-        ERRCODE_FEATURE_NOT_SUPPORTED: c_int = 1088;
         F_PG_BACKUP_START: u32 = 2172;
         OAT_FUNCTION_EXECUTE: c_int = 4;
     }
@@ -63,14 +56,7 @@ unsafe extern "C" fn refuse(_call: Opaque) -> usize {
     // Tools often print only the message, so it names the remedy too.
     let message = c"pg_backup_start() is not supported on Lakebed, because a copy of the data directory would lack pages; use pg_basebackup";
     let hint = c"Any tool that streams its backup works, such as Barman with backup_method = postgres.";
-    // SAFETY: the steps of `ereport`. Neither text has a `%`.
-    unsafe {
-        errstart(ERROR, ptr::null());
-        errcode(ERRCODE_FEATURE_NOT_SUPPORTED);
-        errmsg_internal(message.as_ptr());
-        errhint(hint.as_ptr());
-        errfinish(ptr::null(), 0, ptr::null())
-    }
+    errors::raise_unsupported(message, hint)
 }
 
 /// Writes to a page that is usually read-only, and restores its protection.

@@ -11,6 +11,8 @@ declare! {
     symbols {
         errstart: unsafe extern "C" fn(c_int, Text) -> bool;
         errmsg_internal: unsafe extern "C" fn(Text, ...) -> c_int;
+        errcode: unsafe extern "C" fn(c_int) -> c_int;
+        errhint: unsafe extern "C" fn(Text, ...) -> c_int;
         errfinish: unsafe extern "C" fn(Text, c_int, Text) -> !;
         geterrcode: unsafe extern "C" fn() -> c_int;
         pg_re_throw: unsafe extern "C" fn() -> !;
@@ -22,6 +24,7 @@ declare! {
     }
     constants {
         ERROR: c_int = 21;
+        ERRCODE_FEATURE_NOT_SUPPORTED: c_int = 1088;
         ERRCODE_INTERNAL_ERROR: c_int = 2600;
     }
     structs {
@@ -36,10 +39,23 @@ declare! {
 
 /// Aborts the current request.
 pub(crate) fn raise(message: &CStr) -> ! {
+    report(ERRCODE_INTERNAL_ERROR, message, None)
+}
+
+/// Aborts the current request with SQLSTATE 0A000.
+pub(super) fn raise_unsupported(message: &CStr, hint: &CStr) -> ! {
+    report(ERRCODE_FEATURE_NOT_SUPPORTED, message, Some(hint))
+}
+
+fn report(code: c_int, message: &CStr, hint: Option<&CStr>) -> ! {
     // SAFETY: the steps of `ereport`, which does not return at this level.
     unsafe {
         errstart(ERROR, ptr::null());
+        errcode(code);
         errmsg_internal(c"%s".as_ptr(), message.as_ptr());
+        if let Some(hint) = hint {
+            errhint(c"%s".as_ptr(), hint.as_ptr());
+        }
         errfinish(ptr::null(), 0, ptr::null())
     }
 }
