@@ -145,7 +145,7 @@ impl ServerLogs {
 
     /// Before a compute starts in `home`: lines that are there already stay their endpoint's, and later ones are this one's.
     pub fn assign(&self, home: &Path, endpoint: &v1::EndpointInfo) -> io::Result<()> {
-        self.copy(home, true);
+        let copied = self.try_copy(home, true);
         let (journal, previous) = (journal_of(endpoint), lock(&self.holders).get(home).cloned());
         self.locked(&journal, |_| {
             journal::note_generation(&self.journals.join(&journal), endpoint.generation)
@@ -156,6 +156,8 @@ impl ServerLogs {
                 lock(&self.holders).insert(home.to_owned(), journal.clone());
                 return fs::File::open(self.record(home))?.set_modified(std::time::SystemTime::now());
             }
+            // The same endpoint would continue the copy, but another skips or deletes what is left.
+            copied?;
             if previous.as_ref().is_some_and(|previous| *previous != journal) && home.exists() {
                 // `pg_ls_logdir()` would show them.
                 let home = Beneath::open(home)?;
@@ -209,8 +211,8 @@ impl ServerLogs {
     }
 
     /// A failure is logged, and the next call continues at the same place.
-    fn copy(&self, home: &Path, has_stopped: bool) {
-        if let Err(error) = self.try_copy(home, has_stopped) {
+    fn copy(&self, home: &Path) {
+        if let Err(error) = self.try_copy(home, false) {
             tracing::warn!(directory = %home.display(), %error, "cannot copy the log of Postgres");
         }
     }
@@ -225,7 +227,7 @@ impl ServerLogs {
                 .is_some();
             let (logs, home) = (self.clone(), home.clone());
             // The collector, or the next compute, may still be in the middle of a line.
-            let _ = tokio::task::spawn_blocking(move || logs.copy(&home, false)).await;
+            let _ = tokio::task::spawn_blocking(move || logs.copy(&home)).await;
         }
     }
 
@@ -263,7 +265,7 @@ impl ServerLogs {
     pub fn sweep(&self) -> io::Result<()> {
         let holders = lock(&self.holders).clone();
         for (home, journal) in holders {
-            self.copy(&home, false);
+            self.copy(&home);
             self.locked(&journal, |_| {
                 if !home.exists() && journal::is_expired(&self.record(&home)) {
                     lock(&self.holders).remove(&home);
@@ -323,6 +325,11 @@ mod tests {
             .unwrap();
         write("unknown\nfirst\n");
         let logs = ServerLogs::open(root, root).unwrap();
+        let unwritable = logs.journals.join(journal_of(&first)).join("1.1.jsonl");
+        fs::create_dir(&unwritable).unwrap();
+        logs.assign(&home, &first).unwrap();
+        logs.assign(&home, &second).unwrap_err();
+        fs::remove_dir(unwritable).unwrap();
         logs.assign(&home, &second).unwrap();
         write("unknown\nfirst\nsecond\n");
         logs.sweep().unwrap();
