@@ -14,6 +14,7 @@ declare! {
         BGW_NEVER_RESTART: c_int = -1;
     }
     fields {
+        NAME: c_char = BackgroundWorker.bgw_name [0; 4];
         KIND: c_char = BackgroundWorker.bgw_type [96; 4];
         RESTART_SECONDS: c_int = BackgroundWorker.bgw_restart_time [200; 4];
         LIBRARY: c_char = BackgroundWorker.bgw_library_name [204; 4];
@@ -22,7 +23,7 @@ declare! {
 }
 
 pub(crate) struct Worker {
-    /// Its `backend_type`.
+    /// Its `backend_type`, or its name if the extension has left that uninitialised.
     pub kind: &'static [u8],
     /// The name or path of the library with its main function; `None` for Postgres's own workers.
     pub library: Option<&'static [u8]>,
@@ -38,7 +39,9 @@ pub(crate) fn current() -> Option<Worker> {
     unsafe {
         let entry = *MyBgworkerEntry.find()?;
         (!entry.is_null()).then(|| Worker {
-            kind: bytes(KIND.of(entry)),
+            kind: Some(bytes(KIND.of(entry)))
+                .filter(|kind| kind.iter().all(|byte| (b' '..=b'~').contains(byte)))
+                .unwrap_or(bytes(NAME.of(entry))),
             library: Some(bytes(LIBRARY.of(entry))).filter(|name| name != b"postgres"),
             restart_seconds: Some(*RESTART_SECONDS.of(entry))
                 .filter(|&seconds| seconds != BGW_NEVER_RESTART)
