@@ -15,7 +15,7 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -201,18 +201,20 @@ fn a_page_that_was_taken_out_is_never_seen_missing_or_old() {
     };
     let listener = UnixListener::bind(home.path().join("socket")).expect("a socket");
     let wanted = std::env::var("LAKEBED_PAGES").map_or(ENOUGH, |pages| pages.parse().expect("a number"));
+    let is_over = AtomicBool::new(false);
     let (mut freed, mut hand) = (0, Hand::default());
     thread::scope(|scope| {
         let mut processes: Vec<Child> = (0..PROCESSES)
             .map(|process| begin(process, home.path(), &memory))
             .collect();
-        let tier = &tier;
-        scope.spawn(move || {
-            for _ in 0..PROCESSES {
-                let (stream, _) = listener.accept().expect("a process");
-                scope.spawn(move || tier.answer(stream));
-            }
-        });
+        // A test does not run on the main thread, so each request has a connection of its own.
+        for _ in 0..PROCESSES {
+            scope.spawn(|| {
+                while !is_over.load(Ordering::SeqCst) {
+                    tier.answer(listener.accept().expect("a process").0);
+                }
+            });
+        }
         let deadline = Instant::now() + Duration::from_secs(wanted / SLOWEST);
         let is_enough = || tier.filled.load(Ordering::Relaxed) >= wanted || Instant::now() > deadline;
         // One that ends before has seen something wrong.
@@ -232,7 +234,8 @@ fn a_page_that_was_taken_out_is_never_seen_missing_or_old() {
         }
         File::create_new(home.path().join("enough")).expect("a file");
         let ended: Vec<_> = processes.iter_mut().map(Child::wait).collect();
-        // Release the accepting thread from processes that never connected, or a failure would hang the test.
+        // Ends the accepting threads.
+        is_over.store(true, Ordering::SeqCst);
         for _ in 0..PROCESSES {
             let _ = UnixStream::connect(home.path().join("socket"));
         }
