@@ -11,7 +11,7 @@ use crate::blocks::{self, File};
 use crate::place::Place;
 use crate::status::Status;
 use crate::wal::Segment;
-use crate::{errno, log, start};
+use crate::{errno, log, programs, start};
 
 /// What a descriptor is to the shim.
 #[derive(Clone, Copy)]
@@ -72,6 +72,7 @@ pub(crate) fn expose(fd: c_int, access: Access) -> Result<(), c_int> {
 
 /// The same by name. A file that cannot be found needs nothing.
 pub(crate) fn expose_at(place: Place<'_>, access: Access) -> Result<(), c_int> {
+    programs::admit(place)?;
     match start::region().and_then(|region| Some(meaning_of(region, -1, &place.status().ok()?))) {
         Some(meaning) => expose_file(meaning, access),
         None => Ok(()),

@@ -21,7 +21,7 @@ use crate::interrupt::Call;
 use crate::place::{Known, Place};
 use crate::socket::{Reply, ask, ask_or_raise};
 use crate::status::Status;
-use crate::{blocks, errno, log, new_relations, real, replica, transfer, walsender};
+use crate::{blocks, errno, log, new_relations, programs, real, replica, transfer, walsender};
 
 /// Whether a managed file is known to exist neither locally nor in the tier.
 fn is_nowhere(place: Place<'_>, name: &[u8]) -> bool {
@@ -48,6 +48,9 @@ fn materialise(path: &[u8]) -> Result<(), c_int> {
 
 /// `openat`.
 pub(crate) fn open(place: Place<'_>, flags: c_int, mode: mode_t) -> c_int {
+    if let Err(error) = programs::admit(place) {
+        return errno::fail(error);
+    }
     // A program that inherited the descriptor would use it without the shim.
     let plain = |flags| place.open(flags | libc::O_CLOEXEC, mode);
     let known = place.known();

@@ -13,6 +13,7 @@
 //! * On an isolated branch, the background [`workers`] of extensions do not run.
 //! * A read [`replica`] publishes no WAL and cannot be promoted.
 //! * A compute with a [`user`] ID of its own has a Unix socket in place of its [`loopback`] port.
+//! * The [`programs`] that Postgres executes cannot open managed files.
 //! * Everything else goes through untouched, and without `LAKEBED_SHM` in the environment everything does.
 //!
 //! With or without a tier, it also reports the state of each [`session`] to the gateway.
@@ -42,6 +43,7 @@ mod loopback;
 mod new_relations;
 mod place;
 mod postgres;
+mod programs;
 mod real;
 mod replica;
 mod session;

@@ -173,7 +173,7 @@ impl<'a> Place<'a> {
 
     /// The same for a file that need not exist locally.
     #[cold]
-    fn resolve(self) -> Option<Name<'static>> {
+    pub(crate) fn resolve(self) -> Option<Name<'static>> {
         let path = self.path.to_bytes();
         let (parent, file) = path.split_at(
             path.iter()

@@ -1,7 +1,7 @@
 //! The constructor: maps the shared region, copies what the environment says and cleans it.
 //!
-//! Postgres overwrites its environment to show process titles, so nothing may point into it afterwards; and what it
-//! starts (`archive_command`, `COPY … PROGRAM`) must not inherit the shim.
+//! Postgres overwrites its environment to show process titles, so nothing may point into it afterwards. The [`programs`]
+//! that it executes must not inherit the shared region.
 
 use core::ffi::CStr;
 use core::ptr;
@@ -12,7 +12,7 @@ use lakebed_shim_abi::region::Region;
 use lakebed_shim_abi::{ENV_DATA, ENV_SHM, ENV_SOCKET, EXIT_REFUSED};
 use libc::{c_char, c_int};
 
-use crate::{death, log, real};
+use crate::{death, log, programs, real};
 
 /// Set last in the constructor and never cleared.
 static ACTIVE: AtomicBool = AtomicBool::new(false);
@@ -31,7 +31,7 @@ pub(crate) fn region() -> Option<Region> {
 /// The data directory's absolute path.
 pub(crate) fn data_directory() -> &'static [u8] {
     let data = &raw const DATA;
-    // SAFETY: written once, before ACTIVE was set, and only active code asks.
+    // SAFETY: written once, in the constructor.
     let (bytes, len) = unsafe { &*data };
     &bytes[..*len]
 }
@@ -47,7 +47,24 @@ fn started_as_postgres() -> bool {
     path.to_bytes().rsplit(|byte| *byte == b'/').next() == Some(b"postgres")
 }
 
+/// `None` if the path is too long or not accessible.
+fn set_data_directory(data: &CStr) -> Option<()> {
+    let (data, copy) = (data.to_bytes(), &raw mut DATA);
+    // SAFETY: the process has one thread, and nothing has read this yet.
+    let (bytes, len) = unsafe { &mut *copy };
+    bytes.get_mut(..data.len())?.copy_from_slice(data);
+    *len = data.len();
+    crate::place::install()
+}
+
 extern "C" fn start() {
+    if let (None, Some(data)) = (variable(ENV_SHM), variable(programs::ENV_GUARDED)) {
+        // Otherwise this program cannot reach the files either.
+        if set_data_directory(data).is_some() {
+            programs::guard();
+        }
+        return;
+    }
     crate::user::install();
     if crate::loopback::install().is_none() {
         refuse("LAKEBED_LOOPBACK is not the path of a Postgres socket");
@@ -68,25 +85,17 @@ extern "C" fn start() {
     let (Some(socket_path), Some(data)) = (variable(ENV_SOCKET), variable(ENV_DATA)) else {
         refuse("LAKEBED_SHM is set, LAKEBED_SOCKET or LAKEBED_DATA is not");
     };
-    let data = data.to_bytes();
-    if data.len() > MAX_PATH_BYTES || !crate::connection::set_path(socket_path) {
-        refuse("a path in the environment is too long");
+    if set_data_directory(data).is_none() || !crate::connection::set_path(socket_path) {
+        refuse("a path in the environment is too long, or the data directory is not accessible");
     }
     let region = map(shm);
-    // SAFETY: the process has one thread, and nothing reads these before ACTIVE is set.
-    unsafe {
-        let copy = &raw mut DATA;
-        (*copy).1 = data.len();
-        (&mut (*copy).0)[..data.len()].copy_from_slice(data);
-        REGION = Some(region);
-    }
-    for name in [c"LAKEBED_SHM", c"LAKEBED_SOCKET", c"LAKEBED_DATA", c"LD_PRELOAD"] {
+    // SAFETY: the process has one thread, and nothing reads this before ACTIVE is set.
+    unsafe { REGION = Some(region) };
+    for name in [c"LAKEBED_SHM", c"LAKEBED_SOCKET", c"LAKEBED_DATA"] {
         // SAFETY: a C string; no other thread looks at the environment.
         unsafe { libc::unsetenv(name.as_ptr()) };
     }
-    if crate::place::install().is_none() {
-        refuse("the data directory is not accessible");
-    }
+    programs::pass_on(data_directory()).unwrap_or_else(|| refuse("cannot change the environment"));
     real::find_all();
     if crate::postgres::is_server() && crate::postgres::backup::refuse_file_copies().is_none() {
         refuse("cannot disable pg_backup_start() in this build of Postgres");

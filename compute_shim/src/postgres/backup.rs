@@ -54,7 +54,7 @@ unsafe extern "C" fn on_access(access: c_int, _class: u32, object: u32, _part: c
 
 unsafe extern "C" fn refuse(_call: Opaque) -> usize {
     // Tools often print only the message, so it names the remedy too.
-    let message = c"pg_backup_start() is not supported on Lakebed, because a copy of the data directory would lack pages; use pg_basebackup";
+    let message = c"pg_backup_start() is not supported on Lakebed, because a copy of the data directory would lack pages; use pg_basebackup on the primary";
     let hint = c"Any tool that streams its backup works, such as Barman with backup_method = postgres.";
     errors::raise_unsupported(message, hint)
 }

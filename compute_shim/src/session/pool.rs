@@ -145,7 +145,7 @@ fn stays_pinned() -> bool {
         return true;
     }
     placeholders::report();
-    state::held().is_some() || !is_released && settings::all().iter().any(|setting| state::is_needed(setting))
+    state::held().is_some() || !is_released && settings::all().iter().any(state::is_needed)
 }
 
 /// Ends the backend. Until then it is pinned, so PgBouncer assigns it no further client.

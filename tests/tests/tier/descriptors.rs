@@ -190,6 +190,21 @@ fn random_calls_between_commits_and_cold_reads_give_the_rows_of_stock_postgres()
     });
 }
 
+fn programs_cannot_open_relations(compute: &Compute) {
+    let mut session = compute.connection();
+    for command in [
+        "cat global/$F",
+        "cd global; md5sum $F",
+        "wc <global/$F",
+        "tar -C global -cf /dev/zero $F",
+    ] {
+        for (file, is_allowed) in [("1262", false), ("../postgresql.conf", true)] {
+            let sql = format!("copy (select where false) to program 'F={file}; ({command}) >/dev/null'");
+            assert_eq!(value(&mut session, &sql).is_ok(), is_allowed, "{sql}");
+        }
+    }
+}
+
 /// A clean stop saves exactly those pages of unlogged tables whose writes were noticed.
 #[test]
 fn a_write_is_noticed_or_refused() {
@@ -223,11 +238,14 @@ fn a_write_is_noticed_or_refused() {
             expected
         );
     }
+    programs_cannot_open_relations(&compute);
     // Outside the data directory, a sync reaches the kernel, which refuses this one.
     let sync = "select file_call('backend open none fsync /dev/null 0')";
     assert_eq!(compute.sql(&[sync]), "EINVAL");
     compute.stop();
-    let compute = fixture.cold("second");
+    // The space changes how programs inherit the shim.
+    let compute = fixture.cold("second compute");
+    programs_cannot_open_relations(&compute);
     for (table, way) in writes.iter().enumerate() {
         let rows = format!("select count(*), max(right(v, 8)) from t{table}");
         assert_eq!(compute.sql(&[&rows]), format!("{BLOCKS}|changed!"), "{way}");

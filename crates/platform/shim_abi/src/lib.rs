@@ -15,8 +15,8 @@
 //! the callers.
 //!
 //! **Environment.** The sidecar starts Postgres with [`ENV_SHM`], [`ENV_SOCKET`] and [`ENV_DATA`] (all absolute
-//! paths); the shim copies them and removes them, with `LD_PRELOAD`, before Postgres or a child can see them.
-//! Without [`ENV_SHM`] the shim does nothing at all.
+//! paths); the shim copies them and removes them before Postgres or a child can see them.
+//! Without [`ENV_SHM`] the shim does not use the tier.
 
 pub mod backpressure;
 pub mod demand;
