@@ -136,6 +136,75 @@ fn they_are_kept_or_reported() {
 }
 
 #[test]
+fn earlier_contents_do_not_return_unless_postgres_needs_them() {
+    let tier = start_tier();
+    let compute = tier.compute("main", "main");
+    compute.sql(&["alter system set logging_collector = on"]);
+    shell(
+        &compute,
+        "mkdir k; printf '#' | tee k/a.conf d.conf huge.key large.key link.key run.key used.conf",
+    );
+    shell(
+        &compute,
+        "chmod +x run.key; echo \"include 'used.conf'\" >>postgresql.conf",
+    );
+    compute.stop();
+
+    let compute = tier.compute("main", "main");
+    for command in [
+        "rm -r k d.conf; mkdir d.conf; printf new | tee k d.conf/a",
+        "truncate -s 9M huge.key; yes n | tr -d '[:space:]' | head -c 2M >large.key",
+        "ln -sf run.key link.key; ln -sf run.key used.conf",
+        "mkdir ext log/sub; touch ext/pg_internal.init pg_logical/mappings/mine log/ext.dat log/sub/x",
+    ] {
+        shell(&compute, command);
+    }
+    compute.stop();
+
+    let compute = tier.compute("main", "main");
+    assert_eq!(
+        ["k", "d.conf/a", "huge.key", "link.key", "large.key", "used.conf"].map(|path| read(&compute, path)),
+        ["new", "new", "absent", "absent", "nnnnnnnnn", "#"]
+    );
+    shell(&compute, "test -x run.key");
+    assert_notice(
+        &compute,
+        &[
+            "were not kept",
+            "huge.key",
+            "link.key",
+            "ext/pg_internal.init",
+            "mappings/mine",
+            "log/ext.dat",
+            "log/sub",
+        ],
+    );
+    assert!(!compute.status()["notices"].to_string().contains("log/postgresql"));
+
+    let replica = tier.compute_with("main", "replica", &["--replica"]);
+    shell(&replica, "printf 9 >run.key");
+    let log = replica.directory().join("postgres.log");
+    replica.stop();
+    let log = fs::read_to_string(log).unwrap();
+    assert!(log.contains("when it stops: \"run.key\"\n"), "{log}");
+}
+
+#[test]
+fn a_failed_store_is_reported_by_the_next_start() {
+    let tier = start_tier();
+    let compute = tier.compute("main", "main");
+    // The store refuses this link at once. An outage would take 30 seconds.
+    shell(&compute, "cd ..; mv data moved; ln -s moved data");
+    let home = compute.directory().to_owned();
+    compute.stop();
+    fs::remove_dir_all(home.join("moved")).unwrap();
+    let compute = tier.compute("main", "main");
+    assert_notice(&compute, &["the last stop", "could not store"]);
+    compute.stop();
+    assert_eq!(tier.compute("main", "main").status()["notices"].to_string(), "[]");
+}
+
+#[test]
 fn a_restart_is_not_misled_by_times_owners_links_or_tablespaces() {
     let tier = start_tier();
     let compute = tier.compute("main", "main");

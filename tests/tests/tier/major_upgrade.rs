@@ -136,6 +136,7 @@ fn main_is_checked_rehearsed_switched_and_taken_back() {
         "select lo_from_bytea(4242, 'large')",
         "vacuum full pg_class, pg_index, pg_largeobject",
         "select pg_create_physical_replication_slot('follower')",
+        "copy (select) to program 'mkdir -p 1/2/3/4/5/6/7/8/9; cat >1/2/3/4/5/6/7/8/9/deep'",
         "create extension adminpack",
         "alter system set work_mem = '7MB'",
         "alter system set vacuum_defer_cleanup_age = 1",
@@ -211,6 +212,7 @@ fn main_is_checked_rehearsed_switched_and_taken_back() {
     );
     assert_eq!([version(&main), version(&replica)], ["18", "18"]);
     assert_eq!(sql(&main, contents), "10001|1|large|7MB|8|4");
+    sql(&main, "select pg_read_file('1/2/3/4/5/6/7/8/9/deep')");
     assert_eq!(
         sql(
             &main,

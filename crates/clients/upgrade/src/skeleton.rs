@@ -145,13 +145,18 @@ impl Source {
                 "the base backup has the invalid path `{relative}`"
             );
             let path = self.data.join(relative);
+            let failed = || format!("creating `{relative}` of the data directory");
             if let Some(oid) = tablespace_of(relative) {
                 // In-place tablespaces too, which pg_upgrade does not support.
                 let location = workspace.tablespaces().join(oid.to_string());
                 fs::create_dir_all(&location)?;
                 symlink(location, path)?;
             } else if chunk.path.ends_with('/') {
-                fs::create_dir_all(path)?;
+                // After a crash the tier may have a file and a directory of one name. A compute also gets the directory.
+                if path.is_file() {
+                    fs::remove_file(&path).with_context(failed)?;
+                }
+                fs::create_dir_all(path).with_context(failed)?;
                 places.extend(place_of(relative));
             } else if chunk.on_demand {
                 let FileKind::Slru { kind, segment } = classify(relative) else {
@@ -166,7 +171,8 @@ impl Source {
                     .write(true)
                     .create(true)
                     .truncate(false)
-                    .open(path)?;
+                    .open(path)
+                    .with_context(failed)?;
                 file.write_all_at(&chunk.data, chunk.offset)?;
                 if chunk.last && chunk.file_bytes > 0 {
                     file.set_len(chunk.file_bytes)?;

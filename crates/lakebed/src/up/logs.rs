@@ -13,7 +13,7 @@ use lakebed_agent::layout;
 use lakebed_agent::target::Target;
 use lakebed_agent::tenant::TENANT;
 use lakebed_fs::beneath::{Beneath, is_unavailable};
-use lakebed_pghost::server_log::{COLLECTED, STANDARD_ERROR, collected};
+use lakebed_pghost::server_log::{COLLECTED, STANDARD_ERROR, collected, is_compressed};
 use serde_json::json;
 
 use crate::cli::LogsArgs;
@@ -104,6 +104,9 @@ impl Cursor {
     /// The last `limit` complete lines since the previous call.
     fn read(&mut self, mut file: File, limit: usize) -> io::Result<VecDeque<String>> {
         let mut lines = VecDeque::new();
+        if is_compressed(&file) {
+            return Ok(lines);
+        }
         let found = file.metadata()?;
         if found.ino() != self.inode || found.len() < self.offset {
             (self.inode, self.offset) = (found.ino(), 0);

@@ -24,6 +24,7 @@ pub fn origin(path: &str) -> Origin {
     match path.split('/').collect::<Vec<_>>()[..] {
         ["base" | "global" | "pg_commit_ts" | "pg_logical" | "pg_multixact" | "pg_stat" | "pg_tblspc"]
         | ["pg_twophase" | "pg_wal" | "pg_xact"]
+        | ["pg_logical", "mappings"]
         | ["pg_multixact", "members" | "offsets"]
         | ["pg_tblspc", _, _] => Origin::Shared,
         ["base", database] | ["pg_tblspc", _, _, database] if is_oid(database) => Origin::Shared,
@@ -35,7 +36,7 @@ pub fn origin(path: &str) -> Origin {
         | ["autoprewarm.blocks" | "autoprewarm.blocks.tmp"]
         | ["pg_replslot", ..]
         | ["pg_wal", "archive_status" | "summaries", ..]
-        | ["pg_logical", "mappings" | "snapshots" | "replorigin_checkpoint" | "replorigin_checkpoint.tmp", ..]
+        | ["pg_logical", "snapshots" | "replorigin_checkpoint" | "replorigin_checkpoint.tmp", ..]
         | ["pg_stat", "pgstat.stat" | "pgstat.tmp" | "pg_stat_statements.stat" | "pg_stat_statements.stat.tmp"]
         | ["pg_stat", "lakebed.prewarm" | "lakebed.prewarm.tail"]
         | ["base", "pgsql_tmp", ..]
@@ -46,12 +47,16 @@ pub fn origin(path: &str) -> Origin {
             Origin::Server
         }
         ["pg_wal" | "pg_twophase", name] if is_hex(name) || name.starts_with("xlogtemp.") => Origin::Server,
+        ["pg_logical", "mappings", name] if name.starts_with("map-") => Origin::Server,
         [name] if name.starts_with(".s.PGSQL.") => Origin::Server,
 
         ["standby.signal" | "recovery.signal" | "recovery.conf" | "tablespace_map", ..] => {
             Origin::Refused("Lakebed manages recovery")
         }
-        [".lakebed" | "pg_wal" | "pg_twophase", ..] | ["pg_tblspc", _] => managed,
+        [".lakebed" | "pg_wal" | "pg_twophase", ..] | ["pg_tblspc", _] | ["pg_logical", "mappings", ..] => managed,
+        // The tier takes these for temporary files wherever they are.
+        [.., "pgsql_tmp", _] => managed,
+        [.., "pg_internal.init"] => Origin::Refused("its name is reserved"),
         // A pageserver gives these names a meaning.
         _ if path.starts_with("origin:") || path.starts_with("pg_stat/lakebed.prewarm") => {
             Origin::Refused("its name is reserved")
@@ -90,6 +95,9 @@ mod tests {
             ".lakebed",
             "origin:1",
             "pg_wal/a",
+            "a/pg_internal.init",
+            "a/pgsql_tmp/b",
+            "pg_logical/mappings/a",
             "pg_tblspc/a",
         ] {
             assert!(matches!(origin(path), Origin::Refused(_)), "{path}");

@@ -4,6 +4,7 @@
 //! more. A primary stores the changed ones when Postgres has exited, and at a limited rate while it runs, which reduces
 //! what a crash loses. Whatever is not kept gets a notice, and a line in the server's log.
 
+mod failed_store;
 mod index;
 mod scan;
 mod tracker;
@@ -22,8 +23,10 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::configuration::config_files::{ConfigFiles, Released};
 use crate::lifecycle::instance::{Instance, STOP_TIMEOUT};
 use crate::lifecycle::server_log::ServerLog;
+use failed_store::FailedStore;
 use scan::Tree;
 use tracker::{Changes, Tracker};
 
@@ -46,6 +49,7 @@ struct Destination {
     placement: Placement,
     term: Term,
     standing: watch::Receiver<Standing>,
+    released: Released,
 }
 
 impl Destination {
@@ -75,6 +79,7 @@ pub(crate) struct ExtensionFiles {
     tracker: Arc<Mutex<Tracker>>,
     destination: Option<Destination>,
     log: ServerLog,
+    failed_store: FailedStore,
     start_notices: Vec<String>,
     notice: watch::Sender<Option<String>>,
     finishing: CancellationToken,
@@ -85,7 +90,7 @@ impl ExtensionFiles {
     pub(crate) fn restore(
         instance: &Instance,
         log: ServerLog,
-        writer: Option<(Term, watch::Receiver<Standing>)>,
+        writer: Option<(Term, watch::Receiver<Standing>, Released)>,
         after_crash: bool,
     ) -> anyhow::Result<Arc<ExtensionFiles>> {
         let tree = Tree {
@@ -94,12 +99,14 @@ impl ExtensionFiles {
             version: instance.branch.version,
             log_link: log.link.clone(),
         };
-        let (tracker, start_notices) = Tracker::restore(tree, instance.owner(), after_crash)
+        let (tracker, mut start_notices) = Tracker::restore(tree, instance.owner(), after_crash)
             .context("restoring the files of extensions")?;
+        let failed_store = FailedStore::new(instance);
+        start_notices.extend(failed_store.notice(instance.open_home()?));
         start_notices.iter().for_each(|notice| log.warn(notice));
         Ok(Arc::new(ExtensionFiles {
             tracker: Arc::new(Mutex::new(tracker)),
-            destination: writer.map(|(term, standing)| Destination {
+            destination: writer.map(|(term, standing, released)| Destination {
                 branch: instance.branch.clone(),
                 placement: Placement {
                     shards: instance.placement.shards.clone(),
@@ -107,8 +114,10 @@ impl ExtensionFiles {
                 },
                 term,
                 standing,
+                released,
             }),
             log,
+            failed_store,
             start_notices,
             notice: watch::Sender::new(None),
             finishing: CancellationToken::new(),
@@ -124,6 +133,8 @@ impl ExtensionFiles {
 
     /// Runs until [`ExtensionFiles::finish`].
     pub(crate) async fn follow(self: Arc<Self>) {
+        // Only now, so that a failed start does not use up the notice.
+        self.failed_store.clear();
         let (mut pause, mut paid_until) = (POLL, Instant::now());
         while self.finishing.run_until_cancelled(sleep(pause)).await.is_some() {
             let began = Instant::now();
@@ -143,24 +154,36 @@ impl ExtensionFiles {
         }
     }
 
-    /// Stores the last changes, after Postgres has exited.
-    pub(crate) async fn finish(&self) {
+    /// Stores the last changes, after Postgres has exited. Those of a primary's `configuration` come first, because it may release files.
+    pub(crate) async fn finish(&self, configuration: Option<&mut ConfigFiles>) {
         self.finishing.cancel();
-        let stored = timeout(STOP_TIMEOUT, async { self.store(self.scan().await?, true).await }).await;
+        let store = async {
+            let configured = match configuration {
+                Some(files) => files.store().await,
+                None => Ok(()),
+            };
+            self.store(self.scan().await?, true).await.and(configured)
+        };
+        let stored = timeout(STOP_TIMEOUT, store).await;
         if let Err(error) = stored
             .context("the pageserver or object storage did not respond")
             .flatten()
         {
             self.log.warn(&format!(
-                "the latest changes to the files of extensions may be lost: {error:#}"
+                "the latest changes to configuration files and the files of extensions may be lost: {error:#}"
             ));
+            if self.destination.is_some() {
+                self.failed_store.record();
+            }
         }
     }
 
     async fn scan(&self) -> anyhow::Result<OwnedMutexGuard<Tracker>> {
-        Ok(blocking(self.tracker.clone().lock_owned().await, Tracker::scan)
-            .await?
-            .0)
+        let mut tracker = self.tracker.clone().lock_owned().await;
+        if let Some(destination) = &self.destination {
+            tracker.take_over(std::mem::take(&mut *destination.released.lock().await));
+        }
+        Ok(blocking(tracker, Tracker::scan).await?.0)
     }
 
     /// Returns the cost in bytes.

@@ -74,7 +74,7 @@ impl Replica {
             tracing::error!(reason = %ended, "the replica cannot continue");
         }
         running.postgres.stop_now(KILL_TIMEOUT).await;
-        running.extension_files.finish().await;
+        running.extension_files.finish(None).await;
         self.instance.shut_down();
         let _ = tokio::join!(running.storage.history.release(), self.reporter);
         ended

@@ -14,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 use crate::commit::path::WalReader;
 use crate::config::ComputeConfig;
 use crate::configuration::config_files::ConfigFiles;
-use crate::extension_files::ExtensionFiles;
 use crate::lifecycle::instance::{Instance, KILL_TIMEOUT, STOP_TIMEOUT};
 use crate::lifecycle::postgres::Postgres;
 pub use crate::lifecycle::running::Ended;
@@ -112,13 +111,13 @@ impl Sidecar {
                     _ = standing.wait_for(|standing| standing.lost.is_some()) => {}
                 }
                 running.postgres.stop_now(KILL_TIMEOUT).await;
-                store_last_edits(&mut config_files, &running.extension_files).await;
+                running.extension_files.finish(Some(&mut config_files)).await;
                 save.await;
             }
             Ended::LeaseExpired if commit.standing.borrow().lost.is_none() => {
                 tokio::select! {
                     () = clean_stop::wind_down(&running.postgres, &commit.standing, &shutdown) => {
-                        store_last_edits(&mut config_files, &running.extension_files).await;
+                        running.extension_files.finish(Some(&mut config_files)).await;
                         save.await;
                     }
                     revoked = instance.revoked() => {
@@ -136,7 +135,7 @@ impl Sidecar {
             | Ended::Revoked(_) => stop_immediately(instance, &running.postgres, &ended).await,
             Ended::Postgres(status) => {
                 tracing::error!(status, "Postgres exited");
-                store_last_edits(&mut config_files, &running.extension_files).await;
+                running.extension_files.finish(Some(&mut config_files)).await;
                 save.await;
             }
         }
@@ -159,16 +158,4 @@ async fn stop_immediately(instance: &Instance, postgres: &Postgres, reason: &End
     tracing::error!(%reason, "the compute can no longer write to its branch; stopping Postgres immediately");
     instance.region().set_life(Life::Fenced);
     postgres.stop_now(KILL_TIMEOUT).await;
-}
-
-async fn store_last_edits(files: &mut ConfigFiles, extension_files: &ExtensionFiles) {
-    let (carried, ()) = tokio::join!(
-        tokio::time::timeout(STOP_TIMEOUT, files.carry()),
-        extension_files.finish()
-    );
-    if carried.is_err() {
-        tracing::warn!(
-            "timed out storing the configuration files, so the latest edits may be lost; check the pageserver and object storage"
-        );
-    }
 }

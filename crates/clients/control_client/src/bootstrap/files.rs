@@ -21,8 +21,8 @@ use super::{
     Selection,
 };
 
-/// Maximum nesting of directories, which also ends loops of links. Postgres needs four levels.
-const MAX_DEPTH: usize = 8;
+/// Maximum nesting of directories, which also ends loops of links. A compute stores paths of up to 255 bytes for extensions.
+const MAX_DEPTH: usize = 128;
 /// More than the shutdown checkpoint record occupies, page headers included.
 const CHECKPOINT_RECORD_BYTES: u64 = 256;
 

@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use lakebed_fs::discard::{self, DISCARDED, discard};
 use lakebed_pghost::directory::wait_for_predecessor;
-use lakebed_pghost::server_log::{COLLECTED, STANDARD_ERROR};
+use lakebed_pghost::server_log::{COLLECTED, FAILED_STORE, STANDARD_ERROR};
 use lakebed_scratch::Scratch;
 use lakebed_transport::Security;
 
@@ -95,8 +95,11 @@ fn discard_all_but_logs(directory: &Path) -> anyhow::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let is_log = || {
-            path.file_name()
-                .is_some_and(|name| name == COLLECTED || name.to_string_lossy().starts_with(STANDARD_ERROR))
+            path.file_name().is_some_and(|name| {
+                name == COLLECTED
+                    || name == FAILED_STORE
+                    || name.to_string_lossy().starts_with(STANDARD_ERROR)
+            })
         };
         if path != bin && !is_log() {
             left.push(path);

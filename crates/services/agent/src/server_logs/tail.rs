@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use lakebed_fs::beneath::{Beneath, is_unavailable};
-use lakebed_pghost::server_log::{COLLECTED, STANDARD_ERROR, collected};
+use lakebed_pghost::server_log::{COLLECTED, STANDARD_ERROR, collected, is_compressed};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
@@ -108,6 +108,10 @@ impl<F: FnMut(Block) -> io::Result<()>> Tail<F> {
                 match home.file(&path) {
                     Err(error) if is_unavailable(&error) => {
                         self.remark(&name, &format!("cannot be read: {error}"))?;
+                        position.offset = status.len();
+                    }
+                    Ok(file) if name != STANDARD_ERROR && is_compressed(&file) => {
+                        self.remark(&name, "is compressed, and is not collected")?;
                         position.offset = status.len();
                     }
                     file => self.follow(&home, &name, &file?, position)?,
@@ -214,6 +218,9 @@ mod tests {
         fs::write(home.path().join("postgres.log.1"), "a\nbc\nd\n").unwrap();
         assert_eq!(read("longer\n", false, 99), "d\n!longer\n");
         assert_eq!(read("longer\ne\nf\ng", true, 3), "!f\ng");
+        fs::create_dir(home.path().join(COLLECTED)).unwrap();
+        fs::write(home.path().join("log/old.gz"), b"\x1f\x8b\x08\0\n").unwrap();
+        assert_eq!(read("longer\ne\nf\ng", true, 99), "!");
         fs::remove_file(&log).unwrap();
         std::os::unix::fs::symlink("secret", &log).unwrap();
         assert_eq!(read("secret\n", true, 99), "!");

@@ -5,18 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Context, anyhow};
+use lakebed_fs::beneath::{Beneath, is_unavailable};
 use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_pgconf::includes::resolve;
 use lakebed_pgconf::{AUTO_FILE, Configuration, Files as _, MAIN_FILE};
 use lakebed_types::Term;
 use lakebed_types::data_directory::{FileKind, classify, is_inside};
+use tokio::sync::Mutex;
 
 use crate::configuration::settings::Settings;
 use crate::files::Files;
@@ -26,6 +29,8 @@ const POLL: Duration = Duration::from_secs(1);
 const DELETION_DELAY: Duration = Duration::from_millis(100);
 /// Larger files are not stored.
 const MAX_BYTES: u64 = 1 << 20;
+/// Postgres opens no longer path (`MAXPGPATH`).
+const MAX_PATH_BYTES: usize = 1024;
 /// Files that are stored even if no setting refers to them.
 const ENDINGS: [&str; 5] = [".conf", ".crt", ".key", ".pem", ".crl"];
 /// Directories that hold database state, besides the transient ones.
@@ -57,6 +62,10 @@ const PATH_SETTINGS: [&str; 9] = [
 /// File contents by path, relative to the data directory.
 pub(crate) type Snapshot = BTreeMap<String, Vec<u8>>;
 
+/// Stored files that no longer count as configuration. [`crate::extension_files`] replaces or deletes them, so that a path has
+/// one writer.
+pub(crate) type Released = Arc<Mutex<BTreeSet<String>>>;
+
 /// The file system as seen from a data directory.
 pub(crate) struct LocalFiles<'a>(pub(crate) &'a Path);
 
@@ -87,6 +96,7 @@ pub struct ConfigFiles {
     catalogue: CatalogueClient,
     term: Term,
     known: Snapshot,
+    pub(crate) released: Released,
     running: Option<(Arc<Files>, Settings)>,
 }
 
@@ -101,6 +111,7 @@ impl ConfigFiles {
             catalogue,
             term,
             known: read(data)?,
+            released: Released::default(),
             running: None,
         })
     }
@@ -163,23 +174,41 @@ impl ConfigFiles {
         }
         for path in absent {
             let local = self.data.join(&path);
-            let is_deleted =
-                || fs::symlink_metadata(&local).is_err_and(|error| error.kind() == ErrorKind::NotFound);
-            if is_deleted() {
+            if is_deleted(&local) {
                 tokio::time::sleep(DELETION_DELAY).await;
-                if is_deleted() {
+                if is_deleted(&local) {
                     self.put(path, None).await?;
                 }
+            } else if !self.is_needed(&path) {
+                self.released.lock().await.insert(path.clone());
+                self.known.remove(&path);
             }
         }
         Ok(())
+    }
+
+    /// Whether Postgres may need the file to start, so that an earlier content is better than none.
+    fn is_needed(&self, path: &str) -> bool {
+        let Some((_, settings)) = &self.running else {
+            return true;
+        };
+        let mut paths = used(
+            &self.data,
+            &Configuration::of_data_directory(&LocalFiles(&self.data)),
+        );
+        let named = PATH_SETTINGS.iter().filter_map(|name| settings.applied(name));
+        paths.extend(named.map(|value| resolve(Path::new(MAIN_FILE), &value)));
+        if settings.is_on("ssl") {
+            paths.extend(["server.crt", "server.key"].map(PathBuf::from));
+        }
+        is_among(Path::new(path), &paths) || is_among(&self.data.join(path), &paths)
     }
 
     async fn put(&mut self, path: String, mut content: Option<Vec<u8>>) -> anyhow::Result<()> {
         match &self.running {
             // Read again and queued with the shim's writes, so as not to undo a later ALTER SYSTEM.
             Some((files, _)) if path == AUTO_FILE => {
-                content = LocalFiles(&self.data).read(Path::new(AUTO_FILE)).or(content);
+                content = read_file(&self.data, AUTO_FILE)?.or(content);
                 files.put(&path, content.clone()).await?;
             }
             _ => {
@@ -196,6 +225,19 @@ impl ConfigFiles {
     }
 }
 
+/// Also if a file has replaced one of its directories, or a directory with contents has replaced it. The tier cannot have both.
+fn is_deleted(file: &Path) -> bool {
+    match fs::symlink_metadata(file) {
+        Ok(status) => status.is_dir() && fs::read_dir(file).is_ok_and(|mut entries| entries.next().is_some()),
+        Err(error) => matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory),
+    }
+}
+
+/// Whether `paths` has the file or its directory.
+fn is_among(file: &Path, paths: &BTreeSet<PathBuf>) -> bool {
+    file.ancestors().take(2).any(|path| paths.contains(path))
+}
+
 fn is_storable(status: &fs::Metadata) -> bool {
     status.is_file() && status.len() <= MAX_BYTES
 }
@@ -203,6 +245,7 @@ fn is_storable(status: &fs::Metadata) -> bool {
 fn may_be_configuration(path: &str) -> bool {
     let top = path.split('/').next().unwrap_or_default();
     is_inside(path)
+        && path.len() <= MAX_PATH_BYTES
         && classify(path) == FileKind::Carried
         && !DATABASE_DIRECTORIES.contains(&top)
         && top != ".lakebed"
@@ -244,16 +287,21 @@ fn referenced(data: &Path, configuration: &Configuration) -> BTreeSet<PathBuf> {
     relative.filter(|path| !path.as_os_str().is_empty()).collect()
 }
 
-/// A notice for each file that the configuration uses and the next compute will not get.
-pub(crate) fn unstored(data: &Path, configuration: &Configuration) -> Vec<String> {
+/// Those that are [`referenced`], and those that Postgres reads although they are too large to be parsed here.
+fn used(data: &Path, configuration: &Configuration) -> BTreeSet<PathBuf> {
     let mut paths = referenced(data, configuration);
-    paths.insert(MAIN_FILE.into());
+    paths.extend([MAIN_FILE, AUTO_FILE].map(PathBuf::from));
     paths.extend(
         configuration
             .includes
             .iter()
             .map(|include| resolve(&include.file, &include.value)),
     );
+    paths
+}
+
+/// A notice for each file that the configuration uses and the next compute will not get.
+pub(crate) fn unstored(data: &Path, configuration: &Configuration) -> Vec<String> {
     let notice = |path: &PathBuf| {
         let path = path.strip_prefix(data).unwrap_or(path);
         let status = fs::metadata(data.join(path)).ok()?;
@@ -263,6 +311,8 @@ pub(crate) fn unstored(data: &Path, configuration: &Configuration) -> Vec<String
             "it is reached through a symbolic link"
         } else if status.is_file() && !is_storable(&status) {
             "it is larger than 1 MiB"
+        } else if status.is_file() && matches!(read_file(data, path.to_str()?), Ok(None)) {
+            "it cannot be read"
         } else {
             return None;
         };
@@ -271,44 +321,63 @@ pub(crate) fn unstored(data: &Path, configuration: &Configuration) -> Vec<String
             path.display()
         ))
     };
-    paths.iter().filter_map(notice).collect()
+    used(data, configuration).iter().filter_map(notice).collect()
 }
 
-/// The paths that this module stores, or reports as [`unstored`].
-pub(crate) fn claimed(data: &Path) -> io::Result<BTreeSet<String>> {
+/// The paths that this module stores, or reports as [`unstored`], and whether the configuration refers to each.
+pub(crate) fn claimed(data: &Path) -> io::Result<BTreeMap<String, bool>> {
     let referenced = referenced(data, &Configuration::of_data_directory(&LocalFiles(data)));
     let referenced = referenced
         .iter()
-        .filter_map(|path| path.to_str().map(str::to_owned));
-    Ok(read(data)?.into_keys().chain(referenced).collect())
+        .filter_map(|path| Some((path.to_str()?.to_owned(), true)));
+    let stored = read(data)?.into_keys().map(|path| (path, false));
+    Ok(stored.chain(referenced).collect())
+}
+
+/// Accepts an entry of any owner: root may have installed a key, or repaired a file.
+fn admit(parent: Beneath, name: impl AsRef<Path>) -> io::Result<Beneath> {
+    let owner = parent.status(name)?.uid();
+    Ok(parent.of_user(owner))
+}
+
+/// Follows no link, not even one in place of the data directory.
+fn open_directory(data: &Path, path: &str) -> io::Result<Beneath> {
+    let data = std::path::absolute(data)?;
+    let home = Beneath::open(data.parent().unwrap_or(&data))?;
+    let mut names = data.file_name().into_iter().chain(Path::new(path));
+    names.try_fold(home, |parent, name| admit(parent, name)?.directory(name))
+}
+
+/// `None` if it is missing, unreadable, too large or not a regular file.
+fn read_file(data: &Path, path: &str) -> io::Result<Option<Vec<u8>>> {
+    let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
+    let file = match open_directory(data, directory).and_then(|parent| admit(parent, name)?.file(name)) {
+        Err(error) if is_unavailable(&error) => return Ok(None),
+        file => file?,
+    };
+    let mut content = Vec::new();
+    file.take(MAX_BYTES + 1).read_to_end(&mut content)?;
+    Ok((content.len() as u64 <= MAX_BYTES).then_some(content))
 }
 
 /// The configuration files of a data directory. Symbolic links are not followed.
 pub(crate) fn read(data: &Path) -> io::Result<Snapshot> {
     let referenced = referenced(data, &Configuration::of_data_directory(&LocalFiles(data)));
     let is_wanted = |path: &str| {
-        ENDINGS.iter().any(|ending| path.ends_with(ending))
-            || Path::new(path)
-                .ancestors()
-                .take(2)
-                .any(|path| referenced.contains(path))
+        ENDINGS.iter().any(|ending| path.ends_with(ending)) || is_among(Path::new(path), &referenced)
     };
     let mut files = Snapshot::new();
     let mut directories = vec![String::new()];
     while let Some(directory) = directories.pop() {
-        let entries = match fs::read_dir(data.join(&directory)) {
+        let opened = open_directory(data, &directory).and_then(|opened| Ok((opened.names()?, opened)));
+        let (names, opened) = match opened {
             // Postgres cannot read it either.
-            Err(error)
-                if !directory.is_empty()
-                    && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) =>
-            {
-                continue;
-            }
-            entries => entries?,
+            Err(error) if !directory.is_empty() && is_unavailable(&error) => continue,
+            opened => opened?,
         };
-        for entry in entries {
-            let entry = entry?;
-            let (Ok(name), Ok(status)) = (entry.file_name().into_string(), entry.metadata()) else {
+        for name in names {
+            let name = name?;
+            let (Ok(status), Some(name)) = (opened.status(&name), name.to_str()) else {
                 continue;
             };
             let path = format!("{directory}{name}");
@@ -318,10 +387,7 @@ pub(crate) fn read(data: &Path) -> io::Result<Snapshot> {
             if status.is_dir() {
                 directories.push(path + "/");
             } else if is_storable(&status) && is_wanted(&path) {
-                match fs::read(entry.path()) {
-                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                    content => files.insert(path, content?),
-                };
+                files.extend(read_file(data, &path)?.map(|content| (path, content)));
             }
         }
     }
@@ -331,6 +397,28 @@ pub(crate) fn read(data: &Path) -> io::Result<Snapshot> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn links_and_unreadable_files_are_passed_over() {
+        use std::os::unix::fs::{PermissionsExt, symlink};
+        let check = || {
+            let home = tempfile::tempdir_in("/tmp").unwrap();
+            let data = home.path();
+            for name in ["a.key", "b.key"] {
+                fs::write(data.join(name), "").unwrap();
+            }
+            fs::set_permissions(data.join("a.key"), fs::Permissions::from_mode(0o000)).unwrap();
+            symlink("b.key", data.join("c.key")).unwrap();
+            symlink(".", data.join("d")).unwrap();
+            assert_eq!(Vec::from_iter(read(data).unwrap().into_keys()), ["b.key"]);
+            // As if they were replaced after the listing.
+            for path in ["c.key", "d/b.key"] {
+                assert_eq!(read_file(data, path).unwrap(), None);
+            }
+        };
+        let owner = lakebed_fs::owner::owner_of("nobody").unwrap();
+        lakebed_fs::owner::as_owner(owner, check).unwrap();
+    }
 
     #[test]
     fn configuration_is_found_by_ending_or_reference() {

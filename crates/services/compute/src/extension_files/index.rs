@@ -43,6 +43,11 @@ impl Index {
             omitted_count: listing.unlisted,
             ..Index::default()
         };
+        let executable = listing
+            .unreferenced
+            .iter()
+            .filter(|(_, stamp)| stamp.is_executable);
+        next.executable.extend(executable.map(|(path, _)| path.clone()));
         let mut budgets = [
             (MAX_BYTES, "over the total of 8 MiB"),
             (MAX_STATISTICS_BYTES, "over the total of 63 MiB in pg_stat"),

@@ -8,10 +8,12 @@ use std::path::PathBuf;
 
 use lakebed_fs::beneath::Beneath;
 use lakebed_pghost::extension_files::{Origin, origin};
+use lakebed_pghost::server_log::COLLECTED;
 use lakebed_types::PgVersion;
 use lakebed_types::data_directory::tablespace_of;
 
 use crate::configuration::config_files;
+use crate::lifecycle::server_log::LogLink;
 
 /// Further entries are only counted, unless they are stored already.
 const MAX_LISTED: usize = 10_000;
@@ -54,8 +56,10 @@ pub(super) enum Entry {
 pub(super) struct Listing {
     pub entries: BTreeMap<String, Entry>,
     pub unlisted: usize,
-    /// These are stored, or reported, as configuration files.
-    pub configuration: BTreeSet<String>,
+    /// These are stored, or reported, as configuration files; see [`config_files::claimed`].
+    pub configuration: BTreeMap<String, bool>,
+    /// Those of them that the configuration does not refer to. Only their contents are stored that way.
+    pub unreferenced: BTreeMap<String, Stamp>,
 }
 
 impl Listing {
@@ -63,7 +67,7 @@ impl Listing {
     fn has_content(&self, prefix: &str) -> bool {
         let entries = self.entries.range(prefix.to_owned()..);
         let configuration = self.configuration.range(prefix.to_owned()..).next();
-        configuration.is_some_and(|path| path.starts_with(prefix))
+        configuration.is_some_and(|(path, _)| path.starts_with(prefix))
             || entries
                 .take_while(|(path, _)| path.starts_with(prefix))
                 .any(|(_, entry)| !matches!(entry, Entry::Refused(_)))
@@ -77,8 +81,7 @@ pub(super) struct Tree {
     pub home: Beneath,
     pub data: PathBuf,
     pub version: PgVersion,
-    /// The link to the files of the logging collector.
-    pub log_link: Option<String>,
+    pub log_link: Option<LogLink>,
 }
 
 impl Tree {
@@ -160,8 +163,24 @@ impl Tree {
                 }
                 found => found?,
             };
-            if let Some(entry) = entry.filter(|_| !listing.configuration.contains(&path)) {
-                listing.entries.insert(path, entry);
+            match (entry, listing.configuration.get(&path)) {
+                (Some(entry), None) => drop(listing.entries.insert(path, entry)),
+                (Some(Entry::File(stamp)), Some(false)) => drop(listing.unreferenced.insert(path, stamp)),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists what is not a log. It outlives the data directory, so a stored copy could not be restored there.
+    fn walk_logs(&self, link: &LogLink, listing: &mut Listing) -> io::Result<()> {
+        let directory = self.home.directory(COLLECTED)?;
+        for name in directory.names()?.take(MAX_LISTED) {
+            let name = name?;
+            let text = name.to_string_lossy();
+            if !link.is_log(&text) || directory.status(&name).is_ok_and(|status| !status.is_file()) {
+                let entry = Entry::Refused("the log directory stays on one host and is pruned");
+                listing.entries.insert(format!("{}/{text}", link.path), entry);
             }
         }
         Ok(())
@@ -196,7 +215,10 @@ impl Tree {
             Some(Entry::Refused("its name is reserved"))
         } else if kind.is_file() {
             Some(Entry::File(Stamp::of(&parent.file(name)?.metadata()?)))
-        } else if kind.is_socket() || self.log_link.as_deref() == Some(path) {
+        } else if let Some(link) = self.log_link.as_ref().filter(|link| link.path == path) {
+            self.walk_logs(link, listing)?;
+            None
+        } else if kind.is_socket() {
             None
         } else {
             Some(Entry::Refused("it is a link or a special file"))

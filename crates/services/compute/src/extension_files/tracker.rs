@@ -24,7 +24,7 @@ enum Stored {
     /// It came with an import and does not count towards the limits.
     Imported(Stamp, u64),
     Saved(Stamp, u64),
-    /// A request for it has not completed.
+    /// A request for it has not completed, or it was stored as configuration.
     Unknown,
 }
 
@@ -45,6 +45,8 @@ pub(super) struct Tracker {
     index: Index,
     listing: Listing,
     previous: BTreeMap<String, Entry>,
+    /// [`Listing::unreferenced`] at the start.
+    unreferenced: BTreeMap<String, Stamp>,
     hasher: RandomState,
 }
 
@@ -73,7 +75,7 @@ impl Tracker {
         let expected = index.files.iter().chain(&index.directories).filter(has_place);
         let missing = named(expected.filter(|path| !tree.data.join(path).exists()));
         notices.extend(missing.map(|paths| {
-            format!("these files of the data directory are missing after a crash, branch, restore or upgrade: {paths}")
+            format!("these files of the data directory are missing, because they are not stored for the point at which this compute starts: {paths}")
         }));
         notices.extend(
             index
@@ -87,6 +89,7 @@ impl Tracker {
             stored_index,
             index,
             previous: BTreeMap::new(),
+            unreferenced: BTreeMap::new(),
             hasher: RandomState::new(),
         };
         tracker.adopt_files()?;
@@ -96,20 +99,28 @@ impl Tracker {
             .iter()
             .filter(|path| after_crash && tracker.stored.contains_key(*path));
         notices.extend(named(saved).map(|paths| {
-            format!("this start does not follow a clean stop, so these files of the data directory may lack their latest changes: {paths}")
+            format!("this compute starts from a point at which Postgres was running, so these files of the data directory are as last stored and may lack their latest changes: {paths}")
         }));
         Ok((tracker, notices))
     }
 
     fn adopt_files(&mut self) -> io::Result<()> {
-        for (path, entry) in &mut self.listing.entries {
-            let Entry::File(stamp) = entry else { continue };
-            let mut file = self.tree.open(path)?;
+        let adopt = |path: &String, stamp: &mut Stamp| {
+            let file = self.tree.open(path)?;
             if self.index.executable.contains(path) {
                 file.set_permissions(Permissions::from_mode(0o700))?;
             }
             file.set_modified(SystemTime::now() - BACKDATING)?;
             *stamp = Stamp::of(&file.metadata()?);
+            io::Result::Ok(file)
+        };
+        for (path, stamp) in &mut self.listing.unreferenced {
+            adopt(path, stamp)?;
+        }
+        self.unreferenced.clone_from(&self.listing.unreferenced);
+        for (path, entry) in &mut self.listing.entries {
+            let Entry::File(stamp) = entry else { continue };
+            let mut file = adopt(path, stamp)?;
             let mut content = Vec::new();
             file.read_to_end(&mut content)?;
             let hash = self.hasher.hash_one(&content);
@@ -122,12 +133,18 @@ impl Tracker {
         Ok(())
     }
 
+    /// Takes over files that were stored as configuration. A scan must follow.
+    pub fn take_over(&mut self, paths: BTreeSet<String>) {
+        self.stored
+            .extend(paths.into_iter().map(|path| (path, Stored::Unknown)));
+    }
+
     /// Lists the files, and decides which of them are kept.
     pub fn scan(&mut self) -> io::Result<()> {
         let listing = self.tree.list(&self.stored.keys().cloned().collect())?;
         self.previous = std::mem::replace(&mut self.listing, listing).entries;
         self.stored
-            .retain(|path, _| !self.listing.configuration.contains(path));
+            .retain(|path, _| !self.listing.configuration.contains_key(path));
         self.compare_imported()?;
         self.index = self
             .index
@@ -169,9 +186,12 @@ impl Tracker {
                     (Entry::File(now), Some(Stored::Imported(then, _) | Stored::Saved(then, _))) => {
                         now != then
                     }
-                    _ => matches!(entry, Entry::File(_)),
+                    (Entry::File(_), _) | (_, Some(_)) => true,
+                    _ => self.unreferenced.contains_key(*path),
                 });
-        named(written.map(|(path, _)| path))
+        let unreferenced = self.listing.unreferenced.iter();
+        let edited = unreferenced.filter(|(path, now)| self.unreferenced.get(*path) != Some(now));
+        named(written.map(|(path, _)| path).chain(edited.map(|(path, _)| path)))
     }
 
     /// The changes as of the last scan. While Postgres runs, only those that the scan before saw too: a file may be

@@ -24,6 +24,7 @@ use crate::configuration::settings::Settings;
 /// Limits on the collector's files, apart from those that it is writing.
 const MAX_BYTES: u64 = 128 << 20;
 const MAX_FILES: usize = 500;
+const DEFAULT_PATTERN: &str = "postgresql-%Y-%m-%d_%H%M%S.log";
 const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// See the module header.
@@ -31,8 +32,27 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct ServerLog {
     standard_error: PathBuf,
     owner: Owner,
+    pub(crate) link: Option<LogLink>,
+}
+
+/// The link to the files of the logging collector.
+#[derive(Clone, Debug)]
+pub(crate) struct LogLink {
     /// Relative to the data directory.
-    pub(crate) link: Option<String>,
+    pub(crate) path: String,
+    /// The value of `log_filename`.
+    pattern: String,
+}
+
+impl LogLink {
+    /// Whether the collector may have written a file of this name, now or under an earlier setting.
+    pub(crate) fn is_log(&self, name: &str) -> bool {
+        let pattern = self.pattern.trim_end_matches(".log");
+        let stem = name.trim_end_matches(".csv").trim_end_matches(".json");
+        let prefix = pattern.split('%').next().unwrap_or_default();
+        let suffix = pattern.rsplit_once('%').and_then(|(_, last)| last.get(1..));
+        name.ends_with(".log") || (stem.starts_with(prefix) && stem.ends_with(suffix.unwrap_or_default()))
+    }
 }
 
 impl ServerLog {
@@ -50,7 +70,12 @@ impl ServerLog {
             };
             link = inside
                 .filter(|path| origin(path) == Origin::Extension && make_link(&data.join(path)).is_ok())
-                .map(str::to_owned);
+                .map(|path| LogLink {
+                    path: path.to_owned(),
+                    pattern: settings
+                        .applied("log_filename")
+                        .unwrap_or_else(|| DEFAULT_PATTERN.to_owned()),
+                });
             if link.is_none() && wanted != kept {
                 let reason =
                     "log files there would be deleted when the compute stops; name a directory of their own";

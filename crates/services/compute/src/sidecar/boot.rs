@@ -109,7 +109,7 @@ pub(super) async fn boot(
     let extension_files = ExtensionFiles::restore(
         &instance,
         log,
-        Some((at.term, commit.standing.clone())),
+        Some((at.term, commit.standing.clone(), config_files.released.clone())),
         !start.is_clean,
     )?;
     let storage = instance.serve_files(backup, old_wal, start)?;
