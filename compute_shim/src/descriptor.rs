@@ -1,6 +1,6 @@
 //! What a descriptor means.
 //!
-//! The shim keeps no table of descriptors, because any code can make, copy and close them unseen. Each call asks the
+//! The shim trusts no table of descriptors, because any code can make, copy and close them unseen. Each call asks the
 //! kernel for the inode, and looks that up in [shared memory](lakebed_shim_abi::inodes).
 
 use lakebed_shim_abi::inodes::Pin;

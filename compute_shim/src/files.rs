@@ -21,7 +21,7 @@ use crate::interrupt::Call;
 use crate::place::{Known, Place};
 use crate::socket::{Reply, ask, ask_or_raise};
 use crate::status::Status;
-use crate::{blocks, errno, log, new_relations, programs, real, replica, transfer, walsender};
+use crate::{blocks, errno, log, new_relations, programs, real, replica, transfer, walsender, warm_read};
 
 /// Whether a managed file is known to exist neither locally nor in the tier.
 fn is_nowhere(place: Place<'_>, name: &[u8]) -> bool {
@@ -161,6 +161,7 @@ fn open_managed(region: Region, path: &[u8], flags: c_int, plain: impl Fn(c_int)
 }
 
 fn finish_open(region: Region, fd: c_int, of: SlotRef, flags: c_int) -> c_int {
+    warm_read::note(fd, Some(of).filter(|of| *of != SlotRef::default()));
     keep_if(fd, || {
         if of != SlotRef::default() && region.inodes().slot(Status::of(fd)?.inode) != Some(of) {
             return Err(match region.is_current(of) {

@@ -66,6 +66,25 @@ pub(crate) trait Transfer {
     fn buffers(&self) -> &[iovec];
     fn bytes(&self) -> usize;
 
+    /// Whether the caller may have asked for more.
+    fn may_be_cut(&self) -> bool {
+        self.buffers().len() == MAX_BUFFERS || self.bytes() == (MAX_BLOCKS - 1) * PAGE_SIZE
+    }
+
+    /// After a read of `count` bytes.
+    fn has_zero_page(&self, mut count: usize) -> bool {
+        self.buffers()
+            .iter()
+            .filter(|buffer| buffer.iov_len > 0)
+            .any(|buffer| {
+                let len = buffer.iov_len.min(count);
+                count -= len;
+                // SAFETY: the kernel has just filled this much of the caller's buffer.
+                let bytes = unsafe { core::slice::from_raw_parts(buffer.iov_base.cast::<u8>(), len) };
+                bytes.as_chunks::<PAGE_SIZE>().0.contains(&[0; PAGE_SIZE])
+            })
+    }
+
     fn read_at(&self, fd: c_int, offset: off_t) -> ssize_t {
         // SAFETY: the caller's descriptor and buffers.
         match self.buffers() {

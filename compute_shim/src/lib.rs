@@ -3,7 +3,7 @@
 //! It replaces the file calls of libc. What a call means follows from the file of its [`descriptor`] or [`place`]:
 //!
 //! * *Managed* files, the segments of relations and SLRUs ([`files`], [`blocks`]): local sparse files whose blocks
-//!   the sidecar fills on demand. A present block costs one `statx` more than a plain `pread`.
+//!   the sidecar fills on demand. A [`warm_read`] costs little more than a plain `pread`.
 //! * *WAL* segments ([`wal`]): each write is published to the sidecar; `fdatasync` returns when a quorum has it. Other
 //!   syncs in the data directory do nothing. Followers get only WAL that the quorum has ([`walsender`]).
 //! * *Carried* files: a rename waits until the tier has the file.
@@ -56,5 +56,6 @@ mod transfer;
 mod user;
 mod wal;
 mod walsender;
+mod warm_read;
 mod watchdog;
 mod workers;

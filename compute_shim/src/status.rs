@@ -1,4 +1,4 @@
-//! What the kernel says about a local file. Every read and write starts here.
+//! What the kernel says about a local file.
 
 use core::ffi::CStr;
 

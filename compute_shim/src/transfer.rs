@@ -7,7 +7,7 @@ use libc::{c_int, off_t, size_t, ssize_t};
 use crate::descriptor::{Access, Meaning, expose, meaning};
 use crate::iov::{Buffers, Transfer};
 use crate::place::{Name, path_of};
-use crate::{blocks, errno, log, real, start, wal, watchdog};
+use crate::{blocks, errno, log, real, start, wal, warm_read, watchdog};
 
 pub(crate) fn read<T: Transfer>(
     fd: c_int,
@@ -15,14 +15,19 @@ pub(crate) fn read<T: Transfer>(
     offset: Option<off_t>,
     plain: impl FnOnce() -> ssize_t,
 ) -> Result<ssize_t, c_int> {
+    if let Some(count) = offset.and_then(|offset| warm_read::attempt(fd, &into()?, offset)) {
+        return Ok(count);
+    }
     match meaning(fd)? {
         Meaning::Tracked(file) => {
+            warm_read::note(fd, Some(file.of));
             let into = into().ok_or(libc::EINVAL)?;
             at(fd, offset, into.bytes(), |offset| {
                 blocks::read(file, &into, offset)
             })
         }
         Meaning::Local | Meaning::Wal(_) => {
+            warm_read::note(fd, None);
             let count = plain();
             if count > 0
                 && let Some(into) = into()

@@ -1,7 +1,6 @@
 //! A second defence against the two silent losses. Neither check relies on how [`crate::descriptor`] identifies a
 //! file, and each stops the compute.
 
-use lakebed_shim_abi::PAGE_SIZE;
 use lakebed_shim_abi::file_table::{FileState, SharedFile};
 use lakebed_shim_abi::inodes::Pin;
 use lakebed_shim_abi::message::Question;
@@ -38,20 +37,10 @@ pub(crate) fn check_acknowledgement(kind: u8) {
 }
 
 /// After a read that ignored block states: if it returned a page of zeros, the file's *name* must have none either.
-pub(crate) fn check_untracked_read(fd: c_int, into: &impl Transfer, mut count: usize) {
-    let has_zero_page = count >= PAGE_SIZE
-        && into
-            .buffers()
-            .iter()
-            .filter(|buffer| buffer.iov_len > 0)
-            .any(|buffer| {
-                let len = buffer.iov_len.min(count);
-                count -= len;
-                // SAFETY: the kernel has just filled this much of the caller's buffer.
-                let bytes = unsafe { core::slice::from_raw_parts(buffer.iov_base.cast::<u8>(), len) };
-                bytes.as_chunks::<PAGE_SIZE>().0.contains(&[0; PAGE_SIZE])
-            });
-    if has_zero_page && let Some(region) = start::region() {
+pub(crate) fn check_untracked_read(fd: c_int, into: &impl Transfer, count: usize) {
+    if into.has_zero_page(count)
+        && let Some(region) = start::region()
+    {
         check_by_name(region, fd);
     }
 }

@@ -23,6 +23,7 @@ pub mod demand;
 pub mod file_table;
 pub mod frame;
 pub mod hints;
+pub mod holes;
 pub mod inodes;
 pub mod message;
 pub mod path;

@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use crate::backpressure::Backpressure;
 use crate::file_table::FileTable;
+use crate::holes::Holes;
 use crate::inodes::{BUCKETS, InodeEntry, Inodes};
 use crate::ring::WalEntry;
 use crate::stop_reason::StopReason;
@@ -77,6 +78,8 @@ pub struct Control {
     pub miss_cost: AtomicU32,
     /// Set by the shim when it stops Postgres.
     pub stop_reason: StopReason,
+    /// Changed by the sidecar.
+    pub holes: Holes,
 }
 
 /// Positions of the WAL ring; see [`crate::ring`].

@@ -22,8 +22,8 @@ pub mod misplaced_objects;
 pub mod ports;
 mod programs;
 pub mod progress;
-mod spawner;
 mod server_logs;
+mod spawner;
 pub mod target;
 pub mod tenant;
 

@@ -46,7 +46,12 @@ impl SharedMemory {
             .create_new(true)
             .open(&path)?;
         file.set_len(layout.total_bytes() as u64)?;
-        fallocate(&file, FallocateFlags::empty(), 0, layout.inode_buckets().end as u64)?;
+        fallocate(
+            &file,
+            FallocateFlags::empty(),
+            0,
+            layout.inode_buckets().end as u64,
+        )?;
         let system = fstatvfs(&file)?;
         let free = system.f_bavail * system.f_frsize;
         if free < ENOUGH_BYTES {

@@ -298,7 +298,8 @@ impl Slots {
         }
         let (first, bytes) = (end - held.len() as u32, (held.len() * PAGE_SIZE) as u64);
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        let punched = fallocate(&file.file, hole, offset(first), bytes);
+        let holes = &self.region.control().holes;
+        let punched = holes.change(|| fallocate(&file.file, hole, offset(first), bytes));
         for (block, word) in (first..).zip(held.drain(..)).take_while(|_| self.is_current(of)) {
             let (state, epoch) = match punched {
                 Ok(()) => (State::Absent, 0),

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use lakebed_shim_abi::frame::{HEADER_BYTES, Header};
 use lakebed_shim_abi::message::{Answer, Outcome, Question};
-use lakebed_shim_abi::region::SlotRef;
+use lakebed_shim_abi::region::{Region, SlotRef};
 use lakebed_shim_abi::{ENV_DATA, ENV_SHM, ENV_SOCKET};
 use lakebed_types::PAGE_SIZE;
 use rand::{Rng, SeedableRng};
@@ -52,6 +52,7 @@ fn page(block: u32, version: u32) -> [u8; PAGE_SIZE] {
 /// What the library asks for.
 struct Tier {
     file: File,
+    region: Region,
     of: SlotRef,
     versions: [AtomicU32; BLOCKS as usize],
     filled: AtomicU64,
@@ -61,9 +62,8 @@ impl Tier {
     fn fill(&self, first: u32, count: u32) {
         for block in first..first + count {
             let version = self.versions[block as usize].load(Ordering::SeqCst);
-            self.file
-                .write_all_at(&page(block, version), offset(block))
-                .expect("a page");
+            let write = || self.file.write_all_at(&page(block, version), offset(block));
+            self.region.control().holes.change(write).expect("a page");
             self.filled.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -149,6 +149,7 @@ fn a_relation_grows_also_when_shared_memory_is_full() {
         SharedMemory::create(&format!("lakebed-grows-{}", std::process::id()), None).expect("memory");
     let slots = Slots::new(memory.region());
     let tier = Tier {
+        region: memory.region(),
         of: slots.give(relation(&file, path.clone()), BLOCKS).expect("a slot"),
         file,
         versions: [const { AtomicU32::new(0) }; BLOCKS as usize],
@@ -194,6 +195,7 @@ fn a_page_that_was_taken_out_is_never_seen_missing_or_old() {
     let slots = Slots::new(memory.region());
     let slot_file = relation(&file, path);
     let tier = Tier {
+        region: memory.region(),
         file,
         of: slots.give(slot_file, BLOCKS).expect("a slot"),
         versions: [const { AtomicU32::new(0) }; BLOCKS as usize],

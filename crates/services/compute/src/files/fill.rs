@@ -66,10 +66,13 @@ impl Files {
     }
 
     fn write_run(&self, file: &SlotFile, first: u32, pages: &[Bytes]) -> Result<(), FileError> {
-        write_pages(&file.file, first, pages).map_err(|source| FileError::Io {
-            path: file.pages.key(first).to_string(),
-            source,
-        })?;
+        let holes = &self.slots.region.control().holes;
+        holes
+            .change(|| write_pages(&file.file, first, pages))
+            .map_err(|source| FileError::Io {
+                path: file.pages.key(first).to_string(),
+                source,
+            })?;
         self.counters
             .filled
             .fetch_add(pages.len() as u64, Ordering::Relaxed);

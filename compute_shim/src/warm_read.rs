@@ -1,0 +1,55 @@
+//! Reads whole pages without the system call that identifies their file, which would slow a warm scan by a tenth.
+//!
+//! The result itself shows that it is right, whatever the file is: no page is all zeros, and no
+//! [hole](lakebed_shim_abi::holes) has changed meanwhile. A guess of the file's slot only decides whether to try.
+
+use core::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+use lakebed_shim_abi::PAGE_SIZE;
+use lakebed_shim_abi::region::{Region, SlotRef};
+use lakebed_shim_abi::word::{State, Word};
+use libc::{c_int, off_t, ssize_t};
+
+use crate::iov::{Transfer, blocks};
+use crate::{errno, start};
+
+/// By descriptor number: the slot that it last had, plus one.
+static GUESSES: [AtomicU32; 1024] = [const { AtomicU32::new(0) }; 1024];
+
+fn guess(fd: c_int) -> &'static AtomicU32 {
+    &GUESSES[fd as usize % GUESSES.len()]
+}
+
+pub(crate) fn note(fd: c_int, of: Option<SlotRef>) {
+    guess(fd).store(of.map_or(0, |of| of.slot + 1), Relaxed);
+}
+
+/// `None` if the read must be done in the general way.
+pub(crate) fn attempt(fd: c_int, into: &impl Transfer, offset: off_t) -> Option<ssize_t> {
+    let (region, bytes) = (start::region()?, into.bytes());
+    let is_aligned = (offset as usize).is_multiple_of(PAGE_SIZE)
+        && into
+            .buffers()
+            .iter()
+            .all(|buffer| buffer.iov_len.is_multiple_of(PAGE_SIZE));
+    if !is_aligned || into.may_be_cut() || !seems_warm(region, fd, blocks(offset as u64, bytes)) {
+        return None;
+    }
+    let kept = errno::get();
+    let count = region
+        .control()
+        .holes
+        .unchanged_during(|| into.read_at(fd, offset));
+    errno::set(kept);
+    count.filter(|count| *count == bytes as ssize_t && !into.has_zero_page(bytes))
+}
+
+/// The first read of a block drives read-ahead.
+fn seems_warm(region: Region, fd: c_int, (first, end): (u32, u32)) -> bool {
+    let of = guess(fd).load(Relaxed).checked_sub(1).map(SlotRef::live);
+    of.filter(|of| region.is_current(*of)).is_none_or(|of| {
+        (first..end.min(region.blocks(of.slot)))
+            .map(|block| Word::from_bits(region.word(of.slot, block).load(Relaxed)))
+            .all(|word| word.state() == State::Present && !word.is_unread())
+    })
+}
