@@ -51,7 +51,7 @@ safekeeper:
 pageserver:
   replicas: 2
   resources:
-    requests: {cpu: 500m, memory: 2Gi}
+    requests: {cpu: 500m, memory: 2Gi}    # the default memory budget is four fifths of this
   volume: {size: 100Gi}
 
 agent:

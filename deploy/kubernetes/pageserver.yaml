@@ -71,6 +71,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: LAKEBED_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            - name: LAKEBED_MEMORY_REQUEST  # determines the default memory budget
+              valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}
           envFrom:
             - secretRef: {name: object-storage, optional: true}
           ports:

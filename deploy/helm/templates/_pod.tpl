@@ -58,6 +58,9 @@ containers:
       - {name: LAKEBED_CONNECT, value: "lakebed://controller-0:7000,controller-1:7000,controller-2:7000"}
       - {name: LAKEBED_CREDENTIALS, value: /etc/lakebed-credentials}
       {{- end }}
+      {{- if eq .role "pageserver" }}
+      - {name: LAKEBED_MEMORY_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}}
+      {{- end }}
       {{- range .values.env }}
       - {{ toJson . }}
       {{- end }}

@@ -26,7 +26,10 @@ fn start() -> (Tier, TempDir) {
     for name in tier.names("pageserver") {
         let path = tier.home().join(format!("{name}.toml"));
         let text = fs::read_to_string(&path).expect("a configuration");
-        let text = text.replace("[pageserver]\n", "[pageserver]\nidle_s = 1\n");
+        let text = text.replace(
+            "[pageserver]\n",
+            "[pageserver]\nidle_s = 1\nflush_interval_s = 1\n",
+        );
         fs::write(path, text).expect("a configuration");
         tier.kill_role(&name);
         tier.start_role(&name);

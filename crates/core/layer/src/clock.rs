@@ -22,6 +22,12 @@ const OVERHEAD_BYTES: usize = 96;
 pub trait Kept {
     /// Bytes that it takes in memory.
     fn size(&self) -> usize;
+
+    /// Called when it enters the cache, with its size there.
+    fn inserted(&self, _bytes: usize) {}
+
+    /// Called when it is evicted, with the same size.
+    fn evicted(&self, _bytes: usize) {}
 }
 
 /// See the module header.
@@ -33,6 +39,15 @@ pub struct Clock<K, V> {
 struct Entry<V> {
     value: V,
     used: AtomicBool,
+}
+
+impl<V: Kept> Entry<V> {
+    /// Notifies the value, and returns the bytes that are freed.
+    fn evicted(&self) -> usize {
+        let bytes = self.value.size() + OVERHEAD_BYTES;
+        self.value.evicted(bytes);
+        bytes
+    }
 }
 
 /// Some of the entries.
@@ -85,7 +100,9 @@ impl<K: Copy + Eq + Hash, V: Kept> Clock<K, V> {
         };
         let used = AtomicBool::new(false);
         // Names of a part change under its lock.
-        if self.entries.pin().try_insert(name, Entry { value, used }).is_ok() {
+        let entries = self.entries.pin();
+        if let Ok(entry) = entries.try_insert(name, Entry { value, used }) {
+            entry.value.inserted(bytes);
             part.names.push(name);
             part.bytes += bytes;
             self.make_room(&mut part);
@@ -104,20 +121,23 @@ impl<K: Copy + Eq + Hash, V: Kept> Clock<K, V> {
                 continue;
             }
             part.names.swap_remove(part.hand);
-            let gone = entries.remove(&name);
-            part.bytes -= gone.map_or(0, |gone| gone.value.size() + OVERHEAD_BYTES);
+            part.bytes -= entries.remove(&name).map_or(0, Entry::evicted);
         }
     }
 
-    /// Evicts everything.
-    pub(crate) fn clear(&self) {
+    /// Evicts the entries that `matches` selects. With `spare_used`, those that were used lately get a second chance.
+    pub(crate) fn evict(&self, spare_used: bool, matches: impl Fn(&K) -> bool) {
         let entries = self.entries.pin();
+        let spared = |entry: &Entry<V>| spare_used && entry.used.swap(false, Ordering::Relaxed);
         for part in &self.parts {
-            let mut part = part.lock().unwrap_or_else(PoisonError::into_inner);
-            for name in std::mem::take(&mut part.names) {
-                entries.remove(&name);
-            }
-            part.bytes = 0;
+            let Part { names, bytes, .. } = &mut *part.lock().unwrap_or_else(PoisonError::into_inner);
+            names.retain(|name| {
+                let stays = !matches(name) || entries.get(name).is_some_and(spared);
+                if !stays {
+                    *bytes -= entries.remove(name).map_or(0, Entry::evicted);
+                }
+                stays
+            });
         }
     }
 

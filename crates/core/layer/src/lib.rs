@@ -10,21 +10,23 @@
 //! - [`Memtable`] takes values as they are ingested; [`ImagePolicy`] says when a page's chain has become long.
 //! - A layer *file* holds values sorted by page and LSN; [`mod@format`] writes, reads and checks it.
 //! - [`LayerMap`] is which layers there are and which of them a read asks; [`read()`] asks them.
-//! - [`plan()`] decides what to merge, [`Merge`] does it, a page at a time, keeping what [`ReadPoints`] still need.
+//! - [`next_compaction`] decides what to compact. [`Merge`] or [`Rewrite`] does it, a page at a time, keeping what [`ReadPoints`] still need.
 //! - [`durable_steps`] says in which order a change becomes durable.
 //! - A [`Chain`] collects values, newest first, until one that stands for itself.
 //!
 //! The crate is pure: it sees bytes and places in files, never a file. What a value does to a page is the business of
 //! `redo` and `ingest`, what is stored when and where that of the pageserver.
 //!
-//! What is missing: small partitions side by side are never joined, an edit copies the whole map, what a page was before it
-//! was dropped is kept as its newest version, and the random operations of the tests have no drops and truncations.
+//! An edit copies the whole map.
 #![forbid(unsafe_code)]
 
 mod chain;
 mod change;
 pub mod clock;
+mod compat;
 mod desc;
+pub mod eviction;
+mod flush_policy;
 pub mod format;
 mod image;
 pub mod key_text;
@@ -44,13 +46,20 @@ mod waste;
 
 pub use chain::Chain;
 pub use change::{Durable, durable_steps};
+pub use compat::plan;
 pub use desc::{BadLayerId, LayerDesc, LayerId, LayerKind};
+pub use flush_policy::{FlushPolicy, Unflushed};
 pub use image::{ImagePolicy, SinceImage};
 pub use level0::Level0Job;
-pub use map::{Base, Edit, Joined, LayerMap, MapChange, MapError, Merged, PageRange, Partition};
+pub use map::{Base, Edit, Joined, LayerMap, MapChange, MapError, Merged, PageRange, Partition, Revision};
 pub use memtable::{Memtable, MemtableError, SpareMemory, TablePage};
-pub use merge::{Finished, Merge, MergeCount, MergeError, MergeRules, NewLayers, Step};
-pub use plan::{Job, PartitionJob, Plan, PlanPolicy, Reclaimed, debt, plan, until_late};
+pub use merge::{
+    Finished, Merge, MergeCount, MergeError, MergeRules, NewLayers, ReadLayer, Rewrite, Rewritten, Step,
+};
+pub use plan::{
+    Compaction, Job, PartitionJob, Plan, PlanPolicy, Reclaimed, RewriteJob, RewriteKind, debt,
+    next_compaction, until_late,
+};
 pub use read::{read, read_by};
 pub use replayed::Replayed;
 pub use retention::ReadPoints;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use lakebed_controller::ControllerConfig;
 use lakebed_gateway::GatewayConfig;
 use lakebed_input::retention_text;
-use lakebed_pageserver::config::PageserverConfig;
+use lakebed_pageserver::config::{PageserverConfig, PageserverLimits};
 use lakebed_safekeeper::SafekeeperConfig;
 use lakebed_safekeeper::backup::BackupConfig;
 use lakebed_safekeeper::scrub::ScrubConfig;
@@ -31,6 +31,11 @@ pub fn page() -> String {
         section::<BackupConfig>("safekeeper.backup", "services/safekeeper/src/backup/mod.rs"),
         section::<ScrubConfig>("safekeeper.scrub", "services/safekeeper/src/scrub/mod.rs"),
         section::<PageserverConfig>("pageserver", "services/pageserver/src/config.rs"),
+        rows(
+            &PageserverLimits::default(),
+            "services/pageserver/src/config.rs",
+            &[],
+        ),
         section::<GatewayConfig>("gateway", "services/gateway/src/config.rs"),
         compute_section(),
         section::<lakebed_agent::config::AgentConfig>("agent", "services/agent/src/config.rs"),

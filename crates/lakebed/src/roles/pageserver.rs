@@ -1,6 +1,7 @@
 //! `lakebed pageserver`.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use lakebed_control_client::health::Checks;
 use lakebed_control_client::registration::{Registration, Report, fresh_incarnation, keep_reporting};
 use lakebed_fs::permissions::make_private;
 use lakebed_keys::{NodeKeys, Providers};
-use lakebed_pageserver::config::PageserverConfig;
+use lakebed_pageserver::config::{PageserverConfig, PageserverLimits};
 use lakebed_pageserver::daemon::{HotQuery, Managers, Pageserver, hot_json, layers_json, status_json};
 use lakebed_pageserver::node::Node;
 use lakebed_proto::v1;
@@ -25,15 +26,35 @@ use prometheus_client::registry::Registry;
 
 use super::admission::{Admission, Proof};
 use super::keys::OfPageserver;
-use super::{check, node_process, read_config, say_ready, serve_admin, shutdown_on_signals};
+use super::{NodeSettings, check, node_process, read_config, say_ready, serve_admin, shutdown_on_signals};
 use crate::cli::RoleArgs;
 
 /// Controllers hear of a start at once. Those that take longer are down, or just starting too.
 const HEAD_START: Duration = Duration::from_secs(3);
 
+/// The memory that a scheduler such as Kubernetes has reserved for this process.
+const MEMORY_REQUEST: &str = "LAKEBED_MEMORY_REQUEST";
+
+/// The tables `[node]` and `[pageserver]`.
+fn read(path: &Path) -> anyhow::Result<(NodeSettings, PageserverConfig, PageserverLimits)> {
+    let (node, table) = read_config::<toml::Table>(path, "pageserver")?;
+    let place = || format!("{}, table [pageserver]", path.display());
+    let limit_keys = serde_json::to_value(PageserverLimits::default())?;
+    let (limits, config): (toml::Table, toml::Table) = table
+        .into_iter()
+        .partition(|(key, _)| limit_keys.get(key).is_some());
+    let config: PageserverConfig = config.try_into().with_context(place)?;
+    let limits: PageserverLimits = limits.try_into().with_context(place)?;
+    limits.check(&config).with_context(place)?;
+    let requested = std::env::var(MEMORY_REQUEST).map_or(Ok(0), |text| lakebed_input::bytes(&text));
+    let requested = requested.with_context(|| format!("invalid value of {MEMORY_REQUEST}"))?;
+    let host = lakebed_agent::cgroup::capacity().memory_bytes;
+    Ok((node, config, limits.on_host(host, requested)))
+}
+
 /// Runs until a signal. `managers` replay records of extensions.
 pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
-    let (node, config) = read_config::<PageserverConfig>(&args.config, "pageserver")?;
+    let (node, config, limits) = read(&args.config)?;
     let constant = super::report(&node, Some(&config.store))?;
     telemetry::init(node.log_format, "info")?;
     node.secure(Role::Pageserver, config.listen)?;
@@ -51,8 +72,9 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
     let store = BlobStore::open(&config.store)?;
     let keys = NodeKeys::open(&config.data_dir, Providers::from_environment()).await?;
     let (server, probed) = tokio::join!(
-        Pageserver::start_with_keyring(
+        Pageserver::start_with_limits(
             config.clone(),
+            &limits,
             managers,
             keys.keyring(),
             &mut registry,
@@ -174,6 +196,30 @@ fn process(node: Arc<Node>, failed_probe: impl Fn() -> Option<String> + Send + S
 
 fn sample(node: &Node, samples: &mut Samples) {
     samples.add("lakebed_pageserver_ingest_lag_bytes", &[], node.load().1 as f64);
+    let memory = node.memory_use();
+    samples.add(
+        "lakebed_pageserver_memory_budget_bytes",
+        &[],
+        memory.budget_bytes as f64,
+    );
+    samples.add(
+        "lakebed_pageserver_feeds_waiting",
+        &[],
+        memory.feeds_waiting as f64,
+    );
+    for (purpose, bytes) in [
+        ("write_buffers", memory.write_buffer_bytes),
+        ("metadata", memory.metadata_bytes),
+        ("index_cache", memory.index_cache_bytes),
+        ("read_caches", memory.read_cache_bytes),
+        ("transfers", memory.transfer_bytes),
+    ] {
+        samples.add(
+            "lakebed_pageserver_memory_bytes",
+            &[("purpose", purpose)],
+            bytes as f64,
+        );
+    }
     let mut sizes = BTreeMap::new();
     for timeline in node.timelines() {
         *sizes.entry(timeline.identity.tenant).or_insert(0) += timeline.sizes().layer_bytes;

@@ -25,9 +25,18 @@ pub(crate) const WINDOW_BYTES: u32 = 16 << 20;
 /// # Errors
 /// The address is not one, or nobody answers in time.
 pub async fn connect(address: &str) -> Result<Channel, Error> {
+    connect_with_window(address, WINDOW_BYTES).await
+}
+
+/// As [`connect`]. The peer can send only `window_bytes` of a response ahead of its reader.
+///
+/// # Errors
+/// As [`connect`].
+pub async fn connect_with_window(address: &str, window_bytes: u32) -> Result<Channel, Error> {
+    let endpoint = endpoint(address)?.initial_stream_window_size(window_bytes);
     match Connector::of_process(address) {
-        Some(connector) => endpoint(address)?.connect_with_connector(connector).await,
-        None => endpoint(address)?.connect().await,
+        Some(connector) => endpoint.connect_with_connector(connector).await,
+        None => endpoint.connect().await,
     }
 }
 

@@ -18,7 +18,7 @@ use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
 
 use crate::lock;
-pub(crate) use hierarchy::capacity;
+pub use hierarchy::capacity;
 use hierarchy::{Group, enter, is_exclusive};
 pub use oom::guard_against_group_kill;
 

@@ -143,6 +143,11 @@ fn at<T>(versions: &Versions<T>, lsn: Lsn) -> Option<&T> {
     version_at(versions, lsn).map(|(_, value)| value)
 }
 
+fn content_bytes(versions: &[(Lsn, Option<Bytes>)]) -> usize {
+    let contents = versions.iter().filter_map(|(_, content)| content.as_ref());
+    contents.map(Bytes::len).sum()
+}
+
 /// A database's template, if it was copied from one; `None` once it is gone.
 type Template = Option<DatabasePlace>;
 
@@ -160,6 +165,8 @@ pub struct Catalogue {
     times: Versions<i64>,
     /// How many versions all of them have, without what is below.
     versions: usize,
+    /// Bytes of all versions of files. Those that a branch shares with its parent count once it is thinned.
+    file_bytes: usize,
     /// How many were left when it was thinned.
     thinned: usize,
     /// Of entries that were added and that [`Catalogue::forget_ends`] has not taken: whose pages' lives ended, in LSN order.
@@ -200,8 +207,10 @@ impl Catalogue {
                 let versions = self.files.entry(path.clone()).or_default();
                 if is_statistics(path) {
                     self.versions -= versions.len();
+                    self.file_bytes = self.file_bytes.saturating_sub(content_bytes(versions));
                     versions.clear();
                 }
+                self.file_bytes += content.as_ref().map_or(0, Bytes::len);
                 versions.push((lsn, content.clone()));
             }
             Entry::SlruPage(kind, page, exists) => {
@@ -248,6 +257,28 @@ impl Catalogue {
         let mut ends: Vec<Lsn> = resets.chain(databases).filter(|lsn| *lsn > start).collect();
         ends.sort_unstable();
         ends
+    }
+
+    /// Whether the life of a page from `low` to `high` may have ended after an LSN.
+    pub(crate) fn has_ends(&self, (low, high): (PageKey, PageKey), after: Lsn) -> bool {
+        let PageKey::Rel { rel: first, .. } = low else {
+            return false;
+        };
+        let is_reached = |rel, block| PageKey::Rel { rel, block } <= high;
+        let mut resets = self
+            .resets
+            .range(first..)
+            .take_while(|(rel, _)| is_reached(**rel, 0));
+        let databases = self.databases.range((first.spcnode, first.dbnode)..);
+        let mut databases = databases.take_while(|(place, _)| match high {
+            PageKey::Rel { rel, .. } => **place <= (rel.spcnode, rel.dbnode),
+            _ => true,
+        });
+        resets.any(|(rel, resets)| {
+            resets
+                .iter()
+                .any(|(lsn, from)| *lsn > after && is_reached(*rel, *from))
+        }) || databases.any(|(_, versions)| versions.iter().any(|(lsn, _)| *lsn > after))
     }
 
     /// Pages whose lives ended up to `upto`, as far as they are not forgotten. Not those of a parent.

@@ -26,7 +26,7 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 use crate::catalogue::Catalogue;
-use crate::config::PageserverConfig;
+use crate::config::{PageserverConfig, PageserverLimits};
 use crate::metrics::Metrics;
 use crate::node::{DISCARDED, Node};
 use crate::read::hot::{Heat, Order, PageName};
@@ -76,6 +76,23 @@ impl Pageserver {
         registry: &mut Registry,
         shutdown: CancellationToken,
     ) -> anyhow::Result<Pageserver> {
+        let limits = PageserverLimits::default();
+        Pageserver::start_with_limits(config, &limits, managers, keyring, registry, shutdown).await
+    }
+
+    /// As [`Pageserver::start_with_keyring`], with other limits than the defaults.
+    ///
+    /// # Errors
+    /// As [`Pageserver::start`] and [`PageserverLimits::check`].
+    pub async fn start_with_limits(
+        config: PageserverConfig,
+        limits: &PageserverLimits,
+        managers: Managers,
+        keyring: Keyring,
+        registry: &mut Registry,
+        shutdown: CancellationToken,
+    ) -> anyhow::Result<Pageserver> {
+        limits.check(&config)?;
         let lock = open_directory(&config.data_dir)?;
         let store = BlobStore::open(&config.store)?;
         store.probe_at_startup().await?;
@@ -83,7 +100,15 @@ impl Pageserver {
         let listener = listener.with_context(|| format!("listening on {}", config.listen))?;
         let metrics = Metrics::register(registry);
         store.metrics().register(registry);
-        let node = Node::with_keyring(config, managers, store, metrics, shutdown.clone(), keyring);
+        let node = Node::with_limits(
+            config,
+            limits,
+            managers,
+            store,
+            metrics,
+            shutdown.clone(),
+            keyring,
+        );
         node.keep_encrypted();
         node.make_images();
         node.keep_disk_within_bounds();
@@ -311,6 +336,7 @@ pub fn status_json(node: &Node) -> serde_json::Value {
                 "logical_bytes": timeline.logical_bytes(),
                 "catalogue_versions": timeline.catalogue(Catalogue::versions),
                 "dormant": timeline.is_dormant(),
+                "metadata_bytes": timeline.catalogue(Catalogue::memory_bytes),
                 "stopped": timeline.stopped(),
                 "key_error": timeline.check_key().err().map(|error| error.to_string()),
             })
@@ -337,6 +363,7 @@ pub fn status_json(node: &Node) -> serde_json::Value {
         "role": "pageserver",
         "node_id": node.config.node_id,
         "disk": disk,
+        "memory": node.memory_use(),
         "opening": node.still_opening(),
         "provisional": provisional.collect::<Vec<_>>(),
         "images_wanted": node.images.len(),

@@ -10,6 +10,7 @@
 //! * [`layer_handle`]: a layer, wherever it is; [`layer_disk`]: what of them is on local disk.
 //! * [`reconstruct`]: replaying a page's values.
 //! * [`page_cache`]: built pages, kept in memory; [`block_cache`]: blocks of layers.
+//! * `memory`: the node's memory budget.
 //! * [`image_queue`]: pages whose chains reads found long get images.
 //! * [`fill`]: what a shard begins with that is split off another; [`former_files`]: what it gets at the end.
 //! * [`node`]: the shards that this process owns; `feed`: WAL comes in; [`service`]: gRPC; [`daemon`]: the process.
@@ -21,6 +22,7 @@ mod clock;
 pub mod config;
 pub mod daemon;
 mod maintenance;
+mod memory;
 pub mod metrics;
 pub mod node;
 mod read;
@@ -34,6 +36,7 @@ mod write;
 
 // The public paths. Code in this crate imports these modules from where they are defined.
 pub use maintenance::image_queue;
+pub use memory::MemoryUse;
 pub use read::{block_cache, hot, page_cache, reconstruct};
 pub use split::{fill, former_files};
 pub use storage::{deletion, layer_disk, layer_handle, layer_store, local_file, manifest};

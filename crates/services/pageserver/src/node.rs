@@ -15,7 +15,7 @@
 //! | `provisional::ProvisionalTimelines` | timelines that serve pages until object storage lets them be claimed |
 //! | `split::Fills` | tasks that copy layers to new shards |
 //!
-//! Operations that span several parts are in `attach`, `resume`, `remove`, `split` and `encryption`.
+//! Operations that span several parts are in `attach`, `claims`, `resume`, `remove`, `split` and `encryption`.
 //!
 //! # Lock order
 //!
@@ -30,6 +30,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
 use lakebed_blobstore::BlobStore;
 use lakebed_crypto::Keyring;
 use lakebed_redo::Managers;
@@ -38,8 +39,9 @@ use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::PageserverConfig;
+use crate::config::{PageserverConfig, PageserverLimits};
 use crate::maintenance::image_queue::{self, ImageQueue};
+use crate::memory::{Memory, MemoryUse, Shares};
 use crate::metrics::Metrics;
 use crate::read::hot::HotPages;
 use crate::read::page_cache::PageCache;
@@ -63,6 +65,7 @@ use table::ShardTable;
 mod attach;
 mod attachments;
 mod branch_import;
+mod claims;
 mod encryption;
 mod error;
 mod open_queue;
@@ -73,7 +76,9 @@ mod resume;
 mod secondary;
 pub mod split;
 mod storage;
+mod stored;
 mod table;
+mod tenure;
 mod turns;
 
 pub use attachments::{Attachment, TimelineSpec};
@@ -90,6 +95,8 @@ const STALL: Duration = Duration::from_secs(1);
 const DISK_READS: usize = 64;
 /// How often a wait for object storage checks for an outage.
 const OUTAGE_POLL: Duration = Duration::from_millis(500);
+/// Timelines that are flushed at a time when the node stops.
+const FINAL_FLUSHES: usize = 16;
 /// Timelines that are swept at a time.
 const SWEEPS: usize = 4;
 
@@ -132,6 +139,7 @@ pub struct Node {
     fills: Fills,
     pub(crate) provisional: ProvisionalTimelines,
     secondaries: Secondaries,
+    pub(crate) flush_interval: Duration,
     pub(crate) lags: Lags,
     pub(crate) watches: Watches,
     /// Turns of sweeps: after an attach, those of all timelines are due together.
@@ -163,19 +171,35 @@ impl Node {
         shutdown: CancellationToken,
         keyring: Keyring,
     ) -> Arc<Node> {
+        let limits = PageserverLimits::default();
+        Node::with_limits(config, &limits, managers, store, metrics, shutdown, keyring)
+    }
+
+    /// As [`Node::with_keyring`], with other limits than the defaults.
+    pub fn with_limits(
+        config: PageserverConfig,
+        limits: &PageserverLimits,
+        managers: Managers,
+        store: BlobStore,
+        metrics: Metrics,
+        shutdown: CancellationToken,
+        keyring: Keyring,
+    ) -> Arc<Node> {
+        let shares = Shares::new(&config, limits);
         let disk = LayerDisk::new(DiskPolicy {
             directory: config.data_dir.clone(),
             budget_bytes: config.disk_budget_bytes,
             reserve_bytes: config.disk_reserve_bytes,
-            block_cache_bytes: config.block_cache_bytes,
+            block_cache_bytes: shares.block_cache,
         });
-        let disk = Arc::new(disk.with_keyring(keyring));
+        let disk = Arc::new(disk.with_keyring(keyring).with_memory(Memory::new(shares)));
         let storage = Arc::new(NodeStorage::new(&config, disk.clone(), store, managers));
         let table = Arc::new(ShardTable::default());
         Arc::new(Node {
             attachments: AttachmentFile::new(&config.data_dir, &table),
             secondaries: Secondaries::new(&table, &storage),
-            pages: PageCache::new(config.page_cache_bytes),
+            pages: PageCache::new(shares.page_cache),
+            flush_interval: Duration::from_secs(limits.flush_interval_s),
             hot: HotPages::default(),
             images: ImageQueue::default(),
             config,
@@ -227,11 +251,21 @@ impl Node {
         self.table.timeline(tenant, shard, id)
     }
 
-    /// A timeline of a shard. Right after a start waits until it is open.
+    /// A timeline of a shard. Waits until it is open and its former owners are fenced.
     ///
     /// # Errors
-    /// As [`Node::timeline`], or [`NodeError::Opening`].
+    /// As [`Node::timeline`], [`NodeError::Opening`], or the claim fails.
     pub async fn find(
+        &self,
+        tenant: TenantId,
+        shard: ShardIdentity,
+        id: TimelineId,
+    ) -> Result<Arc<Timeline>, NodeError> {
+        claims::admit(|| self.peek(tenant, shard, id)).await
+    }
+
+    /// As [`Node::find`], but it claims nothing, so a former owner may have stored more.
+    pub(crate) async fn peek(
         &self,
         tenant: TenantId,
         shard: ShardIdentity,
@@ -251,11 +285,20 @@ impl Node {
     }
 
     /// The timeline's shard 0. While shards are being replaced there may be two: who asks was sent to the one of the lower
-    /// count, until that one is dropped. Right after a start waits until it is open.
+    /// count, until that one is dropped. Waits as [`Node::find`] does.
     ///
     /// # Errors
     /// [`NodeError::NoTimeline`], [`NodeError::Opening`].
     pub async fn catalogue_of(&self, tenant: TenantId, id: TimelineId) -> Result<Arc<Timeline>, NodeError> {
+        claims::admit(|| self.peek_catalogue(tenant, id)).await
+    }
+
+    /// As [`Node::peek`], for [`Node::catalogue_of`].
+    pub(crate) async fn peek_catalogue(
+        &self,
+        tenant: TenantId,
+        id: TimelineId,
+    ) -> Result<Arc<Timeline>, NodeError> {
         self.keyring().check(tenant)?;
         self.table
             .pending()
@@ -283,6 +326,11 @@ impl Node {
     /// not visit dormant timelines.
     pub fn load(&self) -> (u64, u64) {
         (self.table.timeline_count(), self.lags.largest())
+    }
+
+    /// How its memory budget is used.
+    pub fn memory_use(&self) -> MemoryUse {
+        self.disk.memory().used()
     }
 
     /// Why its requests to object storage keep failing.
@@ -313,6 +361,9 @@ impl Node {
     /// Flushes a timeline after a compute has written the file at `path`. Postgres rewrites some files whenever it stops,
     /// so an outage of object storage blocks only the writes that must not be lost.
     pub(crate) async fn flush_file(&self, timeline: &Arc<Timeline>, path: &str) -> Result<(), TimelineError> {
+        if timeline.flush_schedule().can_defer_file(path) {
+            return Ok(());
+        }
         if timeline.auxiliary_files().must_flush(path) {
             return timeline.flush().await;
         }
@@ -396,7 +447,7 @@ impl Node {
     }
 
     /// Imports a data directory as a timeline of a shard and stores it. An unfinished earlier import is forgotten.
-    /// Memory: twice [`PageserverConfig::flush_bytes`], pages and the layer that is made of them.
+    /// Memory: at most twice [`PageserverConfig::flush_bytes`], pages and the layer that is made of them.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -460,7 +511,8 @@ impl Node {
             None,
             self.storage.of_timeline(key, generation, timeline),
         );
-        let (portions, portion_bytes) = (new.clone(), self.config.flush_bytes);
+        let (portion_bytes, _memory) = self.disk.memory().reserve_import(self.config.flush_bytes).await;
+        let portions = new.clone();
         let runtime = tokio::runtime::Handle::current();
         let (images, rest) = blocking(move || {
             import.read(portion_bytes, &mut |portion| {
@@ -510,12 +562,15 @@ impl Node {
     async fn flush_after_tasks(&self) {
         self.tasks.close();
         self.tasks.wait().await;
-        for timeline in self.timelines() {
+        let flush = |timeline: Arc<Timeline>| async move {
             if let Err(error) = timeline.flush().await {
                 let id = timeline.identity.timeline;
                 tracing::warn!(timeline = %id, %error, "could not flush recent changes; they will be ingested again from the safekeepers");
             }
-        }
+        };
+        futures::stream::iter(self.timelines())
+            .for_each_concurrent(FINAL_FLUSHES, flush)
+            .await;
     }
 }
 

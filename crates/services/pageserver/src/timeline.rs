@@ -40,19 +40,23 @@
 mod api;
 mod auxiliary;
 mod changes;
+pub(crate) mod claim;
 pub mod compaction;
 pub mod detach;
 mod encryption;
 mod error;
 pub mod explain;
 mod flush;
+mod flush_schedule;
 pub mod history;
 pub mod image;
+mod input;
 mod layer_set;
 mod manifests;
 pub mod obtain;
 pub mod read;
 mod replayed;
+mod unchanged;
 pub(crate) mod warm_up;
 mod writer;
 
@@ -72,6 +76,7 @@ use tokio_util::sync::CancellationToken;
 use crate::catalogue::Catalogue;
 use crate::catalogue::below::Shared;
 use crate::maintenance::background;
+use crate::memory::Account;
 use crate::storage::layer_disk::LayerDisk;
 use crate::storage::layer_handle::LayerHandle;
 use crate::storage::manifest::{Cluster, Manifest, Parent};
@@ -80,6 +85,7 @@ use compaction::Compactor;
 use detach::Detacher;
 use encryption::Encryptor;
 use flush::Flusher;
+use flush_schedule::FlushSchedule;
 use history::{History, Retention};
 use image::ImageRule;
 use layer_set::{Committed, LayerSet};
@@ -93,6 +99,9 @@ pub use error::{NotTaken, TimelineError};
 
 /// Catalogue files that are the tier's own and never part of a basebackup begin with this.
 pub const OWN_FILES: &str = ".lakebed/";
+
+/// Concurrent downloads of a timeline's metadata layers.
+pub(crate) const METADATA_LAYERS_AT_ONCE: usize = 8;
 
 /// What never changes about a timeline.
 #[derive(Clone, Debug)]
@@ -164,6 +173,8 @@ struct Common {
     catalogue: Shared,
     /// Notified when compaction may have new work.
     compaction_due: Notify,
+    flush_schedule: FlushSchedule,
+    account: Account,
 }
 
 /// One lock covers both halves, so that a read finds flushed values in exactly one of them.
@@ -180,7 +191,15 @@ impl Common {
     }
 
     fn write<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        change(&mut self.state.write().expect("the timeline's state lock is poisoned"))
+        let mut state = self.state.write().expect("the timeline's state lock is poisoned");
+        let result = change(&mut state);
+        self.record_memory(&state);
+        result
+    }
+
+    fn record_memory(&self, state: &State) {
+        let metadata = self.catalogue.ask(Catalogue::memory_bytes);
+        self.account.set(state.memtables.buffered_bytes(), metadata);
     }
 
     fn layers(&self) -> Arc<Layers> {
@@ -300,6 +319,27 @@ impl Timeline {
     ) -> Result<Arc<Timeline>, TimelineError> {
         let (manifest, sequence) = claimed;
         let manifests = ManifestWriter::claimed(&identity, &storage.store, &manifest, sequence)?;
+        Self::load(identity, parent, storage, manifests, manifest).await
+    }
+
+    /// As [`Timeline::open`], but the [claim] is left to the first write.
+    pub(crate) async fn open_unclaimed(
+        identity: Identity,
+        parent: Option<(Arc<Timeline>, Lsn)>,
+        storage: Storage,
+        found: claim::Unclaimed,
+    ) -> Result<Arc<Timeline>, TimelineError> {
+        let manifests = ManifestWriter::unclaimed(&identity, &storage.store, &found)?;
+        Self::load(identity, parent, storage, manifests, found.manifest).await
+    }
+
+    async fn load(
+        identity: Identity,
+        parent: Option<(Arc<Timeline>, Lsn)>,
+        storage: Storage,
+        manifests: ManifestWriter,
+        manifest: Manifest,
+    ) -> Result<Arc<Timeline>, TimelineError> {
         let history = restored_history(&identity, &manifest, &storage);
         let timeline = Self::assemble(identity, parent, storage, manifests, history, None);
         timeline.layers.files().remove_strangers(&manifest.map);
@@ -351,6 +391,8 @@ impl Timeline {
                 committed: Committed::new(parent),
             }),
             compaction_due: Notify::new(),
+            flush_schedule: FlushSchedule::default(),
+            account: storage.disk.memory().open_account(),
         });
         let retention = Retention::new(&common, history);
         let writer = Writer::new(&common, flushed);

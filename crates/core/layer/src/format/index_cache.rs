@@ -1,42 +1,118 @@
-//! Index blocks in memory, of all layers together, within a bound.
+//! A size-limited cache of index blocks. The caches of several timelines can share one limit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::index::Entries;
 use crate::LayerId;
 use crate::clock::{Clock, Kept};
 
-/// Shared by the readers of all layers of a process; ids of layers must differ among them, so one for each timeline of
-/// a shard.
+/// The index blocks of one timeline of a shard, within which layer IDs are unique.
 #[derive(Debug)]
-pub struct IndexCache(Clock<(LayerId, u64), Entries>);
+pub struct IndexCache {
+    pool: Arc<Pool>,
+    id: u64,
+    bytes: Arc<AtomicUsize>,
+    limit: usize,
+}
 
-impl Kept for Entries {
+#[derive(Debug)]
+struct Pool {
+    /// By cache, layer and offset.
+    blocks: Clock<(u64, LayerId, u64), Block>,
+    next_id: AtomicU64,
+}
+
+struct Block {
+    entries: Entries,
+    owner_bytes: Arc<AtomicUsize>,
+}
+
+impl Kept for Block {
     fn size(&self) -> usize {
-        Entries::size(self)
+        self.entries.size()
+    }
+
+    fn inserted(&self, bytes: usize) {
+        self.owner_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    fn evicted(&self, bytes: usize) {
+        self.owner_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
 impl IndexCache {
     /// Holds at most so many bytes; 0 holds nothing.
     pub fn new(bytes: usize) -> IndexCache {
-        IndexCache(Clock::new(bytes))
+        let pool = Pool {
+            blocks: Clock::new(bytes),
+            next_id: AtomicU64::new(0),
+        };
+        IndexCache::in_pool(Arc::new(pool), bytes)
+    }
+
+    /// An empty cache of at most `bytes`, whose blocks also count against the limit given to [`IndexCache::new`].
+    #[must_use]
+    pub fn share(&self, bytes: usize) -> IndexCache {
+        IndexCache::in_pool(self.pool.clone(), bytes)
+    }
+
+    fn in_pool(pool: Arc<Pool>, limit: usize) -> IndexCache {
+        IndexCache {
+            id: pool.next_id.fetch_add(1, Ordering::Relaxed),
+            pool,
+            bytes: Arc::default(),
+            limit,
+        }
     }
 
     /// Looks at the index block at this offset of a layer, if it is here.
     pub(super) fn look<T>(&self, layer: LayerId, offset: u64, look: impl FnOnce(&Entries) -> T) -> Option<T> {
-        self.0.look(&(layer, offset), look)
+        let name = (self.id, layer, offset);
+        self.pool.blocks.look(&name, |block| look(&block.entries))
     }
 
     pub(super) fn put(&self, layer: LayerId, offset: u64, entries: Entries) {
-        self.0.put((layer, offset), entries);
+        if entries.size() > self.limit {
+            return;
+        }
+        let owner_bytes = self.bytes.clone();
+        let block = Block { entries, owner_bytes };
+        self.pool.blocks.put((self.id, layer, offset), block);
+        if self.bytes() > self.limit {
+            // A quarter at a time, because this visits the whole pool.
+            self.shrink_to(self.limit / 4 * 3);
+        }
     }
 
-    /// Evicts everything.
+    fn shrink_to(&self, bytes: usize) {
+        for spare_used in [true, false] {
+            if self.bytes() > bytes {
+                let blocks = &self.pool.blocks;
+                blocks.evict(spare_used, |(id, ..)| *id == self.id && self.bytes() > bytes);
+            }
+        }
+    }
+
+    /// Evicts all of its own blocks.
     pub fn clear(&self) {
-        self.0.clear();
+        self.shrink_to(0);
     }
 
     /// Bytes that are held.
     pub fn bytes(&self) -> usize {
-        self.0.bytes()
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Bytes that are held by all caches that share the limit.
+    pub fn shared_bytes(&self) -> usize {
+        self.pool.blocks.bytes()
+    }
+}
+
+impl Drop for IndexCache {
+    fn drop(&mut self) {
+        self.clear();
     }
 }

@@ -188,6 +188,34 @@ fn index_blocks_are_read_once_while_they_fit() {
     }
 }
 
+#[test]
+fn timelines_share_a_limit_but_no_index_blocks() {
+    let reader = open(&write(Codec::Lz4, &sample(), &[])).unwrap();
+    let misses = |cache: &IndexCache| {
+        let mut count = ReadCount::default();
+        for block in (50..650).step_by(10) {
+            let (page, mut chain) = (key(2 * block), Chain::new(Lsn(0), Lsn(5000)));
+            let read = reader.read(&Sought::new(&page), &mut chain, cache, &mut count);
+            read.unwrap();
+        }
+        count.index_blocks
+    };
+    let node = IndexCache::new(1 << 20);
+    let (first, second) = (node.share(1 << 20), node.share(1 << 20));
+    assert_eq!(misses(&first), misses(&second));
+    drop(second);
+    assert_eq!((misses(&first), node.shared_bytes()), (0, first.bytes()));
+    let limited = node.share(first.bytes() - 1);
+    misses(&limited);
+    assert!(limited.bytes() < first.bytes() && misses(&first) == 0);
+
+    let mut all = vec![first, limited];
+    all.extend((0..200).map(|_| node.share(1 << 20)));
+    assert!(all[2..].iter().all(|cache| misses(cache) > 0));
+    let total: usize = all.iter().map(IndexCache::bytes).sum();
+    assert!(total == node.shared_bytes() && total <= 1 << 20, "{total}");
+}
+
 fn cache_blocks(reader: &LayerReader<Bytes>) -> usize {
     let upto = |block: u32| reader.top().upto(Sought::new(&key(block)).upto(Lsn(30)));
     upto(1298) - upto(100).saturating_sub(1)

@@ -89,8 +89,8 @@ impl Group {
     }
 }
 
-/// What the host has, or less if the agent's own group is limited.
-pub(crate) fn capacity() -> Resources {
+/// What the host has, or less if this process's control group is limited.
+pub fn capacity() -> Resources {
     let cpus = std::thread::available_parallelism().map_or(0, |cpus| cpus.get() as u64);
     let own = Group::own("memory").ok();
     let limits = own

@@ -26,6 +26,10 @@ use super::{Catalogue, STATISTICS, Versions, version_at};
 /// The prefix of the files in which computes list the pages to prewarm.
 const PREWARM_LIST: &str = "pg_stat/lakebed.prewarm";
 
+pub(crate) fn is_prewarm_list(path: &str) -> bool {
+    path.starts_with(PREWARM_LIST)
+}
+
 fn owned((path, content): (&str, &Bytes)) -> (String, Bytes) {
     (path.to_owned(), content.clone())
 }
@@ -117,7 +121,7 @@ impl Catalogue {
     fn prewarm_list(&self) -> Vec<(String, Bytes)> {
         let statistics = self.files_below(STATISTICS, Lsn::MAX);
         let own: Vec<_> = statistics
-            .filter(|(path, _)| path.starts_with(PREWARM_LIST))
+            .filter(|(path, _)| is_prewarm_list(path))
             .map(owned)
             .collect();
         match &self.below {

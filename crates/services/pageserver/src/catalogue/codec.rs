@@ -34,6 +34,11 @@ impl Encoded {
         self.0.len() == 1
     }
 
+    /// Bytes of the entries.
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.len() - 1
+    }
+
     /// Adds an entry.
     pub fn add(&mut self, lsn: Lsn, entry: &Entry) {
         let out = &mut self.0;
@@ -189,7 +194,9 @@ fn decode(mut input: Bytes, take: &mut impl FnMut(Lsn, Entry)) -> Result<(), Cat
             6 | 7 => {
                 let path = String::from_utf8(get_bytes(input)?.to_vec());
                 let path = path.map_err(|_| CatalogueError("a path is not UTF-8"))?;
-                Entry::File(path, if kind == 6 { Some(get_bytes(input)?) } else { None })
+                let content = if kind == 6 { Some(get_bytes(input)?) } else { None };
+                // A slice would keep the whole layer in memory.
+                Entry::File(path, content.map(|content| Bytes::copy_from_slice(&content)))
             }
             8 => {
                 let number = usize::from(input.try_get_u8().map_err(cut)?);

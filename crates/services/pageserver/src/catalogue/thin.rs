@@ -16,13 +16,18 @@ use lakebed_layer::ReadPoints;
 use lakebed_types::{Lsn, RelTag, SlruKind};
 
 use super::size_history::SizeHistory;
-use super::{Catalogue, Encoded, Entry, Versions};
+use super::{Catalogue, Encoded, Entry, Versions, content_bytes};
 
 /// For times that are at least so many microseconds before the newest one: of each so many microseconds, the last commit.
 /// Younger ones are all kept.
 pub const RESOLUTIONS: [(i64, i64); 2] = [(86_400_000_000, 1_000_000), (600_000_000, 100_000)];
 /// Keys for which the lock is held.
 const SLICE: usize = 20_000;
+/// Expired versions of files are worth thinning from this size on, however few they are.
+const EXPIRED_FILE_BYTES: usize = 256 << 10;
+/// Estimated memory of a key in a map, and of a version without a file's content.
+const KEY_BYTES: usize = 96;
+const VERSION_BYTES: usize = 16;
 
 /// Where thinning of the resident catalogue goes on.
 #[derive(Clone, Copy, Debug, Default)]
@@ -66,6 +71,22 @@ impl Catalogue {
     /// Whether it has so many versions more than twice what was left when it was thinned.
     pub fn wants_thinning(&self, more: usize) -> bool {
         self.versions > self.thinned.saturating_mul(2).saturating_add(more)
+    }
+
+    /// Estimated bytes in memory.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let keys = self.sizes.len() + self.resets.len() + self.files.len() + self.slru.len();
+        keys * KEY_BYTES + self.versions * VERSION_BYTES + self.file_bytes
+    }
+
+    /// Whether thinning would free large versions of files.
+    pub(crate) fn has_expired_files(&self, points: &ReadPoints) -> bool {
+        let pairs = self.files.values().flat_map(|versions| versions.windows(2));
+        let expired = pairs.map(|pair| match pair {
+            [(lsn, Some(content)), (next, _)] if points.newest_in(*lsn, *next).is_none() => content.len(),
+            _ => 0,
+        });
+        self.file_bytes >= EXPIRED_FILE_BYTES && expired.sum::<usize>() >= EXPIRED_FILE_BYTES
     }
 
     /// Gives up what reads at `points` do not see, of entries that stand alone. `from_the_beginning`: there is nothing older
@@ -123,6 +144,7 @@ impl Catalogue {
             dropped += thin(versions, points) + begin_with(versions, new_files, Option::is_some);
             !versions.is_empty()
         });
+        self.file_bytes = self.files.values().map(|versions| content_bytes(versions)).sum();
         self.slru.retain(|page, versions| {
             dropped += thin(versions, points) + begin_with(versions, new(page), |exists| *exists);
             !versions.is_empty()

@@ -51,7 +51,8 @@ pub(super) async fn store(
         };
         let storage = owner.storage.of_timeline(key, generation, timeline);
         let branch = Timeline::create(identity, Some((parent, from.lsn)), storage);
-        let (runtime, portion_bytes) = (tokio::runtime::Handle::current(), owner.config.flush_bytes);
+        let (portion_bytes, _memory) = owner.disk.memory().reserve_import(owner.config.flush_bytes).await;
+        let runtime = tokio::runtime::Handle::current();
         blocking(move || {
             from.store(&import, &branch, portion_bytes, || {
                 runtime.block_on(branch.flush())

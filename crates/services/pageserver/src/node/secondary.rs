@@ -6,15 +6,16 @@
 //!
 //! Each round lists one page of a shard's objects and continues there in the next round, so polling costs the same for
 //! any number of branches. A `recent` object is fetched when the listing shows a change, and for a few rounds after.
+//! The pause between two passes over a shard doubles while they find no change.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use lakebed_blobstore::{BlobError, BlobStore, PAGE_OBJECTS, paths};
+use lakebed_blobstore::{BlobError, BlobStore, Listed, PAGE_OBJECTS, paths};
 use lakebed_layer::LayerId;
-use lakebed_types::{Generation, TenantId, TimelineId};
+use lakebed_types::{Epoch, Generation, TenantId, TimelineId};
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -35,6 +36,8 @@ const MAX_BUSY: usize = 8;
 const BUSY_ROUNDS: u32 = 10;
 /// Rounds for which files outlive their shard's removal from the set: the attach that promotes it may come later.
 const GRACE_ROUNDS: u32 = 4;
+/// The longest pause between two passes over a shard, and the age at which the list of epochs is read again.
+const MAX_PAUSE_ROUNDS: u32 = 40;
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A node's secondaries.
@@ -59,8 +62,11 @@ struct HotLayers {
 /// The state of polling one shard.
 #[derive(Default)]
 struct Poll {
-    /// The epoch with the shard's objects, looked up for each pass.
+    /// The epoch with the shard's objects.
     store: Option<BlobStore>,
+    /// Rounds between the last pass and the next, and how many of them remain.
+    pause: u32,
+    rounds_left: u32,
     /// The listing continues after this path.
     after: String,
     /// Time and size of each `recent` object, as listed.
@@ -87,8 +93,12 @@ pub struct SecondaryStatus {
 }
 
 /// A secondary is not told the shard's generation. Layer names are unique across epochs, so a wrong guess only leaves it cold.
-async fn newest_epoch_of(root: &BlobStore, (tenant, shard): ShardKey) -> Result<BlobStore, BlobError> {
-    for epoch in root.epochs().await?.into_iter().skip(1).rev() {
+async fn newest_epoch_of(
+    root: &BlobStore,
+    epochs: &[Epoch],
+    (tenant, shard): ShardKey,
+) -> Result<BlobStore, BlobError> {
+    for epoch in epochs.iter().copied().skip(1).rev() {
         let store = root.in_epoch(epoch);
         if store
             .listing(&paths::shard(tenant, shard), "", 1)
@@ -100,6 +110,20 @@ async fn newest_epoch_of(root: &BlobStore, (tenant, shard): ShardKey) -> Result<
         }
     }
     Ok(root.clone())
+}
+
+/// The next page of a shard's objects, and whether it is the last.
+async fn list_page(store: &BlobStore, key: ShardKey, after: &str) -> Result<(Vec<Listed>, bool), BlobError> {
+    let mut listing = store.listing(&paths::shard(key.0, key.1), after, PAGE_OBJECTS);
+    let mut page = listing.next_page().await?.unwrap_or_default();
+    let mut at_end = page.is_empty();
+    if !at_end && page.len() < PAGE_OBJECTS {
+        // A short page is usually the last, and then this makes no request.
+        let next = listing.next_page().await?;
+        at_end = next.is_none();
+        page.extend(next.into_iter().flatten());
+    }
+    Ok((page, at_end))
 }
 
 impl Secondaries {
@@ -163,17 +187,30 @@ impl Secondaries {
     pub async fn follow_owners(&self, interval: Duration, metrics: &Metrics) {
         let mut changes = self.wanted.subscribe();
         let mut polls: HashMap<ShardKey, Poll> = HashMap::new();
+        let (mut epochs, mut epochs_are_due) = (Vec::new(), true);
         loop {
             let wanted = changes.borrow_and_update().clone();
             let rounds = async {
                 let Some(wanted) = wanted else { return };
                 polls.retain(|key, _| wanted.contains(key));
                 for round in 0_u32.. {
+                    epochs_are_due |= round.is_multiple_of(MAX_PAUSE_ROUNDS);
+                    if epochs_are_due && !wanted.is_empty() {
+                        match self.storage.root_store().epochs().await {
+                            Ok(found) => {
+                                if found != epochs {
+                                    polls.clear();
+                                }
+                                (epochs, epochs_are_due) = (found, false);
+                            }
+                            Err(error) => tracing::warn!(%error, "could not list the epochs for secondaries"),
+                        }
+                    }
                     if round == GRACE_ROUNDS {
                         self.remove_unwanted_files().await;
                     }
-                    for key in &wanted {
-                        self.warm(*key, polls.entry(*key).or_default()).await;
+                    for key in wanted.iter().filter(|_| !epochs.is_empty()) {
+                        self.warm(*key, &epochs, polls.entry(*key).or_default()).await;
                     }
                     let bytes = self.status().into_iter().map(|shard| shard.local_bytes);
                     metrics.secondary_bytes.set(bytes.sum::<u64>() as i64);
@@ -195,7 +232,7 @@ impl Secondaries {
     }
 
     /// One round for one shard.
-    async fn warm(&self, key: ShardKey, poll: &mut Poll) {
+    async fn warm(&self, key: ShardKey, epochs: &[Epoch], poll: &mut Poll) {
         if self.table.held_at(key).is_some() {
             *poll = Poll::default();
             return;
@@ -204,7 +241,7 @@ impl Secondaries {
             // The shard may have been attached here and released since the last round.
             poll.stamps.clear();
         }
-        if let Err(error) = self.poll_owner(key, poll).await {
+        if let Err(error) = self.poll_owner(key, epochs, poll).await {
             tracing::warn!(tenant = %key.0, shard = %key.1, %error, "could not list the objects of a secondary");
         }
         for handle in self.copied_handles(key) {
@@ -245,24 +282,20 @@ impl Secondaries {
         }
     }
 
-    /// Lists the next page of the shard, and refreshes the timelines that changed or are busy.
-    async fn poll_owner(&self, key: ShardKey, poll: &mut Poll) -> Result<(), BlobError> {
+    /// Lists the next page of the shard unless it is paused, and refreshes the timelines that changed or are busy.
+    async fn poll_owner(&self, key: ShardKey, epochs: &[Epoch], poll: &mut Poll) -> Result<(), BlobError> {
         let store = match &poll.store {
             Some(store) => store.clone(),
             None => poll
                 .store
-                .insert(newest_epoch_of(self.storage.root_store(), key).await?)
+                .insert(newest_epoch_of(self.storage.root_store(), epochs, key).await?)
                 .clone(),
         };
-        let mut listing = store.listing(&paths::shard(key.0, key.1), &poll.after, PAGE_OBJECTS);
-        let mut page = listing.next_page().await?.unwrap_or_default();
-        let mut at_end = page.is_empty();
-        if !at_end && page.len() < PAGE_OBJECTS {
-            // A short page is usually the last, and then this makes no request.
-            let next = listing.next_page().await?;
-            at_end = next.is_none();
-            page.extend(next.into_iter().flatten());
-        }
+        let is_paused = poll.rounds_left > 0;
+        let (mut page, at_end) = match is_paused {
+            true => (Vec::new(), false),
+            false => list_page(&store, key, &poll.after).await?,
+        };
         let mut due: BTreeMap<TimelineId, Option<(i64, u64)>> = BTreeMap::new();
         poll.busy.retain_mut(|(timeline, rounds)| {
             due.insert(*timeline, None);
@@ -287,6 +320,7 @@ impl Secondaries {
                 Ok(changed) => {
                     poll.stamps.extend(stamp.map(|stamp| (timeline, stamp)));
                     if changed {
+                        poll.pause /= 4;
                         poll.busy.retain(|(other, _)| *other != timeline);
                         poll.busy.push_front((timeline, BUSY_ROUNDS));
                         poll.busy.truncate(MAX_BUSY);
@@ -297,13 +331,19 @@ impl Secondaries {
             }
         }
         match page.pop() {
+            _ if is_paused => poll.rounds_left = (poll.rounds_left - 1).min(poll.pause),
             Some(last) if !at_end => poll.after = last.path,
             _ => {
                 self.remove_timelines_except(key, &poll.seen).await;
                 poll.stamps.retain(|timeline, _| poll.seen.contains(timeline));
                 poll.seen.clear();
                 poll.after.clear();
-                poll.store = None;
+                poll.rounds_left = poll.pause;
+                poll.pause = (2 * poll.pause).clamp(1, MAX_PAUSE_ROUNDS);
+                if poll.stamps.is_empty() {
+                    // The epoch may have been chosen before the shard had objects.
+                    poll.store = None;
+                }
             }
         }
         Ok(())

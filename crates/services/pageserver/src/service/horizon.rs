@@ -25,17 +25,17 @@ pub(super) fn find(
             .saturating_mul(1_000_000);
         now.saturating_sub(micros)
     });
-    let stored = timeline.disk_consistent();
-    let newest = request
-        .window_bytes
-        .map(|bytes| Lsn(stored.0.saturating_sub(bytes)));
-    let found = timeline.catalogue(|catalogue| {
-        let by_time = cut
-            .and_then(|cut| catalogue.horizon_at(cut, now))
-            .map(|lsn| lsn.min(stored));
-        let lsn = by_time.max(newest)?;
-        catalogue.commit_at(lsn)
-    });
+    let by_time = timeline.catalogue(|catalogue| catalogue.horizon_at(cut?, now));
+    let horizon_up_to = |end: Lsn| {
+        let by_bytes = request.window_bytes.map(|bytes| Lsn(end.0.saturating_sub(bytes)));
+        let lsn = by_time.map(|lsn| lsn.min(end)).max(by_bytes)?;
+        timeline.catalogue(|catalogue| catalogue.commit_at(lsn))
+    };
+    // History expires only once it is flushed.
+    if let Some((expired, _)) = horizon_up_to(timeline.last_record()) {
+        timeline.flush_schedule().request(expired);
+    }
+    let found = horizon_up_to(timeline.disk_consistent());
     let start = timeline.identity.start;
     let (lsn, unix_micros) = found.filter(|(lsn, _)| *lsn > start).unwrap_or((start, 0));
     let last_commit = timeline.catalogue(|catalogue| catalogue.commit_at(Lsn::MAX));

@@ -1,13 +1,11 @@
 //! The local disk as a cache of layers: how much may be there, what goes when it is too much, and how many downloads run.
 //!
-//! One for a node; the layers of all its timelines are [`LayerHandle`]s that it knows. What takes space is counted when a
-//! layer's file comes or goes. A layer is a candidate for eviction only as a handle, and a layer has a handle only once
-//! object storage has it, so one that was not uploaded stays, whatever the budget says.
+//! A node has one. Every byte of a layer file counts from the moment that it is written. Only a layer with a
+//! [`LayerHandle`] can be evicted, and it gets one once it is uploaded. The others are limited to shares of the budget:
+//! a quarter for flushes, a quarter for compactions, and an eighth for optional downloads.
 //!
-//! **What goes**: copies for secondaries, then the layers that were read longest ago, then catalogue layers,
-//! until there is room. Time is a *tick* of about a second, so that a
-//! read of a layer costs no clock: it stores the tick that it sees. A layer that somebody holds (a merge, or a read that waits
-//! for another layer) stays, so that a read always gets on; the budget may be passed by what is held.
+//! **Eviction** takes whole layers and segments of partial ones, in the order of [`lakebed_layer::eviction`]. Time is a
+//! *tick* of about a second, so that a read needs no clock. A waiting read keeps what was fetched for it.
 //!
 //! **Downloads**: a fixed number at a time for reads, and one for warming up, which begins only while no read waits.
 
@@ -16,7 +14,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use lakebed_blobstore::PART_BYTES;
 use lakebed_crypto::Keyring;
+use lakebed_layer::eviction::{self, Rank};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -25,18 +25,32 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::memory::Memory;
 use crate::read::block_cache::{BlockCache, BlocksOfFile};
+use crate::storage::disk_space::{Room, Share};
 use crate::storage::layer_handle::LayerHandle;
 
 /// Downloads for reads at a time. Each takes three parts of memory ([`lakebed_blobstore::PART_BYTES`]).
 const DOWNLOADS: usize = 4;
-/// Background requests at a time. Object storage serves 16 at a time, in order, so a read never queues behind many.
+/// Background requests at a time. Object storage serves 16 by default, in order, so a read never queues behind many.
 const BACKGROUND_REQUESTS: usize = 12;
 /// How often the free space is looked at, and the length of a tick.
 const TICK: Duration = Duration::from_secs(1);
 
 /// A layer that was read within this many ticks is in use.
-const IN_USE_TICKS: u64 = 60;
+const IN_USE_TICKS: u64 = 900;
+/// A partial layer without chunks stays open for this many ticks after a read.
+const OPEN_TICKS: u64 = 60;
+/// The limits are checked whenever this much has been written.
+const CHECK_BYTES: u64 = 256 << 10;
+/// A client may be waiting for so small a flush, which therefore does not queue behind large ones.
+const SMALL_FLUSH_BYTES: u64 = 16 << 10;
+/// Without a budget, the shares are those of this one.
+const NOMINAL_BYTES: u64 = 16 << 30;
+/// Optional downloads that may be queued or running. A scan can wait behind all of them.
+const OPTIONAL_BYTES: u64 = 512 << 20;
+/// An eviction frees up to this much more than it needs, because each one ranks everything on the disk.
+const SLACK_BYTES: u64 = 64 << 20;
 
 /// Ticks below it are of reads before the start.
 const FIRST_TICK: u64 = 1 << 32;
@@ -173,10 +187,40 @@ impl DiskMetrics {
 pub struct DiskUse {
     /// Layers that are local and in object storage.
     pub layers: usize,
-    /// Bytes of them.
+    /// Bytes of them, of partial layers, and of layers that are not uploaded yet.
     pub bytes: u64,
     /// Bytes that the file system has free, if it says so.
     pub free_bytes: Option<u64>,
+}
+
+/// When something was last read: the tick, and the disk's count of checks, which orders reads within a tick.
+#[derive(Debug, Default)]
+pub(crate) struct LastRead {
+    tick: AtomicU64,
+    order: AtomicU64,
+}
+
+impl LastRead {
+    pub fn touch(&self, disk: &LayerDisk) {
+        for (own, now) in [(&self.tick, &disk.tick), (&self.order, &disk.checks)] {
+            let now = now.load(Ordering::Relaxed);
+            if own.load(Ordering::Relaxed) < now {
+                own.store(now, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Sets the tick, unless there was a read.
+    pub fn assume(&self, tick: u64) {
+        let _ = self
+            .tick
+            .compare_exchange(0, tick, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
+    pub fn get(&self) -> Option<(u64, u64)> {
+        let tick = self.tick.load(Ordering::Relaxed);
+        (tick > 0).then(|| (tick, self.order.load(Ordering::Relaxed)))
+    }
 }
 
 /// See the module header.
@@ -187,12 +231,21 @@ pub struct LayerDisk {
     pub metrics: DiskMetrics,
     blocks: Arc<BlockCache>,
     keyring: Keyring,
+    memory: Arc<Memory>,
     tick: AtomicU64,
     /// The newest tick at which a layer was read that has since been evicted.
     evicted_read: AtomicU64,
     next_download: AtomicU64,
     used_bytes: AtomicU64,
     used_layers: AtomicUsize,
+    /// Bytes written since the last check of the limits.
+    unchecked_bytes: AtomicU64,
+    checks: AtomicU64,
+    /// The budget, or [`NOMINAL_BYTES`].
+    capacity: u64,
+    flushes: Share,
+    compactions: Share,
+    optional_downloads: Share,
     handles: Mutex<Vec<Weak<LayerHandle>>>,
     /// One eviction at a time: two would both free what one needs.
     evicting: Mutex<()>,
@@ -222,16 +275,27 @@ impl LayerDisk {
 
     fn of(policy: Option<DiskPolicy>) -> LayerDisk {
         let block_cache_bytes = policy.as_ref().map_or(0, |policy| policy.block_cache_bytes);
+        let capacity = policy
+            .as_ref()
+            .and_then(|policy| policy.budget_bytes)
+            .unwrap_or(NOMINAL_BYTES);
         LayerDisk {
             policy,
             blocks: Arc::new(BlockCache::new(block_cache_bytes)),
             keyring: Keyring::default(),
+            memory: Arc::default(),
             metrics: DiskMetrics::default(),
             tick: AtomicU64::new(FIRST_TICK),
             evicted_read: AtomicU64::new(0),
             next_download: AtomicU64::new(0),
             used_bytes: AtomicU64::new(0),
             used_layers: AtomicUsize::new(0),
+            unchecked_bytes: AtomicU64::new(0),
+            checks: AtomicU64::new(0),
+            capacity,
+            flushes: Share::new(capacity / 4),
+            compactions: Share::new(capacity / 4),
+            optional_downloads: Share::new(OPTIONAL_BYTES.min(capacity / 8)),
             handles: Mutex::default(),
             evicting: Mutex::default(),
             downloads: Semaphore::new(DOWNLOADS),
@@ -248,6 +312,16 @@ impl LayerDisk {
     #[must_use]
     pub fn with_keyring(self, keyring: Keyring) -> LayerDisk {
         LayerDisk { keyring, ..self }
+    }
+
+    pub(crate) fn with_memory(self, memory: Memory) -> LayerDisk {
+        let memory = Arc::new(memory);
+        LayerDisk { memory, ..self }
+    }
+
+    /// The memory budget of the timelines on this disk.
+    pub(crate) fn memory(&self) -> &Arc<Memory> {
+        &self.memory
     }
 
     pub(crate) fn keyring(&self) -> &Keyring {
@@ -286,32 +360,61 @@ impl LayerDisk {
 
     /// A layer's file is there.
     pub(crate) fn came(&self, bytes: u64) {
-        self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.count(bytes);
         self.used_layers.fetch_add(1, Ordering::Relaxed);
-        self.metrics.local_bytes.inc_by(bytes as i64);
         self.metrics.local_layers.inc();
     }
 
     /// It is not there any more.
     pub(crate) fn went(&self, bytes: u64) {
-        self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.uncount(bytes);
         self.used_layers.fetch_sub(1, Ordering::Relaxed);
-        self.metrics.local_bytes.dec_by(bytes as i64);
         self.metrics.local_layers.dec();
     }
 
-    /// A chunk of a partial layer was fetched.
-    pub(crate) fn range_came(&self, bytes: u64) {
+    pub(super) fn count(&self, bytes: u64) {
         self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.metrics.local_bytes.inc_by(bytes as i64);
+    }
+
+    pub(super) fn uncount(&self, bytes: u64) {
+        self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.metrics.local_bytes.dec_by(bytes as i64);
+    }
+
+    pub(super) fn note_ranged_read(&self, bytes: u64) {
         self.metrics.ranged_reads.inc();
         self.metrics.ranged_bytes.inc_by(bytes);
     }
 
-    /// A partial layer was dropped.
-    pub(crate) fn ranges_went(&self, bytes: u64) {
-        self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.metrics.local_bytes.dec_by(bytes as i64);
+    /// The most that one ranged read fetches. A scan of four shards must fit with up to three ranges each.
+    pub(super) fn longest_range(&self) -> u64 {
+        PART_BYTES.min(self.capacity / 12)
+    }
+
+    /// How far a compaction may read ahead in all its inputs together.
+    pub(crate) fn compaction_read_ahead(&self) -> u64 {
+        self.capacity / 8
+    }
+
+    /// Waits until a flush may keep `bytes` that are not uploaded.
+    pub(crate) async fn room_to_flush(&self, bytes: u64) -> Option<Room> {
+        match bytes <= SMALL_FLUSH_BYTES {
+            true => None,
+            false => Some(self.flushes.reserve(bytes).await),
+        }
+    }
+
+    /// Waits until a compaction may keep `bytes` that are not uploaded.
+    pub(crate) async fn room_to_compact(&self, bytes: u64) -> Room {
+        self.compactions.reserve(bytes).await
+    }
+
+    /// Room for a download that ranged reads can replace, unless it would displace layers in use.
+    pub(super) fn room_to_download(&self, bytes: u64) -> Option<Room> {
+        let is_thrashing = self.evicted_read.load(Ordering::Relaxed) + IN_USE_TICKS > self.tick();
+        let room = self.optional_downloads.try_reserve(bytes)?;
+        (!is_thrashing || self.has_room(self.capacity / 4)).then_some(room)
     }
 
     /// What is there now.
@@ -334,11 +437,6 @@ impl LayerDisk {
         self.too_much(bytes) == 0
     }
 
-    /// Whether layers in use are being evicted, so that a download would only displace another.
-    pub(crate) fn is_thrashing(&self) -> bool {
-        self.evicted_read.load(Ordering::Relaxed) + IN_USE_TICKS > self.tick()
-    }
-
     /// Bytes that have to go before `bytes` more may come.
     fn too_much(&self, bytes: u64) -> u64 {
         let Some(policy) = &self.policy else { return 0 };
@@ -355,6 +453,20 @@ impl LayerDisk {
     /// Evicts layers until `bytes` more fit, or nothing is left that may go. Reads and removes files: not for a thread that
     /// others wait for.
     pub fn make_room(&self, bytes: u64) {
+        self.evict(bytes, 0);
+    }
+
+    /// Keeps the limits while `bytes`, which are counted already, are written. Cheap enough for every block.
+    pub(super) fn evict_for(&self, bytes: u64) {
+        if self.unchecked_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= CHECK_BYTES {
+            self.checks.fetch_add(1, Ordering::Relaxed);
+            self.evict(0, SLACK_BYTES.min(self.capacity / 32));
+            // Only now, so that other writers wait for the eviction too.
+            self.unchecked_bytes.store(0, Ordering::Relaxed);
+        }
+    }
+
+    fn evict(&self, bytes: u64, slack: u64) {
         if self.too_much(bytes) == 0 {
             return;
         }
@@ -367,29 +479,44 @@ impl LayerDisk {
             let handles = self.handles.lock().unwrap_or_else(PoisonError::into_inner);
             handles.iter().filter_map(Weak::upgrade).collect()
         };
-        let local = handles
-            .iter()
-            .filter(|handle| handle.is_local() || handle.is_partial());
-        let mut local: Vec<(u64, &Arc<LayerHandle>)> =
-            local.map(|handle| (handle.last_read(), handle)).collect();
-        // Catalogue layers are read only once, but no timeline opens during an outage of object storage without them.
-        local.sort_by_key(|(read, handle)| {
-            let is_catalogue = handle.desc.kind == lakebed_layer::LayerKind::Catalogue;
-            (!handle.is_secondary(), is_catalogue, *read, handle.desc.id)
-        });
-        let mut freed = 0;
-        for (read, handle) in local {
-            if freed >= needed {
-                break;
-            }
-            self.evicted_read.fetch_max(read, Ordering::Relaxed);
-            freed += handle.evict_partial();
-            if handle.evict() {
-                freed += handle.desc.bytes;
-                self.metrics.evictions.inc();
-                self.metrics.evicted_bytes.inc_by(handle.desc.bytes);
+        let mut candidates = Vec::new();
+        for handle in &handles {
+            let mut offer = |segment, read: &LastRead| {
+                let rank = Rank::of(handle.desc.kind, read.get());
+                let rank = if handle.is_secondary() {
+                    rank.of_secondary()
+                } else {
+                    rank
+                };
+                candidates.push((rank, (handle, segment, read.get().unwrap_or_default().0)));
+            };
+            if handle.is_local() {
+                offer(None, &handle.read);
+            } else if let Some(chunks) = handle.chunks() {
+                chunks
+                    .resident()
+                    .for_each(|(segment, read)| offer(Some(segment), read));
+                if chunks.bytes() == 0 && handle.last_read() + OPEN_TICKS < self.tick() {
+                    handle.close_partial();
+                }
             }
         }
+        let freed = eviction::evict(
+            candidates,
+            needed.saturating_add(slack),
+            |(handle, segment, tick)| {
+                self.evicted_read.fetch_max(tick, Ordering::Relaxed);
+                match segment {
+                    Some(segment) => handle.evict_segment(segment),
+                    None if handle.evict() => {
+                        self.metrics.evictions.inc();
+                        handle.desc.bytes
+                    }
+                    None => 0,
+                }
+            },
+        );
+        self.metrics.evicted_bytes.inc_by(freed);
         if freed < needed {
             tracing::debug!(
                 needed,

@@ -8,17 +8,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use lakebed_crypto::KeyError;
 use lakebed_layer::{
-    Finished, ImagePolicy, LayerId, LayerKind, LayerMap, Memtable, MergeCount, SpareMemory, debt,
+    Finished, ImagePolicy, LayerId, LayerKind, LayerMap, Memtable, MergeCount, SpareMemory, Unflushed, debt,
 };
 use lakebed_redo::{Managers, PageBytes};
-use lakebed_types::{Lsn, PAGE_SIZE, PageKey, RelTag, Term, TimelineId};
+use lakebed_types::{Generation, Lsn, PAGE_SIZE, PageKey, RelTag, Term, TimelineId};
 use tokio::sync::watch;
 
 use super::auxiliary::AuxiliaryFiles;
+use super::claim::{Claim, ClaimState};
 use super::compaction::{Next, Running, Slice, compact};
 use super::detach::{Based, Basing, Detached};
 use super::encryption::Encryptor;
 use super::explain::{Explained, explain};
+use super::flush_schedule::FlushSchedule;
 use super::history::{Kept, KeptHistory};
 use super::image::{Added, add_image};
 use super::obtain::MayMiss;
@@ -27,6 +29,7 @@ use super::warm_up::{remember_recent, warm_up};
 use super::{Changes, Link, NotTaken, Sizes, Timeline, TimelineError};
 use crate::catalogue::Catalogue;
 use crate::catalogue::below::Shared;
+use crate::memory::Account;
 use crate::read::page_cache::PageCache;
 use crate::storage::layer_handle::LayerHandle;
 use crate::storage::layer_store::LayerSink;
@@ -178,6 +181,9 @@ impl Timeline {
 
     pub(crate) fn set_dormant(&self, dormant: bool) {
         self.dormant.store(dormant, Ordering::Relaxed);
+        if !dormant {
+            self.want_claim();
+        }
     }
 
     /// Bytes in memtables, including their spare memory.
@@ -188,6 +194,25 @@ impl Timeline {
     /// Whether enough is in memory for a flush.
     pub fn wants_flush(&self) -> bool {
         self.common.read(|state| state.memtables.active().bytes()) >= self.common.thresholds.flush_bytes
+    }
+
+    /// The input of the flush policy, without its times.
+    pub(crate) fn unflushed(&self) -> Unflushed {
+        self.writer.unflushed(self.disk_consistent())
+    }
+
+    pub(crate) fn flush_schedule(&self) -> &FlushSchedule {
+        &self.common.flush_schedule
+    }
+
+    /// Its part of the node's memory budget.
+    pub(crate) fn account(&self) -> &Account {
+        &self.common.account
+    }
+
+    /// Frees the write buffers that a flush leaves: spare memory, and a table that has only page images.
+    pub(crate) fn release_memory(&self) {
+        self.writer.release_memory();
     }
 
     /// Stores the memtables as layers, and returns when the manifest is stored. A new timeline's first flush stores it even
@@ -289,6 +314,11 @@ impl Timeline {
         self.layers.manifest_superseded().await;
     }
 
+    /// How soon a sweep should follow a new manifest.
+    pub(crate) async fn sweep_interval(&self) -> Duration {
+        self.layers.sweep_interval().await
+    }
+
     /// Whether a sweep may delete layers that a split has copied.
     pub(crate) async fn has_obsolete_copies(&self) -> bool {
         let map = self.layer_map();
@@ -334,6 +364,46 @@ impl Timeline {
     }
 }
 
+/// Ownership.
+impl Timeline {
+    pub(crate) fn claim(&self) -> &Claim {
+        self.layers.claim()
+    }
+
+    /// Fences former owners, unless that is done. Fails if the timeline turns out to be outdated.
+    pub(crate) async fn ensure_claimed(&self) -> Result<(), TimelineError> {
+        self.layers.ensure_claimed().await
+    }
+
+    /// Schedules a sweep, and has a dormant feed report its progress again.
+    pub(crate) fn announce_claim(&self) {
+        self.layers.announce_claim();
+    }
+
+    /// Has the timeline claimed in the background, and the former owners of its ancestors fenced.
+    pub(crate) fn want_claim(&self) {
+        self.claim().want();
+        self.ancestors().for_each(|ancestor| ancestor.claim().note_use());
+    }
+
+    /// The parent, its parent, and so on.
+    pub(crate) fn ancestors(&self) -> impl Iterator<Item = Arc<Timeline>> + use<> {
+        let links = std::iter::successors(self.parent(), |link| link.timeline.parent());
+        links.map(|link| link.timeline.clone())
+    }
+
+    /// Waits for a commit in progress, and refuses later ones.
+    pub(crate) async fn mark_outdated(&self) {
+        let _idle = self.layers.lock().await;
+        self.claim().set(ClaimState::Outdated);
+    }
+
+    /// Refuses commits from now on. Returns false, without an effect, if one is in progress.
+    pub(crate) fn try_supersede(&self, by: Generation) -> bool {
+        self.layers.try_supersede(by)
+    }
+}
+
 /// Retention.
 impl Timeline {
     /// Fails with [`TimelineError::NotKept`] or [`TimelineError::Deleted`] unless `lsn` can be read.
@@ -343,12 +413,14 @@ impl Timeline {
 
     /// Sets how far the horizon may rise.
     pub fn allow(&self, kept: Kept) {
+        // The horizon cannot pass what is flushed.
+        self.flush_schedule().request(kept.horizon);
         self.retention.allow(kept);
     }
 
     /// Expires leases and durably raises the horizon. After an error no history is removed.
     pub async fn advance_history(self: &Arc<Self>) -> Result<(), TimelineError> {
-        self.layers.advance_history().await
+        self.layers.advance_history(false).await
     }
 
     /// Grants or renews a lease on `lsn`, and returns its duration. Fails if `lsn` is not retained or there are too many leases.

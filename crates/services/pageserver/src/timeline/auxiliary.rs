@@ -16,7 +16,6 @@ use bytes::Bytes;
 use lakebed_pgconf::{Configuration, Files};
 use lakebed_proto::v1;
 use lakebed_types::{Lsn, Term, TimelineId};
-use tokio::sync::Notify;
 
 use super::history::Retention;
 use super::writer::Writer;
@@ -50,7 +49,6 @@ pub(crate) struct AuxiliaryFiles {
     common: Arc<Common>,
     writer: Arc<Writer>,
     retention: Arc<Retention>,
-    changed: Notify,
 }
 
 impl AuxiliaryFiles {
@@ -59,13 +57,7 @@ impl AuxiliaryFiles {
             common: common.clone(),
             writer: writer.clone(),
             retention: retention.clone(),
-            changed: Notify::new(),
         }
-    }
-
-    /// Returns when a file has changed since the last call. That does not move the last record, but needs a flush.
-    pub async fn changed(&self) {
-        self.changed.notified().await;
     }
 
     pub fn put_file(&self, path: String, content: Option<Bytes>) -> Result<(), NotTaken> {
@@ -129,7 +121,7 @@ impl AuxiliaryFiles {
         self.common
             .catalogue
             .change(|catalogue| catalogue.add(lsn, entry));
-        self.changed.notify_one();
+        self.common.flush_schedule.notify();
         Ok(())
     }
 

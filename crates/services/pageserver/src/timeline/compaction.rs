@@ -1,4 +1,4 @@
-//! Layers are merged, as [`plan()`] says.
+//! Layers are merged, as [`next_compaction`] says.
 //!
 //! The read points are all LSNs from the horizon on, and below it branch points, leases, and the LSNs at which databases
 //! were copied ([`super::history`]). Before each plan the horizon rises as far as it may.
@@ -7,30 +7,69 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lakebed_layer::format::IndexCache;
+use lakebed_layer::format::{IndexCache, LayerReader, ReadCount, Sought};
 use lakebed_layer::{
-    Chain, DeadBytes, Edit, Finished, Job, LayerDesc, LayerId, MakeImage, MapError, Merge, MergeCount,
-    MergeError, MergeRules, Plan, ReadPoints, Step, Value, plan, until_late,
+    Chain, Compaction, DeadBytes, Edit, Finished, Job, LayerDesc, LayerId, MakeImage, MapError, Merge,
+    MergeCount, MergeError, MergeRules, PageRange, Plan, ReadLayer, ReadPoints, Rewrite, Rewritten, Step,
+    Value, next_compaction, until_late,
 };
 use lakebed_redo::PageBytes;
 use lakebed_types::{Lsn, PageKey};
 
 use super::detach::Basing;
-use super::layer_set::LayerSet;
+use super::input::{self, Input};
+use super::layer_set::{LayerSet, Staged};
 use super::read::{Cost, Reader};
-use super::{Common, Layers, Timeline, TimelineError, blocking, in_background};
+use super::{Common, Layers, Timeline, TimelineError, blocking, in_background, unchanged};
 use crate::catalogue::Catalogue;
 use crate::catalogue::thin::{Progress, ThinnedTimes};
 use crate::maintenance::background;
+use crate::storage::disk_space::Room;
 use crate::storage::layer_store::{LayerSink, LayerStoreError};
-use crate::storage::local_file::LocalFile;
 
-/// Bytes of index blocks that are kept while one looks for pages that are gone.
-const DEAD_INDEX_BYTES: usize = 4 << 20;
+/// What a [`Running`] does.
+enum Work {
+    Merge(Merge<Input, LayerSink>),
+    Rewrite(Box<Rewrite<Input, LayerSink>>),
+    /// An [`Edit`] cannot express a rewrite, so [`Running::prepare`] commits this one, and the last slice has an empty edit.
+    Rewritten(Option<Box<Rewritten<LayerSink>>>, MergeCount),
+}
+
+const NO_EDIT: Edit = Edit::Flush(Vec::new());
+
+impl Work {
+    fn step(&mut self, layers: &LayerSet, redo: &mut Redo<'_>) -> Result<Step<LayerSink>, TimelineError> {
+        match self {
+            Work::Merge(merge) => Ok(merge.step(&mut layers.files(), redo)?),
+            Work::Rewrite(rewrite) => {
+                if let Some(done) = rewrite.step(&mut layers.files(), redo)? {
+                    *self = Work::Rewritten(Some(Box::new(done)), rewrite.count());
+                }
+                Ok(Step::Page)
+            }
+            Work::Rewritten(pending, _) => {
+                assert!(pending.is_none(), "a rewrite is committed before its last slice");
+                Ok(Step::Done(Box::new(Finished {
+                    edit: NO_EDIT,
+                    sinks: Vec::new(),
+                })))
+            }
+        }
+    }
+}
 
 /// A merge that runs.
 pub struct Running {
-    merge: Merge<LocalFile, LayerSink>,
+    work: Work,
+    layers: Arc<LayerSet>,
+    /// Finished outputs of a level-0 compaction that await their upload.
+    finished: Vec<(LayerSink, LayerDesc)>,
+    /// Those that are uploaded.
+    staged: Vec<Staged>,
+    /// Disk space for the outputs that are not uploaded, and its size.
+    room: (Option<Room>, u64),
+    /// Whether the outputs that `room` was reserved for are finished.
+    is_between_outputs: bool,
     /// LSNs that it keeps.
     points: ReadPoints,
     read_often: bool,
@@ -59,6 +98,37 @@ pub enum Slice {
 }
 
 impl Running {
+    /// Uploads finished outputs, and waits for disk space for the next ones. Call it without the node's turn to compact,
+    /// which the holders of that space need.
+    pub(crate) async fn prepare(&mut self) -> Result<(), TimelineError> {
+        for desc in seal(&self.layers, std::mem::take(&mut self.finished)).await? {
+            self.staged.push(self.layers.stage(&desc).await?);
+        }
+        if let Work::Rewritten(pending, _) = &mut self.work
+            && let Some(done) = pending.take()
+        {
+            seal(&self.layers, done.layer.into_iter().collect()).await?;
+            self.layers.commit_revision(&done.revision).await?;
+        }
+        if std::mem::take(&mut self.is_between_outputs) {
+            // Released first, so that a long compaction takes turns with others.
+            self.room.0 = None;
+            self.room.0 = Some(self.layers.files().disk().room_to_compact(self.room.1).await);
+        }
+        Ok(())
+    }
+
+    /// Takes an output that a level-0 compaction or a rewrite has just finished, and returns whether there was one.
+    fn take_output(&mut self) -> bool {
+        match &mut self.work {
+            Work::Merge(Merge::Level0(merge)) => self.finished.extend(merge.take_outputs()),
+            Work::Rewritten(..) => return true,
+            _ => {}
+        }
+        self.is_between_outputs = !self.finished.is_empty();
+        self.is_between_outputs
+    }
+
     /// Whether every page gets an image, because reads have paid for it.
     pub fn is_of_read_often(&self) -> bool {
         self.read_often
@@ -66,19 +136,37 @@ impl Running {
 
     /// Whether it is of level 0 alone.
     pub fn is_of_level0(&self) -> bool {
-        matches!(self.merge, Merge::Level0(_))
+        matches!(self.work, Work::Merge(Merge::Level0(_)))
     }
 
     /// What was done so far.
     pub fn count(&self) -> MergeCount {
-        self.merge.count()
+        match &self.work {
+            Work::Merge(merge) => merge.count(),
+            Work::Rewrite(rewrite) => rewrite.count(),
+            Work::Rewritten(_, count) => *count,
+        }
     }
+}
+
+/// Makes outputs durable on local disk.
+async fn seal(
+    layers: &Arc<LayerSet>,
+    sinks: Vec<(LayerSink, LayerDesc)>,
+) -> Result<Vec<LayerDesc>, TimelineError> {
+    let new: Vec<LayerDesc> = sinks.iter().map(|(_, desc)| *desc).collect();
+    for (sink, desc) in sinks {
+        let own = layers.clone();
+        let sealed = blocking("compaction", move || Ok(own.files().seal(desc.id, sink)?)).await;
+        sealed.inspect_err(|_| layers.discard(&new))?;
+    }
+    Ok(new)
 }
 
 impl From<MergeError<TimelineError>> for TimelineError {
     fn from(error: MergeError<TimelineError>) -> TimelineError {
         match error {
-            MergeError::Read(error) => error.into(),
+            MergeError::Read(error) => input::cause(error),
             MergeError::Write(error) => error.into(),
             MergeError::Create(source) => LayerStoreError::Create(source).into(),
             MergeError::Image { source, .. } => source,
@@ -94,6 +182,8 @@ pub(super) struct Compactor {
     layers: Arc<LayerSet>,
     /// Bytes of dropped pages in each layer.
     dead: Mutex<DeadBytes>,
+    /// The uploaded outputs of a finished compaction, until its commit.
+    staged: Mutex<Vec<Staged>>,
 }
 
 impl Compactor {
@@ -103,41 +193,104 @@ impl Compactor {
             reader: reader.clone(),
             layers: layers.clone(),
             dead: Mutex::default(),
+            staged: Mutex::default(),
         })
     }
 
     pub async fn plan_compaction(self: &Arc<Self>) -> Result<Next, TimelineError> {
         self.reader.check_key()?;
-        self.layers.advance_history().await?;
+        self.layers.advance_history(true).await?;
         let points = self.layers.read_points().await;
         self.thin_catalogue(&points).await;
-        let layers = self.common.layers();
-        let dead = self.count_dead(&layers, &points).await;
-        let replayed = self.reader.replays().by_partition().clone();
-        let known = (&dead, &replayed);
-        let job: Job = match plan(&layers.map, &points, &self.common.thresholds.plan, known) {
-            None => return Ok(Next::Nothing),
-            Some(Plan::Catalogue(layers)) => return Ok(Next::Catalogue(layers)),
-            Some(Plan::Merge(job)) => job,
+        loop {
+            let layers = self.common.layers();
+            let dead = self.count_dead(&layers, &points).await;
+            let replayed = self.reader.replays().by_partition().clone();
+            let policy = &self.common.thresholds.plan;
+            let revision = match next_compaction(&layers.map, &points, policy, (&dead, &replayed)) {
+                None => {
+                    self.reader.replays().by_partition().forget_all_but(&layers.map);
+                    return Ok(Next::Nothing);
+                }
+                Some(Compaction::Run(Plan::Catalogue(layers))) => return Ok(Next::Catalogue(layers)),
+                Some(Compaction::Run(Plan::Merge(job))) => {
+                    return self.begin_merge(job, &layers, points).await;
+                }
+                Some(Compaction::Absorb(job)) => match unchanged::skip(&self.common, &layers, &job).await? {
+                    Some(revision) => revision,
+                    None => return self.begin_merge(Job::Partition(job), &layers, points).await,
+                },
+                Some(Compaction::Rewrite(job)) => {
+                    let (inputs, pages) = (job.inputs.clone(), Some(job.pages));
+                    let work = |rules, readers| Work::Rewrite(Box::new(Rewrite::new(*job, rules, readers)));
+                    return Ok(Next::Merge(
+                        self.begin((&inputs, pages), &layers, points, work).await?,
+                    ));
+                }
+                Some(Compaction::Revise(revision)) => revision,
+                Some(other) => return Err(TimelineError::Internal(format!("unknown compaction {other:?}"))),
+            };
+            self.layers.commit_revision(&revision).await?;
+        }
+    }
+
+    async fn begin_merge(
+        &self,
+        job: Job,
+        layers: &Layers,
+        points: ReadPoints,
+    ) -> Result<Next, TimelineError> {
+        let (pages, read_often) = match &job {
+            Job::Partition(job) => (Some(job.pages), job.read_often),
+            Job::Level0(_) => (None, false),
         };
+        let inputs = job.inputs().to_vec();
+        let work = |rules, readers| Work::Merge(Merge::new(job, rules, readers));
+        let mut running = self.begin((&inputs, pages), layers, points, work).await?;
+        running.read_often = read_often;
+        Ok(Next::Merge(running))
+    }
+
+    /// Reserves disk space for the outputs, and opens the inputs.
+    async fn begin(
+        &self,
+        (inputs, pages): (&[LayerId], Option<PageRange>),
+        layers: &Layers,
+        points: ReadPoints,
+        work: impl FnOnce(MergeRules, Vec<Arc<LayerReader<Input>>>) -> Work,
+    ) -> Result<Box<Running>, TimelineError> {
         let rules = MergeRules {
             images: self.common.images.policy(),
             points,
             layer_bytes: self.common.thresholds.plan.layer_bytes,
             shard: self.common.identity.shard,
         };
-        let mut readers = Vec::new();
-        // Held by the merge from here on.
-        for id in job.inputs() {
-            readers.push(self.common.fetcher.obtaining(|| layers.reader(*id)).await?);
-        }
-        let read_often = matches!(&job, Job::Partition(job) if job.read_often);
+        let disk = self.layers.files().disk();
+        let input_bytes: u64 = inputs
+            .iter()
+            .filter_map(|id| Some(layers.map.get(*id)?.bytes))
+            .sum();
+        // A current and a history layer are open at a time. Images can make them larger than the inputs.
+        let room_bytes = rules.layer_bytes.saturating_mul(2).min(input_bytes * 4);
+        let room = disk.room_to_compact(room_bytes).await;
+        let readers = input::open(
+            &self.common,
+            layers,
+            (inputs, pages),
+            disk.compaction_read_ahead(),
+        )
+        .await?;
         let points = rules.points.clone();
-        Ok(Next::Merge(Box::new(Running {
-            merge: Merge::new(job, rules, readers),
+        Ok(Box::new(Running {
+            work: work(rules, readers),
+            layers: self.layers.clone(),
+            finished: Vec::new(),
+            staged: Vec::new(),
+            room: (Some(room), room_bytes),
+            is_between_outputs: false,
             points,
-            read_often,
-        })))
+            read_often: false,
+        }))
     }
 
     pub fn layers_until_late(&self) -> usize {
@@ -150,21 +303,27 @@ impl Compactor {
         time: Duration,
     ) -> Result<Slice, TimelineError> {
         self.reader.check_key()?;
+        running.prepare().await?;
         let (this, late) = (self.clone(), self.layers_until_late() == 0);
         let work = move || {
             let begin = Instant::now();
             loop {
-                let Running { merge, points, .. } = &mut *running;
+                let Running { work, points, .. } = &mut *running;
                 let mut images = Redo {
                     common: &this.common,
                     reader: &this.reader,
                     points,
                 };
-                match merge.step(&mut this.layers.files(), &mut images)? {
-                    Step::Page if begin.elapsed() >= time => return Ok(Slice::Pause(running)),
+                match work.step(&this.layers, &mut images)? {
+                    Step::Page if running.take_output() || begin.elapsed() >= time => {
+                        return Ok(Slice::Pause(running));
+                    }
                     Step::Page if late => {}
                     Step::Page => background::give_way(),
-                    Step::Cut(finished) => return Ok(Slice::Cut(running, finished)),
+                    Step::Cut(finished) => {
+                        running.is_between_outputs = true;
+                        return Ok(Slice::Cut(running, finished));
+                    }
                     Step::Done(finished) => return Ok(Slice::Done(running, finished)),
                 }
             }
@@ -184,8 +343,19 @@ impl Compactor {
                     .await?;
                 Err(TimelineError::MergeMetDamage(damage))
             }
+            Ok(Slice::Done(mut running, finished)) => {
+                self.replace_staged(std::mem::take(&mut running.staged));
+                Ok(Slice::Done(running, finished))
+            }
             done => done,
         }
+    }
+
+    fn replace_staged(&self, staged: Vec<Staged>) -> Vec<Staged> {
+        std::mem::replace(
+            &mut self.staged.lock().unwrap_or_else(PoisonError::into_inner),
+            staged,
+        )
     }
 
     pub async fn commit_merge(
@@ -193,15 +363,14 @@ impl Compactor {
         finished: Box<Finished<LayerSink>>,
     ) -> Result<(), TimelineError> {
         let Finished { edit, sinks } = *finished;
-        let new: Vec<LayerDesc> = sinks.iter().map(|(_, desc)| *desc).collect();
-        let this = self.clone();
-        let seal = move || {
-            for (sink, desc) in sinks {
-                this.layers.files().seal(desc.id, sink)?;
-            }
-            Ok(())
-        };
-        blocking("compaction", seal).await?;
+        if edit == NO_EDIT {
+            return Ok(());
+        }
+        let _staged = self.replace_staged(Vec::new());
+        let mut new = seal(&self.layers, sinks).await?;
+        if let Edit::Join(joined) = &edit {
+            new.clone_from(&joined.with);
+        }
         let partition = match &edit {
             Edit::Merge(merged) => Some(merged.pages.from),
             _ => None,
@@ -259,14 +428,13 @@ impl Compactor {
         if !ended.is_empty() {
             let (this, layers, mut found, count) = (self.clone(), layers.clone(), dead.clone(), ended.len());
             let look = move || {
-                let cache = IndexCache::new(DEAD_INDEX_BYTES);
+                let cache = IndexCache::new(unchanged::INDEX_BYTES);
                 for (lsn, pages) in &ended {
                     for desc in layers.map.passed_by(*lsn, pages) {
-                        let bytes = || {
-                            let counted = layers.page_reader(desc.id)?.bytes_of(pages, &cache);
-                            counted.map_err(|error| layers.blame(error.into()))
-                        };
-                        found.add(desc.id, this.common.fetcher.obtaining_here(bytes)?);
+                        found.add(
+                            desc.id,
+                            unchanged::bytes_of(&this.common, &layers, (desc.id, pages), &cache)?,
+                        );
                     }
                 }
                 Ok(found)
@@ -301,7 +469,7 @@ impl Compactor {
         let wants = self
             .common
             .catalogue
-            .ask(|catalogue| catalogue.wants_thinning(more));
+            .ask(|catalogue| catalogue.wants_thinning(more) || catalogue.has_expired_files(points));
         if !wants {
             return;
         }
@@ -317,6 +485,7 @@ impl Compactor {
         self.common
             .catalogue
             .change(|catalogue| catalogue.replace_times(times));
+        self.common.read(|state| self.common.record_memory(state));
     }
 }
 
@@ -383,6 +552,23 @@ impl MakeImage for Redo<'_> {
             self.reader.page_of_chain(key, (life, lsn), chain, &mut cost)
         });
         built(key, page)
+    }
+}
+
+impl ReadLayer for Redo<'_> {
+    fn read_layer(&mut self, layer: LayerId, key: &PageKey, upto: Lsn) -> Result<Chain, TimelineError> {
+        let layers = self.common.layers();
+        self.common.fetcher.obtaining_here(|| {
+            let (mut chain, count) = (Chain::new(Lsn(0), upto), &mut ReadCount::default());
+            let read = layers.page_reader(layer)?.read(
+                &Sought::new(key),
+                &mut chain,
+                self.reader.index_cache(),
+                count,
+            );
+            read.map(|()| chain)
+                .map_err(|error| layers.blame(error.into()).of_page(key))
+        })
     }
 }
 

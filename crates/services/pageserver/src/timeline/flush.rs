@@ -65,6 +65,14 @@ impl Flusher {
             self.writer.keep_memory(None);
             return Ok(());
         }
+        let memory = self.common.account.memory();
+        let _buffers = memory.reserve_upload(table.bytes() + entries.bytes()).await;
+        let _room = self
+            .layers
+            .files()
+            .disk()
+            .room_to_flush(table.bytes() as u64)
+            .await;
         let new = if table.is_empty() && entries.is_empty() {
             Vec::new()
         } else {
@@ -79,6 +87,12 @@ impl Flusher {
 
     pub async fn store_portion(self: &Arc<Self>, images: Memtable) -> Result<SpareMemory, TimelineError> {
         let _one = self.layers.lock().await;
+        let _room = self
+            .layers
+            .files()
+            .disk()
+            .room_to_flush(images.bytes() as u64)
+            .await;
         let (this, start) = (self.clone(), self.common.identity.start);
         let write = move || {
             let new = this.write_layers(&images, &Encoded::default(), start..=start)?;

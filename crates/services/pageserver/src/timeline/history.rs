@@ -271,6 +271,11 @@ impl Retention {
         history.horizon
     }
 
+    /// The horizon in memory, which may not be durable yet.
+    pub fn horizon(&self) -> Lsn {
+        self.read().horizon
+    }
+
     /// The LSNs that compaction must keep readable, given the durable horizon.
     pub fn read_points(&self, horizon: Lsn) -> ReadPoints {
         let kept = self.read().points(horizon);

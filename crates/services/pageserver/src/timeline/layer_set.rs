@@ -8,20 +8,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
 use lakebed_layer::format::{Codec, LayerWriter};
 use lakebed_layer::{
-    Base, Durable, Edit, LayerDesc, LayerId, LayerKind, LayerMap, ReadPoints, durable_steps,
+    Base, Durable, Edit, LayerDesc, LayerId, LayerKind, LayerMap, MapError, ReadPoints, Revision,
+    durable_steps,
 };
-use lakebed_types::{Lsn, PageKey, TimelineId};
+use lakebed_types::{Generation, Lsn, PageKey, TimelineId};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard, watch};
 
+use super::claim::{Claim, ClaimState};
 use super::history::Retention;
 use super::manifests::{Header, ManifestWriter};
-use super::{Common, Layers, Link, State, Storage, TimelineError};
+use super::{Common, Layers, Link, METADATA_LAYERS_AT_ONCE, State, Storage, TimelineError};
 use crate::catalogue::{Catalogue, Encoded};
 use crate::clock::unix_micros;
 use crate::storage::layer_handle::LayerHandle;
 use crate::storage::layer_store::{LayerSink, LayerStore, LayerStoreError};
+
+/// While compaction is busy, sweeps and whole manifests follow this many times within `rewind_s`.
+const REWIND_STEPS: u64 = 8;
+const SHORTEST_REWIND_STEP: Duration = Duration::from_secs(10);
+/// Fewer obsolete layers cost less than frequent sweeps would.
+const MANY_OBSOLETE_LAYERS: usize = 32;
 
 /// The sources of a read after the memtables. A detach replaces the parent by layers, so both change together.
 #[derive(Debug)]
@@ -47,6 +56,21 @@ impl Committed {
     }
 }
 
+/// A layer that is uploaded, and so can be evicted, but not committed. Dropping it before its commit abandons it.
+#[derive(Debug)]
+pub(super) struct Staged {
+    handle: Arc<LayerHandle>,
+    common: Arc<Common>,
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        if self.common.layers().map.get(self.handle.desc.id).is_none() {
+            self.handle.retire();
+        }
+    }
+}
+
 /// Writes, commits and deletes layers.
 #[derive(Debug)]
 pub(super) struct LayerSet {
@@ -58,6 +82,7 @@ pub(super) struct LayerSet {
     disk_consistent: watch::Sender<Lsn>,
     /// Notified when a manifest has superseded another.
     sweep_due: Notify,
+    claim: Arc<Claim>,
 }
 
 impl LayerSet {
@@ -74,6 +99,7 @@ impl LayerSet {
             retention: retention.clone(),
             files: Arc::new(LayerStore::new(local, storage.store, remote, numbers)),
             disk_consistent: watch::Sender::new(manifests.header().disk_consistent),
+            claim: manifests.shared_claim(),
             manifests: Arc::new(Mutex::new(manifests)),
             sweep_due: Notify::new(),
         })
@@ -89,17 +115,50 @@ impl LayerSet {
         let layers = Arc::new(Layers { map, open });
         // A shard that was split off shard 0 has layers with the whole catalogue.
         let whole = self.common.identity.shard.keeps_catalogue();
-        for id in layers.map.catalogue() {
-            let sections = match self.common.fetcher.provisional() {
-                Some(_) => layers.sections(*id)?,
-                None => self.common.fetcher.obtaining(|| layers.sections(*id)).await?,
-            };
+        let read = |id: LayerId| {
+            let layers = layers.clone();
+            async move {
+                match self.common.fetcher.provisional() {
+                    Some(_) => layers.sections(id),
+                    None => self.common.fetcher.obtaining(|| layers.sections(id)).await,
+                }
+            }
+        };
+        let reads: Vec<_> = layers.map.catalogue().iter().copied().map(read).collect();
+        let mut reads = futures::stream::iter(reads).buffered(METADATA_LAYERS_AT_ONCE);
+        while let Some(sections) = reads.try_next().await? {
             let load = |own: &mut Catalogue| own.load(sections, |entry| whole || entry.is_of_lives());
             self.common.catalogue.change(load)?;
         }
         self.common.write(|state| state.committed.layers = layers);
-        self.sweep_due.notify_one();
+        if !self.claim.is_pending() {
+            self.sweep_due.notify_one();
+        }
         Ok(())
+    }
+
+    pub fn claim(&self) -> &Claim {
+        &self.claim
+    }
+
+    pub async fn ensure_claimed(self: &Arc<Self>) -> Result<(), TimelineError> {
+        if self.claim.state() == ClaimState::Claimed {
+            return Ok(());
+        }
+        let mut manifests = self.lock().await;
+        // Spawned, so that the write of a cancelled caller cannot follow the timeline's deletion.
+        let done = tokio::spawn(async move { manifests.claim().await }).await;
+        done.map_err(|error| TimelineError::Internal(format!("a claim: {error}")))?
+    }
+
+    pub fn announce_claim(&self) {
+        self.sweep_due.notify_one();
+        self.disk_consistent.send_modify(|_| {});
+    }
+
+    pub fn try_supersede(&self, by: Generation) -> bool {
+        let idle = self.manifests.try_lock();
+        idle.map(|mut manifests| manifests.mark_superseded(by)).is_ok()
     }
 
     pub fn files(&self) -> &LayerStore {
@@ -178,6 +237,23 @@ impl LayerSet {
         Ok(LayerHandle::of_new(desc, &self.files)?)
     }
 
+    /// Uploads a sealed layer before its commit, and verifies the object.
+    pub async fn stage(&self, desc: &LayerDesc) -> Result<Staged, TimelineError> {
+        let mut manifests = self.lock().await;
+        let upload = async {
+            manifests.claim().await?;
+            let staged = Staged {
+                handle: self.upload(desc).await?,
+                common: self.common.clone(),
+            };
+            manifests.stage(&staged.handle);
+            staged.handle.close();
+            self.files.verify_upload(desc).await?;
+            Ok(staged)
+        };
+        upload.await.inspect_err(|_| self.discard(&[*desc]))
+    }
+
     /// Replaces the frozen memtable, which ends at `last`, by the `new` layers.
     pub async fn commit_flush(
         &self,
@@ -186,14 +262,16 @@ impl LayerSet {
         last: Lsn,
     ) -> Result<(), TimelineError> {
         let mut header = manifests.header().clone();
+        // A deferred rise of the horizon becomes durable now.
+        header.horizon = header.horizon.max(self.retention.horizon());
         header.disk_consistent = last;
         let drop_frozen = |state: &mut State| state.memtables.drop_frozen();
         if new.is_empty() {
             self.store(manifests, header, &self.map(), &[]).await?;
             self.common.write(drop_frozen);
         } else {
-            let edit = Edit::Flush(new.to_vec());
-            let done = self.commit(manifests, header, edit, new, drop_frozen).await;
+            let steps = |map: &LayerMap| durable_steps(map, &Edit::Flush(new.to_vec()), new);
+            let done = self.commit(manifests, header, steps, new, drop_frozen).await;
             done.inspect_err(|_| self.discard(new))?;
         }
         self.disk_consistent.send_replace(last);
@@ -202,9 +280,23 @@ impl LayerSet {
 
     /// Replaces a compaction's input by the `new` layers.
     pub async fn commit_compaction(&self, edit: Edit, new: &[LayerDesc]) -> Result<(), TimelineError> {
+        self.commit_map(|map| durable_steps(map, &edit, new), new).await
+    }
+
+    pub async fn commit_revision(&self, revision: &Revision) -> Result<(), TimelineError> {
+        self.commit_map(|map| revision.durable_steps(map), revision.new_layers())
+            .await
+    }
+
+    /// Commits a change of the layers alone.
+    async fn commit_map(
+        &self,
+        steps: impl FnOnce(&LayerMap) -> Result<Vec<Durable>, MapError>,
+        new: &[LayerDesc],
+    ) -> Result<(), TimelineError> {
         let mut manifests = self.lock().await;
         let header = manifests.header().clone();
-        let done = self.commit(&mut manifests, header, edit, new, |_| {}).await;
+        let done = self.commit(&mut manifests, header, steps, new, |_| {}).await;
         done.inspect_err(|_| self.discard(new))
     }
 
@@ -225,7 +317,8 @@ impl LayerSet {
                 detached(state.committed.parent.take());
             }
         };
-        let done = self.commit(&mut manifests, header, Edit::Base(base), &new, unlink);
+        let steps = |map: &LayerMap| durable_steps(map, &Edit::Base(base), &new);
+        let done = self.commit(&mut manifests, header, steps, &new, unlink);
         done.await.inspect_err(|_| self.discard(&new))
     }
 
@@ -235,14 +328,14 @@ impl LayerSet {
         &self,
         manifests: &mut ManifestWriter,
         header: Header,
-        edit: Edit,
+        steps: impl FnOnce(&LayerMap) -> Result<Vec<Durable>, MapError>,
         new: &[LayerDesc],
         and: impl FnOnce(&mut State),
     ) -> Result<(), TimelineError> {
         // Before anything is uploaded.
-        manifests.check_owner()?;
+        manifests.claim().await?;
         let layers = self.common.layers();
-        let steps = durable_steps(&layers.map, &edit, new)?;
+        let steps = steps(&layers.map)?;
         let removed = steps.iter().filter_map(|step| match step {
             Durable::Remove(id) => Some(*id),
             _ => None,
@@ -253,7 +346,12 @@ impl LayerSet {
             match step {
                 Durable::Store(id) => {
                     for desc in new.iter().filter(|desc| desc.id == id) {
-                        open.insert(id, self.upload(desc).await?);
+                        let handle = match manifests.unstage(id) {
+                            Some(handle) => handle,
+                            None => self.upload(desc).await?,
+                        };
+                        open.insert(id, handle);
+                        manifests.uploaded(id);
                     }
                 }
                 Durable::Commit(map) => {
@@ -286,7 +384,8 @@ impl LayerSet {
         map: &Arc<LayerMap>,
         removed: &[LayerId],
     ) -> Result<(), TimelineError> {
-        manifests.check_owner()?;
+        manifests.claim().await?;
+        manifests.limit_differences(self.rewind_step(), !removed.is_empty());
         if manifests.has_written() {
             self.sweep_due.notify_one();
         }
@@ -332,13 +431,18 @@ impl LayerSet {
         Ok(())
     }
 
-    pub async fn advance_history(&self) -> Result<(), TimelineError> {
+    /// With `may_defer`, a small step of the horizon is left to the next flush.
+    pub async fn advance_history(&self, may_defer: bool) -> Result<(), TimelineError> {
         let mut manifests = self.lock().await;
         let horizon = self.retention.advance(self.disk_consistent());
         if horizon <= manifests.header().horizon || manifests.flushed().is_none() {
             return Ok(());
         }
         let mut header = manifests.header().clone();
+        let schedule = &self.common.flush_schedule;
+        if may_defer && schedule.can_defer_horizon(header.horizon, horizon, header.disk_consistent) {
+            return Ok(());
+        }
         header.horizon = horizon;
         self.store(&mut manifests, header, &self.map(), &[]).await
     }
@@ -363,10 +467,26 @@ impl LayerSet {
         self.sweep_due.notified().await;
     }
 
-    pub async fn obsolete_layers_expire(&self) -> Option<Duration> {
-        let waiting = self.lock().await.has_obsolete_layers();
+    fn rewind(&self) -> Duration {
         // Ages are compared in whole seconds.
-        waiting.then(|| Duration::from_secs(self.common.thresholds.rewind_seconds.saturating_add(2)))
+        Duration::from_secs(self.common.thresholds.rewind_seconds.saturating_add(2))
+    }
+
+    fn rewind_step(&self) -> Duration {
+        Duration::from_secs(self.common.thresholds.rewind_seconds / REWIND_STEPS).max(SHORTEST_REWIND_STEP)
+    }
+
+    pub async fn sweep_interval(&self) -> Duration {
+        match self.lock().await.obsolete_layers().count() >= MANY_OBSOLETE_LAYERS {
+            true => self.rewind_step().min(self.rewind()),
+            false => self.rewind(),
+        }
+    }
+
+    pub async fn obsolete_layers_expire(&self) -> Option<Duration> {
+        let manifests = self.lock().await;
+        let left = self.rewind().saturating_sub(manifests.age());
+        manifests.has_obsolete_layers().then_some(left)
     }
 
     pub async fn sweep(&self) -> Result<usize, TimelineError> {
@@ -378,13 +498,20 @@ impl LayerSet {
         let keep = i64::try_from(self.common.thresholds.rewind_seconds).unwrap_or(i64::MAX);
         // This node's clock decides when a manifest is stored, never what is deleted.
         let age = (unix_micros() / 1_000_000).saturating_sub(newest.written_unix_s);
-        if manifests.has_obsolete_layers() && age > keep {
+        let is_idle = manifests.has_obsolete_layers() && age > keep;
+        if is_idle {
             // Ages are measured from the newest manifest, and an idle timeline stores none. A full one needs no older one.
             manifests.end_differences();
             let header = manifests.header().clone();
             self.store(&mut manifests, header, &map, &[]).await?;
             listed = manifests.place().list_with_fences().await?;
         }
-        manifests.delete_expired(&listed, keep, &map, &self.files).await
+        let deleted = manifests.delete_expired(&listed, keep, &map, &self.files).await?;
+        if deleted > 0 && (is_idle || !manifests.has_committed()) && !manifests.has_obsolete_layers() {
+            // Otherwise every later owner would claim the timeline to delete the same layers.
+            let header = manifests.header().clone();
+            self.store(&mut manifests, header, &map, &[]).await?;
+        }
+        Ok(deleted)
     }
 }

@@ -102,6 +102,9 @@ impl View {
             };
             let before = chain.len();
             if let Some((_, layer)) = open.get(at) {
+                if layer.source().is_partial() {
+                    layers.handle(desc.id)?.note_page(key);
+                }
                 layer.read(page, chain, &reader.index_cache, count)?;
             }
             if desc.kind != LayerKind::History {
@@ -116,7 +119,7 @@ impl View {
             watch.asked(&reader.common.identity, source, chain, count);
             Ok(())
         });
-        read.map_err(|error| layers.blame(error))
+        read.map_err(|error| layers.blame(error).of_page(key))
     }
 }
 
@@ -152,13 +155,14 @@ impl Reader {
             let cluster = link.timeline.identity.cluster;
             earlier.extend((cluster != common.identity.cluster).then_some((link.lsn, cluster)));
         }
+        let shared = &storage.disk.memory().index_cache;
         Arc::new(Reader {
             earlier,
             common: common.clone(),
             retention: retention.clone(),
             keyring: storage.disk.keyring().clone(),
             managers: storage.managers.clone(),
-            index_cache: IndexCache::new(storage.thresholds.index_cache_bytes),
+            index_cache: shared.share(storage.thresholds.index_cache_bytes),
             replays: Replays::default(),
         })
     }

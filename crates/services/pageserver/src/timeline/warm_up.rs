@@ -28,7 +28,7 @@ use crate::storage::layer_disk::Urgency;
 use crate::storage::layer_handle::{LayerHandle, Miss};
 
 /// Reads within this time of each other are equally recent, so that the list changes rarely.
-const REMEMBER: Duration = Duration::from_secs(300);
+const REMEMBER: Duration = Duration::from_secs(3600);
 /// Most layers in it.
 const MOST: usize = 4096;
 /// How long it may take to store the list at the end.

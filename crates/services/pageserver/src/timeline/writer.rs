@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use lakebed_layer::{Memtable, SpareMemory};
+use lakebed_layer::{Memtable, SpareMemory, Unflushed};
 use lakebed_redo::PageBytes;
 use lakebed_types::{Lsn, PageKey};
 use tokio::sync::watch;
@@ -11,11 +11,14 @@ use tokio::sync::watch;
 use super::image::Added;
 use super::{Changes, Common, NotTaken, TimelineError, empty_table};
 use crate::catalogue::Encoded;
+use crate::catalogue::below::is_prewarm_list;
 
 /// The changes that are in no layer yet.
 #[derive(Debug)]
 pub(super) struct Memtables {
     active: Memtable,
+    /// The active table has more than images that reads can create again.
+    has_changes: bool,
     /// Values that are not in the active table are at or before this LSN.
     begin: Lsn,
     /// Catalogue entries that belong with the active table.
@@ -45,6 +48,7 @@ impl Memtables {
     pub fn new(begin: Lsn) -> Memtables {
         Memtables {
             active: empty_table(),
+            has_changes: false,
             begin,
             pending: Encoded::default(),
             frozen: None,
@@ -81,6 +85,11 @@ impl Memtables {
 
     pub fn bytes(&self) -> usize {
         self.active.bytes() + self.active.spare_bytes() + self.frozen().map_or(0, Memtable::bytes)
+    }
+
+    /// As [`Memtables::bytes`], with the catalogue entries.
+    pub fn buffered_bytes(&self) -> usize {
+        self.bytes() + self.pending.bytes() + self.frozen.as_ref().map_or(0, |frozen| frozen.entries.bytes())
     }
 
     pub fn retire(&mut self) {
@@ -133,7 +142,7 @@ impl Writer {
     pub fn publish_first(&self, images: Memtable, mut changes: Changes, end: Lsn) {
         self.change(|tables| {
             debug_assert!(tables.active.is_empty(), "a timeline begins once");
-            tables.active = images;
+            (tables.active, tables.has_changes) = (images, true);
         });
         self.publish(&mut changes, end);
     }
@@ -142,6 +151,7 @@ impl Writer {
     pub fn publish(&self, changes: &mut Changes, end: Lsn) {
         self.change(|tables| {
             let last = self.last_record();
+            tables.has_changes |= !changes.is_empty();
             let stored = match end >= last {
                 true => changes
                     .store(&mut tables.active)
@@ -185,6 +195,7 @@ impl Writer {
                     // Spare memory stays with the active table.
                     table.replace_spare(tables.active.replace_spare(SpareMemory::default()));
                     std::mem::swap(&mut table, &mut tables.active);
+                    tables.has_changes = false;
                 }
                 tables.frozen_files = std::mem::take(&mut tables.pending_files);
                 Frozen {
@@ -221,6 +232,36 @@ impl Writer {
         drop(before);
     }
 
+    pub fn release_memory(&self) {
+        // Freed outside of the lock.
+        let _released = self.change(|tables| {
+            let spare = tables.active.replace_spare(SpareMemory::default());
+            let images = (!tables.has_changes).then(|| std::mem::replace(&mut tables.active, empty_table()));
+            (spare, images)
+        });
+    }
+
+    pub fn unflushed(&self, flushed: Lsn) -> Unflushed {
+        self.common.read(|state| {
+            let (tables, last) = (&state.memtables, self.last_record());
+            let segment = |lsn: Lsn| {
+                lsn.0
+                    .checked_div(self.common.identity.cluster.wal_segment_bytes.into())
+            };
+            let has_wal = last > flushed;
+            let mut unflushed = Unflushed::default();
+            unflushed.table_bytes = tables.active.bytes() as u64;
+            unflushed.wal_bytes = last.0.saturating_sub(flushed.0);
+            unflushed.spans_segments = segment(last) > segment(flushed);
+            unflushed.awaited = (has_wal && self.common.flush_schedule.requested() > flushed)
+                || tables.pending_files.iter().any(|path| !(has_wal && is_prewarm_list(path)))
+                || tables.active.spare_bytes() > 0
+                // Another task's flush may fail.
+                || tables.frozen.is_some();
+            unflushed
+        })
+    }
+
     /// Adds an image that was built at `newest`, of a page whose last change is at `changed`. See [`super::image`].
     pub fn insert_image(
         &self,
@@ -233,7 +274,9 @@ impl Writer {
             if tables.begin > newest || tables.broken {
                 return Ok(Added::Late);
             }
-            if tables.active.bytes() >= self.common.thresholds.flush_bytes {
+            if tables.active.bytes() >= self.common.thresholds.flush_bytes
+                || !self.common.account.has_spare_room()
+            {
                 return Ok(Added::NoRoom);
             }
             let added = tables

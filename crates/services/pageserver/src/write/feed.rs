@@ -3,34 +3,39 @@
 //! Any safekeeper of the timeline will do; when one fails, the next is asked. One that answers and has nothing new fails
 //! too, once a reader complains ([`Timeline::complain`]) or another one has more: it may be cut off from the compute,
 //! or have a full or hanging disk.
-//! Memory is bounded: when it is full, the next batch waits for the flush. A record that cannot be ingested stops the
+//! Without memory, ingest waits and the WAL stays on the safekeepers ([`admission`]). A record that cannot be ingested stops the
 //! timeline for good.
 //!
-//! A timeline without new WAL for `idle_s` becomes *dormant*: it flushes, closes its connection and leaves a watch with
+//! A timeline without new WAL for `idle_s` becomes *dormant*: it closes its connection and leaves a watch with
 //! each safekeeper ([`watches`]). It also begins that way, so its first connection is to a safekeeper that has answered.
 
+mod admission;
 mod debt;
 mod flusher;
 pub mod lag;
 pub mod watches;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use lakebed_proto::convert;
 use lakebed_proto::fed::{Entries, Entry, Told};
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::v1::{self, feed_shard_request};
-use lakebed_proto::{connect, convert};
+use lakebed_transport::connect_with_window;
 use lakebed_types::Lsn;
 use lakebed_wal::page::boundary_before;
 use lakebed_wal::stream::MAX_RECORD_BYTES;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status, Streaming};
 use tracing::Instrument;
 
+use self::admission::{Admission, QUIET_WINDOW};
 use self::debt::Debt;
 use self::lag::Lag;
 use self::watches::Subscription;
@@ -58,6 +63,9 @@ const OVERTAKEN_DIVISOR: u32 = 4;
 /// its decoding.
 const PREFERENCE: Duration = Duration::from_millis(25);
 
+/// How often a feed that waits for memory reports its progress.
+const REPORT: Duration = Duration::from_secs(2);
+
 /// Versions of pages that are added at once: readers wait for so long.
 const PUBLISHED_AT_ONCE: usize = 1024;
 
@@ -70,6 +78,8 @@ enum End {
     Retry(anyhow::Error),
     /// There has been no WAL for the idle period.
     Idle,
+    /// Its memory is needed. Connect again when there is room.
+    Yield,
     /// The timeline cannot go on.
     Stop(IngestStop),
 }
@@ -91,13 +101,12 @@ pub async fn run(
     let identity = &timeline.identity;
     let span = tracing::info_span!("feed", tenant = %identity.tenant, timeline = %identity.timeline, shard = %identity.shard);
     // The flusher stops the feed alone.
-    let (stop, flush) = (stop.child_token(), Arc::<Notify>::default());
-    let flusher = flusher::run(node.clone(), timeline.clone(), flush.clone(), stop.clone());
+    let stop = stop.child_token();
+    let flusher = flusher::run(node.clone(), timeline.clone(), stop.clone());
     let flusher = tokio::spawn(flusher.instrument(span.clone()));
     let mut feed = Feed {
         node: &node,
         timeline: &timeline,
-        flush,
         lag: None,
         next: 0,
         last_wal: Instant::now(),
@@ -115,8 +124,6 @@ pub async fn run(
 struct Feed<'a> {
     node: &'a Node,
     timeline: &'a Arc<Timeline>,
-    /// Has the flusher flush now.
-    flush: Arc<Notify>,
     /// Absent while dormant.
     lag: Option<Lag<'a>>,
     /// Counts through the safekeepers.
@@ -162,10 +169,9 @@ impl Feed<'_> {
                 .insert(self.node.lags.add(self.timeline))
                 .committed(commit);
             // Boxed, so that a dormant timeline's task stays small.
-            if let Err(reason) = Box::pin(self.follow_until_idle(addresses, subscription)).await {
+            if let Err(reason) = Box::pin(self.follow_until_idle(addresses, subscription, commit)).await {
                 return reason;
             }
-            self.flush.notify_one();
         }
     }
 
@@ -206,10 +212,18 @@ impl Feed<'_> {
         &mut self,
         addresses: &[String],
         subscription: &Subscription,
+        commit: Lsn,
     ) -> Result<(), IngestStop> {
         self.last_wal = Instant::now();
+        let mut admission = Admission::new(self.timeline, self.node.config.flush_bytes, commit);
         loop {
             self.timeline.key_available().await;
+            let window = tokio::select! {
+                biased;
+                window = admission.connect() => window,
+                never = self.report_while_waiting(addresses, subscription) => match never {},
+            };
+            subscription.cancel();
             let address = &addresses[self.next % addresses.len()];
             let follower = Follower {
                 node: self.node,
@@ -228,9 +242,18 @@ impl Feed<'_> {
                 patience: &mut self.patience,
                 silence: &mut self.silence,
             };
-            match follower.follow().await {
+            let end = follower.follow(&mut admission, window).await;
+            admission.disconnected();
+            match end {
+                Err(End::Yield) => continue,
                 Ok(()) => tracing::info!(%address, "the safekeeper ended the feed; trying the next one"),
                 Err(End::Retry(error)) => {
+                    if error.downcast_ref::<Status>().map(Status::code) == Some(Code::Aborted) {
+                        // The safekeeper knows a newer owner. A flush confirms that, and ends the feed.
+                        self.timeline
+                            .flush_schedule()
+                            .request(self.timeline.last_record());
+                    }
                     self.node.metrics.feed_errors.inc();
                     tracing::info!(%address, error = format!("{error:#}"), "feed interrupted; trying the next safekeeper");
                 }
@@ -248,6 +271,56 @@ impl Feed<'_> {
             }
         }
     }
+
+    /// Keeps a feed open without reading it, because backpressure slows a compute only for shards that have one. Watches
+    /// keep the lag current.
+    async fn report_while_waiting(
+        &mut self,
+        addresses: &[String],
+        subscription: &Subscription,
+    ) -> Infallible {
+        loop {
+            // Most waits are shorter.
+            tokio::time::sleep(RETRY).await;
+            let opening = open_feed(
+                self.timeline,
+                &addresses[self.next % addresses.len()],
+                QUIET_WINDOW,
+            );
+            if let Ok(Ok((requests, _unread))) = tokio::time::timeout(SILENCE, opening).await {
+                while requests.try_send(progress_request(self.timeline)).is_ok() {
+                    subscription.watch(feed_start(self.timeline), progress(self.timeline));
+                    tokio::time::sleep(REPORT).await;
+                    let commit = subscription.commits().into_iter().max().unwrap_or_default();
+                    self.lag.as_ref().inspect(|lag| lag.committed(commit));
+                }
+            }
+            self.next += 1;
+        }
+    }
+}
+
+/// Connects to a safekeeper and requests the WAL after the last record.
+async fn open_feed(
+    timeline: &Timeline,
+    address: &str,
+    window: u32,
+) -> anyhow::Result<(mpsc::Sender<v1::FeedShardRequest>, Streaming<v1::FeedShardBatch>)> {
+    let channel = connect_with_window(address, window).await.context("connecting")?;
+    let (requests, receiver) = mpsc::channel(4);
+    let message = Some(feed_shard_request::Message::Start(feed_start(timeline)));
+    requests
+        .send(v1::FeedShardRequest { message })
+        .await
+        .context("starting the feed")?;
+    let mut client = SafekeeperClient::new(channel).max_decoding_message_size(LONGEST_BATCH_BYTES);
+    let response = client.feed_shard(ReceiverStream::new(receiver)).await;
+    Ok((requests, response.context("starting the feed")?.into_inner()))
+}
+
+fn progress_request(timeline: &Timeline) -> v1::FeedShardRequest {
+    let message = Some(feed_shard_request::Message::Progress(progress(timeline)));
+    v1::FeedShardRequest { message }
 }
 
 /// The permitted silence after WAL that took `waited` to arrive. The next batch may take twice as long even during a
@@ -296,31 +369,24 @@ struct Follower<'a> {
 }
 
 impl Follower<'_> {
-    async fn follow(mut self) -> Result<(), End> {
+    async fn follow(mut self, admission: &mut Admission<'_>, window: u32) -> Result<(), End> {
         let (timeline, address) = (self.timeline, self.address);
-        let channel = self.word(connect(address)).await?.context("connecting")?;
         let ingestor = timeline.obtaining(|| Ingestor::new(timeline.clone())).await;
         let mut ingestor = ingestor.map_err(|stop| match stop {
             IngestStop::State(error) if error.may_pass() => End::Retry(error.into()),
             stop => End::Stop(stop),
         })?;
         let identity = &timeline.identity;
-        let (requests, receiver) = mpsc::channel(4);
-        let request = |message| v1::FeedShardRequest {
-            message: Some(message),
-        };
-        requests
-            .send(request(feed_shard_request::Message::Start(feed_start(timeline))))
-            .await
-            .context("starting the feed")?;
-        let mut client = SafekeeperClient::new(channel).max_decoding_message_size(LONGEST_BATCH_BYTES);
-        let response = self.word(client.feed_shard(ReceiverStream::new(receiver)));
-        let mut batches = response.await?.context("starting the feed")?.into_inner();
+        let (requests, mut batches) = self.word(open_feed(timeline, address, window)).await??;
         tracing::info!(%address, from = %timeline.last_record(), "feed connected");
         let mut debt = Debt::default();
         loop {
             let asked = Instant::now();
-            let batch = self.word(batches.message()).await?;
+            let batch = tokio::select! {
+                biased;
+                batch = self.word(batches.message()) => batch?,
+                () = admission.preempted() => return Err(End::Yield),
+            };
             let waited = asked.elapsed();
             let Some(batch) = batch.context("reading the feed")? else {
                 return Ok(());
@@ -328,22 +394,13 @@ impl Follower<'_> {
             timeline.check_key().context("ingest is paused")?;
             let commit = Lsn(batch.commit_lsn);
             self.lag.inspect(|lag| lag.committed(commit));
-            let began = Instant::now();
-            let before = timeline.last_record();
-            // Before the batch, so that reconnecting after a failed flush adds nothing.
-            while timeline.memory_bytes() > 4 * self.node.config.flush_bytes {
-                if timeline.is_provisional() {
-                    tracing::warn!("memory is full; ingest waits for object storage");
-                    return std::future::pending().await;
-                }
-                timeline
-                    .flush()
-                    .await
-                    .context("flushing a layer to free memory")?;
+            if !admission.admit(batch.entries.len(), commit).await {
+                return Err(End::Yield);
             }
+            let (began, before) = (Instant::now(), timeline.last_record());
             ingest_batch(self.node, &mut ingestor, batch, identity.cluster)?;
             // Progress is advice: when the safekeeper does not take it fast enough, the next one will do.
-            let _ = requests.try_send(request(feed_shard_request::Message::Progress(progress(timeline))));
+            let _ = requests.try_send(progress_request(timeline));
             if timeline.last_record() > before {
                 self.moved = Instant::now();
                 *self.last_wal = self.moved;
@@ -355,6 +412,9 @@ impl Follower<'_> {
                 && self.subscription.is_supported()
             {
                 return Err(End::Idle);
+            }
+            if admission.must_disconnect() {
+                return Err(End::Yield);
             }
             let rest = debt.rest(timeline, self.node.turns.is_paused(), began.elapsed());
             if !rest.is_zero() {

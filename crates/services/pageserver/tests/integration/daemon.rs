@@ -1,5 +1,7 @@
 //! The pageserver among others: whom it gets WAL from, who reads pages, and what is given up.
 
+mod budgets;
+mod claims;
 mod deletion;
 mod encryption;
 mod feed;

@@ -1,9 +1,9 @@
-//! The task that flushes one timeline's memtable. It has a timer only while there may be something to flush.
+//! The task that flushes one timeline's memtable. It has a timer only while there is something to flush.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use lakebed_layer::FlushPolicy;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -12,58 +12,75 @@ use crate::node::Node;
 use crate::storage::manifest::ManifestError;
 use crate::timeline::{Timeline, TimelineError};
 
-/// A change is stored at most this much later.
-const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Flushes when the memtable is full, when a change is old enough, and when `now` is notified. If another node owns the
-/// shard, nothing can be stored any more, so it cancels `stop` and with it the feed.
-pub(super) async fn run(node: Arc<Node>, timeline: Arc<Timeline>, now: Arc<Notify>, stop: CancellationToken) {
+#[derive(PartialEq)]
+enum Cause {
+    Policy,
+    Memory,
+}
+
+/// Flushes when the [`FlushPolicy`] says so, and when the node needs memory. If another node owns the shard, nothing can
+/// be stored any more, so it cancels `stop` and with it the feed.
+pub(super) async fn run(node: Arc<Node>, timeline: Arc<Timeline>, stop: CancellationToken) {
     if timeline.is_provisional() {
         return;
     }
-    let mut last_record = timeline.watch_last_record();
-    let later = || Instant::now() + FLUSH_INTERVAL;
-    let mut due = (timeline.last_record() > timeline.disk_consistent()).then(later);
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = sleep_until(due) => {}
-            () = now.notified() => {}
-            () = timeline.auxiliary_files().changed() => {
-                due.get_or_insert_with(later);
-                continue;
-            }
-            changed = last_record.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-                if !timeline.wants_flush() {
-                    due.get_or_insert_with(later);
-                    continue;
-                }
-            }
-        }
-        // A full memtable leaves spare memory, which the next flush frees.
-        due = timeline.wants_flush().then(later);
-        match timeline.flush().await {
-            Ok(()) => {
-                node.metrics.flushes.inc();
-            }
-            Err(TimelineError::Manifest(error @ ManifestError::Superseded { .. })) => {
+    let shards = timeline.identity.shard.count().get();
+    let mut policy = FlushPolicy::for_shards(node.config.flush_bytes as u64, shards);
+    (policy.interval, policy.idle) = (node.flush_interval, node.config.idle());
+    while let Some(cause) = stop.run_until_cancelled(due(&policy, &timeline)).await {
+        timeline.flush_schedule().set_routine(false);
+        while let Err(error) = timeline.flush().await {
+            if let TimelineError::Manifest(error @ ManifestError::Superseded { .. }) = error {
                 tracing::warn!(%error, "the feed ends");
                 stop.cancel();
-                return;
-            }
-            Err(_) if timeline.check_key().is_err() => {
+            } else if timeline.check_key().is_err() {
                 stop.run_until_cancelled(timeline.key_available()).await;
-                due = Some(Instant::now());
-            }
-            Err(error) => {
+            } else {
                 node.metrics.flush_failures.inc();
                 tracing::warn!(%error, "could not store a layer; trying again");
-                due = Some(Instant::now() + RETRY);
+                stop.run_until_cancelled(tokio::time::sleep(RETRY)).await;
             }
+            if stop.is_cancelled() {
+                return;
+            }
+        }
+        node.metrics.flushes.inc();
+        if cause == Cause::Memory {
+            timeline.release_memory();
+            timeline.account().flushed();
+        }
+    }
+    timeline.flush_schedule().set_routine(false);
+}
+
+/// Returns when the next flush is due.
+async fn due(policy: &FlushPolicy, timeline: &Timeline) -> Cause {
+    let (mut last_record, mut flushed) = (timeline.watch_last_record(), timeline.watch_disk_consistent());
+    let (mut oldest, mut newest) = (None, (timeline.last_record(), Instant::now()));
+    loop {
+        let (mut unflushed, last, now) = (timeline.unflushed(), timeline.last_record(), Instant::now());
+        // A safekeeper's heartbeat publishes the same LSN again.
+        if last > newest.0 {
+            newest = (last, now);
+        }
+        let since = oldest.unwrap_or(now);
+        (unflushed.age, unflushed.quiet) = (now - since, now - newest.1);
+        let wait = policy.due_in(&unflushed);
+        oldest = wait.map(|_| since);
+        timeline
+            .flush_schedule()
+            .set_routine(wait.is_some() && !unflushed.awaited);
+        tokio::select! {
+            biased;
+            () = timeline.account().selected() => return Cause::Memory,
+            () = std::future::ready(()), if wait == Some(Duration::ZERO) => return Cause::Policy,
+            // Another task has flushed.
+            Ok(()) = flushed.changed() => oldest = None,
+            Ok(()) = last_record.changed() => {}
+            () = timeline.flush_schedule().changed() => {}
+            () = sleep_until(wait.and_then(|wait| now.checked_add(wait))) => {}
         }
     }
 }

@@ -27,6 +27,7 @@ impl Ingestor {
             StopChange::Complete(stop) => {
                 let content = StopRecord::Complete(stop).encode();
                 self.set_file(lsn, LAST_STOP.to_owned(), Some(content.into()));
+                self.timeline.flush_schedule().request(lsn);
             }
         }
     }

@@ -1,0 +1,289 @@
+//! A node's memory budget.
+//!
+//! The budget is divided into fixed [`Shares`], so that nothing waits for memory that a different kind of work holds: a
+//! flush needs none from the write buffers, and a read needs none at all. Caches evict, transfers wait in arrival order,
+//! and ingest is admitted by the [`ledger`]. WAL that is not admitted stays on the safekeepers.
+
+mod ledger;
+mod shares;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use lakebed_layer::format::IndexCache;
+use serde::Serialize;
+use tokio::sync::futures::Notified;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+pub(crate) use ledger::Demand;
+use ledger::{Ledger, Usage};
+pub(crate) use shares::Shares;
+
+pub(crate) const MIB: usize = 1 << 20;
+/// Usage is rounded up to this, so that most changes need no lock.
+const GRANULE: usize = 32 << 10;
+/// An upload holds at most three parts of 8 MiB.
+const UPLOAD_BYTES: usize = 24 * MIB;
+
+/// How a node's memory budget is used.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[non_exhaustive]
+pub struct MemoryUse {
+    /// The budget.
+    pub budget_bytes: usize,
+    /// Memtables and their spare memory.
+    pub write_buffer_bytes: usize,
+    /// Timeline metadata, estimated.
+    pub metadata_bytes: usize,
+    /// Index blocks.
+    pub index_cache_bytes: usize,
+    /// Reserved for the page and block caches.
+    pub read_cache_bytes: usize,
+    /// Reserved by WAL feeds, flushes and imports.
+    pub transfer_bytes: usize,
+    /// Timelines whose ingest is waiting for memory.
+    pub feeds_waiting: usize,
+}
+
+/// See the module header.
+#[derive(Debug)]
+pub(crate) struct Memory {
+    pub shares: Shares,
+    pub index_cache: IndexCache,
+    /// Receive buffers of busy WAL feeds.
+    pub feeds: Pool,
+    pub feeds_waiting: Waiters,
+    uploads: Pool,
+    imports: Pool,
+    accounts: Mutex<Accounts>,
+    next_id: AtomicU64,
+    freed: Notify,
+}
+
+#[derive(Debug)]
+struct Accounts {
+    ledger: Ledger,
+    /// Each is notified when its timeline is selected for a flush.
+    flushers: HashMap<u64, Arc<Notify>>,
+}
+
+impl Default for Memory {
+    fn default() -> Memory {
+        Memory::new(Shares::default())
+    }
+}
+
+impl Memory {
+    pub fn new(shares: Shares) -> Memory {
+        Memory {
+            shares,
+            index_cache: IndexCache::new(shares.index_cache),
+            feeds: Pool::new(shares.feeds),
+            feeds_waiting: Waiters::default(),
+            uploads: Pool::new(shares.uploads),
+            imports: Pool::new(shares.imports),
+            accounts: Mutex::new(Accounts {
+                ledger: Ledger::new(shares.timelines),
+                flushers: HashMap::new(),
+            }),
+            next_id: AtomicU64::new(0),
+            freed: Notify::new(),
+        }
+    }
+
+    fn accounts(&self) -> MutexGuard<'_, Accounts> {
+        self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the ledger, and wakes the flushers and feeds that this concerns.
+    fn change(&self, change: impl FnOnce(&mut Ledger)) {
+        let Accounts { ledger, flushers } = &mut *self.accounts();
+        let before = ledger.total();
+        change(ledger);
+        while let Some(id) = ledger.select_for_flush() {
+            flushers.get(&id).inspect(|flusher| flusher.notify_one());
+        }
+        if ledger.total().buffered < before.buffered {
+            self.freed.notify_waiters();
+        }
+    }
+
+    pub fn open_account(self: &Arc<Self>) -> Account {
+        let (id, selected) = (
+            self.next_id.fetch_add(1, Ordering::Relaxed),
+            Arc::<Notify>::default(),
+        );
+        self.accounts().flushers.insert(id, selected.clone());
+        Account {
+            memory: self.clone(),
+            id,
+            usage: Mutex::default(),
+            selected,
+        }
+    }
+
+    /// Completes when write buffers are freed after this call.
+    pub fn freed(&self) -> Notified<'_> {
+        self.freed.notified()
+    }
+
+    /// Reserves the buffers that upload a table. A small table needs none, so it does not queue behind large ones.
+    pub async fn reserve_upload(&self, table_bytes: usize) -> Option<Reservation> {
+        match table_bytes < MIB {
+            true => None,
+            false => Some(self.uploads.reserve(table_bytes.min(UPLOAD_BYTES)).await),
+        }
+    }
+
+    /// Reserves a portion of an import and its upload, and returns the portion's size. An import can take hours, so it
+    /// leaves half of the free memory to later ones.
+    pub async fn reserve_import(&self, max_portion: usize) -> (usize, Reservation) {
+        let portion = (self.imports.free() / 4).max(MIB).min(max_portion);
+        (portion, self.imports.reserve(2 * portion).await)
+    }
+
+    pub fn used(&self) -> MemoryUse {
+        let total = self.accounts().ledger.total();
+        let pools = [&self.feeds, &self.uploads, &self.imports];
+        MemoryUse {
+            budget_bytes: self.shares.budget,
+            write_buffer_bytes: total.buffered,
+            metadata_bytes: total.metadata,
+            index_cache_bytes: self.index_cache.shared_bytes(),
+            read_cache_bytes: self.shares.page_cache + self.shares.block_cache,
+            transfer_bytes: pools.iter().map(|pool| pool.mebibytes * MIB - pool.free()).sum(),
+            feeds_waiting: self.feeds_waiting.count(),
+        }
+    }
+}
+
+/// One timeline's entry in the ledger, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Account {
+    memory: Arc<Memory>,
+    id: u64,
+    usage: Mutex<Usage>,
+    selected: Arc<Notify>,
+}
+
+impl Account {
+    pub fn memory(&self) -> &Memory {
+        &self.memory
+    }
+
+    /// Records the bytes that a flush can free, and those that it cannot.
+    pub fn set(&self, buffered: usize, metadata: usize) {
+        let [buffered, metadata] = [buffered, metadata].map(|bytes| bytes.next_multiple_of(GRANULE));
+        let usage = Usage { buffered, metadata };
+        let mut recorded = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        if std::mem::replace(&mut *recorded, usage) != usage {
+            self.memory.change(|ledger| ledger.set(self.id, usage));
+        }
+    }
+
+    /// Whether the timeline may ingest another batch now.
+    pub fn admits(&self, demand: Demand) -> bool {
+        self.memory.accounts().ledger.admits(self.id, demand)
+    }
+
+    /// Whether there is room for what only speeds up reads.
+    pub fn has_spare_room(&self) -> bool {
+        self.memory.accounts().ledger.has_spare_room()
+    }
+
+    /// Has the timeline free its write buffers, if it has any.
+    pub fn select(&self) {
+        let usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        if usage.buffered > 0 {
+            self.selected.notify_one();
+        }
+    }
+
+    /// Returns when the timeline must free its write buffers, and then call [`Account::flushed`].
+    pub async fn selected(&self) {
+        self.selected.notified().await;
+    }
+
+    /// Lets the timeline be selected again.
+    pub fn flushed(&self) {
+        self.memory.change(|ledger| ledger.deselect(self.id));
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.memory.change(|ledger| ledger.remove(self.id));
+        self.memory.accounts().flushers.remove(&self.id);
+    }
+}
+
+/// Memory that returns to its [`Pool`] when this is dropped.
+pub(crate) type Reservation = OwnedSemaphorePermit;
+
+/// A share that is reserved in arrival order. A request for more than the whole share gets the whole share.
+#[derive(Debug)]
+pub(crate) struct Pool {
+    mebibytes: usize,
+    free: Arc<Semaphore>,
+    waiters: Waiters,
+    wanted: Notify,
+}
+
+impl Pool {
+    fn new(bytes: usize) -> Pool {
+        let mebibytes = (bytes / MIB).max(1);
+        Pool {
+            mebibytes,
+            free: Arc::new(Semaphore::new(mebibytes)),
+            waiters: Waiters::default(),
+            wanted: Notify::new(),
+        }
+    }
+
+    fn permits(&self, bytes: usize) -> u32 {
+        u32::try_from(bytes.div_ceil(MIB).min(self.mebibytes)).unwrap_or(u32::MAX)
+    }
+
+    fn free(&self) -> usize {
+        self.free.available_permits() * MIB
+    }
+
+    pub fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+        self.free.clone().try_acquire_many_owned(self.permits(bytes)).ok()
+    }
+
+    pub async fn reserve(&self, bytes: usize) -> Reservation {
+        let _waiting = self.waiters.enter();
+        self.wanted.notify_waiters();
+        let reserved = self.free.clone().acquire_many_owned(self.permits(bytes));
+        reserved.await.expect("the semaphore is never closed")
+    }
+
+    /// Returns when a task is waiting for a reservation.
+    pub async fn contended(&self) {
+        let wanted = self.wanted.notified();
+        if !self.is_contended() {
+            wanted.await;
+        }
+    }
+
+    pub fn is_contended(&self) -> bool {
+        self.waiters.count() > 0
+    }
+}
+
+/// Counts waiting tasks, which may be cancelled.
+#[derive(Debug, Default)]
+pub(crate) struct Waiters(Arc<()>);
+
+impl Waiters {
+    /// Counts the caller until it drops the result.
+    pub fn enter(&self) -> Arc<()> {
+        self.0.clone()
+    }
+
+    fn count(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
+}
