@@ -83,12 +83,45 @@ pub async fn write(store: &BlobStore, version: &StateVersion, state: &[u8]) -> R
 /// # Errors
 /// The store fails.
 pub async fn pulse(store: &BlobStore, cluster: &str) -> Result<(), BlobError> {
-    store
-        .put(
-            &control::pulse_path(cluster),
-            format!("{:016x}{FENCED}", rand::random::<u64>()).into(),
-        )
-        .await
+    pulse_on(store, cluster, unix_time().as_secs() / 86_400).await
+}
+
+fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+async fn pulse_on(store: &BlobStore, cluster: &str, day: u64) -> Result<(), BlobError> {
+    let (path, content) = (
+        control::pulse_path(cluster),
+        format!("{:016x}{FENCED}", rand::random::<u64>()),
+    );
+    let refusal = match store.put(&path, content.clone().into()).await {
+        Err(error) if error.is_version_limit() => error,
+        done => return done,
+    };
+    // Such stores allow 10,000 versions, and a day has 8,640 pulses. Older releases watch only the first name.
+    let spare = format!("{path}-{day}");
+    let is_new = store.size(&spare).await?.is_none();
+    store.put(&spare, content.into()).await?;
+    if is_new {
+        tracing::warn!(%refusal, "writing the leader's pulse to {spare}");
+        let mut earlier = store.list(control::DIRECTORY).await?;
+        earlier.retain(|other| other.starts_with(&format!("{path}-")) && *other != spare);
+        store.delete_all(earlier).await?;
+    }
+    Ok(())
+}
+
+/// The contents of a cluster's recently written pulse objects.
+async fn recent_pulses(store: &BlobStore, cluster: &str, now: Duration) -> Result<Vec<Vec<u8>>, BlobError> {
+    let (path, mut pulses) = (control::pulse_path(cluster), Vec::new());
+    for object in store.list_objects(control::DIRECTORY).await? {
+        let written = Duration::from_secs(object.written_unix_s.max(0).unsigned_abs());
+        if object.path.starts_with(&path) && now.saturating_sub(written) < OLD_PULSE {
+            pulses.push(store.get(&object.path).await?.to_vec());
+        }
+    }
+    Ok(pulses)
 }
 
 /// Whether a cluster has such a leader, wherever it runs. Takes up to 15 seconds; calls `on_wait` before it waits.
@@ -96,23 +129,16 @@ pub async fn pulse(store: &BlobStore, cluster: &str) -> Result<(), BlobError> {
 /// # Errors
 /// The store fails.
 pub async fn has_pulse(store: &BlobStore, cluster: &str, on_wait: impl FnOnce()) -> Result<bool, BlobError> {
-    let path = control::pulse_path(cluster);
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let is_recent =
-        |written: i64| now.saturating_sub(Duration::from_secs(written.max(0).unsigned_abs())) < OLD_PULSE;
-    if !store
-        .list_objects(control::DIRECTORY)
-        .await?
-        .iter()
-        .any(|object| object.path == path && is_recent(object.written_unix_s))
-    {
+    let now = unix_time();
+    let first = recent_pulses(store, cluster, now).await?;
+    if first.is_empty() {
         return Ok(false);
     }
     on_wait();
-    let (first, began) = (store.get(&path).await?, Instant::now());
+    let began = Instant::now();
     while began.elapsed() < PULSE_TIMEOUT {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        if store.get(&path).await? != first {
+        if recent_pulses(store, cluster, now).await? != first {
             return Ok(true);
         }
     }
@@ -127,5 +153,32 @@ pub async fn had_unfenced_leader(store: &BlobStore, cluster: &str) -> Result<boo
     match store.get(&control::pulse_path(cluster)).await {
         Err(BlobError::NotFound(_)) => Ok(false),
         pulse => Ok(!pulse?.ends_with(FENCED.as_bytes())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lakebed_s3test::{CREDENTIALS, MemoryS3, S3Server};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_pulse_outlasts_a_limit_on_versions() {
+        let server = MemoryS3::start();
+        server.limit_versions(2);
+        let credentials = CREDENTIALS.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let store = BlobStore::open_as(
+            &S3Server::store(&server.address, ""),
+            Default::default(),
+            credentials,
+        )
+        .unwrap();
+        let mut before = Vec::new();
+        for day in [1, 1, 2, 2, 3, 3] {
+            pulse_on(&store, "c", day).await.unwrap();
+            let pulses = recent_pulses(&store, "c", unix_time()).await.unwrap();
+            assert!(pulses != before && pulses.len() <= 2, "day {day}");
+            before = pulses;
+        }
     }
 }

@@ -8,11 +8,10 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use lakebed_blobstore::{BlobError, BlobStore, Limits, Listed, PART_BYTES};
-use object_store::ObjectStore;
 use url::Url;
 
 use crate::root::{self, Root, Scheme};
-use crate::verbatim::{self, Verbatim};
+use crate::verbatim;
 
 /// The clients of a directory, or of a whole bucket.
 #[derive(Debug)]
@@ -83,16 +82,13 @@ impl Store {
         let plain = BlobStore::open_as(&base.address(parameters.as_deref()), limits, environment.to_vec())?;
         let client = verbatim::client(&root, parameters.as_deref(), environment)
             .map_err(|error| refusal(address, error))?;
-        let verbatim = Verbatim {
-            client,
-            keeps_attributes: !is_local,
-        };
+        let verbatim = client.sharing_concurrency(&plain);
         let real = plain.local_directory().and_then(|path| path.canonicalize().ok());
         let real_root = real.and_then(|path| Root::of_uri(path.to_str()?));
         Ok(Store {
             clients: Arc::new(Clients {
                 plain,
-                verbatim: BlobStore::over(Arc::new(verbatim), limits),
+                verbatim,
                 parameters,
                 azure_account: azure_account(environment),
             }),
@@ -104,16 +100,11 @@ impl Store {
 
     /// Over a client of the root's whole bucket.
     pub(crate) fn over(
-        client: Arc<dyn ObjectStore>,
+        verbatim: BlobStore,
         root: Root,
         parameters: Option<String>,
         environment: &[(String, String)],
     ) -> Store {
-        let verbatim = Verbatim {
-            client,
-            keeps_attributes: true,
-        };
-        let verbatim = BlobStore::over(Arc::new(verbatim), Limits::default());
         Store {
             clients: Arc::new(Clients {
                 plain: verbatim.clone(),

@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use async_trait::async_trait;
 use iceberg::spec::TableMetadata;
+use object_store::CredentialProvider;
 use object_store::aws::AmazonS3Builder;
-use object_store::{CredentialProvider, ObjectStore};
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -236,7 +236,7 @@ impl Lease {
         environment: &[(String, String)],
     ) -> anyhow::Result<Store> {
         let (root, parameters) = Root::of_address(address).map_err(anyhow::Error::msg)?;
-        let client: Arc<dyn ObjectStore> = match root.scheme {
+        let client = match root.scheme {
             Scheme::File => bail!("a directory needs no credentials"),
             Scheme::S3 => {
                 let builder = match grant.get("s3.endpoint").filter(|_| !is_pinned) {
@@ -244,9 +244,9 @@ impl Lease {
                     None => verbatim::s3(&root, parameters.as_deref(), environment),
                 };
                 let builder = with_table_settings(builder, grant, parameters.as_deref())?;
-                Arc::new(builder.with_credentials(self.provider(Grant::s3)).build()?)
+                verbatim::cloud(builder.with_credentials(self.provider(Grant::s3)).build()?)
             }
-            Scheme::Gcs => Arc::new(
+            Scheme::Gcs => verbatim::cloud(
                 verbatim::gcs(&root, environment)
                     .with_credentials(self.provider(Grant::gcs))
                     .build()?,
@@ -256,7 +256,7 @@ impl Lease {
                 if let Some(account) = grant.azure_account().filter(|_| !is_pinned) {
                     builder = builder.with_account(account);
                 }
-                Arc::new(builder.with_credentials(self.provider(Grant::azure)).build()?)
+                verbatim::cloud(builder.with_credentials(self.provider(Grant::azure)).build()?)
             }
         };
         Ok(Store::over(client, root, parameters, environment))

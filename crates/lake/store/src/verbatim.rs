@@ -9,17 +9,17 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
-use lakebed_blobstore::{Limits, PART_BYTES};
+use lakebed_blobstore::{BlobStore, Limits};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
+use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::{
-    Attributes, ClientOptions, CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta,
-    ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, RetryConfig, UploadPart,
+    Attributes, ClientOptions, CopyOptions, GetOptions, GetResult, ListResult, MultipartId, MultipartUpload,
+    ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, RetryConfig,
 };
 
 use crate::root::{Root, Scheme};
@@ -37,15 +37,31 @@ pub(crate) fn client(
     root: &Root,
     parameters: Option<&str>,
     environment: &[(String, String)],
-) -> Result<Arc<dyn ObjectStore>> {
+) -> Result<BlobStore> {
     Ok(match root.scheme {
         Scheme::File => {
-            Arc::new(LocalFileSystem::new_with_prefix(format!("/{}", root.key))?.with_fsync(true))
+            let client = LocalFileSystem::new_with_prefix(format!("/{}", root.key))?.with_fsync(true);
+            BlobStore::over(
+                Arc::new(Verbatim {
+                    client,
+                    keeps_attributes: false,
+                }),
+                Limits::default(),
+            )
         }
-        Scheme::S3 => Arc::new(s3(root, parameters, environment).build()?),
-        Scheme::Gcs => Arc::new(gcs(root, environment).build()?),
-        Scheme::Azure => Arc::new(azure(root, environment).build()?),
+        Scheme::S3 => cloud(s3(root, parameters, environment).build()?),
+        Scheme::Gcs => cloud(gcs(root, environment).build()?),
+        Scheme::Azure => cloud(azure(root, environment).build()?),
     })
+}
+
+/// Reaches the objects of a cloud client by their exact names.
+pub(crate) fn cloud(client: impl ObjectStore + MultipartStore) -> BlobStore {
+    let verbatim = Arc::new(Verbatim {
+        client,
+        keeps_attributes: true,
+    });
+    BlobStore::over(verbatim.clone(), Limits::default()).with_multipart(verbatim)
 }
 
 fn options() -> ClientOptions {
@@ -103,23 +119,23 @@ fn settings<K: FromStr>(environment: &[(String, String)], prefix: &str) -> Vec<(
 
 /// Decodes the names that it is given. Listings return exact names.
 #[derive(Debug)]
-pub(crate) struct Verbatim {
-    pub client: Arc<dyn ObjectStore>,
-    pub keeps_attributes: bool,
+struct Verbatim<C> {
+    client: C,
+    keeps_attributes: bool,
 }
 
 fn exact(path: &Path) -> Result<Path> {
     Ok(Path::from_url_path(path.as_ref())?)
 }
 
-impl fmt::Display for Verbatim {
+impl<C: ObjectStore> fmt::Display for Verbatim<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.client)
     }
 }
 
 #[async_trait]
-impl ObjectStore for Verbatim {
+impl<C: ObjectStore> ObjectStore for Verbatim<C> {
     async fn put_opts(
         &self,
         location: &Path,
@@ -137,10 +153,7 @@ impl ObjectStore for Verbatim {
         location: &Path,
         opts: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        Ok(Box::new(LargeParts {
-            upload: self.client.put_multipart_opts(&exact(location)?, opts).await?,
-            pending: Vec::new(),
-        }))
+        self.client.put_multipart_opts(&exact(location)?, opts).await
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
@@ -175,32 +188,32 @@ impl ObjectStore for Verbatim {
     }
 }
 
-/// `BlobStore` writes to a store that it did not open in parts that are too small for S3.
-#[derive(Debug)]
-struct LargeParts {
-    upload: Box<dyn MultipartUpload>,
-    pending: Vec<Bytes>,
-}
-
 #[async_trait]
-impl MultipartUpload for LargeParts {
-    fn put_part(&mut self, data: PutPayload) -> UploadPart {
-        self.pending.extend(data);
-        match self.pending.iter().map(|bytes| bytes.len() as u64).sum::<u64>() < PART_BYTES {
-            true => Box::pin(std::future::ready(Ok(()))),
-            false => self.upload.put_part(self.pending.drain(..).collect()),
-        }
+impl<C: MultipartStore> MultipartStore for Verbatim<C> {
+    async fn create_multipart(&self, path: &Path) -> Result<MultipartId> {
+        self.client.create_multipart(&exact(path)?).await
     }
 
-    async fn complete(&mut self) -> Result<PutResult> {
-        if !self.pending.is_empty() {
-            let last: PutPayload = self.pending.drain(..).collect();
-            self.upload.put_part(last).await?;
-        }
-        self.upload.complete().await
+    async fn put_part(
+        &self,
+        path: &Path,
+        id: &MultipartId,
+        index: usize,
+        data: PutPayload,
+    ) -> Result<PartId> {
+        self.client.put_part(&exact(path)?, id, index, data).await
     }
 
-    async fn abort(&mut self) -> Result<()> {
-        self.upload.abort().await
+    async fn complete_multipart(
+        &self,
+        path: &Path,
+        id: &MultipartId,
+        parts: Vec<PartId>,
+    ) -> Result<PutResult> {
+        self.client.complete_multipart(&exact(path)?, id, parts).await
+    }
+
+    async fn abort_multipart(&self, path: &Path, id: &MultipartId) -> Result<()> {
+        self.client.abort_multipart(&exact(path)?, id).await
     }
 }

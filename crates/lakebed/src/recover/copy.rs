@@ -117,7 +117,18 @@ async fn object(store: &BlobStore, path: &str, target: Target<'_>) -> Result<(),
                 .copy(path, &paths::in_epoch(epoch, paths::split_epoch(path).1))
                 .await
         }
-        Target::Store(other) => other.put(path, store.get(path).await?).await,
+        Target::Store(other) => {
+            let object = store.get(path).await?;
+            let end = object.len() as u64;
+            other.put(path, object).await?;
+            match other.size(path).await? == Some(end) {
+                true => Ok(()),
+                false => Err(BlobError::Short {
+                    path: path.to_owned(),
+                    end,
+                }),
+            }
+        }
     }
 }
 

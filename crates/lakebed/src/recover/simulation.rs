@@ -2,6 +2,7 @@
 //!
 //! The seed decides whose request the store executes next, and freezes each process for any length of time. The old sites never stop:
 //! they commit, upload, compact, expire and purge. Recoveries are frozen at every step, run beside each other, and may thaw later.
+//! The store reports success for some copies that it has lost or left empty.
 
 mod network;
 mod nodes;
@@ -38,7 +39,7 @@ const CHILD: TimelineId = TimelineId([2; 16]);
 const START: Lsn = Lsn(1 << 24);
 const CHILD_START: Lsn = Lsn(START.0 + 2 * ROW);
 /// More than the requests of one recovery.
-const STEPS: u64 = 150;
+const STEPS: u64 = 200;
 
 /// A safety rule that is taken away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +52,8 @@ pub enum Mutant {
     SharedDeletions,
     /// A leader deletes without looking for a recovery after its backup.
     UncheckedPurge,
+    /// The check of a copy looks at its source.
+    UncheckedCopy,
 }
 
 struct Process {
@@ -180,11 +183,16 @@ impl World {
         let mut failure = None;
         for round in 0..20 {
             let result = Rc::new(RefCell::new(None));
-            let (shared, incarnation) = (result.clone(), self.random.random());
+            let (shared, incarnation) = (result.clone(), self.random.random::<u64>());
             let mut process = self.process(async move |store| {
                 shared.replace(Some(recover(&store, incarnation).await));
                 Ok(())
             });
+            if round < 3 && incarnation % 2 == 0 {
+                process
+                    .connection
+                    .spoil_copy(incarnation / 2 % 8, incarnation / 16 % 2 == 0);
+            }
             // One that has not listed the store yet is simply a later recovery.
             process.step();
             let has_ended = (0..steps).any(|_| {
@@ -417,6 +425,7 @@ async fn every_mutant_is_caught() {
         (Mutant::SharedManifests, "wrong rows"),
         (Mutant::SharedDeletions, "has no WAL"),
         (Mutant::UncheckedPurge, "has purged"),
+        (Mutant::UncheckedCopy, "does not exist"),
     ] {
         for seed in 0..STEPS {
             if simulate(seed, Some(mutant))

@@ -143,6 +143,8 @@ pub(crate) fn open(
 /// # Errors
 /// [`BlobError::Address`].
 pub fn check(address: &str) -> Result<Option<std::path::PathBuf>, BlobError> {
+    let environment: Vec<_> = std::env::vars().collect();
+    concurrency(address, &environment)?;
     if Url::parse(address).is_ok_and(|url| url.scheme() == "file") {
         return file_address::resolve(address)
             .map(Some)
@@ -151,7 +153,18 @@ pub fn check(address: &str) -> Result<Option<std::path::PathBuf>, BlobError> {
                 reason,
             });
     }
-    open(address, &Limits::default(), &std::env::vars().collect::<Vec<_>>()).map(|_| None)
+    open(address, &Limits::default(), &environment).map(|_| None)
+}
+
+/// The limit on concurrent requests that the environment sets, if any.
+pub(crate) fn concurrency(
+    address: &str,
+    environment: &[(String, String)],
+) -> Result<Option<usize>, BlobError> {
+    crate::throttle::configured(environment).map_err(|reason| BlobError::Address {
+        address: without_credentials(address),
+        reason,
+    })
 }
 
 /// Keeps a secret that was typed into an address out of the logs.

@@ -3,20 +3,25 @@
 //! An operation has a deadline; within it are attempts, each with a time limit of its own and a pause before the next
 //! that grows. How many retries all operations of a store may make together is bounded by a [`Budget`]: a store that
 //! is down gets about one attempt per operation instead of many times the load that it could not bear.
+//!
+//! A store that throttles some requests and serves others is not down. Those retries are limited only by the deadline.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 /// Bounds of what one store is asked to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// How long one operation may take, all attempts and the wait for its turn included.
+    /// How long one operation may take, all attempts and the wait for its turn included. While the store throttles, that wait
+    /// may add up to nine times as much.
     pub deadline: Duration,
     /// How long one attempt may take.
     pub attempt: Duration,
-    /// Most attempts of one operation.
+    /// Most attempts of one operation, apart from those that a working store throttles.
     pub attempts: u32,
-    /// Most attempts under way at the same time.
+    /// Most attempts under way at the same time, unless `LAKEBED_STORE_CONCURRENCY` is set.
     pub concurrency: usize,
 }
 
@@ -31,6 +36,37 @@ impl Default for Limits {
     }
 }
 
+/// An operation that queues behind throttled requests gets this many further deadlines.
+const EXTENSIONS: u32 = 9;
+
+/// What is left of one operation's limits.
+pub(crate) struct Operation {
+    pub name: &'static str,
+    pub deadline: Instant,
+    /// Waiting for turns extends the deadline to here at most.
+    pub latest: Instant,
+    pub failed: u32,
+    pub throttled: u32,
+}
+
+impl Operation {
+    pub fn new(name: &'static str, time: Duration) -> Operation {
+        let deadline = Instant::now() + time;
+        let latest = deadline
+            .checked_add(time.saturating_mul(EXTENSIONS))
+            .unwrap_or(deadline);
+        Operation {
+            name,
+            deadline,
+            latest,
+            failed: 0,
+            throttled: 0,
+        }
+    }
+}
+
+/// The pause after a throttled attempt stops growing here, at 1.6 s, because a read may be waiting.
+pub(crate) const THROTTLED_STEPS: u32 = 6;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 

@@ -20,9 +20,16 @@ const NO_BUCKET: Cause = Cause {
     permanent: true,
 };
 
+const VERSION_LIMIT: Cause = Cause {
+    signs: &["MaxVersionsExceeded<"],
+    advice: "the object has too many versions; add a lifecycle rule that expires noncurrent versions",
+    permanent: true,
+};
+
 /// The first match wins.
 const CAUSES: &[Cause] = &[
     NO_BUCKET,
+    VERSION_LIMIT,
     Cause {
         signs: &["/latest/api/token", "/latest/meta-data/"],
         advice: "no credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or attach a role \
@@ -134,4 +141,21 @@ pub(crate) fn is_permanent(error: &object_store::Error) -> bool {
 /// Whether the object is missing, as opposed to the whole bucket.
 pub(crate) fn is_missing_object(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::NotFound { .. }) && !NO_BUCKET.matches(&text(error))
+}
+
+/// Whether the store asks for fewer requests. S3 can also say so in a response with status 200, or for one key of a deletion.
+pub(crate) fn is_throttling(error: &object_store::Error) -> bool {
+    let text = text(error);
+    [
+        "status code: 503",
+        "status code: 429",
+        ">SlowDown<",
+        "code: SlowDown",
+    ]
+    .iter()
+    .any(|sign| text.contains(sign))
+}
+
+pub(crate) fn is_version_limit(error: &object_store::Error) -> bool {
+    VERSION_LIMIT.matches(&text(error))
 }

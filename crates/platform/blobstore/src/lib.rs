@@ -23,22 +23,24 @@ mod outage;
 mod parts;
 mod probe;
 mod put;
+mod throttle;
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 pub use attempts::Limits;
-use attempts::{Budget, pause};
+use attempts::{Budget, Operation, THROTTLED_STEPS, pause};
 use bytes::Bytes;
 use futures::StreamExt;
 pub use lakebed_storage_format::paths;
 pub use listing::{Listing, PAGE_OBJECTS};
 pub use metrics::Metrics;
+use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutOptions};
 pub use parts::PART_BYTES;
-use tokio::sync::Semaphore;
+use throttle::{Throttle, Turn};
 use tokio::time::Instant;
 
 /// Why an operation on object storage did not succeed.
@@ -97,6 +99,13 @@ pub enum BlobError {
     Unsuitable(&'static str),
 }
 
+impl BlobError {
+    /// Whether a versioned bucket accepts no further version of the object.
+    pub fn is_version_limit(&self) -> bool {
+        matches!(self, BlobError::Store { source, .. } if cause::is_version_limit(source))
+    }
+}
+
 /// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
@@ -134,7 +143,7 @@ pub struct BlobStore {
     /// Of a store that is one.
     directory: Option<Arc<std::path::Path>>,
     limits: Limits,
-    turns: Arc<Semaphore>,
+    throttle: Arc<Throttle>,
     budget: Arc<Budget>,
     outage: Arc<outage::Outage>,
     metrics: Metrics,
@@ -149,6 +158,12 @@ enum Attempt<T> {
     Unclear(object_store::Error),
     /// Not even that, within the time of an attempt.
     Silent,
+}
+
+impl<T> Attempt<T> {
+    fn is_throttled(&self) -> bool {
+        matches!(self, Attempt::Unclear(error) if cause::is_throttling(error))
+    }
 }
 
 /// A missing or existing object is an answer of a store that works.
@@ -188,12 +203,19 @@ impl BlobStore {
         environment: impl IntoIterator<Item = (String, String)>,
     ) -> Result<BlobStore, BlobError> {
         let environment: Vec<_> = environment.into_iter().collect();
-        Ok(BlobStore {
-            skips_probe: environment
-                .iter()
-                .any(|(key, value)| key == probe::SKIP_VARIABLE && value == "1"),
-            ..BlobStore::of(address::open(address, &limits, &environment)?, limits)
-        })
+        let concurrency = address::concurrency(address, &environment)?.unwrap_or(limits.concurrency);
+        let limits = Limits {
+            concurrency,
+            ..limits
+        };
+        let mut store = BlobStore::of(address::open(address, &limits, &environment)?, limits);
+        store.skips_probe = environment
+            .iter()
+            .any(|(key, value)| key == probe::SKIP_VARIABLE && value == "1");
+        if store.paged.is_some() {
+            store.throttle = Throttle::shared(address, concurrency);
+        }
+        Ok(store)
     }
 
     /// Over a store that the caller made, which keeps attributes of objects and writes large ones whole.
@@ -208,6 +230,24 @@ impl BlobStore {
         BlobStore::of(opened, limits)
     }
 
+    /// Uploads large objects through `multipart`, a client of the same store, so that each part can be retried alone.
+    #[must_use]
+    pub fn with_multipart(self, multipart: Arc<dyn MultipartStore>) -> BlobStore {
+        BlobStore {
+            multipart: parts::Multipart(Some(multipart)),
+            ..self
+        }
+    }
+
+    /// Counts its requests towards the concurrency of `other`, and slows down with it.
+    #[must_use]
+    pub fn sharing_concurrency(self, other: &BlobStore) -> BlobStore {
+        BlobStore {
+            throttle: other.throttle.clone(),
+            ..self
+        }
+    }
+
     fn of(opened: address::Opened, limits: Limits) -> BlobStore {
         BlobStore {
             store: opened.store,
@@ -220,7 +260,7 @@ impl BlobStore {
             keeps_attributes: opened.keeps_attributes,
             directory: opened.directory,
             limits,
-            turns: Arc::new(Semaphore::new(limits.concurrency)),
+            throttle: Throttle::new(limits.concurrency),
             budget: Arc::default(),
             outage: Arc::default(),
             metrics: Metrics::default(),
@@ -280,14 +320,37 @@ impl BlobStore {
         Ok(bytes)
     }
 
-    /// Copies an object inside the store, whose bytes do not pass through here. What is there under the new name is replaced,
-    /// so only for names under which nothing else is ever written.
+    /// Copies an object inside the store, and verifies the size of the copy. It replaces the target, so use it only for
+    /// names under which nothing else is ever written.
+    ///
+    /// The response alone proves nothing: S3 reports a failure midway with status 200, and Azure may finish a copy later.
     ///
     /// # Errors
     /// [`BlobError::NotFound`], timeout or failure of the store; repeat it.
     pub async fn copy(&self, from: &str, to: &str) -> Result<(), BlobError> {
         let (source, target) = (Path::from(from), Path::from(to));
-        self.run("copy", from, || self.store.copy(&source, &target)).await
+        let mut operation = Operation::new("copy", self.limits.deadline);
+        loop {
+            // In each round, because encryption may have replaced the source.
+            let bytes = self.size(from).await?;
+            let bytes = bytes.ok_or_else(|| BlobError::NotFound(self.full_path(from)))?;
+            match self.run("copy", from, || self.store.copy(&source, &target)).await {
+                // Azure answers 409 while an earlier copy is pending.
+                Ok(()) | Err(BlobError::Exists(_)) => {}
+                Err(error) => return Err(error),
+            }
+            let defect = match self.size(to).await? {
+                Some(found) if found == bytes => return Ok(()),
+                Some(found) => format!("has {found} bytes instead of {bytes}"),
+                None => "is missing".to_owned(),
+            };
+            let error = object_store::Error::Generic {
+                store: "copy",
+                source: format!("the store accepted the request, but the copy {defect}").into(),
+            };
+            self.before_next(&mut operation, to, Attempt::<()>::Unclear(error))
+                .await?;
+        }
     }
 
     /// Names of all objects whose path begins with this directory.
@@ -382,18 +445,14 @@ impl BlobStore {
     where
         F: Future<Output = Result<T, object_store::Error>>,
     {
-        let deadline = Instant::now() + self.limits.deadline;
-        for number in 1.. {
-            match self.attempt(operation, deadline, attempt()).await {
+        let mut operation = Operation::new(operation, self.limits.deadline);
+        loop {
+            match self.attempt(&mut operation, attempt()).await {
                 Attempt::Done(value) => return Ok(value),
-                Attempt::Final(error) => return Err(self.final_error(operation, path, error)),
-                unclear => {
-                    self.before_next(operation, path, deadline, number, unclear)
-                        .await?
-                }
+                Attempt::Final(error) => return Err(self.final_error(operation.name, path, error)),
+                unclear => self.before_next(&mut operation, path, unclear).await?,
             }
         }
-        Err(self.timeout(path))
     }
 
     /// As [`problem`](Self::problem), or else why requests have kept failing lately. Makes no request.
@@ -402,16 +461,33 @@ impl BlobStore {
             .or_else(|| self.outage.describe(Instant::now().into_std()))
     }
 
+    /// Waits for a turn. While the store throttles, the wait does not count towards the deadline.
+    async fn turn(&self, operation: &mut Operation) -> Option<Turn<'_>> {
+        let left = operation.deadline.saturating_duration_since(Instant::now());
+        let mut waiting = std::pin::pin!(self.throttle.turn());
+        loop {
+            let turn = tokio::time::timeout_at(operation.deadline, &mut waiting)
+                .await
+                .ok();
+            if self.throttle.is_slowed() {
+                operation.deadline = operation.latest.min(Instant::now() + left);
+            }
+            if turn.is_some() || operation.deadline <= Instant::now() {
+                return turn;
+            }
+        }
+    }
+
     /// One attempt, once it is its turn.
     async fn attempt<T>(
         &self,
-        operation: &'static str,
-        deadline: Instant,
+        operation: &mut Operation,
         attempt: impl Future<Output = Result<T, object_store::Error>>,
     ) -> Attempt<T> {
-        let Ok(Ok(_turn)) = tokio::time::timeout_at(deadline, self.turns.acquire()).await else {
+        let Some(turn) = self.turn(operation).await else {
             return Attempt::Silent;
         };
+        let (operation, deadline) = (operation.name, operation.deadline);
         let begin = Instant::now();
         self.outage.waiting().get_or_insert(begin.into_std());
         let until = deadline.min(begin + self.limits.attempt);
@@ -424,6 +500,11 @@ impl BlobStore {
             Ok(_) => None,
             Err(_) => Some("no response".to_owned()),
         };
+        match &done {
+            _ if failure.is_none() => turn.served(),
+            Ok(Err(error)) if cause::is_throttling(error) => turn.throttled(),
+            _ => drop(turn),
+        }
         self.outage
             .record(operation, (begin.into_std(), Instant::now().into_std()), failure);
         match done {
@@ -440,14 +521,22 @@ impl BlobStore {
     /// Waits before the next attempt, or says why there is none.
     async fn before_next<T>(
         &self,
-        operation: &'static str,
+        operation: &mut Operation,
         path: &str,
-        deadline: Instant,
-        number: u32,
         attempt: Attempt<T>,
     ) -> Result<(), BlobError> {
+        let is_throttled = attempt.is_throttled() && self.throttle.is_serving();
+        let number = if is_throttled {
+            operation.throttled += 1;
+            operation.throttled.min(THROTTLED_STEPS)
+        } else {
+            operation.failed += 1;
+            operation.failed
+        };
         let wait = pause(number, rand::random());
-        let may = number < self.limits.attempts && Instant::now() + wait < deadline && self.budget.take();
+        let may = Instant::now() + wait < operation.deadline
+            && (is_throttled || number < self.limits.attempts && self.budget.take());
+        let operation = operation.name;
         if !may {
             self.metrics.failure(operation);
             return Err(match attempt {

@@ -20,8 +20,8 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::{GetOptions, MultipartId, MultipartUpload, ObjectStoreExt};
-use tokio::time::Instant;
 
+use crate::attempts::Operation;
 use crate::{Attempt, BlobError, BlobStore, directory};
 
 /// Bytes of one part. S3 wants at least 5 MiB and at most 10,000 parts of an object.
@@ -122,9 +122,9 @@ impl BlobStore {
                 };
                 if done.is_err() {
                     // The failure above is what counts.
-                    let deadline = Instant::now() + self.limits.attempt;
+                    let mut operation = Operation::new("abort_multipart", self.limits.attempt);
                     let abort = store.abort_multipart(&place, &id);
-                    self.attempt("abort_multipart", deadline, abort).await;
+                    self.attempt(&mut operation, abort).await;
                 }
                 done?;
             }
@@ -152,17 +152,14 @@ impl BlobStore {
         parts: Vec<PartId>,
         bytes: u64,
     ) -> Result<(), BlobError> {
-        const OPERATION: &str = "complete_multipart";
         let Some(store) = &self.multipart.0 else {
             return Ok(());
         };
-        let (place, deadline) = (
-            Path::from(self.full_path(path)),
-            Instant::now() + self.limits.deadline,
-        );
-        for number in 1.. {
+        let place = Path::from(self.full_path(path));
+        let mut operation = Operation::new("complete_multipart", self.limits.deadline);
+        loop {
             let completing = store.complete_multipart(&place, id, parts.clone());
-            let attempt = match self.attempt(OPERATION, deadline, completing).await {
+            let attempt = match self.attempt(&mut operation, completing).await {
                 Attempt::Done(_) => break,
                 unclear => unclear,
             };
@@ -170,8 +167,7 @@ impl BlobStore {
             if self.size(path).await? == Some(bytes) {
                 break;
             }
-            self.before_next(OPERATION, path, deadline, number, attempt)
-                .await?;
+            self.before_next(&mut operation, path, attempt).await?;
         }
         Ok(())
     }
@@ -228,8 +224,8 @@ impl BlobStore {
         path: &str,
         doing: impl Future<Output = Result<T, object_store::Error>>,
     ) -> Result<T, BlobError> {
-        let deadline = Instant::now() + self.limits.deadline;
-        match self.attempt(operation, deadline, doing).await {
+        let mut limits = Operation::new(operation, self.limits.deadline);
+        match self.attempt(&mut limits, doing).await {
             Attempt::Done(value) => Ok(value),
             Attempt::Final(error) | Attempt::Unclear(error) => Err(self.final_error(operation, path, error)),
             Attempt::Silent => Err(self.timeout(path)),

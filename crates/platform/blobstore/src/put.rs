@@ -19,6 +19,7 @@ use object_store::path::Path;
 use object_store::{Attribute, AttributeValue, Attributes, GetOptions, ObjectStoreExt, PutMode, PutOptions};
 use tokio::time::Instant;
 
+use crate::attempts::Operation;
 use crate::{Attempt, BlobError, BlobStore};
 
 /// Letters only: Azure refuses hyphens in metadata keys, and nginx drops headers with underscores.
@@ -44,20 +45,25 @@ impl BlobStore {
         let place = Path::from(path);
         let id = format!("{:032x}", rand::random::<u128>());
         let began = Instant::now();
-        let deadline = began + self.limits.deadline;
-        for number in 1.. {
+        let mut operation = Operation::new(OPERATION, self.limits.deadline);
+        loop {
             let options = PutOptions {
                 mode: PutMode::Create,
                 attributes: self.stamp(&id),
                 ..PutOptions::default()
             };
             let put = self.store.put_opts(&place, bytes.clone().into(), options);
-            let attempt = match self.attempt(OPERATION, deadline, put).await {
+            let attempt = match self.attempt(&mut operation, put).await {
                 Attempt::Done(_) => break,
                 Attempt::Final(error @ object_store::Error::AlreadyExists { .. }) => Attempt::Unclear(error),
                 Attempt::Final(error) => return Err(self.final_error(OPERATION, path, error)),
                 unclear => unclear,
             };
+            if attempt.is_throttled() {
+                // A lookup would add to the load. If the write took effect, the next attempt finds its object.
+                self.before_next(&mut operation, path, attempt).await?;
+                continue;
+            }
             self.metrics.ambiguous.inc();
             let holder = match self.holder(path, &id, &bytes).await {
                 Ok(holder) => holder,
@@ -76,8 +82,7 @@ impl BlobStore {
                 Holder::Own => break,
                 Holder::Other => return Err(BlobError::Exists(path.to_owned())),
                 Holder::Nobody => {
-                    self.before_next(OPERATION, path, deadline, number, attempt)
-                        .await?;
+                    self.before_next(&mut operation, path, attempt).await?;
                 }
             }
         }

@@ -132,3 +132,32 @@ async fn a_directory_is_listed_in_order_without_unfinished_files() {
     }
     assert_eq!(found, paths[1..]);
 }
+
+/// The queue is several deadlines long.
+#[tokio::test(start_paused = true)]
+async fn every_operation_on_a_throttling_store_completes() {
+    use rand::{Rng, SeedableRng};
+
+    for status in [503, 429] {
+        let store = BlobStore::open("memory:").unwrap();
+        let random = Mutex::new(rand::rngs::StdRng::seed_from_u64(status));
+        let request = || async {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            match random.lock().unwrap().random_bool(0.4) {
+                true => Err(object_store::Error::Generic {
+                    store: "test",
+                    source: format!("status code: {status}").into(),
+                }),
+                false => Ok(()),
+            }
+        };
+        let began = Instant::now();
+        futures::future::try_join_all((0..1000).map(|_| store.run("get", "a", request)))
+            .await
+            .unwrap();
+        assert!(
+            began.elapsed() > 2 * store.limits.deadline,
+            "it did not slow down"
+        );
+    }
+}

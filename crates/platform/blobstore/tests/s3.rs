@@ -280,7 +280,7 @@ async fn a_large_object_that_fails_leaves_nothing() {
     };
     let store = open(&proxy.address, "large-failed", limits);
     proxy.set(|seen| match seen.target.contains("partNumber=2") {
-        true => Fault::Unavailable,
+        true => Fault::Lost,
         false => Fault::None,
     });
     let content = |range: std::ops::Range<u64>| Ok(vec![1; (range.end - range.start) as usize].into());
@@ -292,4 +292,32 @@ async fn a_large_object_that_fails_leaves_nothing() {
         proxy.seen().iter().any(|(seen, _)| seen.method == "DELETE"),
         "it was aborted: {last:?}"
     );
+}
+
+#[tokio::test]
+async fn throttled_transfers_keep_their_finished_parts() {
+    let proxy = FaultyProxy::start(&server().address);
+    let store = open(
+        &proxy.address,
+        "throttled",
+        Limits {
+            attempts: 1,
+            ..LIMITS
+        },
+    );
+    proxy.set(|seen| [Fault::None, Fault::Unavailable][seen.number as usize % 2]);
+    let content = |range: std::ops::Range<u64>| Ok(vec![1; (range.end - range.start) as usize].into());
+    store.put_large("p", PART_BYTES + 1, content).await.unwrap();
+    store
+        .parts("p", PART_BYTES + 1)
+        .try_collect::<Vec<_>>()
+        .await
+        .unwrap();
+    for method in ["PUT", "GET"] {
+        let served = proxy
+            .seen()
+            .into_iter()
+            .filter(|(seen, fault)| seen.method == method && *fault == Fault::None);
+        assert_eq!(served.count(), 2, "{method}");
+    }
 }

@@ -28,12 +28,29 @@ pub struct Bucket {
     pub error: Option<(u16, &'static str)>,
 }
 
+/// Counts the writes of each object, if they are limited.
+#[derive(Debug, Default)]
+struct Versions {
+    limit: Option<usize>,
+    written: BTreeMap<String, usize>,
+}
+
+impl Versions {
+    fn refusal(&mut self, head: &str) -> Option<Response> {
+        let (limit, target) = (self.limit?, head.strip_prefix("PUT ")?.split(' ').next()?);
+        let written = self.written.entry(target.to_owned()).or_default();
+        *written += 1;
+        (*written > limit).then(|| error(400, "MaxVersionsExceeded"))
+    }
+}
+
 /// A running server; stops when dropped.
 #[derive(Debug)]
 pub struct MemoryS3 {
     /// `host:port`.
     pub address: String,
     bucket: Arc<Mutex<Bucket>>,
+    versions: Arc<Mutex<Versions>>,
     runtime: Option<Runtime>,
 }
 
@@ -54,7 +71,8 @@ impl MemoryS3 {
             .build()
             .expect("a runtime");
         let bucket = Arc::new(Mutex::default());
-        let shared = bucket.clone();
+        let versions = Arc::new(Mutex::default());
+        let shared = (bucket.clone(), versions.clone());
         runtime.spawn(async move {
             let listener = TcpListener::from_std(listener).expect("a listener");
             while let Ok((client, _)) = listener.accept().await {
@@ -64,8 +82,14 @@ impl MemoryS3 {
         MemoryS3 {
             address,
             bucket,
+            versions,
             runtime: Some(runtime),
         }
+    }
+
+    /// Refuses further writes of an object after `limit`, as a versioned bucket of MinIO does.
+    pub fn limit_versions(&self, limit: usize) {
+        self.versions.lock().expect("the versions").limit = Some(limit);
     }
 
     /// Locks the bucket; requests wait meanwhile.
@@ -100,15 +124,19 @@ fn error(status: u16, code: &str) -> Response {
     response(status, format!("<Error><Code>{code}</Code></Error>"))
 }
 
-async fn serve(mut client: TcpStream, bucket: Arc<Mutex<Bucket>>) -> std::io::Result<()> {
+async fn serve(
+    mut client: TcpStream,
+    (bucket, versions): (Arc<Mutex<Bucket>>, Arc<Mutex<Versions>>),
+) -> std::io::Result<()> {
     let Some((head, body)) = read_request(&mut client).await? else {
         return Ok(());
     };
+    let refusal = versions.lock().expect("the versions").refusal(&head);
     let Response {
         status,
         headers,
         body,
-    } = bucket.lock().expect("the bucket").respond(&head, body);
+    } = refusal.unwrap_or_else(|| bucket.lock().expect("the bucket").respond(&head, body));
     let start = format!(
         "HTTP/1.1 {status} -\r\n{headers}Content-Length: {}\r\nETag: \"0\"\r\nConnection: close\r\n\r\n",
         body.len()

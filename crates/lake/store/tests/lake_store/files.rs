@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use lakebed_blobstore::file_address::of_directory;
 use lakebed_lake_store::{BlobError, Store, address_of_uri, current_metadata, split_metadata_address};
-use lakebed_s3test::{CREDENTIALS, MemoryS3, S3Server};
+use lakebed_s3test::{CREDENTIALS, Fault, FaultyProxy, MemoryS3, S3Server};
 
 const PATHS: [&str; 4] = ["plain/a", "plain/at=10%3A00/b", "名/c d", "odd ~[#?]\\/e"];
 
@@ -74,7 +74,15 @@ async fn files_have_their_exact_names() {
     let environment = CREDENTIALS.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let bucket = Store::open(&S3Server::store(&s3.address, ""), &environment).unwrap();
     assert_exact_names(&bucket.child("plain").unwrap()).await;
-    assert_exact_names(&Store::open(&S3Server::store(&s3.address, "a%2520b%20é"), &environment).unwrap())
+    // Throttles the first attempt of each request of a multipart upload.
+    let (proxy, mut tried) = (FaultyProxy::start(&s3.address), std::collections::BTreeSet::new());
+    proxy.set(
+        move |seen| match seen.target.contains("uploadId=") && tried.insert(seen.target.clone()) {
+            true => Fault::Unavailable,
+            false => Fault::None,
+        },
+    );
+    assert_exact_names(&Store::open(&S3Server::store(&proxy.address, "a%2520b%20é"), &environment).unwrap())
         .await;
     assert_eq!(bucket.get("a%20b é/plain/a").await.unwrap(), "plain/a");
 }

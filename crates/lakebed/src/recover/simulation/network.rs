@@ -1,8 +1,8 @@
 //! One process's connection to the shared store. Each request waits until the simulation lets it through.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -25,6 +25,15 @@ pub struct Connection {
     objects: Arc<InMemory>,
     may_pass: Arc<AtomicBool>,
     mutant: Option<Mutant>,
+    copies: Arc<Mutex<Copies>>,
+}
+
+#[derive(Debug, Default)]
+struct Copies {
+    /// Target and source of each.
+    made: Vec<(Path, Path)>,
+    /// The number of the copy that fails silently, and whether it leaves an empty object.
+    spoiled: Option<(u64, bool)>,
 }
 
 impl Connection {
@@ -33,6 +42,7 @@ impl Connection {
             objects: objects.clone(),
             may_pass: Arc::default(),
             mutant,
+            copies: Arc::default(),
         }
     }
 
@@ -41,9 +51,16 @@ impl Connection {
         let limits = Limits {
             deadline: never,
             attempt: never,
+            // No timer fires while the processes are polled by hand.
+            attempts: 1,
             ..Limits::default()
         };
         BlobStore::over(Arc::new(self.clone()), limits)
+    }
+
+    /// Has one copy fail behind a successful response.
+    pub fn spoil_copy(&self, number: u64, leaves_empty: bool) {
+        self.copies.lock().unwrap().spoiled = Some((number, leaves_empty));
     }
 
     /// Lets one request through.
@@ -117,7 +134,20 @@ impl ObjectStore for Connection {
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
         self.pass().await;
-        self.objects.get_opts(path, options).await
+        let mut path = path.clone();
+        if options.head
+            && self.mutant == Some(Mutant::UncheckedCopy)
+            && let Some((_, source)) = self
+                .copies
+                .lock()
+                .unwrap()
+                .made
+                .iter()
+                .find(|(target, _)| *target == path)
+        {
+            path = source.clone();
+        }
+        self.objects.get_opts(&path, options).await
     }
 
     fn delete_stream(&self, all: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
@@ -150,6 +180,17 @@ impl ObjectStore for Connection {
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
         self.pass().await;
-        self.objects.copy_opts(from, to, options).await
+        let spoiled = {
+            let mut copies = self.copies.lock().unwrap();
+            copies.made.push((to.clone(), from.clone()));
+            copies
+                .spoiled
+                .filter(|(number, _)| number + 1 == copies.made.len() as u64)
+        };
+        match spoiled {
+            None => self.objects.copy_opts(from, to, options).await,
+            Some((_, true)) => self.objects.put(to, PutPayload::new()).await.map(drop),
+            Some((_, false)) => Ok(()),
+        }
     }
 }
