@@ -121,6 +121,35 @@ impl<R: ReadAt> LayerReader<R> {
         })
     }
 
+    /// Where its bytes come from.
+    pub fn source(&self) -> &R {
+        &self.source
+    }
+
+    /// The same layer, read from another source of the same bytes. Both share the top of the index and the filter.
+    pub fn with_source<S>(&self, source: S) -> LayerReader<S> {
+        LayerReader {
+            source,
+            footer: self.footer,
+            top: self.top.clone(),
+            filter: self.filter.clone(),
+        }
+    }
+
+    /// The length of the part of the file that holds these pages, rounded up to whole index blocks. Reads nothing.
+    pub fn extent_of(&self, pages: &PageRange) -> u64 {
+        // An index block follows the data blocks that it names.
+        let end_of = |leaves: usize| {
+            leaves
+                .checked_sub(1)
+                .and_then(|leaf| self.top.place(leaf))
+                .map_or(0, |place| place.end())
+        };
+        let first = self.top.before(&pages.from).saturating_sub(1);
+        let last = pages.to.map_or(self.top.len(), |to| self.top.before(&to));
+        end_of(last).saturating_sub(end_of(first))
+    }
+
     /// What the layer is.
     pub fn desc(&self) -> &LayerDesc {
         &self.footer.desc

@@ -24,7 +24,9 @@ pub struct Level0Merge<R, S> {
     rules: MergeRules,
     pub(super) inputs: Inputs<R>,
     output: Option<LayerWriter<S>>,
-    /// Outputs that have grown large: pages ascend from one to the next.
+    /// All finished outputs: pages ascend from one to the next.
+    finished: Vec<LayerDesc>,
+    /// Those that the caller has not taken yet.
     sinks: Vec<(S, LayerDesc)>,
     pub(super) count: MergeCount,
 }
@@ -37,9 +39,15 @@ impl<R: ReadAt, S: Write> Level0Merge<R, S> {
             job,
             rules,
             output: None,
+            finished: Vec::new(),
             sinks: Vec::new(),
             count: MergeCount::default(),
         }
+    }
+
+    /// Takes the outputs that are finished so far, so that they can be stored early. The final edit names them too.
+    pub fn take_outputs(&mut self) -> Vec<(S, LayerDesc)> {
+        std::mem::take(&mut self.sinks)
     }
 
     /// As [`super::Merge::step`].
@@ -52,7 +60,7 @@ impl<R: ReadAt, S: Write> Level0Merge<R, S> {
             self.end_output()?;
             let joined = Joined {
                 of: self.job.clone(),
-                with: self.sinks.iter().map(|(_, desc)| *desc).collect(),
+                with: std::mem::take(&mut self.finished),
             };
             return Ok(Step::Done(Box::new(Finished {
                 edit: Edit::Join(Box::new(joined)),
@@ -62,8 +70,7 @@ impl<R: ReadAt, S: Write> Level0Merge<R, S> {
         let bytes = self.output.as_ref().map_or(0, LayerWriter::bytes);
         if bytes >= self.rules.layer_bytes {
             self.end_output()?;
-        }
-        if self.rules.shard.owns(&key) {
+        } else if self.rules.shard.owns(&key) {
             self.page(key, layers, images)?;
         } else {
             self.inputs.leave_out(&key, &mut self.count)?;
@@ -120,6 +127,7 @@ impl<R: ReadAt, S: Write> Level0Merge<R, S> {
             let (first, last) = self.job.lsns;
             let (sink, desc) = writer.finish(first, last, &[])?;
             self.count.bytes_written += desc.bytes;
+            self.finished.push(desc);
             self.sinks.push((sink, desc));
         }
         Ok(())

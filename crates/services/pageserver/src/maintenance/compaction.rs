@@ -5,7 +5,7 @@
 //! works: the longer, the more layers there may yet be before merges are late. Those that are, so that reads suffer for them, have
 //! the priority of reads and rest as long as they work. Each
 //! cut of a merge counts when its manifest is stored; whatever interrupts the task, it is planned again from there. A *sweep*
-//! removes objects that nothing names. It follows new manifests, and repeats only while obsolete layers remain.
+//! removes objects that nothing names. It follows a new manifest within `rewind_s`, and repeats only while obsolete layers remain.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ const REST: u32 = 3;
 const LONGEST_REST: u32 = 12;
 /// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(5);
-/// A sweep follows a new manifest after this long, or after twice the idle period if that is shorter.
+/// Sweeps are at least this far apart, or twice the idle period if that is shorter.
 const SWEEP: Duration = Duration::from_secs(60);
 
 /// Runs until stopped, or until another node owns the shard.
@@ -49,7 +49,11 @@ pub async fn run(node: Arc<Node>, timeline: Arc<Timeline>, stop: CancellationTok
 async fn work(node: &Node, timeline: &Arc<Timeline>) {
     let mut flushed = timeline.watch_disk_consistent();
     let delay = SWEEP.min(node.config.idle() * 2);
-    let mut sweep_due: Option<Instant> = None;
+    // An earlier owner's obsolete layers may have expired already.
+    let mut sweep_due = timeline
+        .obsolete_layers_expire()
+        .await
+        .map(|_| Instant::now() + delay);
     loop {
         flushed.borrow_and_update();
         // Boxed, so that an idle timeline's task stays small.
@@ -71,6 +75,8 @@ async fn work(node: &Node, timeline: &Arc<Timeline>) {
                 continue;
             }
             Err(error) => {
+                // A former owner may have deleted an input.
+                timeline.want_claim();
                 node.metrics.compaction_failures.inc();
                 tracing::warn!(%error, "compaction failed; trying again");
                 tokio::time::sleep(RETRY).await;
@@ -82,8 +88,8 @@ async fn work(node: &Node, timeline: &Arc<Timeline>) {
                 // First: on a busy timeline the others are always ready.
                 biased;
                 () = timeline.manifest_superseded() => {
-                    let soon = Instant::now() + delay;
-                    sweep_due = Some(sweep_due.map_or(soon, |due| due.min(soon)));
+                    let soon = Instant::now().checked_add(timeline.sweep_interval().await.max(delay));
+                    sweep_due = sweep_due.into_iter().chain(soon).min();
                 }
                 changed = flushed.changed() => if changed.is_err() { return } else { break },
                 () = timeline.merges_may_be_due() => break,
@@ -121,7 +127,12 @@ async fn sweep(node: &Node, timeline: &Timeline) -> Result<Option<Duration>, Tim
 /// Does everything that is to be done now.
 async fn compact(node: &Node, timeline: &Arc<Timeline>) -> Result<(), TimelineError> {
     loop {
-        match timeline.plan_compaction().await? {
+        let next = timeline.plan_compaction().await?;
+        if !matches!(next, Next::Nothing) {
+            // The claim reserves the names of the new layers, on local disk too.
+            timeline.ensure_claimed().await?;
+        }
+        match next {
             Next::Nothing => return timeline.leave_parent().await,
             Next::Catalogue(layers) => timeline.merge_catalogue(layers).await?,
             Next::Merge(running) => merge(node, timeline, running).await?,
@@ -170,7 +181,8 @@ async fn merge(node: &Node, timeline: &Arc<Timeline>, running: Box<Running>) -> 
         metrics.merges_of_level0.inc();
     }
     let mut next = Some(running);
-    while let Some(running) = next.take() {
+    while let Some(mut running) = next.take() {
+        running.prepare().await?;
         let (served, before) = (metrics.pages.get(), running.count());
         let turn = node.turns.next().await;
         let begin = Instant::now();

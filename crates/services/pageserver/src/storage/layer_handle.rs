@@ -26,18 +26,21 @@ mod ranged;
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use lakebed_crypto::KeyError;
-use lakebed_layer::LayerDesc;
 use lakebed_layer::format::ReadError;
+use lakebed_layer::{LayerDesc, LayerKind};
+use lakebed_types::PageKey;
 use tokio::sync::{Notify, watch};
 
-use crate::storage::layer_disk::Urgency;
+use crate::storage::chunks::{NotFetched, Pinned};
+use crate::storage::disk_space::Space;
+use crate::storage::layer_disk::{LastRead, Urgency};
 use crate::storage::layer_store::{Layer, LayerStore, LayerStoreError};
-use crate::storage::partial_layer::{NotFetched, PartialLayer};
+use crate::storage::partial_layer::PartialLayer;
 
 /// For so long it is not tried again to repair what could not be.
 const REMEMBERED: Duration = Duration::from_secs(60);
@@ -50,8 +53,7 @@ pub struct LayerHandle {
     pub desc: LayerDesc,
     files: Arc<LayerStore>,
     state: RwLock<State>,
-    /// The disk's tick of the last read.
-    read: AtomicU64,
+    pub(super) read: LastRead,
     /// Another node owns its shard.
     secondary: AtomicBool,
     /// Its file counts towards the disk budget, and can be evicted through it.
@@ -100,6 +102,32 @@ pub struct Miss {
     plaintext: bool,
     /// Set if it is enough to open the layer by ranged reads and to fetch these bytes.
     range: Option<NotFetched>,
+    purpose: Purpose,
+    /// Further layers that the read will probably miss. They are fetched at the same time.
+    pub(crate) along: Box<[Miss]>,
+}
+
+/// Decides how much is fetched beyond a missing range.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Purpose {
+    /// As much as suits the scan that this page belongs to, if any.
+    Page(PageKey),
+    /// Up to this many bytes.
+    ReadAhead(u64),
+}
+
+/// Keeps what was fetched for a [`Miss`] on disk.
+#[derive(Debug)]
+pub(crate) struct Held {
+    layer: Arc<Layer>,
+    _chunks: Option<Pinned>,
+}
+
+impl Held {
+    /// Whether it is a layer that is too small for ranged reads.
+    pub fn is_small(&self) -> bool {
+        !PartialLayer::suits(self.layer.desc())
+    }
 }
 
 impl fmt::Debug for LayerHandle {
@@ -127,7 +155,13 @@ impl LayerHandle {
     /// A layer that object storage has, open.
     pub fn of_new(desc: &LayerDesc, files: &Arc<LayerStore>) -> Result<Arc<LayerHandle>, LayerStoreError> {
         let local = Local::Open(files.open(desc)?);
-        Ok(Self::add(desc, files, local, files.disk().tick(), true))
+        files.release(desc.id);
+        let handle = Self::add(desc, files, local, true);
+        // Most history is never read.
+        if desc.kind != LayerKind::History {
+            handle.read.touch(files.disk());
+        }
+        Ok(handle)
     }
 
     /// A layer that a manifest names. Its file counts if it is there with the right size; that it is whole is checked by
@@ -146,7 +180,7 @@ impl LayerHandle {
             true => Local::File,
             false => Local::Absent,
         };
-        Self::add(desc, files, local, 0, owns_file)
+        Self::add(desc, files, local, owns_file)
     }
 
     /// As [`LayerHandle::of_stored`], for a secondary: it is evicted before any layer of an attached shard.
@@ -160,13 +194,7 @@ impl LayerHandle {
         self.secondary.load(Ordering::Relaxed)
     }
 
-    fn add(
-        desc: &LayerDesc,
-        files: &Arc<LayerStore>,
-        local: Local,
-        read: u64,
-        owns_file: bool,
-    ) -> Arc<LayerHandle> {
+    fn add(desc: &LayerDesc, files: &Arc<LayerStore>, local: Local, owns_file: bool) -> Arc<LayerHandle> {
         let disk = files.disk();
         if owns_file && !matches!(local, Local::Absent) {
             disk.came(desc.bytes);
@@ -182,7 +210,7 @@ impl LayerHandle {
             desc: *desc,
             files: files.clone(),
             state: RwLock::new(state),
-            read: AtomicU64::new(read),
+            read: LastRead::default(),
             secondary: AtomicBool::new(false),
             owns_file,
             fetching: Mutex::default(),
@@ -206,10 +234,7 @@ impl LayerHandle {
     /// # Errors
     /// It is not local, or its file cannot be used: see [`LayerHandle::obtain`].
     pub fn local(self: &Arc<Self>) -> Result<Arc<Layer>, Miss> {
-        let tick = self.files.disk().tick();
-        if self.read.load(Ordering::Relaxed) < tick {
-            self.read.store(tick, Ordering::Relaxed);
-        }
+        self.read.touch(self.files.disk());
         let (found, version) = self.look(|state| match &state.local {
             Local::Open(layer) => (Ok(layer.clone()), state.version),
             Local::File => (Err(true), state.version),
@@ -221,6 +246,8 @@ impl LayerHandle {
             damage,
             plaintext: false,
             range: None,
+            purpose: Purpose::ReadAhead(0),
+            along: Box::default(),
         };
         match found {
             Ok(layer) => Ok(layer),
@@ -248,6 +275,8 @@ impl LayerHandle {
             damage: range.is_none().then(|| Arc::new(error.into())),
             plaintext: false,
             range,
+            purpose: Purpose::ReadAhead(0),
+            along: Box::default(),
         }
     }
 
@@ -258,20 +287,21 @@ impl LayerHandle {
 
     /// The disk's tick of the last read; 0 for a layer that was not read since the timeline was opened.
     pub fn last_read(&self) -> u64 {
-        self.read.load(Ordering::Relaxed)
+        self.read.get().map_or(0, |(tick, _)| tick)
     }
 
     /// Says when it was last read in an earlier life, if it was not yet in this one.
     pub fn was_read_before(&self, tick: u64) {
-        // Who reads it just now knows better.
-        let _ = self
-            .read
-            .compare_exchange(0, tick, Ordering::Relaxed, Ordering::Relaxed);
+        self.read.assume(tick);
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        self.look(|state| state.retired)
     }
 
     /// Closes its file unless a reader holds it; the next read opens it again. Returns whether it is closed.
     pub(crate) fn close(&self) -> bool {
-        self.evict_partial();
+        self.close_partial();
         self.change(|state| match &state.local {
             Local::Open(layer) if Arc::strong_count(layer) > 1 => false,
             Local::Open(_) => {
@@ -432,6 +462,7 @@ impl LayerHandle {
                 return Err(self.not_fetched(damage, Arc::new(error)));
             }
         };
+        let space = Space::of(disk, self.desc.bytes);
         metrics.downloads.inc();
         metrics.download_bytes.inc_by(self.desc.bytes);
         metrics.download_seconds.observe(begin.elapsed().as_secs_f64());
@@ -454,6 +485,7 @@ impl LayerHandle {
                 false => Some(std::mem::replace(&mut state.local, Local::Open(layer.clone()))),
             }
         });
+        drop(space);
         match was {
             None => {
                 self.files.remove_local(&[self.desc.id]);
@@ -516,6 +548,8 @@ impl Miss {
             damage: None,
             plaintext: false,
             range: None,
+            purpose: Purpose::ReadAhead(0),
+            along: Box::default(),
         }
     }
 
@@ -536,12 +570,34 @@ impl Miss {
         urgency: Urgency,
         deadline: tokio::time::Instant,
     ) -> Result<Option<Arc<Layer>>, Arc<LayerStoreError>> {
-        if let Some(range) = &self.range
-            && let Some(layer) = self.handle.obtain_range(range, deadline).await?
+        Ok(self.fetch(urgency, deadline).await?.map(|held| held.layer))
+    }
+
+    /// As [`Miss::cure`], but the result also keeps the fetched range of a partial layer.
+    pub(crate) async fn fetch(
+        &self,
+        urgency: Urgency,
+        deadline: tokio::time::Instant,
+    ) -> Result<Option<Held>, Arc<LayerStoreError>> {
+        if let Some(NotFetched(range)) = &self.range
+            && let Some(held) = self
+                .handle
+                .obtain_range(range.clone(), self.purpose, deadline)
+                .await?
         {
-            return Ok(Some(layer));
+            return Ok(Some(held));
         }
-        self.handle.obtain(self, urgency, deadline).await
+        let layer = self.handle.obtain(self, urgency, deadline).await?;
+        Ok(layer.map(|layer| Held { layer, _chunks: None }))
+    }
+
+    /// Says what the read was for.
+    pub(crate) fn with(self, purpose: Purpose) -> Miss {
+        if let Purpose::Page(key) = &purpose {
+            // Now, so that all pages of a request are known before the first is fetched.
+            self.handle.note_page(key);
+        }
+        Miss { purpose, ..self }
     }
 
     fn beyond_repair(&self, object: &Arc<LayerStoreError>) -> Arc<LayerStoreError> {

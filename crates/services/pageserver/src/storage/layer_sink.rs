@@ -3,8 +3,12 @@
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use lakebed_crypto::{TenantKey, container};
+
+use super::disk_space::Space;
+use super::layer_disk::LayerDisk;
 
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -23,13 +27,18 @@ enum Output {
 
 /// A file that is deleted on drop, unless it was renamed.
 #[derive(Debug)]
-pub(crate) struct Temporary(PathBuf);
+pub(crate) struct Temporary(PathBuf, Space);
 
 impl LayerSink {
     /// Creates the file. With a key, what is written is encrypted for the object at `place`.
-    pub(super) fn create(path: PathBuf, key: Option<&TenantKey>, place: &str) -> io::Result<LayerSink> {
+    pub(super) fn create(
+        disk: &Arc<LayerDisk>,
+        path: PathBuf,
+        key: Option<&TenantKey>,
+        place: &str,
+    ) -> io::Result<LayerSink> {
         let writer = BufWriter::with_capacity(BUFFER_BYTES, File::create(&path)?);
-        let file = Temporary(path);
+        let file = Temporary(path, Space::of(disk, 0));
         let output = match key {
             None => Output::Plain(writer),
             Some(key) => Output::Encrypted(container::Writer::new(key, place.as_bytes(), writer)?),
@@ -53,10 +62,12 @@ impl LayerSink {
 
 impl Write for LayerSink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.1.grow(bytes.len() as u64);
         match &mut self.output {
-            Output::Plain(writer) => writer.write(bytes),
-            Output::Encrypted(writer) => writer.write(bytes),
+            Output::Plain(writer) => writer.write_all(bytes)?,
+            Output::Encrypted(writer) => writer.write_all(bytes)?,
         }
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -72,7 +83,7 @@ impl Temporary {
         &self.0
     }
 
-    /// Leaves the deletion to the caller.
+    /// Leaves its deletion, and the counting of its space, to the caller.
     pub(super) fn keep(mut self) -> PathBuf {
         std::mem::take(&mut self.0)
     }

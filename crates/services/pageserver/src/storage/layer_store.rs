@@ -4,12 +4,13 @@
 //! object, which may go and come again: [`crate::storage::layer_handle`] knows when. What is fetched is written beside, fsynced, opened
 //! with all that an open layer has in memory checked, and only then gets its name; blocks are checked by those who read them.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -22,8 +23,10 @@ use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 use tokio::sync::Notify;
 
+use super::disk_space::Space;
 pub use super::layer_sink::LayerSink;
 use super::layer_sink::Temporary;
+use super::scans::Scans;
 use crate::storage::layer_disk::LayerDisk;
 use crate::storage::layer_handle::Fetched;
 use crate::storage::local_file::LocalFile;
@@ -135,6 +138,9 @@ pub struct LayerStore {
     next_number: AtomicU64,
     disk: Arc<LayerDisk>,
     opened: Notify,
+    /// The space of sealed layers that have no handle yet.
+    sealed: Mutex<BTreeMap<LayerId, Space>>,
+    scans: Mutex<Scans>,
 }
 
 impl LayerStore {
@@ -155,7 +161,18 @@ impl LayerStore {
             next_number: AtomicU64::new(first_number),
             disk,
             opened: Notify::new(),
+            sealed: Mutex::default(),
+            scans: Mutex::default(),
         }
+    }
+
+    fn sealed(&self) -> MutexGuard<'_, BTreeMap<LayerId, Space>> {
+        self.sealed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stops counting a sealed file, because a handle counts it or it is deleted.
+    pub(super) fn release(&self, id: LayerId) {
+        self.sealed().remove(&id);
     }
 
     /// A handle now keeps a layer's file open.
@@ -206,7 +223,10 @@ impl LayerStore {
         };
         let beside = self.path(id).with_extension(UNFINISHED);
         let access = self.access().map_err(io::Error::other)?;
-        Ok((id, LayerSink::create(beside, access.key(), &self.object(id))?))
+        Ok((
+            id,
+            LayerSink::create(&self.disk, beside, access.key(), &self.object(id))?,
+        ))
     }
 
     /// Makes a layer that was written completely durable under its name, on local disk.
@@ -215,8 +235,10 @@ impl LayerStore {
     /// The disk's; nothing is left then.
     pub fn seal(&self, id: LayerId, sink: LayerSink) -> Result<(), LayerStoreError> {
         let sealed = sink.finish().and_then(|file| {
+            let bytes = fs::metadata(file.path())?.len();
             fs::rename(file.path(), self.path(id))?;
             file.keep();
+            self.sealed().insert(id, Space::of(&self.disk, bytes));
             File::open(&self.directory)?.sync_all()
         });
         sealed.map_err(self.failed(id))
@@ -312,7 +334,12 @@ impl LayerStore {
         let begin = move || {
             files.disk.make_room(bytes);
             fs::create_dir_all(&files.directory)?;
-            let mut sink = LayerSink::create(files.temporary_path(id), key.as_ref(), &files.object(id))?;
+            let mut sink = LayerSink::create(
+                &files.disk,
+                files.temporary_path(id),
+                key.as_ref(),
+                &files.object(id),
+            )?;
             sink.write_all(&first).map(|()| sink)
         };
         let mut sink = blocking(begin).await.map_err(&failed)?;
@@ -352,14 +379,28 @@ impl LayerStore {
         let bytes = access
             .key()
             .map_or(desc.bytes, |_| container::sealed_len(desc.bytes));
+        let disk = self.disk.clone();
         let open = move || {
             if let Some(key) = access.key() {
-                encryption::encrypt_file(&path, beside, key, &object)?;
+                encryption::encrypt_file(&disk, &path, beside, key, &object)?;
             }
             File::open(path)
         };
         let file = blocking(open).await.map_err(self.failed(id))?;
         self.put(id, file, bytes).await
+    }
+
+    /// Fails unless object storage has the layer in its full size.
+    pub(crate) async fn verify_upload(&self, desc: &LayerDesc) -> Result<(), BlobError> {
+        let path = self.object(desc.id);
+        match self.store.size(&path).await? {
+            Some(bytes) if [desc.bytes, container::sealed_len(desc.bytes)].contains(&bytes) => Ok(()),
+            Some(_) => Err(BlobError::Short {
+                path,
+                end: desc.bytes,
+            }),
+            None => Err(BlobError::NotFound(path)),
+        }
     }
 
     async fn put(&self, id: LayerId, file: File, bytes: u64) -> Result<(), LayerStoreError> {
@@ -396,6 +437,7 @@ impl LayerStore {
     pub fn remove_local(&self, ids: &[LayerId]) {
         for id in ids {
             let _ = fs::remove_file(self.path(*id));
+            self.release(*id);
         }
     }
 

@@ -21,7 +21,7 @@ use lakebed_layer::format::ReadAt;
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
 use crate::read::block_cache::BlocksOfFile;
-use crate::storage::partial_layer::Chunks;
+use crate::storage::chunks::Chunks;
 
 /// Blocks up to here are read into memory that is used again.
 const SCRATCH_BYTES: usize = 128 << 10;
@@ -107,6 +107,10 @@ impl LocalFile {
         LocalFile { chunks, ..self }
     }
 
+    pub(crate) fn is_partial(&self) -> bool {
+        self.chunks.is_some()
+    }
+
     /// Reads and decrypts only the chunks that hold a range.
     fn with_decrypted<T>(
         &self,
@@ -133,9 +137,15 @@ impl LocalFile {
     }
 
     fn read(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        if let Some(chunks) = &self.chunks {
-            chunks.require(offset..offset.saturating_add(bytes.len() as u64))?;
+        match &self.chunks {
+            Some(chunks) => chunks.reading(offset..offset.saturating_add(bytes.len() as u64), || {
+                self.read_file(bytes, offset)
+            }),
+            None => self.read_file(bytes, offset),
         }
+    }
+
+    fn read_file(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         if MAY_WAIT.get() || bytes.is_empty() {
             return self.file.read_exact_at(bytes, offset);
         }

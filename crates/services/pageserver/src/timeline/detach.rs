@@ -34,6 +34,7 @@ use super::{Common, Link, TimelineError, blocking, in_background};
 use crate::catalogue::below::Shared;
 use crate::catalogue::{Catalogue, DatabasePlace, Encoded};
 use crate::maintenance::background;
+use crate::storage::disk_space::Room;
 use crate::storage::layer_store::LayerSink;
 
 /// How long reads of the parent are waited for at a time; a read takes no longer.
@@ -130,6 +131,7 @@ pub struct Basing {
     next: PageKey,
     pages: Arc<Pages>,
     writer: Option<LayerWriter<LayerSink>>,
+    _room: Room,
 }
 
 /// A range that has its base, which counts once it is committed.
@@ -208,6 +210,12 @@ impl Detacher {
             }
             next = link.timeline.parent();
         }
+        let room = self
+            .layers
+            .files()
+            .disk()
+            .room_to_compact(self.common.thresholds.plan.layer_bytes)
+            .await;
         let of = self.clone();
         let find = || async move {
             blocking("finding the pages of a branch", move || of.pages_of_ancestors()).await
@@ -219,6 +227,7 @@ impl Detacher {
             next: from,
             pages,
             writer: None,
+            _room: room,
         })))
     }
 
@@ -228,15 +237,24 @@ impl Detacher {
         let mut link = self.common.parent();
         while let Some(ancestor) = link {
             let timeline = &ancestor.timeline;
-            // Again from the beginning when layers were exchanged meanwhile: what is added twice is there once.
-            timeline.obtaining_here(|| {
-                let layers = timeline.common.layers();
-                for desc in layers.map.layers().filter(|desc| desc.pages_span.is_some()) {
-                    let read = layers.reader(desc.id)?.for_each_page(|key| pages.add(key));
-                    read.map_err(|error| layers.blame(error.into()))?;
+            // One layer at a time, so that the others can be evicted. If a compaction replaces one, its outputs are read.
+            let (mut seen, mut is_complete) = (BTreeSet::new(), false);
+            while !std::mem::replace(&mut is_complete, true) {
+                let map = timeline.layer_map();
+                for desc in map
+                    .layers()
+                    .filter(|desc| desc.pages_span.is_some() && seen.insert(desc.id))
+                {
+                    is_complete &= timeline.obtaining_here(|| {
+                        let layers = timeline.common.layers();
+                        if layers.map.get(desc.id).is_none() {
+                            return Ok(false);
+                        }
+                        let read = layers.reader(desc.id)?.for_each_page(|key| pages.add(key));
+                        read.map(|()| true).map_err(|error| layers.blame(error.into()))
+                    })?;
                 }
-                Ok::<(), TimelineError>(())
-            })?;
+            }
             link = timeline.parent();
         }
         let start = self.common.identity.start;
@@ -326,10 +344,16 @@ impl Detacher {
     pub async fn commit_base(self: &Arc<Self>, based: Based) -> Result<(), TimelineError> {
         let Based { from, to, layer } = based;
         let last = to.is_none();
+        // Staging verifies the copies, for which the parent will give up its pages.
+        let mut staged = Vec::new();
+        if let Some(layer) = &layer {
+            staged.push(self.layers.stage(layer).await?);
+        }
         let mut catalogue = None;
         if last {
             let this = self.clone();
             let base = blocking("the base of a catalogue", move || this.base_of_catalogue()).await?;
+            staged.push(self.layers.stage(&base.0).await?);
             catalogue = Some(base);
         }
         let base = Base {

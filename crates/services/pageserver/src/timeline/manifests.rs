@@ -1,19 +1,26 @@
 //! Writes a timeline's manifests in sequence, deletes expired ones, and notices when another owner has taken over.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use lakebed_blobstore::{BlobStore, Listed};
+use lakebed_blobstore::{BlobError, BlobStore, Listed};
 use lakebed_layer::{LayerId, LayerMap};
 use lakebed_types::{Generation, Lsn, PageKey, TimelineId};
+use tokio::time::Instant;
 
+use super::claim::{Claim, ClaimState, Origin, Unclaimed};
 use super::{Identity, TimelineError};
 use crate::clock::unix_micros;
+use crate::storage::layer_handle::LayerHandle;
 use crate::storage::layer_store::LayerStore;
 use crate::storage::manifest;
 use crate::storage::manifest::log::Log;
 use crate::storage::manifest::{Gone, KeptLease, Manifest, ManifestError, Parent, Place, Version};
 use crate::storage::manifest_copy::ManifestCopy;
+
+/// Limit on the uploads of failed commits that are remembered for deletion. `lakebed scrub` finds any others.
+const MAX_UNCOMMITTED: usize = 1024;
 
 /// The fields of a [`Manifest`] that a commit may change, apart from its layers and leases.
 #[derive(Clone, Debug, Default)]
@@ -37,12 +44,23 @@ pub(super) struct ManifestWriter {
     log: Option<Log>,
     /// Obsolete layers whose objects still exist.
     gone: Vec<Gone>,
+    /// The layers in `gone` that this process has staged. A dead reference means that the layer was abandoned.
+    staged: BTreeMap<LayerId, Weak<LayerHandle>>,
+    /// The first manifest that this process stored after it opened the timeline.
+    first_stored: Option<Version>,
     /// Header of the last manifest that is known to be stored.
     header: Header,
     /// Generation of the owner that took over.
     superseded: Option<Generation>,
     deleted: bool,
     copy: Option<ManifestCopy>,
+    claim: Arc<Claim>,
+    /// Of the newest manifest in `log`.
+    origin: Origin,
+    /// Layers that were uploaded since the last manifest.
+    uncommitted: Vec<LayerId>,
+    stored_at: Instant,
+    whole_stored_at: Instant,
 }
 
 impl ManifestWriter {
@@ -55,6 +73,8 @@ impl ManifestWriter {
             sequence: 0,
             log: None,
             gone: Vec::new(),
+            staged: BTreeMap::new(),
+            first_stored: None,
             header: Header {
                 disk_consistent: identity.start,
                 horizon: identity.start,
@@ -64,6 +84,11 @@ impl ManifestWriter {
             superseded: None,
             deleted: false,
             copy: None,
+            claim: Arc::new(Claim::new(ClaimState::Claimed, identity.start)),
+            origin: Origin::ObjectStorage,
+            uncommitted: Vec::new(),
+            stored_at: Instant::now(),
+            whole_stored_at: Instant::now(),
         }
     }
 
@@ -74,12 +99,41 @@ impl ManifestWriter {
         manifest: &Manifest,
         sequence: u64,
     ) -> Result<Self, ManifestError> {
+        Self::after(identity, store, manifest, (identity.generation, sequence))
+    }
+
+    /// Continues after a manifest that [`ManifestWriter::claim`] has yet to confirm.
+    pub fn unclaimed(
+        identity: &Identity,
+        store: &BlobStore,
+        found: &Unclaimed,
+    ) -> Result<Self, ManifestError> {
+        Ok(ManifestWriter {
+            sequence: manifest::claim_sequence(found.version, identity.generation),
+            claim: Arc::new(Claim::new(
+                match found.exclusive {
+                    true => ClaimState::Exclusive,
+                    false => ClaimState::Unfenced,
+                },
+                found.manifest.horizon.max(identity.start),
+            )),
+            origin: found.origin,
+            ..Self::after(identity, store, &found.manifest, found.version)?
+        })
+    }
+
+    fn after(
+        identity: &Identity,
+        store: &BlobStore,
+        manifest: &Manifest,
+        version: Version,
+    ) -> Result<Self, ManifestError> {
         let new = Self::new(identity, store, None);
         let is_partial =
             manifest.format == manifest::UPGRADE_FORMAT && manifest.disk_consistent < manifest.consistent;
         if is_partial || manifest.cluster.postgres_major != identity.cluster.postgres_major {
             return Err(ManifestError::Damaged {
-                path: new.place.path((identity.generation, sequence)),
+                path: new.place.path(version),
                 reason: format!(
                     "it is not of a complete timeline of Postgres {}",
                     identity.cluster.postgres_major.major()
@@ -90,11 +144,11 @@ impl ManifestWriter {
             start: identity.start,
             ..manifest.clone()
         };
-        manifest::check_lsns(&new.place.path((identity.generation, sequence)), &as_opened)?;
+        manifest::check_lsns(&new.place.path(version), &as_opened)?;
         Ok(ManifestWriter {
             format: manifest.format.max(new.format),
-            sequence,
-            log: Some(Log::claimed((identity.generation, sequence), manifest)?),
+            sequence: version.1,
+            log: Some(Log::claimed(version, manifest)?),
             gone: manifest.gone.clone(),
             header: Header {
                 disk_consistent: manifest.disk_consistent,
@@ -107,12 +161,75 @@ impl ManifestWriter {
         })
     }
 
+    pub fn shared_claim(&self) -> Arc<Claim> {
+        self.claim.clone()
+    }
+
+    /// Fences former owners, unless that is done. It must succeed before any object is written or deleted. Fails for good if
+    /// the newest manifest is not the one that was opened.
+    pub async fn claim(&mut self) -> Result<(), TimelineError> {
+        self.check_owner()?;
+        let Some(log) = self.log.as_ref().filter(|_| self.claim.is_pending()) else {
+            return Ok(());
+        };
+        let own = self.identity.generation;
+        let known = (self.origin == Origin::ObjectStorage).then(|| (log.newest_version(), log.newest()));
+        match Box::pin(manifest::claim_if(&self.place, own, manifest::check_lsns, known)).await {
+            // With a lower sequence number, a later claim could get this writer's layer numbers.
+            Ok(Some((manifest, sequence))) if manifest == *log.newest() && sequence >= self.sequence => {
+                self.log = Some(Log::claimed((own, sequence), &manifest)?);
+                (self.sequence, self.origin) = (sequence, Origin::ObjectStorage);
+                (self.stored_at, self.whole_stored_at) = (Instant::now(), Instant::now());
+                self.claim.set(ClaimState::Claimed);
+                if let Some(copy) = &mut self.copy {
+                    copy.save((own, sequence), manifest).await;
+                }
+            }
+            Ok(_) => self.claim.set(ClaimState::Outdated),
+            Err(ManifestError::Superseded { found, .. }) => self.mark_superseded(found),
+            Err(error) => return Err(error.into()),
+        }
+        self.check_owner()
+    }
+
+    pub fn mark_superseded(&mut self, by: Generation) {
+        self.superseded = Some(by);
+    }
+
     /// Keeps `copy` current from now on.
     pub async fn copy_to(&mut self, mut copy: ManifestCopy) {
-        if let Some(log) = &self.log {
+        if let (Some(log), Origin::ObjectStorage) = (&self.log, self.origin) {
             copy.save(log.newest_version(), log.newest().clone()).await;
         }
         self.copy = Some(copy);
+    }
+
+    /// Notes an upload. The layer becomes obsolete unless the next manifest names it.
+    pub fn uploaded(&mut self, layer: LayerId) {
+        if self.uncommitted.len() < MAX_UNCOMMITTED && !self.uncommitted.contains(&layer) {
+            self.uncommitted.push(layer);
+        }
+    }
+
+    /// Whether anything was committed since the timeline was opened.
+    pub fn has_committed(&self) -> bool {
+        self.first_stored.is_some()
+    }
+
+    /// Time since the last manifest was stored or opened.
+    pub fn age(&self) -> Duration {
+        self.stored_at.elapsed()
+    }
+
+    /// Ends a chain of differences that is older than `limit` and has obsolete layers, or is about to get some. They can
+    /// only be deleted with the whole chain.
+    pub fn limit_differences(&mut self, limit: Duration, removes_layers: bool) {
+        if let Some(log) = &mut self.log
+            && self.whole_stored_at.elapsed() >= limit
+            && (removes_layers || self.gone.last().is_some_and(|gone| gone.since > log.whole()))
+        {
+            log.end();
+        }
     }
 
     pub fn place(&self) -> &Place {
@@ -135,6 +252,26 @@ impl ManifestWriter {
 
     pub fn obsolete_layers(&self) -> impl Iterator<Item = LayerId> {
         self.gone.iter().map(|gone| gone.layer)
+    }
+
+    /// Any manifest of this generation may yet name a staged layer.
+    fn end_of_generation(&self) -> Version {
+        (self.identity.generation, u64::MAX)
+    }
+
+    /// Lists an uploaded layer as one to delete, until its commit. `lakebed scrub` then spares it however long that
+    /// takes, and a sweep deletes it if the commit never comes.
+    pub fn stage(&mut self, handle: &Arc<LayerHandle>) {
+        let (layer, since) = (handle.desc.id, self.end_of_generation());
+        self.gone.push(Gone { layer, since });
+        self.staged.insert(layer, Arc::downgrade(handle));
+    }
+
+    /// Takes a staged layer for the next manifest. That may take effect even if it fails, so no sweep deletes the layer.
+    pub fn unstage(&mut self, layer: LayerId) -> Option<Arc<LayerHandle>> {
+        let handle = self.staged.remove(&layer)?.upgrade()?;
+        self.gone.retain(|gone| gone.layer != layer);
+        Some(handle)
     }
 
     pub fn has_obsolete_layers(&self) -> bool {
@@ -169,6 +306,10 @@ impl ManifestWriter {
         match self.superseded {
             _ if self.deleted => Err(TimelineError::Deleted(self.identity.timeline)),
             Some(found) => Err(self.superseded(found).into()),
+            None if self.claim.state() == ClaimState::Outdated => {
+                let claim = self.place.path((self.identity.generation, self.sequence));
+                Err(ManifestError::Blob(BlobError::Exists(claim)).into())
+            }
             None => Ok(()),
         }
     }
@@ -196,13 +337,31 @@ impl ManifestWriter {
                 && [identity.start, before.disk_consistent, header.disk_consistent].is_sorted(),
             "a manifest's LSNs are out of order: {header:?} after {before:?}"
         );
+        assert_eq!(
+            self.claim.state(),
+            ClaimState::Claimed,
+            "a manifest is stored without a claim"
+        );
         self.sequence += 1;
         let version: Version = (identity.generation, self.sequence);
-        let newly = removed.iter().map(|layer| Gone {
+        let is_abandoned =
+            |id: &&LayerId| map.get(**id).is_none() && self.obsolete_layers().all(|other| other != **id);
+        let abandoned = self.uncommitted.iter().filter(is_abandoned);
+        let newly = removed.iter().chain(abandoned).map(|layer| Gone {
             layer: *layer,
             since: version,
         });
-        let gone: Vec<Gone> = self.gone.iter().copied().chain(newly).collect();
+        // A commit that is retried may name an abandoned layer again.
+        let earlier = self.gone.iter().filter(|gone| map.get(gone.layer).is_none());
+        let gone: Vec<Gone> = earlier.copied().chain(newly).collect();
+        // After a failed commit a staged layer has a new `since`, which a difference cannot express.
+        let is_relisted =
+            |gone: &Gone| self.uncommitted.contains(&gone.layer) && map.get(gone.layer).is_none();
+        if let Some(log) = &mut self.log
+            && log.newest().gone.iter().any(is_relisted)
+        {
+            log.end();
+        }
         let manifest = Manifest {
             format: self.format,
             cluster: identity.cluster,
@@ -237,7 +396,13 @@ impl ManifestWriter {
         }
         // Only now: after a failure the next manifest may name these layers again, and what it stored is not followed.
         self.gone = gone;
+        self.first_stored.get_or_insert(version);
         self.header = header;
+        self.uncommitted.clear();
+        self.stored_at = Instant::now();
+        if following.is_none() {
+            self.whole_stored_at = self.stored_at;
+        }
         match &mut self.log {
             Some(log) => log.stored(version, manifest, following, bytes),
             None => self.log = Some(Log::new(version, manifest, bytes)),
@@ -247,7 +412,7 @@ impl ManifestWriter {
 
     /// Lists the manifests and fences, oldest first. Fails if a newer owner has written one.
     pub async fn list(&mut self) -> Result<Vec<(Version, Listed)>, TimelineError> {
-        self.check_owner()?;
+        self.claim().await?;
         let listed = self.place.list_with_fences().await?;
         let newest = listed.last().map(|((generation, _), _)| *generation);
         self.superseded = newest.filter(|newest| *newest > self.identity.generation);
@@ -282,7 +447,15 @@ impl ManifestWriter {
         }
         let deleted: Vec<Version> = versions.filter(|version| *version < oldest_kept).collect();
         self.place.delete(&deleted).await?;
-        let old = |gone: &&Gone| gone.since <= oldest_kept && map.get(gone.layer).is_none();
+        self.staged.retain(|_, handle| handle.strong_count() > 0);
+        // An earlier process of this generation may have sent a manifest that names it.
+        let is_abandoned = |gone: &Gone| {
+            gone.since == self.end_of_generation()
+                && !self.staged.contains_key(&gone.layer)
+                && self.first_stored.is_some_and(|first| first <= oldest_kept)
+        };
+        let old =
+            |gone: &&Gone| (gone.since <= oldest_kept || is_abandoned(gone)) && map.get(gone.layer).is_none();
         let (gone, kept): (Vec<Gone>, Vec<Gone>) = self.gone.iter().partition(old);
         let layers: Vec<LayerId> = gone.iter().map(|gone| gone.layer).collect();
         files.remove_objects(&layers).await?;

@@ -2,28 +2,33 @@
 //!
 //! A read ([`super::read`]) goes through layers that are open in memory, without waiting for anything. What it cannot have so,
 //! because the layer is not on local disk, or because its file is damaged, is a [`Miss`] in its error. Here is who waits for
-//! the remedy: [`super::Timeline::obtaining`] in tasks, [`super::Timeline::obtaining_here`] in threads that may block. Layers that came are
-//! held until the read is through, so that one that needs several gets them all, however small the disk is.
+//! the remedy: [`super::Timeline::obtaining`] in tasks, [`super::Timeline::obtaining_here`] in threads that may block. A read that keeps
+//! missing holds everything that was fetched for it, so it finishes however small the disk is.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lakebed_layer::LayerId;
+use futures::future::{join, join_all};
 use lakebed_layer::format::{ReadError, WriteError};
-use lakebed_types::Generation;
+use lakebed_layer::{LayerId, LayerKind};
+use lakebed_types::{Generation, Lsn, PageKey};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{Layers, TimelineError};
 use crate::storage::layer_disk::Urgency;
-use crate::storage::layer_handle::{LayerHandle, Miss};
+use crate::storage::layer_handle::{Held, LayerHandle, Miss, Purpose};
 use crate::storage::layer_store::{Layer, LayerStoreError};
 use crate::storage::manifest::Place;
 
 /// How long a read waits for all layers that it misses together.
 pub const OBTAIN_WAIT: Duration = Duration::from_secs(30);
+/// Up to this many misses, a read relies on the order of eviction. Thousands of reads may wait, and must not fill the disk.
+const UNPINNED_MISSES: usize = 32;
+/// History layers that are opened together with a missing one.
+const MOST_ALONG: usize = 15;
 
 /// An error that may be about layers that can be had.
 pub trait MayMiss: From<TimelineError> {
@@ -41,6 +46,21 @@ impl MayMiss for TimelineError {
 }
 
 impl TimelineError {
+    pub(super) fn of_miss(miss: Miss) -> TimelineError {
+        match miss.key_error() {
+            Some(error) => TimelineError::Key(error),
+            None => TimelineError::Missing(miss),
+        }
+    }
+
+    /// Names the page whose read failed, so that a scan fetches ahead.
+    pub(super) fn of_page(self, key: &PageKey) -> TimelineError {
+        match self {
+            TimelineError::Missing(miss) => TimelineError::Missing(miss.with(Purpose::Page(*key))),
+            other => other,
+        }
+    }
+
     /// Whether the same may succeed later, here or at a newer owner: nothing is said about the data.
     pub fn may_pass(&self) -> bool {
         match self {
@@ -57,24 +77,38 @@ impl TimelineError {
 impl Layers {
     /// An open layer.
     pub(super) fn reader(&self, id: LayerId) -> Result<Arc<Layer>, TimelineError> {
-        self.opened(id, LayerHandle::local)
+        self.handle(id)?.local().map_err(TimelineError::of_miss)
     }
 
     /// A layer for reads of single pages, which may fetch only the ranges that they need.
     pub(super) fn page_reader(&self, id: LayerId) -> Result<Arc<Layer>, TimelineError> {
-        self.opened(id, LayerHandle::for_pages)
+        self.handle(id)?.for_pages().map_err(TimelineError::of_miss)
     }
 
-    fn opened(
+    pub(super) fn handle(&self, id: LayerId) -> Result<&Arc<LayerHandle>, TimelineError> {
+        let found = self.open.get(&id);
+        found.ok_or_else(|| TimelineError::Internal(format!("layer {id} is not known")))
+    }
+
+    /// As [`Layers::page_reader`], for a read of `key` at `upto`. A read of the past may need the filters of hundreds of history
+    /// layers. So a miss there also opens as many of the next ones as the read has passed.
+    pub(super) fn page_reader_at(
         &self,
         id: LayerId,
-        open: impl FnOnce(&Arc<LayerHandle>) -> Result<Arc<Layer>, Miss>,
+        key: &PageKey,
+        upto: Lsn,
     ) -> Result<Arc<Layer>, TimelineError> {
-        let found = self.open.get(&id);
-        let handle = found.ok_or_else(|| TimelineError::Internal(format!("layer {id} is not known")))?;
-        open(handle).map_err(|miss| match miss.key_error() {
-            Some(error) => TimelineError::Key(error),
-            None => TimelineError::Missing(miss),
+        self.handle(id)?.for_pages().map_err(|mut miss| {
+            let mut history = self
+                .map
+                .read_order(key, upto)
+                .filter(|desc| desc.kind == LayerKind::History);
+            let passed = history.position(|desc| desc.id == id).unwrap_or_default();
+            let next = history.take(passed.min(MOST_ALONG));
+            miss.along = next
+                .filter_map(|desc| self.open.get(&desc.id)?.for_pages().err())
+                .collect();
+            TimelineError::of_miss(miss)
         })
     }
 
@@ -138,11 +172,15 @@ impl Fetcher {
         mut error: E,
         mut read: impl FnMut() -> Result<T, E>,
     ) -> Result<T, E> {
-        let (deadline, mut held) = (Instant::now() + OBTAIN_WAIT, Vec::new());
+        let (deadline, mut held, mut misses) = (Instant::now() + OBTAIN_WAIT, Vec::new(), 0);
         loop {
             let Some(miss) = error.miss() else {
                 return Err(error);
             };
+            misses += 1;
+            if misses <= UNPINNED_MISSES {
+                held.retain(Held::is_small);
+            }
             held.extend(self.cure(miss, deadline).await?);
             error = match read() {
                 Ok(done) => return Ok(done),
@@ -163,7 +201,7 @@ impl Fetcher {
         }
     }
 
-    async fn cure(&self, miss: &Miss, deadline: Instant) -> Result<Option<Arc<Layer>>, TimelineError> {
+    async fn cure(&self, miss: &Miss, deadline: Instant) -> Result<Option<Held>, TimelineError> {
         if let Some(closed) = &self.provisional {
             // The layer may be obsolete, so only the claimed timeline can serve this read. The client retries.
             closed
@@ -171,7 +209,9 @@ impl Fetcher {
                 .await;
             return Err(TimelineError::Missing(miss.clone()));
         }
-        match miss.cure(Urgency::Read, deadline).await {
+        // Their errors matter only if the read gets there.
+        let along = join_all(miss.along.iter().map(|miss| miss.fetch(Urgency::Read, deadline)));
+        match join(miss.fetch(Urgency::Read, deadline), along).await.0 {
             Ok(layer) => Ok(layer),
             Err(error) => Err(self.unobtainable(error).await),
         }

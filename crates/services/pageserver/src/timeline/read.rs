@@ -96,7 +96,7 @@ impl View {
             let at = match open.iter().position(|(id, _)| *id == desc.id) {
                 Some(at) => at,
                 None => {
-                    open.push((desc.id, layers.page_reader(desc.id)?));
+                    open.push((desc.id, layers.page_reader_at(desc.id, key, chain.upto())?));
                     open.len() - 1
                 }
             };

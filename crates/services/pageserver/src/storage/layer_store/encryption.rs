@@ -15,8 +15,9 @@ use lakebed_layer::format::LayerReader;
 use lakebed_layer::{LayerId, LayerMap};
 
 use super::{Layer, LayerSink, LayerStore, LayerStoreError, Temporary, blocking};
+use crate::storage::chunks::Chunks;
+use crate::storage::layer_disk::LayerDisk;
 use crate::storage::local_file::{self, LocalFile};
-use crate::storage::partial_layer::Chunks;
 
 /// Whether a local file exists and does not begin as a container.
 pub(crate) fn is_plaintext(path: &Path) -> io::Result<bool> {
@@ -28,11 +29,17 @@ pub(crate) fn is_plaintext(path: &Path) -> io::Result<bool> {
 }
 
 /// Encrypts a new layer, unless it is encrypted: it may have been begun before its tenant was. Nobody has it open yet.
-pub(super) fn encrypt_file(path: &Path, beside: PathBuf, key: &TenantKey, object: &str) -> io::Result<()> {
+pub(super) fn encrypt_file(
+    disk: &Arc<LayerDisk>,
+    path: &Path,
+    beside: PathBuf,
+    key: &TenantKey,
+    object: &str,
+) -> io::Result<()> {
     if !is_plaintext(path)? {
         return Ok(());
     }
-    let mut sink = LayerSink::create(beside, Some(key), object)?;
+    let mut sink = LayerSink::create(disk, beside, Some(key), object)?;
     io::copy(&mut File::open(path)?, &mut sink)?;
     std::fs::rename(sink.finish()?.path(), path)
 }

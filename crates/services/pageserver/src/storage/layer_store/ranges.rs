@@ -2,14 +2,15 @@
 
 use std::fs::{self, File};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
 use lakebed_crypto::container;
 use lakebed_layer::{LayerDesc, LayerId};
+use lakebed_types::PageKey;
 
 use super::{Layer, LayerStore, LayerStoreError};
-use crate::storage::partial_layer::Chunks;
+use crate::storage::chunks::Chunks;
 
 impl LayerStore {
     /// A sparse file without a name, and its length: that of the object, in the form that the tenant's layers should have.
@@ -32,8 +33,29 @@ impl LayerStore {
         create().map_err(self.failed(desc.id))
     }
 
+    /// Exactly this range of a layer's object.
     pub(crate) async fn get_range(&self, id: LayerId, range: Range<u64>) -> Result<Bytes, LayerStoreError> {
-        Ok(self.store.get_range(&self.object(id), range).await?)
+        let (object, length) = (self.object(id), range.end - range.start);
+        match self.store.get_range(&object, range.clone()).await {
+            Ok(bytes) if bytes.len() as u64 == length => {
+                self.disk.note_ranged_read(length);
+                Ok(bytes)
+            }
+            Ok(_) => Err(LayerStoreError::Other(id)),
+            // A range beyond the end of a truncated object fails like an outage.
+            Err(error) => match self.store.size(&object).await {
+                Ok(Some(size)) if size < range.end => Err(LayerStoreError::Other(id)),
+                _ => Err(error.into()),
+            },
+        }
+    }
+
+    /// Records a read of a page that is not in a whole local layer. Returns the length of its scan in pages, or 0.
+    pub(crate) fn note_page(&self, key: &PageKey) -> u64 {
+        self.scans
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .note(key, self.disk.tick())
     }
 
     /// Fails unless an object that begins with `start` has the form that [`LayerStore::sparse_file`] expected. It does not
@@ -54,10 +76,9 @@ impl LayerStore {
     pub(crate) fn open_partial(
         &self,
         desc: &LayerDesc,
-        file: &File,
         chunks: &Arc<Chunks>,
     ) -> Result<Arc<Layer>, LayerStoreError> {
-        let file = file.try_clone().map_err(self.failed(desc.id))?;
+        let file = chunks.file.try_clone().map_err(self.failed(desc.id))?;
         let layer = self.open_reader(file, desc.id, Some(chunks.clone()))?;
         match layer.desc() == desc {
             true => Ok(Arc::new(layer)),
