@@ -14,7 +14,8 @@ const MAGIC: [u8; 4] = 0x0105_1ca1_u32.to_le_bytes();
 const RESTART_LSN: usize = 96;
 const INVALIDATED: usize = 104;
 
-/// The lowest position from which a slot reads on; [`Lsn::INVALID`] when none needs WAL of this timeline.
+/// The lowest position from which a slot reads on; [`Lsn::INVALID`] when none needs WAL of this timeline. An unclaimed
+/// timeline holds WAL in the same way.
 pub fn oldest_wal(timeline: &Timeline) -> Lsn {
     if timeline.is_provisional() {
         // It may not know every slot.
@@ -26,7 +27,11 @@ pub fn oldest_wal(timeline: &Timeline) -> Lsn {
         // A slot that came from a parent or an imported cluster cannot read what was before.
         needed.filter(|lsn| *lsn >= timeline.identity.start).min()
     });
-    needed.unwrap_or(Lsn::INVALID)
+    needed
+        .into_iter()
+        .chain(timeline.claim().held_wal())
+        .min()
+        .unwrap_or(Lsn::INVALID)
 }
 
 fn restart_lsn(state: &[u8]) -> Option<Lsn> {

@@ -493,7 +493,9 @@ impl Pageserver for PageService {
         request: Request<v1::FindHorizonRequest>,
     ) -> Result<Response<v1::FindHorizonResponse>, Status> {
         let request = request.into_inner();
-        let timeline = self.catalogue_of(request.timeline.as_ref()).await?;
+        let (tenant, id) = convert::timeline(request.timeline.as_ref()).map_err(invalid)?;
+        // An outdated manifest can only yield a lower horizon.
+        let timeline = self.node.peek_catalogue(tenant, id).await.map_err(status)?;
         horizon::find(&timeline, &request).map(Response::new)
     }
 
@@ -529,7 +531,7 @@ impl Pageserver for PageService {
             own.retain(|timeline| timeline.identity.tenant == tenant && timeline.identity.shard == shard);
             tokio::task::spawn_blocking(move || inspect::all(&own))
         } else {
-            let timeline = node.find(tenant, shard, timeline_id(&request.timeline)?).await;
+            let timeline = node.peek(tenant, shard, timeline_id(&request.timeline)?).await;
             let timeline = timeline.map_err(status)?;
             tokio::task::spawn_blocking(move || inspect::one(&node, &timeline, &request))
         };

@@ -1,7 +1,9 @@
 //! A node takes over shards, and opens or creates their timelines.
 
 use std::cmp::Ordering;
-use std::sync::Arc;
+use std::collections::HashSet;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -11,10 +13,12 @@ use tokio::sync::{SemaphorePermit, watch};
 
 use super::open_queue::OpenQueue;
 use super::pending::Expected;
+use super::stored::Stored;
 use super::table::Running;
-use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, wait_for};
+use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, claims, tenure, wait_for};
 use crate::maintenance::compaction;
-use crate::storage::manifest::{self, ManifestError, Parent, Place};
+use crate::storage::manifest::inventory::Inventory;
+use crate::storage::manifest::{ManifestError, Parent, Place};
 use crate::timeline::{Identity, Timeline, TimelineError, warm_up};
 use crate::write::feed;
 
@@ -28,6 +32,9 @@ const OPENED_AT_ONCE: usize = 16;
 const AWAITED_AT_ONCE: usize = 32;
 /// After so many that one after the other fail for object storage the others are not tried.
 const STORAGE_IS_AWAY: usize = OPENED_AT_ONCE;
+
+/// After this long, a timeline that a request waits for is claimed without the shard's listing.
+const LISTING_WAIT: Duration = Duration::from_secs(1);
 
 /// Which timelines are opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,11 +93,15 @@ impl Node {
     ) -> Result<(), NodeError> {
         let (key, generation) = ((attachment.tenant, attachment.shard), attachment.generation);
         let is_new = self.claim(key, generation)?;
+        if is_new {
+            self.table.set_opens_in_bulk(key, true);
+        }
         if attachment.retired {
             self.table.retire(key, generation)?;
         }
         let timelines = attachment.timelines;
         self.table.list_unopened(key, &timelines);
+        let attached: HashSet<_> = timelines.iter().map(|spec| spec.timeline).collect();
         // A client waits for a new branch.
         let urgent = !is_new && timelines.len() == 1;
         let new = timelines.into_iter().filter(|spec| match begin {
@@ -105,8 +116,23 @@ impl Node {
             key,
             generation,
             begin,
+            tenure: self.table.defers_claims(key).filter(|_| !urgent),
+            inventory: OnceLock::new(),
+            opening: watch::Sender::default(),
         };
         let not_opened = opener.open_all(OpenQueue::new(new), urgent).await?;
+        if !urgent
+            && !not_opened
+                .iter()
+                .any(|(_, error)| error.is_of_storage() || error.is_of_key())
+        {
+            self.table.set_opens_in_bulk(key, false);
+        }
+        // Later, an import may have local files and no objects yet.
+        if let Some(inventory) = opener.inventory.get().filter(|_| is_new) {
+            let is_purged = |id| inventory.get(id).is_none() && !attached.contains(&id);
+            self.storage.remove_purged(key, is_purged).await;
+        }
         match is_new || attachment.retired {
             true => self.attachments.save().await?,
             // Whoever waits for a branch need not wait for this.
@@ -122,13 +148,21 @@ impl Node {
     pub(super) fn claim(&self, key: ShardKey, generation: Generation) -> Result<bool, NodeError> {
         let closed = self.table.claim(key, generation)?;
         self.secondaries.forget_copies(key);
+        let mut is_quiet = true;
         for running in closed.iter().flatten() {
             running.stop.cancel();
+            running.timeline.claim().close();
+            is_quiet &= running.timeline.try_supersede(generation);
             let before = &running.timeline.identity;
             // A recovery may have given the same LSNs other pages.
             if Epoch::of(before.generation) != Epoch::of(generation) {
                 self.pages.forget(before.timeline);
             }
+        }
+        if closed.is_some() {
+            // A commit in progress here is as good as a former owner elsewhere.
+            let first = tenure::extend(&self.storage.manifests_directory(key), generation, is_quiet);
+            self.table.set_tenure(key, first);
         }
         Ok(closed.is_some())
     }
@@ -140,6 +174,11 @@ struct Opener<'a> {
     key: ShardKey,
     generation: Generation,
     begin: Begin,
+    /// Set if claims are deferred.
+    tenure: Option<Generation>,
+    inventory: OnceLock<Inventory>,
+    /// The timelines in progress, for which their children wait.
+    opening: watch::Sender<HashSet<TimelineId>>,
 }
 
 impl Opener<'_> {
@@ -151,7 +190,21 @@ impl Opener<'_> {
         urgent: bool,
     ) -> Result<Vec<(TimelineId, NodeError)>, NodeError> {
         let (node, key) = (self.node, self.key);
-        let open = |spec: TimelineSpec, turn| async move { (spec.timeline, self.open(spec, turn).await) };
+        let open = |spec: TimelineSpec, turn| {
+            // Only for a parent that began earlier, so that a cycle cannot deadlock.
+            let parent = spec.parent.map(|parent| parent.timeline);
+            let awaited = parent.filter(|parent| self.opening.borrow().contains(parent));
+            self.opening
+                .send_if_modified(|opening| opening.insert(spec.timeline));
+            async move { (spec.timeline, self.open(spec, awaited, turn).await) }
+        };
+        let store = node.storage.store(self.generation);
+        let (mut listing, mut patience) = (
+            pin!(Inventory::list(&store, key)),
+            pin!(tokio::time::sleep(LISTING_WAIT)),
+        );
+        let mut is_listing = self.tenure.is_some() && node.keyring().check(key.0).is_ok();
+        let mut requests_wait = is_listing;
         let (mut opening, mut awaited) = (FuturesUnordered::new(), node.table.pending().watch_awaited());
         let (mut not_opened, mut in_a_row) = (Vec::new(), 0);
         if urgent {
@@ -159,13 +212,27 @@ impl Opener<'_> {
         }
         while !queue.is_finished() {
             for (tenant, timeline) in awaited.borrow_and_update().keys() {
-                if *tenant == key.0 && opening.len() < OPENED_AT_ONCE + AWAITED_AT_ONCE {
-                    opening.extend(queue.take_for(*timeline).map(|spec| open(spec, None)));
+                while *tenant == key.0
+                    && !requests_wait
+                    && opening.len() < OPENED_AT_ONCE + AWAITED_AT_ONCE
+                    && let Some(spec) = queue.take_for(*timeline)
+                {
+                    opening.push(open(spec, None));
                 }
             }
-            let may_begin = opening.len() < OPENED_AT_ONCE && queue.may_take();
+            let may_begin = !is_listing && opening.len() < OPENED_AT_ONCE && queue.may_take();
             let (timeline, opened) = tokio::select! {
                 Some(opened) = opening.next() => opened,
+                listed = &mut listing, if is_listing => {
+                    let inventory = listed.map_err(TimelineError::from)?;
+                    self.inventory.get_or_init(|| inventory);
+                    (is_listing, requests_wait) = (false, false);
+                    continue;
+                }
+                () = &mut patience, if requests_wait => {
+                    requests_wait = false;
+                    continue;
+                }
                 turn = node.disk.background_turn(), if may_begin => {
                     opening.extend(queue.take().map(|spec| open(spec, turn)));
                     continue;
@@ -173,6 +240,7 @@ impl Opener<'_> {
                 _ = awaited.changed() => continue,
             };
             queue.finish(timeline);
+            self.opening.send_if_modified(|opening| opening.remove(&timeline));
             let Err(error) = opened else {
                 node.table.unlist_unopened(key, timeline);
                 in_a_row = 0;
@@ -192,13 +260,23 @@ impl Opener<'_> {
         Ok(not_opened)
     }
 
-    async fn open(&self, spec: TimelineSpec, mut turn: Option<SemaphorePermit<'_>>) -> Result<(), NodeError> {
+    async fn open(
+        &self,
+        spec: TimelineSpec,
+        opening_parent: Option<TimelineId>,
+        mut turn: Option<SemaphorePermit<'_>>,
+    ) -> Result<(), NodeError> {
         let (node, key, generation) = (self.node, self.key, self.generation);
         let (tenant, shard) = key;
         node.keyring().check(tenant)?;
         let place = Place::new(&node.storage.store(generation), tenant, shard, spec.timeline);
-        let current = manifest::claim_if(&place, generation, manifest::check_lsns).await;
         let copy = node.storage.manifest_copy(key, generation, spec.timeline);
+        let listed = self.inventory.get().and_then(|all| all.get(spec.timeline));
+        // A branch in use would soon be outdated, so it is claimed at once.
+        let listed = listed
+            .zip(self.tenure)
+            .filter(|(entry, tenure)| !entry.is_active_elsewhere(*tenure, node.config.rewind_s));
+        let current = Stored::find((&place, &copy), &spec, generation, listed).await;
         if matches!(current, Ok(None) | Err(ManifestError::Superseded { .. })) {
             copy.remove();
             node.provisional.close(key, spec.timeline);
@@ -207,8 +285,20 @@ impl Opener<'_> {
         if current.is_none() && self.begin == Begin::WhatIsStored {
             return Ok(());
         }
+        let storage = node.storage.of_timeline(key, generation, spec.timeline);
+        if let Some(parent) = opening_parent {
+            if let Some(stored) = &current {
+                stored.prefetch_metadata(&place, storage.clone()).await;
+            }
+            // It cannot fail, because `self` has the sender.
+            let _ = self
+                .opening
+                .subscribe()
+                .wait_for(|opening| !opening.contains(&parent))
+                .await;
+        }
         let hangs_on = match &current {
-            Some((manifest, _)) => manifest.parent,
+            Some(stored) => stored.manifest().parent,
             None => spec.parent,
         };
         let parent = match (hangs_on, spec.parent) {
@@ -244,7 +334,8 @@ impl Opener<'_> {
         }
         let stored = current
             .as_ref()
-            .map(|(manifest, _)| (manifest.start, manifest.consistent));
+            .map(Stored::manifest)
+            .map(|manifest| (manifest.start, manifest.consistent));
         let bounds = stored.or(spec.parent.map(|parent| (parent.lsn, parent.lsn)));
         let (start, consistent) = bounds.ok_or(NodeError::NeverStored(spec.timeline))?;
         let identity = Identity {
@@ -256,10 +347,14 @@ impl Opener<'_> {
             start,
             consistent: consistent.max(start),
         };
-        let storage = node.storage.of_timeline(key, generation, spec.timeline);
+        let is_local = current.as_ref().is_some_and(Stored::is_local);
         let (timeline, pause) = match (current, parent) {
-            (Some(current), parent) => {
-                let opened = Timeline::open(identity, parent, storage, current).await?;
+            (Some(Stored::Claimed(manifest, sequence)), parent) => {
+                let opened = Timeline::open(identity, parent, storage, (manifest, sequence)).await?;
+                (opened, Duration::ZERO)
+            }
+            (Some(Stored::Unclaimed(found)), parent) => {
+                let opened = Timeline::open_unclaimed(identity, parent, storage, found).await?;
                 (opened, Duration::ZERO)
             }
             // Only an import can create a branch of another version.
@@ -278,12 +373,12 @@ impl Opener<'_> {
         };
         timeline.copy_manifests_to(copy).await;
         node.provisional.close(key, spec.timeline);
-        self.start(timeline, spec, pause);
+        self.start(timeline, spec, pause, is_local);
         Ok(())
     }
 
-    /// Runs a timeline: feed, flush and compaction, after a pause.
-    fn start(&self, timeline: Arc<Timeline>, spec: TimelineSpec, pause: Duration) {
+    /// Runs a timeline: feed, flush and compaction, after a pause. One that `is_local` needs no warm-up before its first use.
+    fn start(&self, timeline: Arc<Timeline>, spec: TimelineSpec, pause: Duration, is_local: bool) {
         let node = self.node;
         let stop = node.shutdown.child_token();
         let (tell, safekeepers) = watch::channel(spec.safekeepers.clone());
@@ -295,15 +390,25 @@ impl Opener<'_> {
             safekeepers: tell,
             stop: stop.clone(),
         };
+        let is_unclaimed = timeline.claim().is_pending();
         node.table.insert(self.key, running);
+        if is_unclaimed {
+            node.tasks
+                .spawn(claims::run(node.clone(), timeline.clone(), stop.clone()));
+        }
         self.spawn_after(
             pause,
             compaction::run(node.clone(), timeline.clone(), stop.clone()),
         );
-        self.spawn_after(
-            pause,
-            warm_up::run(timeline.clone(), node.config.idle(), stop.clone()),
-        );
+        let first_use = stop
+            .clone()
+            .run_until_cancelled_owned(first_use(timeline.clone(), node.config.idle()));
+        let warm_up = Box::pin(warm_up::run(timeline.clone(), node.config.idle(), stop.clone()));
+        self.spawn_after(pause, async move {
+            if !is_local || first_use.await.is_some() {
+                warm_up.await;
+            }
+        });
         self.spawn_after(pause, feed::run(node.clone(), timeline, safekeepers, stop));
     }
 
@@ -314,5 +419,14 @@ impl Opener<'_> {
             tokio::time::sleep(pause).await;
             work.await;
         });
+    }
+}
+
+/// Returns when a timeline is first used. If that takes longer than `idle`, it closes the files that opening it has read.
+async fn first_use(timeline: Arc<Timeline>, idle: Duration) {
+    while tokio::time::timeout(idle, timeline.claim().used()).await.is_err() {
+        if timeline.forget_data_keys() {
+            return timeline.claim().used().await;
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! The order in which a shard's timelines are opened: parents before children, and on demand before their turn.
+//! The order in which a shard's timelines are opened: parents before children, or on demand together with their ancestors.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -56,12 +56,11 @@ impl OpenQueue {
         self.begin(*member??)
     }
 
-    /// What has to be opened next for `timeline`: itself or an ancestor, unless one of them is being opened.
+    /// What has to be opened next for `timeline`: its oldest waiting ancestor, or else itself.
     pub(super) fn take_for(&mut self, mut timeline: TimelineId) -> Option<TimelineSpec> {
         // The limit ends a cycle.
         for _ in 0..self.waiting.len() {
             match self.waiting.get(&timeline)?.parent.map(|parent| parent.timeline) {
-                Some(parent) if self.opening.contains(&parent) => return None,
                 Some(parent) if self.waiting.contains_key(&parent) => timeline = parent,
                 _ => return self.begin(timeline),
             }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Attachment, NodeError, ShardKey};
 
 /// How long a request waits for its timeline to open.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of requests that wait for each timeline.
 type Waiters = HashMap<(TenantId, TimelineId), usize>;

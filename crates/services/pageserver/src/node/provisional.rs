@@ -59,19 +59,30 @@ pub(crate) async fn find(
     if let Some(timeline) = node
         .timeline(key.0, key.1, id)
         .ok()
+        .filter(|timeline| timeline.claim().is_admitted())
         .or_else(|| current(node, key, id))
     {
         return Ok(timeline);
     }
     // Boxed, so that the future of an ordinary read stays small.
     Box::pin(async {
+        // A timeline that is open but cannot be claimed is as good as a provisional one.
+        let unclaimed = || async {
+            match node.timeline(key.0, key.1, id) {
+                Ok(timeline) => Some(timeline),
+                Err(_) => open(node, key, id).await,
+            }
+        };
         let during_outage = async {
-            node.outage().await;
-            open(node, key, id).await
+            if !node.has_outage() {
+                node.outage().await;
+            }
+            unclaimed().await
         };
         tokio::select! {
+            biased;
             found = node.find(key.0, key.1, id) => match found {
-                Err(error) if node.store_failure().is_some() => open(node, key, id).await.ok_or(error),
+                Err(error) if node.store_failure().is_some() => unclaimed().await.ok_or(error),
                 found => found,
             },
             Some(timeline) = during_outage => Ok(timeline),
@@ -86,7 +97,12 @@ pub(crate) async fn catalogue_of(
     tenant: TenantId,
     id: TimelineId,
 ) -> Result<Arc<Timeline>, NodeError> {
-    if node.table.catalogue_of(tenant, id).is_err() {
+    if let Ok(open) = node.table.catalogue_of(tenant, id) {
+        if !open.claim().is_admitted() {
+            node.keyring().check(tenant)?;
+            return find(node, (tenant, open.identity.shard), id).await;
+        }
+    } else {
         let held = node.held_shards().into_keys();
         let first = held.filter(|key| key.0 == tenant && key.1.keeps_catalogue());
         let unopened = first.filter(|key| node.table.unopened(*key, id).is_some());

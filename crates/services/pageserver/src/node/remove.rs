@@ -11,7 +11,7 @@ use super::{Node, NodeError, ShardKey};
 use crate::split::deleting::Marker;
 use crate::storage::deletion;
 use crate::storage::manifest::Place;
-use crate::timeline::TimelineError;
+use crate::timeline::{Timeline, TimelineError};
 
 impl Node {
     /// Deletes a timeline: stops serving it, has its parent forget it, deletes its local files and its objects.
@@ -40,6 +40,7 @@ impl Node {
         timeline: TimelineId,
     ) -> Result<(), NodeError> {
         let (running, others) = self.table.remove_timeline(key, generation, timeline)?;
+        let was_open = running.is_some();
         if let Some(running) = running {
             // Writes in flight finish first: one that is cancelled may still take effect later.
             running.timeline.end().await;
@@ -49,6 +50,11 @@ impl Node {
         // Before the parent forgets it: from then on what is left could not be read, and nobody would look for it.
         let place = Place::new(&self.storage.store(generation), key.0, key.1, timeline);
         deletion::delete(&self.storage.store(generation), &place, key, generation).await?;
+        let has_branch = |other: &Arc<Timeline>| other.kept_history().branches.contains_key(&timeline);
+        if !was_open && !others.iter().any(has_branch) {
+            // A former owner may still be creating it, and nothing would remove the branch point later.
+            super::claims::fence_all(&others).await?;
+        }
         // Also when it did not run here: the parent remembers it over a restart.
         for other in others {
             other.remove_branch(timeline).await?;

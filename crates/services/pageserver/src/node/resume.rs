@@ -5,7 +5,7 @@
 //!                                    └── none does soon: opened from the list ──┘
 //! ```
 //!
-//! Nearly all of the time is spent waiting for object storage, some tenths of a second for each timeline. A reader who asks for one
+//! A reader who asks for one
 //! that is not open yet has that one opened first ([`Node::find`]). A controller that hears of the start gives its shards new
 //! generations, and what was opened before would be closed again: so controllers have a head start.
 

@@ -156,10 +156,13 @@ impl Node {
         generation: Generation,
     ) -> Result<(), NodeError> {
         let _one = self.table.turn(key).await;
-        for timeline in self.table.retire(key, generation)? {
+        let timelines = self.table.retire(key, generation)?;
+        for timeline in &timelines {
             timeline.retire();
             timeline.flush().await?;
         }
+        // A former owner does not know that the shard is retired.
+        super::claims::fence_all(&timelines).await?;
         self.attachments.save().await
     }
 

@@ -76,7 +76,7 @@ impl NodeStorage {
         self.shard_directory(key).join(timeline.to_string())
     }
 
-    fn manifests_directory(&self, (tenant, shard): ShardKey) -> PathBuf {
+    pub fn manifests_directory(&self, (tenant, shard): ShardKey) -> PathBuf {
         self.data_dir.join(format!("manifests/{tenant}-{shard}"))
     }
 
@@ -106,6 +106,22 @@ impl NodeStorage {
             store: self.store(generation),
             thresholds: self.thresholds,
             managers: self.managers.clone(),
+        }
+    }
+
+    /// Deletes the layers and manifest copies of timelines that were purged while another node owned the shard.
+    pub async fn remove_purged(&self, key: ShardKey, is_purged: impl Fn(TimelineId) -> bool) {
+        let directories = [self.shard_directory(key), self.manifests_directory(key)];
+        let timeline = |path: &PathBuf| path.file_name()?.to_str()?.split('-').next()?.parse().ok();
+        let entries = directories.iter().flat_map(std::fs::read_dir).flatten().flatten();
+        let paths = entries.map(|entry| entry.path());
+        let purged: Vec<_> = paths
+            .filter(|path| timeline(path).is_some_and(&is_purged))
+            .collect();
+        for path in purged {
+            // The next start tries again.
+            let _ = blocking(move || std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path)))
+                .await;
         }
     }
 

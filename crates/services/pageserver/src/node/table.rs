@@ -37,6 +37,10 @@ struct Shard {
     dropped: bool,
     /// It was dropped on this node only, because another node owns it.
     released: bool,
+    /// The first generation of this node's [tenure](super::tenure).
+    tenure: Generation,
+    /// Many stored timelines may have to be opened, so it pays to list the shard.
+    opens_in_bulk: bool,
 }
 
 impl Shard {
@@ -50,6 +54,8 @@ impl Shard {
             took_over: false,
             dropped: false,
             released: false,
+            tenure: generation,
+            opens_in_bulk: false,
         }
     }
 
@@ -230,6 +236,58 @@ impl ShardTable {
             },
             _ => Ok(Some(replace(&mut shards, key, Shard::new(generation)))),
         }
+    }
+
+    pub fn set_tenure(&self, key: ShardKey, first: Generation) {
+        if let Some(shard) = self.write().get_mut(&key) {
+            shard.tenure = first;
+        }
+    }
+
+    pub fn set_opens_in_bulk(&self, key: ShardKey, in_bulk: bool) {
+        if let Some(shard) = self.write().get_mut(&key) {
+            shard.opens_in_bulk = in_bulk;
+        }
+    }
+
+    /// The start of the tenure, if timelines are to be opened without a claim. A retired shard must fence its former owners.
+    pub fn defers_claims(&self, key: ShardKey) -> Option<Generation> {
+        let shards = self.read();
+        let shard = shards.get(&key)?;
+        (shard.opens_in_bulk && !shard.retired).then_some(shard.tenure)
+    }
+
+    /// Makes an open timeline and its descendants pending again. Returns `None` if it was closed already.
+    pub fn close_with_descendants(&self, timeline: &Arc<Timeline>) -> Option<(Attachment, Vec<Running>)> {
+        let (identity, is_it) = (&timeline.identity, |other: &Arc<Timeline>| {
+            Arc::ptr_eq(other, timeline)
+        });
+        let mut shards = self.write();
+        let shard = shards.get_mut(&(identity.tenant, identity.shard))?;
+        shard
+            .timelines
+            .get(&identity.timeline)
+            .filter(|running| is_it(&running.timeline))?;
+        let (mut closed, mut next) = (Vec::from_iter(shard.timelines.remove(&identity.timeline)), 0);
+        while let Some(parent) = closed.get(next).map(|running| running.timeline.clone()) {
+            if !parent.kept_history().branches.is_empty() {
+                let children = shard
+                    .timelines
+                    .extract_if(|_, other| other.timeline.hangs_on(parent.identity.timeline));
+                closed.extend(children.map(|(_, running)| running));
+            }
+            next += 1;
+        }
+        let attachment = Attachment {
+            tenant: identity.tenant,
+            shard: identity.shard,
+            generation: shard.generation,
+            timelines: closed.iter().map(|running| running.spec.clone()).collect(),
+            retired: shard.retired,
+        };
+        shard.opens_in_bulk |= closed.len() > 1;
+        self.pending.insert(attachment.clone());
+        Some((attachment, closed))
     }
 
     /// Notes what is about to be opened. It stays in the list on local disk, whether it can be opened or not.

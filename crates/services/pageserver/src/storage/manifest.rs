@@ -24,6 +24,7 @@ pub use lakebed_storage_format::manifest::{
 };
 use lakebed_types::{Generation, ShardIdentity, TenantId, TimelineId};
 
+pub(crate) mod inventory;
 pub mod log;
 
 use log::Following;
@@ -203,12 +204,23 @@ impl Place {
     pub async fn read(&self, version: Version) -> Result<Manifest, ManifestError> {
         let (mut at, mut objects) = (version, BTreeMap::new());
         loop {
-            let object = match self.object(at).await {
+            let fetched = match objects.remove(&at) {
+                Some(object) => Ok(object),
+                None => self.object(at).await,
+            };
+            let object = match fetched {
                 Err(ManifestError::Blob(BlobError::NotFound(_))) if at != version => {
                     return Err(lost(&self.path(version), at).into());
                 }
                 object => object?,
             };
+            if let Object::Following(following) = &object
+                && at == version
+            {
+                let fetch = |base| async move { Some((base, self.object(base).await.ok()?)) };
+                let bases = futures::future::join_all(log::likely_bases(following).map(fetch)).await;
+                objects.extend(bases.into_iter().flatten());
+            }
             let follows = object.follows();
             objects.insert(at, object);
             match follows {
@@ -289,14 +301,16 @@ impl Place {
 /// # Errors
 /// See [`ManifestError`].
 pub async fn claim(place: &Place, own: Generation) -> Result<Option<(Manifest, u64)>, ManifestError> {
-    claim_if(place, own, |_, _| Ok(())).await
+    claim_if(place, own, |_, _| Ok(()), None).await
 }
 
 /// As [`claim`], but a manifest that fails `check` is not copied, so the error names the object to restore.
+/// A `known` manifest is not read again.
 pub(crate) async fn claim_if(
     place: &Place,
     own: Generation,
     check: fn(&str, &Manifest) -> Result<(), ManifestError>,
+    known: Option<(Version, &Manifest)>,
 ) -> Result<Option<(Manifest, u64)>, ManifestError> {
     let found = match place.current(own).await? {
         // The owner before may go on until there is a fence. What is listed after that has all that it said to be stored.
@@ -309,13 +323,21 @@ pub(crate) async fn claim_if(
     let Some(newest) = found else {
         return Ok(None);
     };
-    let manifest = place.read(newest).await?;
+    let manifest = match known {
+        Some((version, manifest)) if version == newest => manifest.clone(),
+        _ => place.read(newest).await?,
+    };
     check(&place.path(newest), &manifest)?;
-    let sequence = if newest.0 == own { newest.1 + 1 } else { 1 };
+    let sequence = claim_sequence(newest, own);
     place.write((own, sequence), &manifest).await?;
     // Somebody else may have taken over meanwhile.
     place.current(own).await?;
     Ok(Some((manifest, sequence)))
+}
+
+/// The sequence number under which `own` claims the manifest `newest`.
+pub(crate) fn claim_sequence(newest: Version, own: Generation) -> u64 {
+    if newest.0 == own { newest.1 + 1 } else { 1 }
 }
 
 /// Refuses a manifest whose LSNs are out of order.

@@ -1,4 +1,4 @@
-//! A local copy of a timeline's last stored manifest, for reads while object storage is unavailable.
+//! A local copy of a timeline's last stored manifest, for a restart and for reads while object storage is unavailable.
 //!
 //! One file has a line with a manifest's name, and then that manifest in full. A second has the difference from it to the last
 //! one, so that a commit does not rewrite the whole layer map. Neither is synced: an older copy is as correct, and a torn
@@ -52,6 +52,20 @@ impl ManifestCopy {
     pub async fn load(&self) -> io::Result<Manifest> {
         let path = self.path.clone();
         blocking(move || read(&path)).await
+    }
+
+    /// The manifest of exactly this version, if it is the one that was written in full.
+    pub async fn load_version(&self, version: Version) -> Option<Manifest> {
+        let path = self.path.clone();
+        let load = move || {
+            let bytes = fs::read(&path)?;
+            let object = bytes.strip_prefix(&heading(version)[..]);
+            Ok(object.and_then(|object| manifest::parse(&path.to_string_lossy(), object).ok()))
+        };
+        match blocking(load).await.ok()?? {
+            Object::Whole(manifest) => Some(*manifest),
+            Object::Following(_) => None,
+        }
     }
 
     pub fn remove(&self) {

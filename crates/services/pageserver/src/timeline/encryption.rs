@@ -38,6 +38,8 @@ impl Encryptor {
         for handle in self.layers.handles() {
             handle.drop_plaintext_partial();
         }
+        // A former owner may lack the key, and must not commit a plaintext layer after the listing.
+        self.layers.ensure_claimed().await?;
         // Uploads hold this lock, and those that begin after it are encrypted.
         drop(self.layers.lock().await);
         let objects = self.layers.files().plaintext_objects(&self.layers.map()).await?;

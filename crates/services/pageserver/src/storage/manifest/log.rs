@@ -19,6 +19,14 @@ use super::{Manifest, ManifestError, Version};
 /// Differences in a row, at most: they and the whole one are kept as long as one of them may be gone back to.
 const MOST: u64 = 1024;
 
+/// The objects that a difference builds on, unless a failed write has skipped a sequence number.
+pub(super) fn likely_bases(following: &Following) -> impl Iterator<Item = Version> + use<> {
+    let (generation, whole) = following.whole;
+    let first = following.follows.1.checked_sub(whole);
+    let numbers = std::iter::successors(first, |number| Some(number & number.checked_sub(1)?));
+    numbers.map(move |number| (generation, whole + number))
+}
+
 /// An owner's manifests since the last whole one.
 #[derive(Debug)]
 pub struct Log {
@@ -84,6 +92,10 @@ impl Log {
 
     pub(crate) fn newest_version(&self) -> Version {
         self.path.last().map_or(self.whole, |step| step.version)
+    }
+
+    pub(crate) fn whole(&self) -> Version {
+        self.whole
     }
 
     /// Has the next manifest stored whole.

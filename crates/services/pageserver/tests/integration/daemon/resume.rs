@@ -51,6 +51,8 @@ async fn who_asks_for_a_timeline_waits_for_no_other() {
     };
     former.attach(attachment.clone()).await.unwrap();
     former.stop().await;
+    // With these copies, opening the child would need no request.
+    std::fs::remove_dir_all(home.path().join("1/manifests")).unwrap();
 
     let held = Arc::new(AtomicBool::new(true));
     let (hold, child) = (held.clone(), CHILD.to_string());
@@ -166,6 +168,13 @@ async fn a_branch_that_is_read_opens_before_idle_ones() {
         retired: false,
     };
     former.attach(attachment(1)).await.unwrap();
+    // A branch that was never written would open without a request.
+    for timeline in &idle {
+        let timeline = former.timeline(TENANT, shard(), *timeline).unwrap();
+        timeline
+            .put_file("file".to_owned(), Some(Bytes::from("x")))
+            .unwrap();
+    }
     former.stop().await;
 
     let held: Vec<_> = idle.iter().map(ToString::to_string).collect();
