@@ -499,14 +499,16 @@ impl Safekeeper {
     }
 
     /// Ends and removes a timeline that is given up for ever, and what object storage has of its WAL. Each of its safekeepers
-    /// is told; what one of them uploads in its last moment is deleted by those that are told later.
+    /// does this, after its own last upload.
     pub(crate) async fn give_up(
         self: &Arc<Self>,
         name: Name,
         epoch: Epoch,
         admission: Admission,
     ) -> Result<(), Status> {
+        let activity = self.activities().of(name);
         self.delete(name, epoch, admission).await?;
+        drop(activity.uploading.lock().await);
         let Some(backup) = &self.backup else {
             return Ok(());
         };

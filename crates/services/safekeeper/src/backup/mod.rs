@@ -50,7 +50,8 @@ pub struct BackupConfig {
     /// Longest delay before a commit is uploaded, and so the most that losing all safekeepers can lose.
     #[serde(default = "default_upload_interval_ms")]
     pub upload_interval_ms: u64,
-    /// Number of old WAL segments to keep on local disk after they are uploaded and ingested.
+    /// Number of old WAL segments to keep on local disk after they are uploaded and ingested. They are removed once
+    /// the branch has filled no segment for ten minutes, or for `retention_s` if that is shorter.
     #[serde(default = "default_local_segments")]
     pub local_segments: u64,
     /// WAL is kept in object storage for this many seconds, and until pageservers have it in layers and replication

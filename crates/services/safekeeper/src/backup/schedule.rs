@@ -22,6 +22,12 @@ const FAILED_AFTER: u32 = 3;
 /// A segment may take so long, however short the interval is.
 const FAILED_AFTER_AT_LEAST: Duration = Duration::from_secs(30);
 
+/// Old segments serve readers that lag. They are removed once no segment was completed for this long, or for `retention_s`.
+const OLD_SEGMENTS_KEPT: Duration = Duration::from_secs(600);
+
+/// After a pause of this many upload intervals, the end of the archive is listed again. A listing costs as much as an upload.
+const TAIL_INTERVALS: u32 = 60;
+
 /// When this node has to delete the next object of a timeline's archive, if the timeline does not change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Expiry {
@@ -54,6 +60,10 @@ pub(super) struct Known {
     pub(super) expiry: Expiry,
     /// Its entry in [`Schedule::expiries`].
     scheduled: Option<Instant>,
+    /// While there are old local segments: the segment of the commit LSN, and until when they are kept.
+    old_segments: Option<(u64, Instant)>,
+    /// That time is over.
+    removes_old_segments: bool,
 }
 
 /// The end of a timeline's archive.
@@ -65,6 +75,29 @@ pub(super) struct Tail {
 }
 
 impl Known {
+    /// How many old segments stay on local disk.
+    pub(super) fn local_segments(&self, backup: &Backup) -> u64 {
+        if self.removes_old_segments {
+            0
+        } else {
+            backup.config.local_segments
+        }
+    }
+
+    fn track_old_segments(&mut self, view: &View, backup: &Backup) {
+        let Some(state) = &view.state else { return };
+        let (segment, now) = (view.commit.segment_number(state.segment_bytes), Instant::now());
+        let kept = OLD_SEGMENTS_KEPT.min(Duration::from_secs(backup.config.retention_s));
+        let same = self.old_segments.filter(|(known, _)| *known == segment);
+        // The previous segment stays in any case, because the first record of this one begins there.
+        let has_old = state.truncate.segment_number(state.segment_bytes) + 1 < segment;
+        self.old_segments = has_old.then(|| same.unwrap_or((segment, now + kept)));
+        let removes = self.old_segments.is_some_and(|(_, until)| until <= now);
+        if std::mem::replace(&mut self.removes_old_segments, removes) != removes {
+            (self.removal_done, self.expiry) = (false, Expiry::Unknown);
+        }
+    }
+
     pub(super) fn expiry_is_due(&self, backup: &Backup) -> bool {
         self.expiry_checked
             .is_none_or(|checked| checked.elapsed() >= backup.expiry_interval())
@@ -128,7 +161,19 @@ impl Schedule {
             if changed {
                 (known.removal_done, known.expiry) = (false, Expiry::Unknown);
             }
-            let wants = wants(&view, &known, backup);
+            let max_pause = backup.interval().saturating_mul(TAIL_INTERVALS);
+            if known.looked.is_none_or(|looked| looked.elapsed() > max_pause) {
+                known.tail = None;
+            }
+            known.track_old_segments(&view, backup);
+            let kept = known
+                .old_segments
+                .filter(|_| !known.removes_old_segments && view.stopped.is_none());
+            let wants = match (wants(&view, &known, backup), kept) {
+                (Wants::Rest(Some(expiry)), Some((_, until))) => Wants::Rest(Some(expiry.min(until))),
+                (Wants::Rest(None) | Wants::Nothing, Some((_, until))) => Wants::Rest(Some(until)),
+                (wants, _) => wants,
+            };
             // A stopped timeline stays for the sake of the gauges.
             if matches!(wants, Wants::Later | Wants::Look) || lag(&view) > 0 {
                 self.active.insert(name, false);
@@ -138,7 +183,7 @@ impl Schedule {
                 Wants::Later => {}
                 Wants::Look => turns.want(name),
                 Wants::Rest(expiry) => {
-                    (known.tail, known.stands, known.scheduled) = (None, None, expiry);
+                    (known.stands, known.scheduled) = (None, expiry);
                     self.expiries.extend(expiry.map(|at| (at, name)));
                 }
             }
@@ -204,7 +249,7 @@ fn wants(view: &View, known: &Known, backup: &Backup) -> Wants {
     let Some(state) = view.state.as_ref().filter(|_| view.stopped.is_none()) else {
         return Wants::Nothing;
     };
-    let full = state.truncate.segment_number(state.segment_bytes) + backup.config.local_segments
+    let full = state.truncate.segment_number(state.segment_bytes) + known.local_segments(backup)
         < view.commit.segment_number(state.segment_bytes);
     let is_new = is_new(view);
     let wait = match lag(view) {
@@ -212,6 +257,7 @@ fn wants(view: &View, known: &Known, backup: &Backup) -> Wants {
         0 if is_new => backup.interval() / 2,
         0 if full && !known.removal_done => backup.interval(),
         0 if state.truncate > state.timeline_start => return Wants::Rest(next_expiry_check(known, backup)),
+        0 if known.tail.is_some() => return Wants::Rest(None),
         0 => return Wants::Nothing,
         lag if lag >= state.segment_bytes => backup.interval() / 8,
         _ => backup.interval() / 2,

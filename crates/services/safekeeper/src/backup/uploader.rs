@@ -488,6 +488,10 @@ impl Look<'_> {
             whole: stretch.whole,
         };
         let _uploading = self.timeline.activity.uploading.lock().await;
+        // A purge stops the timeline and takes this lock before it lists the archive.
+        if let Some(reason) = &self.timeline.view().borrow().stopped {
+            return Err(BackupError::Worker(format!("the timeline is stopped: {reason}")));
+        }
         let (files, archive) = (self.working.files.clone(), self.archive.clone());
         let packed = tokio::task::spawn_blocking(move || {
             archive.seal(
@@ -542,7 +546,7 @@ impl Look<'_> {
         let Some(state) = &view.state else {
             return Ok(false);
         };
-        let keep = self.backup.config.local_segments;
+        let keep = known.local_segments(self.backup);
         let first = plan::removable(consumed, view.commit, state.segment_bytes, keep);
         let at = Lsn(first.saturating_mul(state.segment_bytes));
         let is_all = first == plan::removable(Lsn::MAX, view.commit, state.segment_bytes, keep);

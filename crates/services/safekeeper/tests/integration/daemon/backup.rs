@@ -160,6 +160,21 @@ async fn another_member_takes_over_the_upload() {
     assert!(wal(&home, sample().start, third) == sample().bytes(sample().start, third));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn occasional_commits_are_uploaded_without_listings() {
+    let nodes = Nodes::start_with(1, config(1, 3600)).await;
+    let driver = Driver::start(&nodes.addresses, 1, 0);
+    let mut listings = Vec::new();
+    for record in &sample().records[..6] {
+        driver.commit(record.end).await;
+        backed_up(&nodes, &[1], record.end).await;
+        listings.push(nodes.listings(1));
+        // The uploader finds the timeline idle in between.
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    assert!(listings[0] > 0 && listings[5] <= listings[0] + 1, "{listings:?}");
+}
+
 /// It answers the others and takes WAL, so nothing but the lack of progress tells them.
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_is_uploaded_when_the_elected_member_cannot_store_it() {

@@ -196,6 +196,18 @@ impl Nodes {
         self.running[&id].safekeeper.metrics().decoded_bytes.get()
     }
 
+    /// The listings of object storage that a node has made.
+    pub fn listings(&self, id: u64) -> u64 {
+        let (mut registry, mut text) = (prometheus_client::registry::Registry::default(), String::new());
+        let backup = self.running[&id].safekeeper.backup().unwrap();
+        backup.store.metrics().register(&mut registry);
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        text.lines()
+            .filter(|line| line.starts_with("blobstore_attempts_total") && line.contains("list"))
+            .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
+            .sum()
+    }
+
     /// What a node reports to the controller.
     pub fn load(&self, id: u64) -> (u64, u64) {
         self.running[&id].safekeeper.load()

@@ -102,7 +102,8 @@ async fn a_watch_fires_once_when_there_is_wal_after_it() {
 /// No feed and no proposer has connected since the last start when WAL is removed locally and then expires.
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_of_a_dormant_timeline_is_removed_and_expires() {
-    let mut nodes = Nodes::start_with(3, config(0, 8)).await;
+    // All of its WAL is within `local_segments`.
+    let mut nodes = Nodes::start_with(3, config(100, 8)).await;
     let (start, end) = (sample().start, sample().end());
     let driver = Driver::start(&nodes.addresses, 3, 0);
     driver.commit(sample().at_percent(99)).await;
