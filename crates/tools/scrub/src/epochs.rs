@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_blobstore::{BlobError, BlobStore, paths};
-use lakebed_storage_format::control;
 use lakebed_storage_format::recovery::{self, Record};
 use lakebed_types::Epoch;
 
@@ -21,10 +20,11 @@ pub(crate) struct Recoveries {
 impl Recoveries {
     pub(crate) async fn read(
         store: &BlobStore,
+        listed: Vec<String>,
         findings: &mut Vec<Finding>,
     ) -> Result<Recoveries, BlobError> {
         let mut all = Recoveries::default();
-        for path in store.list(control::DIRECTORY).await? {
+        for path in listed {
             all.claimed
                 .extend(recovery::parse_claim(&path).map(|(_, epoch)| epoch));
             if recovery::parse_outcome(&path).is_none() {

@@ -25,6 +25,8 @@
 //!
 //! Only then, and only when it was asked for, it is deleted; what comes after cannot change the proof. All else is kept and told:
 //! leftovers that are young, *unfinished* ones, names that are not known. Unfinished uploads in parts are in no listing.
+//!
+//! **Purged timelines.** All their objects are orphans after the grace time, if the controllers' backups prove the purge (`unowned`).
 #![forbid(unsafe_code)]
 
 mod deep;
@@ -35,6 +37,7 @@ mod names;
 mod orphans;
 mod report;
 mod stored;
+mod unowned;
 mod wal;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,11 +45,16 @@ use std::time::{Duration, SystemTime};
 
 use lakebed_blobstore::{BlobError, BlobStore, PAGE_OBJECTS, paths};
 use lakebed_crypto::Keyring;
+use lakebed_storage_format::control;
 use lakebed_types::{Epoch, TenantId};
 
 use names::{Directory, Name};
 pub use report::{Finding, Kind, Leftover, Report, State};
 use stored::Stored;
+use unowned::Owners;
+
+const NOT_IN_BACKUPS: &str = "the controllers' newest backup has no such branch or shard: it is new, \
+                              was left out of a recovery, or was written after a purge or split";
 
 /// What is to be done.
 #[derive(Clone, Debug)]
@@ -106,7 +114,9 @@ pub async fn scrub_with_progress(
     on_progress: &(dyn Fn(usize, usize) + Sync),
 ) -> Result<Report, ScrubError> {
     let mut report = Report::default();
-    let recoveries = epochs::Recoveries::read(store, &mut report.findings).await?;
+    let control = store.list(control::DIRECTORY).await?;
+    let owners = Owners::read(store, &control).await?;
+    let recoveries = epochs::Recoveries::read(store, control, &mut report.findings).await?;
     let clock = match options.delete_orphans {
         true => orphans::clock(store).await?,
         false => now(),
@@ -121,6 +131,7 @@ pub async fn scrub_with_progress(
             &store,
             options,
             |path| recoveries.unused(epoch, path),
+            (&owners, clock),
             &mut report,
         )
         .await?;
@@ -158,6 +169,7 @@ async fn list(
     store: &BlobStore,
     options: &Options,
     unused: impl Fn(&str) -> Option<(String, &'static str)>,
+    (owners, clock): (&Owners, i64),
     report: &mut Report,
 ) -> Result<Directories, ScrubError> {
     let prefix = options
@@ -167,13 +179,34 @@ async fn list(
     let earlier = report.leftovers.len();
     let mut listing = store.listing(&prefix, "", PAGE_OBJECTS);
     while let Some(page) = listing.next_page().await? {
+        let mut purged = Vec::new();
         for listed in page {
             if paths::split_epoch(&listed.path).0 != Epoch::ORIGINAL {
                 continue;
             }
             report.objects += 1;
             report.bytes += listed.bytes;
-            if let Some((path, why)) = unused(&listed.path) {
+            let (name, unused) = (names::parse(&listed.path), unused(&listed.path));
+            let is_unused = unused.is_some();
+            if !is_unused && name != Name::Unknown && owners.is_purged(&listed.path) {
+                let age_s = age(clock, listed.written_unix_s);
+                let state = match (age_s > options.grace.as_secs(), options.delete_orphans) {
+                    (false, _) => State::Unfinished,
+                    (true, false) => State::Orphan,
+                    (true, true) => State::Deleted,
+                };
+                purged.extend((state == State::Deleted).then(|| listed.path.clone()));
+                report.leftovers.push(Leftover {
+                    path: listed.path,
+                    bytes: listed.bytes,
+                    age_s,
+                    state,
+                    why: "its branch was purged".to_owned(),
+                });
+                continue;
+            }
+            let unknown = || Some((owners.unknown(&listed.path)?.to_owned(), NOT_IN_BACKUPS));
+            if let Some((path, why)) = unused.or_else(unknown) {
                 match report.leftovers[earlier..]
                     .last_mut()
                     .filter(|last| last.path == path)
@@ -187,9 +220,9 @@ async fn list(
                         why: why.to_owned(),
                     }),
                 }
-                continue;
             }
-            match names::parse(&listed.path) {
+            match name {
+                _ if is_unused => {}
                 Name::OfTimeline(directory) => {
                     timelines.insert(directory);
                 }
@@ -206,6 +239,7 @@ async fn list(
                 }),
             }
         }
+        store.delete_all(purged).await?;
     }
     Ok(Directories { timelines, wals })
 }

@@ -491,3 +491,53 @@ async fn an_encrypted_tenant_is_checked_with_its_key_and_reported_without() {
         fs::write(&path, whole).unwrap();
     }
 }
+
+#[tokio::test]
+async fn objects_of_unknown_branches_are_reported_and_deleted_only_after_a_proven_purge() {
+    use lakebed_storage_format::{control, paths};
+
+    let world = World::new();
+    let fixture = include_bytes!("../../../../tests/fixtures/controller-state-3.json");
+    let before = lakebed_placement::State::decode(fixture).unwrap();
+    let mut after = before.clone();
+    let (tenant, found) = before.tenants.iter().next().unwrap();
+    let (timeline, shard) = (
+        *found.timelines.keys().next().unwrap(),
+        found.shards_in_force().next().unwrap().0,
+    );
+    after.tenants.clear();
+    let back_up = async |epoch, revision, state: &lakebed_placement::State| {
+        let (path, object) = (
+            control::path("c", epoch, revision),
+            control::seal(&state.encode().unwrap()),
+        );
+        world.store.put(&path, object.into()).await.unwrap();
+    };
+    let late = format!("{}/recent", paths::timeline(*tenant, shard, timeline));
+    world.store.put(&late, Bytes::new()).await.unwrap();
+    let file = world.dir.path().join("store").join(late);
+    age(&file, 7200);
+    let states = async |delete_orphans| {
+        let report = world
+            .report(&Options {
+                delete_orphans,
+                ..options()
+            })
+            .await;
+        Vec::from_iter(report.leftovers.iter().map(|leftover| leftover.state))
+    };
+    assert_eq!(states(true).await, [], "there is no backup");
+    back_up(0, 1, &before).await;
+    assert_eq!(states(true).await, []);
+    back_up(1, 2, &after).await;
+    assert_eq!(
+        states(true).await,
+        [State::Unfinished],
+        "a recovery has left it out"
+    );
+    back_up(1, 1, &before).await;
+    assert_eq!(states(false).await, [State::Orphan]);
+    assert!(file.exists());
+    assert_eq!(states(true).await, [State::Deleted]);
+    assert!(!file.exists());
+}

@@ -1,0 +1,105 @@
+//! Directories that the controllers do not know. An upload in flight, or a former owner, can write them after a purge.
+
+use std::collections::BTreeSet;
+
+use lakebed_blobstore::{BlobError, BlobStore, paths};
+use lakebed_placement::State;
+use lakebed_storage_format::{control, recovery, wal_objects};
+use lakebed_types::TimelineId;
+
+/// Older backups that are searched for purged timelines, in each cluster.
+const OLDER_BACKUPS: usize = 8;
+
+/// What the controllers' backups say about the directories of shards and WAL.
+#[derive(Debug, Default)]
+pub(crate) struct Owners {
+    /// `None` unless the newest backup of each cluster was read.
+    directories: Option<BTreeSet<String>>,
+    /// Timelines that an older backup has and the newest lacks. Their IDs are never used again.
+    purged: BTreeSet<TimelineId>,
+}
+
+impl Owners {
+    /// `listed` is the controllers' directory, in path order.
+    pub(crate) async fn read(store: &BlobStore, listed: &[String]) -> Result<Owners, BlobError> {
+        let backups: Vec<_> = listed
+            .iter()
+            .filter_map(|path| control::parse_path(path))
+            .collect();
+        let claims: Vec<_> = listed
+            .iter()
+            .filter_map(|path| recovery::parse_claim(path))
+            .collect();
+        let (mut owners, mut live) = (Owners::default(), BTreeSet::new());
+        for versions in backups.chunk_by(|a, b| a.0 == b.0) {
+            let Some((&(cluster, epoch, revision), older)) = versions.split_last() else {
+                continue;
+            };
+            let Some(newest) = read_state(store, &control::path(cluster, epoch, revision)).await? else {
+                return Ok(Owners::default());
+            };
+            live.extend(timelines(&newest));
+            let directories = owners.directories.get_or_insert_default();
+            for (id, tenant) in &newest.tenants {
+                for timeline in tenant.timelines.keys() {
+                    let shards = tenant.shards_in_force().chain(tenant.shards_to_be());
+                    directories.extend(shards.map(|(shard, _)| paths::timeline(*id, shard, *timeline)));
+                    directories.insert(wal_objects::directory(*id, *timeline));
+                }
+            }
+            // A recovery may omit a timeline without purging it, or begin from an older backup.
+            if claims.iter().any(|(_, claimed)| claimed.get() > epoch) {
+                continue;
+            }
+            for (_, _, revision) in older
+                .iter()
+                .rev()
+                .filter(|older| older.1 == epoch)
+                .take(OLDER_BACKUPS)
+            {
+                let state = read_state(store, &control::path(cluster, epoch, *revision)).await?;
+                owners.purged.extend(state.iter().flat_map(timelines));
+            }
+        }
+        owners.purged.retain(|timeline| !live.contains(timeline));
+        Ok(owners)
+    }
+
+    pub(crate) fn is_purged(&self, path: &str) -> bool {
+        directory_of(path).is_some_and(|(_, timeline)| self.purged.contains(&timeline))
+    }
+
+    /// The object's directory, if no backup has it. That proves no purge: it may be newer than the backups.
+    pub(crate) fn unknown<'a>(&self, path: &'a str) -> Option<&'a str> {
+        let (directory, _) = directory_of(path)?;
+        (!self.directories.as_ref()?.contains(directory)).then_some(directory)
+    }
+}
+
+/// `None` if the backup was deleted since the listing, is corrupt, or has a newer format.
+async fn read_state(store: &BlobStore, path: &str) -> Result<Option<State>, BlobError> {
+    match store.get(path).await {
+        Ok(object) => Ok(control::open(&object)
+            .ok()
+            .and_then(|state| State::decode(state).ok())),
+        Err(BlobError::NotFound(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn timelines(state: &State) -> impl Iterator<Item = TimelineId> {
+    state
+        .tenants
+        .values()
+        .flat_map(|tenant| tenant.timelines.keys().copied())
+}
+
+/// The directory of the timeline that an object of a shard or of the WAL archive belongs to.
+fn directory_of(path: &str) -> Option<(&str, TimelineId)> {
+    paths::tenant_in(path)?;
+    let (_, rest) = path
+        .split_once("/timelines/")
+        .or_else(|| path.split_once("/wal/"))?;
+    let (timeline, name) = rest.split_once('/')?;
+    Some((&path[..path.len() - name.len() - 1], timeline.parse().ok()?))
+}
