@@ -22,7 +22,13 @@ pub enum Durable {
 /// # Errors
 /// See [`MapError`]; nothing is to be done then but to remove `new`.
 pub fn durable_steps(map: &LayerMap, edit: &Edit, new: &[LayerDesc]) -> Result<Vec<Durable>, MapError> {
-    let (next, gone) = map.apply(edit)?;
+    steps(map.apply(edit)?, new)
+}
+
+pub(crate) fn steps(
+    (next, gone): (LayerMap, Vec<LayerId>),
+    new: &[LayerDesc],
+) -> Result<Vec<Durable>, MapError> {
     if let Some(lost) = new.iter().find(|desc| next.get(desc.id).is_none()) {
         return Err(MapError::Unknown(lost.id));
     }

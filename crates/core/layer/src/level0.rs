@@ -8,7 +8,7 @@
 
 use lakebed_types::{Lsn, PageKey};
 
-use crate::{LayerDesc, LayerId, LayerMap, PageRange, Partition};
+use crate::{LayerDesc, LayerId, LayerMap, Partition};
 
 /// A layer is merged with newer ones that together have one byte for so many of its own.
 const ALIKE: u64 = 2;
@@ -42,45 +42,38 @@ struct Tier<'a> {
 /// See the module header.
 pub(crate) struct Level0<'a> {
     map: &'a LayerMap,
-    /// Oldest first, and among how many partitions each is shared.
-    layers: Vec<(&'a LayerDesc, u64)>,
+    /// For each partition, the number of layers that it has yet to take over, and its share of their bytes.
+    left: Vec<(usize, u64)>,
     /// The newest tiers that have grown alike, oldest first.
     alike: Vec<Tier<'a>>,
 }
 
-/// Whether a partition has yet to take over some of a layer.
-fn is_left(range: PageRange, partition: &Partition, desc: &LayerDesc) -> bool {
-    desc.last > partition.through && range.meets(desc)
-}
-
 impl<'a> Level0<'a> {
     pub(crate) fn new(map: &'a LayerMap) -> Level0<'a> {
-        let mut layers: Vec<_> = map.level0_layers().map(|desc| (desc, 0)).collect();
-        for (range, partition) in map.partitions() {
-            for (desc, shared) in &mut layers {
-                *shared += u64::from(is_left(range, partition, desc));
-            }
-        }
-        let alike = alike(tiers(map));
-        Level0 { map, layers, alike }
+        let (left, alike) = (shares(map, |desc| desc.bytes), alike(tiers(map)));
+        Level0 { map, left, alike }
     }
 
-    /// What is each partition's of bytes of a layer, about.
-    pub(crate) fn share(&self, layer: LayerId, bytes: u64) -> u64 {
-        let found = self.layers.iter().find(|(desc, _)| desc.id == layer);
-        bytes / found.map_or(1, |(_, shared)| *shared).max(1)
+    /// About how many bytes the partition with this index has yet to take over.
+    pub(crate) fn bytes(&self, at: usize) -> u64 {
+        self.left[at].1
+    }
+
+    /// The index of the partition that waits for its compaction with the most layers, and at least `least`.
+    pub(crate) fn ripest(&self, least: usize, rewrite: u64) -> Option<usize> {
+        let (mut ripest, mut least) = (None, least);
+        for (at, (_, partition)) in self.map.partitions().enumerate() {
+            if self.left[at].0 >= least && self.waiting(at, partition, rewrite).1 {
+                (ripest, least) = (Some(at), self.left[at].0 + 1);
+            }
+        }
+        ripest
     }
 
     /// How many layers of a partition wait for a merge, and whether for its own: that is so if there is a byte to add to its current
     /// layer for so many that it has.
-    pub(crate) fn waiting(&self, range: PageRange, partition: &Partition, rewrite: u64) -> (usize, bool) {
-        let left = self
-            .layers
-            .iter()
-            .filter(|(desc, _)| is_left(range, partition, desc));
-        let (count, bytes) = left.fold((0, 0u64), |(count, bytes), (desc, shared)| {
-            (count + 1, bytes.saturating_add(desc.bytes / (*shared).max(1)))
-        });
+    pub(crate) fn waiting(&self, at: usize, partition: &Partition, rewrite: u64) -> (usize, bool) {
+        let (count, bytes) = self.left[at];
         let current = partition.current.and_then(|id| self.map.get(id));
         match bytes.saturating_mul(rewrite) >= current.map_or(0, |desc| desc.bytes) {
             true => (count, true),
@@ -99,6 +92,22 @@ impl<'a> Level0<'a> {
             through: through(self.map),
         })
     }
+}
+
+/// Divides `amount` of each layer evenly among the partitions that have yet to take it over. Returns for each partition the number
+/// of layers with an amount, and the sum of its shares.
+pub(crate) fn shares(map: &LayerMap, amount: impl Fn(&LayerDesc) -> u64) -> Vec<(usize, u64)> {
+    let mut shares = vec![(0, 0u64); map.partitions().count()];
+    for desc in map.level0_layers() {
+        let amount = amount(desc);
+        if amount > 0 {
+            let share = amount / map.waiting_for(desc).count().max(1) as u64;
+            for at in map.waiting_for(desc) {
+                shares[at] = (shares[at].0 + 1, shares[at].1.saturating_add(share));
+            }
+        }
+    }
+    shares
 }
 
 /// First pages of partitions, and what each has taken over.

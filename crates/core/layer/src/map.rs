@@ -19,13 +19,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_types::{Generation, Lsn, PageKey};
+use rustc_hash::{FxBuildHasher, FxHashSet};
 use serde::{Deserialize, Serialize};
 
 use crate::{LayerDesc, LayerId, LayerKind, Level0Job, Reclaimed, Superseded, level0};
 
 mod difference;
+mod revision;
 
 pub use difference::MapChange;
+pub use revision::Revision;
 
 /// A range of pages, and the layers that were made of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +82,12 @@ impl PageRange {
     /// Whether the page is inside.
     pub fn contains(&self, key: &PageKey) -> bool {
         self.from <= *key && self.to.is_none_or(|to| *key < to)
+    }
+
+    /// Whether all pages of a layer are inside.
+    pub(crate) fn covers(&self, desc: &LayerDesc) -> bool {
+        desc.pages_span
+            .is_none_or(|(low, high)| self.contains(&low) && self.contains(&high))
     }
 
     /// Whether a layer may have pages inside.
@@ -208,13 +217,51 @@ impl LayerMap {
 
     /// Partitions with their pages, ascending.
     pub fn partitions(&self) -> impl Iterator<Item = (PageRange, &Partition)> {
-        self.partitions.iter().enumerate().map(|(at, partition)| {
-            let range = PageRange {
+        (0..self.partitions.len()).map(|at| self.partition(at))
+    }
+
+    /// The partition with this index.
+    pub(crate) fn partition(&self, at: usize) -> (PageRange, &Partition) {
+        let (partition, to) = (
+            &self.partitions[at],
+            self.partitions.get(at + 1).map(|next| next.from),
+        );
+        (
+            PageRange {
                 from: partition.from,
-                to: self.partitions.get(at + 1).map(|next| next.from),
-            };
-            (range, partition)
-        })
+                to,
+            },
+            partition,
+        )
+    }
+
+    pub(crate) fn current_bytes(&self, partition: &Partition) -> u64 {
+        partition
+            .current
+            .and_then(|id| self.get(id))
+            .map_or(0, |desc| desc.bytes)
+    }
+
+    /// The LSN from which on no read needs a history layer. It is unknown for the base of a detached branch, which has current
+    /// versions, and for some layers of earlier releases.
+    pub(crate) fn read_until(&self, id: LayerId) -> Option<Lsn> {
+        self.superseded(id)?.until()
+    }
+
+    /// The layers for which [`LayerMap::read_until`] is known.
+    pub(crate) fn dated(&self) -> impl Iterator<Item = (LayerId, Lsn)> {
+        self.superseded
+            .iter()
+            .filter_map(|(id, superseded)| Some((*id, superseded.until()?)))
+    }
+
+    /// Indexes of the partitions that have yet to take over a level-0 layer.
+    pub(crate) fn waiting_for(&self, desc: &LayerDesc) -> impl Iterator<Item = usize> {
+        let after = |key| self.partitions.partition_point(|partition| partition.from <= key);
+        let met = desc
+            .pages_span
+            .map_or(0..0, |(low, high)| after(low).saturating_sub(1)..after(high));
+        met.filter(|at| self.partitions[*at].through < desc.last)
     }
 
     /// The partition that a page is in.
@@ -267,12 +314,20 @@ impl LayerMap {
                 .filter(move |desc| desc.pages_span.is_some_and(|(low, _)| low <= key))
                 .filter(move |desc| desc.first < upto || desc.first == desc.last && desc.last <= upto)
         });
-        let merged = partition.into_iter().flat_map(|partition| {
+        let merged = partition.into_iter().flat_map(move |partition| {
+            let history = partition.history.iter().rev();
+            let history = history
+                .filter(move |id| self.read_until(**id).is_none_or(|until| upto < until))
+                .filter_map(|id| self.get(*id))
+                .filter(move |desc| {
+                    desc.pages_span
+                        .is_some_and(|(low, high)| (low..=high).contains(&key))
+                });
             partition
                 .current
-                .iter()
-                .chain(partition.history.iter().rev())
-                .filter_map(|id| self.layers.get(id))
+                .and_then(|id| self.get(id))
+                .into_iter()
+                .chain(history)
         });
         level0.chain(merged.filter(move |desc| desc.first <= upto))
     }
@@ -304,7 +359,7 @@ impl LayerMap {
     pub(crate) fn has_copies(&self, range: PageRange, partition: &Partition) -> bool {
         let merged = partition.history.iter().chain(&partition.current).copied();
         let level0 = self.level0_of(range, partition).map(|desc| desc.id);
-        merged.chain(level0).any(|id| self.is_copy(id))
+        self.is_of_split() && merged.chain(level0).any(|id| self.is_copy(id))
     }
 
     /// The map after an edit, and the layers that it no longer names: they may be deleted once the new map is durable.
@@ -378,6 +433,7 @@ impl LayerMap {
             Some(_) => Vec::new(),
             None => merged.of.history.clone(),
         };
+        history.retain(|id| self.get(*id).is_none_or(|desc| merged.pages.meets(desc)));
         if let Some(desc) = &merged.history {
             history.push(self.insert(desc, LayerKind::History)?);
             let superseded = merged.superseded.clone();
@@ -538,27 +594,24 @@ impl LayerMap {
 
     /// Forgets what no partition needs.
     fn drop_unused(&mut self) -> Vec<LayerId> {
-        let needed: BTreeSet<LayerId> = self
-            .partitions()
-            .flat_map(|(range, partition)| self.level0_of(range, partition))
-            .map(|desc| desc.id)
-            .collect();
-        self.level0.retain(|id| needed.contains(id));
+        let needed = self
+            .level0_layers()
+            .filter(|desc| self.waiting_for(desc).next().is_some());
+        self.level0 = needed.map(|desc| desc.id).collect();
         let partitions = self.partitions.iter();
         let merged = partitions.flat_map(|partition| partition.current.iter().chain(&partition.history));
-        let named: BTreeSet<LayerId> = merged
-            .chain(&self.level0)
-            .chain(&self.catalogue)
-            .copied()
-            .collect();
+        let mut named = FxHashSet::with_capacity_and_hasher(self.layers.len(), FxBuildHasher);
+        named.extend(merged.chain(&self.level0).chain(&self.catalogue).copied());
         let unused: Vec<LayerId> = self
             .layers
             .keys()
             .filter(|id| !named.contains(id))
             .copied()
             .collect();
-        self.layers.retain(|id, _| named.contains(id));
-        self.superseded.retain(|id, _| named.contains(id));
+        for id in &unused {
+            self.layers.remove(id);
+            self.superseded.remove(id);
+        }
         unused
     }
 }

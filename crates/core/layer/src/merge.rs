@@ -7,7 +7,9 @@
 
 mod inputs;
 mod level0;
+mod output;
 mod partition;
+mod rewrite;
 
 use std::io::Write;
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use crate::format::{Codec, LayerReader, LayerWriter, ReadAt, ReadError, WriteErr
 use crate::{Edit, ImagePolicy, Job, LayerDesc, LayerId, LayerKind, MakeImage, ReadPoints};
 use level0::Level0Merge;
 use partition::PartitionMerge;
+pub use rewrite::{ReadLayer, Rewrite, Rewritten};
 
 /// Where new layers go.
 pub trait NewLayers {

@@ -1,24 +1,33 @@
-//! What to merge next, and when.
+//! Chooses the next compaction. In order of priority:
 //!
-//! A partition is merged when it has [`PlanPolicy::level0`] layers of level 0 to take over: reads there ask so many
-//! layers more. The one with the most goes first. Where a merge would write far more again than it has to add, level 0 is merged with
-//! itself instead (`level0`). A partition whose history is in many layers is rewritten with it, and so is
-//! one of which a part is probably read by nobody any more (`waste` estimates it), or that has copies from before the shard was
-//! split, with the pages of others ([`LayerMap::copies`]); one with pages that are gone, or that are [read often](Replayed),
-//! without its history. A merge's outputs are cut at [`PlanPolicy::layer_bytes`], and each cut is a change of its own: what was
-//! merged counts from then on, whether or not the merge goes on.
+//! 1. History layers that no read needs leave the map ([`history`]).
+//! 2. A partition takes over level 0 once it has [`PlanPolicy::level0`] layers there, and enough bytes to justify a new current
+//!    layer. Otherwise level 0 is compacted with itself (`level0`).
+//! 3. Layers of timeline metadata are compacted.
+//! 4. A partition is compacted to free space (`waste`), to drop other shards' pages after a split, or because it is
+//!    [read often](Replayed). Its history layers are concatenated or thinned.
+//! 5. Nearly empty partitions are joined ([`joins`]).
+//!
+//! A compaction's outputs are cut at [`PlanPolicy::layer_bytes`], and each cut is committed separately.
+
+mod history;
+mod joins;
 
 use lakebed_types::Lsn;
 use serde::{Deserialize, Serialize};
 
-use crate::level0::Level0;
+use crate::level0::{Level0, shares};
 use crate::waste::{DeadBytes, Waste};
-use crate::{LayerId, LayerMap, Level0Job, PageRange, Partition, ReadPoints, Replayed};
+use crate::{LayerId, LayerMap, Level0Job, PageRange, Partition, ReadPoints, Replayed, Revision};
+
+pub use history::{RewriteJob, RewriteKind};
 
 /// Merges are late when there is so many times what one waits for.
 const LATE: usize = 2;
 /// A catalogue layer is written again with those after it when they have one byte for so many of its own.
 const CATALOGUE_RATIO: u64 = 4;
+/// Partitions that [`PartitionJob::skip_unchanged`] examines at a time.
+const MOST_SKIPPED: usize = 1024;
 
 /// When to merge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +40,7 @@ pub struct PlanPolicy {
     pub rewrite: u64,
     /// Size of a current layer at which a merge begins the next partition. One of three quarters of this is halved.
     pub layer_bytes: u64,
-    /// Layers of history that one partition may have.
+    /// Layers of history that a partition may have before small ones are concatenated.
     pub history: usize,
     /// A partition is rewritten when one byte in so many is probably read by nobody any more; at least 1.
     pub waste: u64,
@@ -100,6 +109,52 @@ pub struct PartitionJob {
     pub read_often: bool,
 }
 
+impl PartitionJob {
+    /// The size at which the first new current layer is cut. A partition that is nearly full is cut in the middle. Cut at the limit,
+    /// it would be full again, and every later compaction would split off a tiny partition with just its growth.
+    pub fn first_cut(current_bytes: u64, layer_bytes: u64) -> u64 {
+        match current_bytes > 0 && current_bytes >= layer_bytes / 4 * 3 {
+            true => layer_bytes.min(current_bytes / 2),
+            false => layer_bytes,
+        }
+    }
+
+    /// Replaces a [`Compaction::Absorb`] if level 0 has nothing for its partition, and covers the following partitions as long as
+    /// the same holds for them. A layer's description has only its first and last page, so the caller must look into its index.
+    ///
+    /// `is_changed` says whether [`LayerMap::level0_of`] has a page of a partition, or one was dropped after its `through`.
+    ///
+    /// # Errors
+    /// What `is_changed` returned.
+    pub fn skip_unchanged<E>(
+        &self,
+        map: &LayerMap,
+        mut is_changed: impl FnMut(PageRange, &Partition) -> Result<bool, E>,
+    ) -> Result<Option<Revision>, E> {
+        let mut revision = Revision::default();
+        let partitions = map
+            .partitions()
+            .skip_while(|(range, _)| range.from < self.pages.from);
+        for (range, partition) in partitions.take(MOST_SKIPPED) {
+            // After an interrupted compaction, the current layer has stale pages of a neighbour.
+            let current = partition.current.and_then(|id| map.get(id));
+            let is_stale = current.is_some_and(|desc| !range.covers(desc));
+            if partition.through >= self.through || is_stale || is_changed(range, partition)? {
+                break;
+            }
+            let through = self.through;
+            revision.replace(
+                [partition],
+                Partition {
+                    through,
+                    ..partition.clone()
+                },
+            );
+        }
+        Ok(revision.if_any())
+    }
+}
+
 /// The next thing to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Plan {
@@ -109,56 +164,89 @@ pub enum Plan {
     Catalogue(Vec<LayerId>),
 }
 
+/// The next step of a timeline's compaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Compaction {
+    /// Run this plan.
+    Run(Plan),
+    /// Move level 0 into a partition, unless [`PartitionJob::skip_unchanged`] finds nothing to move.
+    Absorb(Box<PartitionJob>),
+    /// Write one layer from others, without redo.
+    Rewrite(Box<RewriteJob>),
+    /// Change the map without reading or writing a layer.
+    Revise(Revision),
+}
+
 /// What to do next, if anything.
-pub fn plan(
+pub fn next_compaction(
     map: &LayerMap,
     points: &ReadPoints,
     policy: &PlanPolicy,
     (dead, replayed): (&DeadBytes, &Replayed),
-) -> Option<Plan> {
-    let merge = |range, partition: &Partition, reclaims| {
-        let read_often = replayed.pays_for_images(map, partition, policy);
-        Plan::Merge(Job::Partition(Box::new(job(
-            map, range, partition, reclaims, read_often,
-        ))))
-    };
+) -> Option<Compaction> {
+    if let Some(revision) = history::expire(map, points) {
+        return Some(Compaction::Revise(revision));
+    }
     let level0 = Level0::new(map);
-    let waste = Waste::new(map, points, &level0);
+    let waste = Waste::new(map, points, &level0, dead);
+    let copies = shares(map, |desc| u64::from(map.is_copy(desc.id)));
+    let of_partition = |at: usize, is_ripe: bool| {
+        let (range, partition) = map.partition(at);
+        // Only a compaction with all history can tell what is still read of these. Its output is dated, so it happens once.
+        let history = partition.history.iter().copied();
+        let undated: Vec<LayerId> = history.filter(|id| map.read_until(*id).is_none()).collect();
+        let is_wasteful = waste.is_worth_a_merge(at, &undated, policy.waste);
+        let reclaims = undated.iter().any(|id| is_wasteful || map.is_copy(*id));
+        let read_often = replayed.pays_for_images(map, partition, policy);
+        let rewrites = reclaims
+            || read_often
+            || waste.has_dead(at, policy.waste)
+            || partition.current.is_some_and(|id| map.is_copy(id));
+        (rewrites || is_ripe || is_wasteful || copies[at].0 > 0).then(|| {
+            let reclaims = reclaims.then(|| reclaimed(map, range, partition, points));
+            let job = Box::new(job(map, range, partition, reclaims, read_often));
+            match rewrites {
+                true => Compaction::Run(Plan::Merge(Job::Partition(job))),
+                false => Compaction::Absorb(job),
+            }
+        })
+    };
+    let of_level0 = |job| Compaction::Run(Plan::Merge(Job::Level0(job)));
     let many = policy.level0.max(1);
-    let ripe = map
+    if let Some(at) = level0.ripest(many, policy.rewrite) {
+        // The partitions of a large shard are due together, and take hours. Flushes must not pile up meanwhile.
+        let overdue = level0.job(LATE * many).filter(|job| is_small(map, job, policy));
+        return overdue.map(of_level0).or_else(|| of_partition(at, true));
+    }
+    let window = history::Window::new(map, points);
+    let of_any = |at| {
+        let rewrite = || history::rewrite(map, at, &window, policy);
+        of_partition(at, false).or_else(|| Some(Compaction::Rewrite(Box::new(rewrite()?))))
+    };
+    (level0.job(many).map(of_level0))
+        .or_else(|| of_catalogue(map, policy).map(Compaction::Run))
+        .or_else(|| (0..map.partitions().count()).find_map(of_any))
+        .or_else(|| joins::next(map, points, policy))
+}
+
+/// Whether a compaction of level 0 writes far less than those of the partitions would.
+fn is_small(map: &LayerMap, job: &Level0Job, policy: &PlanPolicy) -> bool {
+    let inputs: u64 = job
+        .inputs
+        .iter()
+        .filter_map(|id| map.get(*id))
+        .map(|desc| desc.bytes)
+        .sum();
+    let current: u64 = map
         .partitions()
-        .filter_map(
-            |(range, partition)| match level0.waiting(range, partition, policy.rewrite) {
-                (count, true) if count >= many => Some((count, range, partition)),
-                _ => None,
-            },
-        )
-        // The first of the greatest.
-        .reduce(|best, next| if next.0 > best.0 { next } else { best });
-    if let Some((_, range, partition)) = ripe {
-        let worth = waste.is_worth_a_merge(range, partition, policy.waste);
-        let reclaims = match worth && !partition.history.is_empty() {
-            true => Some(reclaimed(map, range, partition, points)),
-            false => reclaims_many(map, range, partition, points, policy),
-        };
-        return Some(merge(range, partition, reclaims));
-    }
-    if let Some(job) = level0.job(many) {
-        return Some(Plan::Merge(Job::Level0(job)));
-    }
-    if map.catalogue().len() >= policy.catalogue.max(2) {
-        return Some(Plan::Catalogue(catalogue_run(map)));
-    }
-    map.partitions().find_map(|(range, partition)| {
-        let worth =
-            waste.is_worth_a_merge(range, partition, policy.waste) || map.has_copies(range, partition);
-        let reclaims = worth.then(|| reclaimed(map, range, partition, points));
-        let reclaims = reclaims.or_else(|| reclaims_many(map, range, partition, points, policy));
-        let merges = reclaims.is_some()
-            || waste.has_dead(range, partition, policy.waste, dead)
-            || replayed.pays_for_images(map, partition, policy);
-        merges.then(|| merge(range, partition, reclaims))
-    })
+        .map(|(_, partition)| map.current_bytes(partition))
+        .sum();
+    inputs.saturating_mul(policy.rewrite).saturating_mul(LATE as u64) < current
+}
+
+pub(crate) fn of_catalogue(map: &LayerMap, policy: &PlanPolicy) -> Option<Plan> {
+    (map.catalogue().len() >= policy.catalogue.max(2)).then(|| Plan::Catalogue(catalogue_run(map)))
 }
 
 /// How many times the level-0 layers that a merge takes the partition has that waits for one most.
@@ -171,7 +259,8 @@ fn waiting(map: &LayerMap, policy: &PlanPolicy) -> usize {
     let level0 = Level0::new(map);
     let waiting = map
         .partitions()
-        .map(|(range, partition)| level0.waiting(range, partition, policy.rewrite).0);
+        .enumerate()
+        .map(|(at, (_, partition))| level0.waiting(at, partition, policy.rewrite).0);
     waiting.max().unwrap_or(0)
 }
 
@@ -197,19 +286,12 @@ fn catalogue_run(map: &LayerMap) -> Vec<LayerId> {
     layers.get(from..).unwrap_or_default().to_vec()
 }
 
-/// What history is rewritten for, if it is in too many layers.
-fn reclaims_many(
+pub(crate) fn reclaimed(
     map: &LayerMap,
     range: PageRange,
     partition: &Partition,
     points: &ReadPoints,
-    policy: &PlanPolicy,
-) -> Option<Reclaimed> {
-    let many = partition.history.len() > policy.history;
-    many.then(|| reclaimed(map, range, partition, points))
-}
-
-fn reclaimed(map: &LayerMap, range: PageRange, partition: &Partition, points: &ReadPoints) -> Reclaimed {
+) -> Reclaimed {
     let horizon = points.horizon().unwrap_or(Lsn::MAX);
     let level0 = map.level0_of(range, partition).map(|desc| desc.first);
     let history = partition.history.iter().filter_map(|id| map.get(*id));
@@ -222,7 +304,7 @@ fn reclaimed(map: &LayerMap, range: PageRange, partition: &Partition, points: &R
 }
 
 /// Merges a partition's level 0, and with `reclaims` its history.
-fn job(
+pub(crate) fn job(
     map: &LayerMap,
     pages: PageRange,
     partition: &Partition,

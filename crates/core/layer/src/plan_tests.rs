@@ -1,7 +1,7 @@
 use lakebed_types::{Generation, PageKey, SlruKind};
 
 use super::*;
-use crate::{Edit, Joined, LayerDesc, LayerKind, Merged};
+use crate::{Edit, Joined, LayerDesc, LayerKind, Merged, plan};
 
 fn key(page: u64) -> PageKey {
     PageKey::Slru {
@@ -425,5 +425,73 @@ fn what_is_written_again_grows_with_the_logarithm_of_a_database_s_size() {
         let said = format!("{megabytes} MB: {written} times, {layers} layers");
         assert!(written <= most_written && layers <= most_layers, "{said}");
         println!("{said}");
+    }
+}
+
+#[test]
+fn history_that_an_earlier_release_kept_for_branch_points_never_expires_unread() {
+    let level0 = with_level0(&LayerMap::default(), &[(1, (0, 9))]);
+    let (pages, of) = level0.partitions().next().unwrap();
+    let rows = [
+        ("null", true),
+        (r#"{"steps":[["0/1E",100]],"pinned":1}"#, true),
+        (r#"{"steps":[["0/1E",100]],"pinned":0}"#, false),
+    ];
+    for (noted, is_undated) in rows {
+        let merged = Merged {
+            pages,
+            of: of.clone(),
+            through: Lsn(500),
+            current: Some(desc(10, LayerKind::Current, (1, 500), Some((0, 9)))),
+            history: Some(desc(20, LayerKind::History, (1, 20), Some((0, 9)))),
+            superseded: serde_json::from_str(noted).unwrap(),
+            pinned: Vec::new(),
+            reclaimed: None,
+        };
+        let map = level0.apply(&Edit::Merge(Box::new(merged))).unwrap().0;
+        let known = (&DeadBytes::default(), &Replayed::default());
+        let next = |points| next_compaction(&map, &points, &POLICY, known);
+        assert_eq!(next(ReadPoints::since(Lsn(1))), None, "{noted}");
+        assert_eq!(
+            map.read_order(&key(3), Lsn(40)).count(),
+            1 + usize::from(is_undated)
+        );
+        match next(ReadPoints::since(Lsn(400)).and(Lsn(40))) {
+            Some(Compaction::Run(Plan::Merge(Job::Partition(job)))) => {
+                assert!(is_undated && job.reclaims.is_some())
+            }
+            Some(Compaction::Revise(_)) => assert!(!is_undated),
+            other => panic!("{noted}: {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn flushes_are_compacted_while_the_partitions_of_a_large_shard_are_due() {
+    let sized = |desc: LayerDesc, bytes| LayerDesc { bytes, ..desc };
+    let flush = |number, bytes| {
+        sized(
+            desc(
+                number,
+                LayerKind::Level0,
+                (number * 10, number * 10 + 10),
+                Some((0, 9)),
+            ),
+            bytes,
+        )
+    };
+    let policy = PlanPolicy { rewrite: 8, ..POLICY };
+    for (flushes, is_overdue) in [(3, false), (4, true)] {
+        let layers = [flush(10, 500)]
+            .into_iter()
+            .chain((11..11 + flushes).map(|number| flush(number, 5)));
+        let map = merged_twice().apply(&Edit::Flush(layers.collect())).unwrap().0;
+        let known = (&DeadBytes::default(), &Replayed::default());
+        let next = next_compaction(&map, &ReadPoints::since(Lsn(0)), &policy, known).unwrap();
+        assert_eq!(
+            matches!(next, Compaction::Run(Plan::Merge(Job::Level0(_)))),
+            is_overdue,
+            "{next:?}"
+        );
     }
 }

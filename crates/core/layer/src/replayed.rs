@@ -18,7 +18,7 @@ use crate::{LayerMap, Partition, PlanPolicy};
 /// Deltas that reads have replayed since the last merge, by partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replayed {
-    /// By the first page. There are no more entries than partitions: none ever vanishes from a map.
+    /// By the first page.
     of: BTreeMap<PageKey, u64>,
 }
 
@@ -39,9 +39,19 @@ impl Replayed {
         self.of.remove(from);
     }
 
+    /// Forgets partitions that were joined with their neighbours.
+    pub fn forget_all_but(&mut self, map: &LayerMap) {
+        self.of.retain(|from, _| {
+            map.partition_of(from)
+                .is_some_and(|partition| partition.from == *from)
+        });
+    }
+
     /// Whether a merge of the partition is to give every page an image.
     pub(crate) fn pays_for_images(&self, map: &LayerMap, partition: &Partition, policy: &PlanPolicy) -> bool {
-        let replayed = self.of.get(&partition.from).copied().unwrap_or_default();
+        let Some(&replayed) = self.of.get(&partition.from) else {
+            return false;
+        };
         let price = policy.replayed.saturating_mul(pages(map, partition).max(1));
         price > 0 && replayed >= price
     }

@@ -128,6 +128,19 @@ impl Segments {
         Ok((cut, self.open))
     }
 
+    /// The first LSN of the open segment.
+    pub(crate) fn open_since(&self) -> Option<Lsn> {
+        self.open.first().map(|(lsn, _)| *lsn)
+    }
+
+    /// Ends a page whose newer versions are in other layers, and supersede all of these by `until`.
+    pub(crate) fn end_at(mut self, until: Lsn, points: &ReadPoints) -> Cut {
+        let mut cut = Cut::default();
+        let end = self.ends.next().map_or(until, |end| end.min(until));
+        self.close(end, points, &mut cut);
+        cut
+    }
+
     fn make_image<M: MakeImage>(
         &mut self,
         key: &PageKey,
@@ -165,11 +178,15 @@ impl Segments {
         let values = self.open.len();
         let kept = newest.map_or(0, |newest| self.open.partition_point(|(lsn, _)| *lsn <= newest));
         cut.dropped += (values - kept) as u64;
-        let bytes = |values: &[(Lsn, Value)]| values.iter().map(|(_, value)| value.body.len() as u64).sum();
-        match self.open.get(..kept).map_or(0, bytes) {
-            0 => {}
-            bytes if newest >= points.horizon() => cut.superseded.add(next, bytes),
-            bytes => cut.superseded.add_pinned(bytes),
+        if let Some(newest) = newest {
+            let bytes: usize = self
+                .open
+                .iter()
+                .take(kept)
+                .map(|(_, value)| value.body.len())
+                .sum();
+            // An image of zeros has no bytes, but must keep its layer alive too.
+            cut.superseded.add(Lsn(newest.0 + 1), bytes.max(1) as u64);
         }
         cut.history.extend(self.open.drain(..).take(kept));
         self.refused = false;

@@ -187,23 +187,22 @@ fn it_is_known_until_when_the_window_needs_history() {
         let singles = singles.iter().map(|lsn| (Lsn(*lsn), Lsn(*lsn)));
         ReadPoints::new(singles).and_since(Lsn(horizon))
     };
-    // Values; LSNs that are read; when how many of their bytes are superseded, and how many are for single LSNs.
-    type Row = (&'static str, ReadPoints, &'static [(u64, u64)], u64);
+    // Values; LSNs that are read; when how many of their bytes are read for the last time.
+    type Row = (&'static str, ReadPoints, &'static [(u64, u64)]);
     let rows: [Row; 6] = [
-        ("b10 d11", points(&[], 0), &[], 0),
-        ("b10 d11 b20 b30", points(&[], 0), &[(20, 6), (30, 3)], 0),
-        ("b10 d11 b20 b30", points(&[], 20), &[(30, 3)], 0),
-        ("b10 d11 b20 b30", points(&[15], 20), &[(30, 3)], 6),
-        ("b10 d11 b20 b30", points(&[10], 30), &[], 3),
-        ("b10 d11 x80", points(&[], 20), &[(80, 6)], 0),
+        ("b10 d11", points(&[], 0), &[]),
+        ("b10 d11 b20 b30", points(&[], 0), &[(20, 6), (30, 3)]),
+        ("b10 d11 b20 b30", points(&[], 20), &[(30, 3)]),
+        ("b10 d11 b20 b30", points(&[15], 20), &[(16, 6), (30, 3)]),
+        ("b10 d11 b20 b30", points(&[10], 30), &[(11, 3)]),
+        ("b10 d11 x80", points(&[], 20), &[(80, 6)]),
     ];
-    for (values, points, steps, pinned) in rows {
+    for (values, points, steps) in rows {
         let (_, _, superseded) = cut_and_superseded(values, &points, 99);
         let mut expected = Superseded::default();
         steps
             .iter()
             .for_each(|(lsn, bytes)| expected.add(Lsn(*lsn), *bytes));
-        expected.add_pinned(pinned);
         assert_eq!(superseded, expected, "{values} {points:?}");
     }
 }

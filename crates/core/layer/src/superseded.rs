@@ -1,12 +1,13 @@
-//! At which LSNs what a layer of history has was superseded.
+//! Until which LSN the values of a history layer can be read.
 //!
-//! A value of history is read at LSNs from its own up to the one at which the next version that stands alone took its place, or
-//! the page was gone. Once the window begins there, only single LSNs may still need it. So the LSNs of the values themselves
-//! say nothing about how long they are needed; these do. Few steps are kept: of neighbours that are few bytes the later one
-//! stands for both, so that nothing counts as superseded before it is.
+//! A version is read from its own LSN until the next self-contained version, or until its page is dropped. If compaction kept it
+//! only for a branch point or lease, it is read up to that LSN. Few steps are stored: the later of two small neighbours stands for
+//! both, so no value counts as superseded too early. Reads and expiry rely on that.
 
 use lakebed_types::Lsn;
 use serde::{Deserialize, Serialize};
+
+use crate::ReadPoints;
 
 /// Steps that are kept.
 const MOST: usize = 16;
@@ -17,13 +18,13 @@ const MOST: usize = 16;
 pub struct Superseded {
     /// Bytes that were superseded at this LSN or after the step before; ascending.
     steps: Vec<(Lsn, u64)>,
-    /// Bytes that are kept for single LSNs, and not for the window.
+    /// Bytes that an earlier release kept for single LSNs, without noting for which.
     pinned: u64,
 }
 
 impl Superseded {
     /// So many bytes more, superseded at `lsn`.
-    pub(crate) fn add(&mut self, lsn: Lsn, bytes: u64) {
+    pub fn add(&mut self, lsn: Lsn, bytes: u64) {
         match self.steps.binary_search_by_key(&lsn, |(lsn, _)| *lsn) {
             Ok(at) => self.steps[at].1 = self.steps[at].1.saturating_add(bytes),
             Err(at) => self.steps.insert(at, (lsn, bytes)),
@@ -46,9 +47,17 @@ impl Superseded {
         self.pinned = self.pinned.saturating_add(bytes);
     }
 
-    /// Whether there are any.
-    pub(crate) fn has_pinned(&self) -> bool {
-        self.pinned > 0
+    /// The LSN from which on no read needs any of the values, if that is known.
+    pub fn until(&self) -> Option<Lsn> {
+        self.steps
+            .last()
+            .filter(|_| self.pinned == 0)
+            .map(|(lsn, _)| *lsn)
+    }
+
+    /// The earliest step.
+    pub(crate) fn first(&self) -> Option<Lsn> {
+        self.steps.first().map(|(lsn, _)| *lsn)
     }
 
     /// Both.
@@ -59,7 +68,16 @@ impl Superseded {
 
     /// Of `bytes`, the part that was superseded after one LSN and up to another.
     pub(crate) fn part(&self, bytes: u64, (after, upto): (Lsn, Lsn)) -> u64 {
-        let inside = self.steps.iter().filter(|(lsn, _)| *lsn > after && *lsn <= upto);
+        self.part_where(bytes, |lsn| lsn > after && lsn <= upto)
+    }
+
+    /// Of `bytes`, the part whose last reader is gone. An older branch point may still need some of it.
+    pub(crate) fn expired(&self, bytes: u64, points: &ReadPoints) -> u64 {
+        self.part_where(bytes, |lsn| !points.contains(Lsn(lsn.0.saturating_sub(1))))
+    }
+
+    fn part_where(&self, bytes: u64, counts: impl Fn(Lsn) -> bool) -> u64 {
+        let inside = self.steps.iter().filter(|(lsn, _)| counts(*lsn));
         let part: u128 = inside.map(|(_, bytes)| u128::from(*bytes)).sum();
         let all = self.steps.iter().map(|(_, bytes)| u128::from(*bytes));
         let all = all.sum::<u128>() + u128::from(self.pinned);

@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 
 use lakebed_types::Lsn;
 
-use crate::level0::Level0;
-use crate::{LayerDesc, LayerId, LayerKind, LayerMap, PageRange, Partition, ReadPoints};
+use crate::level0::{Level0, shares};
+use crate::{LayerDesc, LayerId, LayerMap, Partition, ReadPoints};
 
 /// Of current layers and those of level 0, the bytes of pages that were dropped or truncated after everything in the layer that is
 /// theirs, and that the window does not need any more.
@@ -52,76 +52,88 @@ pub(crate) struct Waste<'a> {
     map: &'a LayerMap,
     points: &'a ReadPoints,
     level0: &'a Level0<'a>,
+    dead: &'a DeadBytes,
+    /// Each partition's share of level 0 that is older than the horizon, and that belongs to dropped pages.
+    level0_expired: Vec<(usize, u64)>,
+    level0_dead: Vec<(usize, u64)>,
 }
 
 impl<'a> Waste<'a> {
-    pub fn new(map: &'a LayerMap, points: &'a ReadPoints, level0: &'a Level0<'a>) -> Waste<'a> {
-        Waste { map, points, level0 }
+    pub fn new(
+        map: &'a LayerMap,
+        points: &'a ReadPoints,
+        level0: &'a Level0<'a>,
+        dead: &'a DeadBytes,
+    ) -> Waste<'a> {
+        let horizon = points.horizon().unwrap_or(Lsn::MAX);
+        Waste {
+            map,
+            points,
+            level0,
+            dead,
+            level0_expired: shares(map, |desc| between(desc, Lsn(0), horizon)),
+            level0_dead: shares(map, |desc| dead.of(desc.id).min(desc.bytes)),
+        }
     }
 
-    /// Whether at least one byte in `one_in` of what the partition has is waste that a merge with its history drops.
-    pub fn is_worth_a_merge(&self, range: PageRange, partition: &Partition, one_in: u64) -> bool {
-        let (mut bytes, mut waste) = (0u64, 0u64);
-        let merged = partition.history.iter().chain(&partition.current);
-        let merged = merged.filter_map(|id| self.map.get(*id));
-        for desc in merged.chain(self.map.level0_of(range, partition)) {
-            let share = self.share(desc, desc.bytes);
-            bytes = bytes.saturating_add(share);
-            if desc.kind != LayerKind::Current {
-                waste = waste.saturating_add(self.of_layer(desc, share, partition));
-            }
+    /// Whether a compaction of the partition with index `at` and these layers of its history drops at least one byte in `one_in`.
+    pub fn is_worth_a_merge(&self, at: usize, history: &[LayerId], one_in: u64) -> bool {
+        let (_, partition) = self.map.partition(at);
+        let mut bytes = self
+            .map
+            .current_bytes(partition)
+            .saturating_add(self.level0.bytes(at));
+        let mut waste = self.level0_expired[at].1;
+        for desc in history.iter().filter_map(|id| self.map.get(*id)) {
+            bytes = bytes.saturating_add(desc.bytes);
+            waste = waste.saturating_add(self.of_history(desc, partition));
         }
         waste > 0 && waste.saturating_mul(one_in.max(1)) >= bytes
     }
 
-    /// Whether at least one byte in `one_in` of what a merge without history rewrites is dead.
-    pub fn has_dead(&self, range: PageRange, partition: &Partition, one_in: u64, dead: &DeadBytes) -> bool {
-        let current = partition.current.iter().filter_map(|id| self.map.get(*id));
-        let layers = current.chain(self.map.level0_of(range, partition));
-        let (bytes, gone) = layers.fold((0u64, 0u64), |(bytes, gone), desc| {
-            let dead = dead.of(desc.id).min(desc.bytes);
-            (
-                bytes.saturating_add(self.share(desc, desc.bytes)),
-                gone.saturating_add(self.share(desc, dead)),
-            )
-        });
-        gone > 0 && gone.saturating_mul(one_in.max(1)) >= bytes
-    }
-
-    /// What is a partition's of bytes of a layer.
-    fn share(&self, desc: &LayerDesc, bytes: u64) -> u64 {
-        match desc.kind {
-            LayerKind::Level0 => self.level0.share(desc.id, bytes),
-            _ => bytes,
+    /// Whether dropped pages justify a compaction without history: they are one byte in `one_in`, or the current layer has any.
+    /// The latter rewrites a partition at most once in a retention period.
+    pub fn has_dead(&self, at: usize, one_in: u64) -> bool {
+        let (_, partition) = self.map.partition(at);
+        let current = partition.current.map_or(0, |id| self.dead.of(id));
+        if current > 0 && Some(partition.through) < self.points.horizon() {
+            return true;
         }
+        let dead = current.saturating_add(self.level0_dead[at].1);
+        let bytes = || {
+            self.map
+                .current_bytes(partition)
+                .saturating_add(self.level0.bytes(at))
+        };
+        dead > 0 && dead.saturating_mul(one_in.max(1)) >= bytes()
     }
 
-    fn of_layer(&self, desc: &LayerDesc, bytes: u64, partition: &Partition) -> u64 {
+    fn of_history(&self, desc: &LayerDesc, partition: &Partition) -> u64 {
         let horizon = self.points.horizon().unwrap_or(Lsn::MAX);
-        // LSNs that fell out of the window since: from the last rewrite's horizon to this one.
-        let from = desc.first.max(partition.reclaimed);
-        let fallen = desc.last.min(horizon).0.saturating_sub(from.0);
-        let span = desc.last.0.saturating_sub(desc.first.0);
-        let superseded = self.map.superseded(desc.id);
-        let superseded = superseded.map(|superseded| superseded.part(bytes, (partition.reclaimed, horizon)));
-        let by_horizon = match span {
-            _ if let Some(part) = superseded => u128::from(part),
+        let bytes = desc.bytes;
+        let by_horizon = match self.map.superseded(desc.id) {
+            Some(superseded) if superseded.until().is_some() => {
+                return superseded.expired(bytes, self.points);
+            }
+            Some(superseded) => superseded.part(bytes, (partition.reclaimed, horizon)),
             // Images of one LSN, which is the branch point of a branch that was detached: once the window is past it, what
             // is still read of them belongs into the current layer.
-            0 if desc.kind == LayerKind::History
-                && desc.last < horizon
-                && partition.reclaimed <= desc.last =>
-            {
-                u128::from(bytes)
-            }
-            0 => 0,
-            _ => u128::from(bytes) * u128::from(fallen) / u128::from(span),
+            None if desc.first == desc.last && (partition.reclaimed..horizon).contains(&desc.last) => bytes,
+            None => between(desc, partition.reclaimed, horizon),
         };
         let held = |lsn: &&Lsn| **lsn >= desc.first;
         let pinned = partition.pinned.iter().filter(held);
         let ended = pinned.clone().filter(|lsn| !self.points.contains(**lsn)).count();
         // The last one stands for the window: what is read at its beginning.
         let by_points = u128::from(bytes) * ended as u128 / (pinned.count() as u128 + 1);
-        u64::try_from((by_horizon + by_points).min(u128::from(bytes))).unwrap_or(bytes)
+        u64::try_from((u128::from(by_horizon) + by_points).min(u128::from(bytes))).unwrap_or(bytes)
     }
+}
+
+/// A layer's bytes between two LSNs, if its values are spread evenly.
+fn between(desc: &LayerDesc, from: Lsn, to: Lsn) -> u64 {
+    let inside = desc.last.min(to).0.saturating_sub(desc.first.max(from).0);
+    let span = desc.last.0.saturating_sub(desc.first.0);
+    let part = (u128::from(desc.bytes) * u128::from(inside)).checked_div(u128::from(span));
+    u64::try_from(part.unwrap_or_default()).unwrap_or(desc.bytes)
 }

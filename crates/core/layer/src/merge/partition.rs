@@ -4,20 +4,18 @@
 //! It holds of the page one segment, of each output one block. Outputs that have grown large are cut before the next page, so
 //! that a merge of a large partition is many changes, each of use; the one that is given up is planned again from the
 //! last cut on.
-//!
-//! A partition that is nearly full is cut in the middle. Cut at the limit, it would be full again, and every later compaction would
-//! split off a tiny partition with just its growth.
 
 use std::io::Write;
 use std::sync::Arc;
 
-use lakebed_types::{Lsn, PageKey};
+use lakebed_types::PageKey;
 
 use super::inputs::Inputs;
-use super::{Finished, MergeCount, MergeError, MergeRules, NewLayers, Step, new_layer};
-use crate::format::{LayerReader, LayerWriter, ReadAt, WriteError};
+use super::output::{Output, put, put_history};
+use super::{Finished, MergeCount, MergeError, MergeRules, NewLayers, Step};
+use crate::format::{LayerReader, ReadAt, WriteError};
 use crate::segments::{Cut, Segments};
-use crate::{Edit, LayerKind, MakeImage, Merged, PageRange, PartitionJob, Superseded, Value};
+use crate::{Edit, LayerKind, MakeImage, Merged, PageRange, PartitionJob};
 
 /// See the module header.
 #[derive(Debug)]
@@ -34,28 +32,14 @@ pub struct PartitionMerge<R, S> {
     pub(super) count: MergeCount,
 }
 
-#[derive(Debug)]
-struct Output<S> {
-    writer: LayerWriter<S>,
-    /// Lowest and highest LSN.
-    lsns: (Lsn, Lsn),
-    /// See [`Merged::superseded`].
-    superseded: Superseded,
-}
-
 impl<R: ReadAt, S: Write> PartitionMerge<R, S> {
     /// Begins a job. `readers` are those of the job's inputs, in that order.
     pub fn new(job: PartitionJob, rules: MergeRules, readers: Vec<Arc<LayerReader<R>>>) -> Self {
         let from = job.pages.from;
         let mut inputs = readers.iter().map(|reader| reader.desc());
-        let cut_bytes = match inputs.find(|desc| Some(desc.id) == job.of.current) {
-            Some(current) if current.bytes >= rules.layer_bytes / 4 * 3 => {
-                rules.layer_bytes.min(current.bytes / 2)
-            }
-            _ => rules.layer_bytes,
-        };
+        let current = inputs.find(|desc| Some(desc.id) == job.of.current);
         PartitionMerge {
-            cut_bytes,
+            cut_bytes: PartitionJob::first_cut(current.map_or(0, |desc| desc.bytes), rules.layer_bytes),
             inputs: Inputs::new(readers, from),
             job,
             rules,
@@ -82,7 +66,7 @@ impl<R: ReadAt, S: Write> PartitionMerge<R, S> {
         let Some(key) = next else {
             return Ok(Step::Done(Box::new(self.finish(self.job.pages.to)?)));
         };
-        let size = |output: &Option<Output<S>>| output.as_ref().map_or(0, |output| output.writer.bytes());
+        let size = |output: &Option<Output<S>>| output.as_ref().map_or(0, Output::bytes);
         if size(&self.current) >= self.cut_bytes || size(&self.history) >= self.rules.layer_bytes {
             self.cut_bytes = self.rules.layer_bytes;
             return Ok(Step::Cut(Box::new(self.finish(Some(key))?)));
@@ -136,36 +120,20 @@ impl<R: ReadAt, S: Write> PartitionMerge<R, S> {
     ) -> Result<(), MergeError<E>> {
         self.count.images += cut.images;
         self.count.dropped += cut.dropped;
-        for (lsn, value) in &cut.history {
-            put(&mut self.history, layers, LayerKind::History, (key, *lsn, value))?;
-        }
-        if let Some(history) = &mut self.history {
-            history.superseded.add_all(&cut.superseded);
-        }
-        Ok(())
+        put_history(&mut self.history, layers, key, &cut)
     }
 
     /// Ends the outputs before the page `to`.
     fn finish(&mut self, to: Option<PageKey>) -> Result<Finished<S>, WriteError> {
         let mut sinks = Vec::new();
         let mut end = |output: Option<Output<S>>| {
-            let Some(Output { writer, lsns, .. }) = output else {
-                return Ok(None);
-            };
-            let (sink, desc) = writer.finish(lsns.0, lsns.1, &[])?;
-            sinks.push((sink, desc));
-            Ok(Some(desc))
+            let finished = output.map(Output::finish).transpose()?;
+            let desc = finished.as_ref().map(|(_, desc)| *desc);
+            sinks.extend(finished);
+            Ok(desc)
         };
         let superseded = self.history.as_mut();
         let superseded = superseded.map(|history| std::mem::take(&mut history.superseded));
-        let points = &self.rules.points;
-        let pinned = match (&self.history, &superseded) {
-            (Some(history), Some(superseded)) if superseded.has_pinned() => points
-                .below(points.horizon().unwrap_or(Lsn::MAX))
-                .filter(|lsn| *lsn >= history.lsns.0)
-                .collect(),
-            _ => Vec::new(),
-        };
         let (current, history) = (end(self.current.take())?, end(self.history.take())?);
         let from = to.map_or(self.from, |to| std::mem::replace(&mut self.from, to));
         let merged = Merged {
@@ -175,7 +143,7 @@ impl<R: ReadAt, S: Write> PartitionMerge<R, S> {
             current,
             history,
             superseded,
-            pinned,
+            pinned: Vec::new(),
             reclaimed: self.job.reclaims.clone(),
         };
         // What is left of the partition once this is applied.
@@ -184,22 +152,4 @@ impl<R: ReadAt, S: Write> PartitionMerge<R, S> {
         let edit = Edit::Merge(Box::new(merged));
         Ok(Finished { edit, sinks })
     }
-}
-
-fn put<S: Write, E>(
-    output: &mut Option<Output<S>>,
-    layers: &mut impl NewLayers<Sink = S>,
-    kind: LayerKind,
-    (key, lsn, value): (PageKey, Lsn, &Value),
-) -> Result<(), MergeError<E>> {
-    let output = match output {
-        Some(output) => output,
-        None => output.insert(Output {
-            writer: new_layer(layers, kind)?,
-            lsns: (lsn, lsn),
-            superseded: Superseded::default(),
-        }),
-    };
-    output.lsns = (output.lsns.0.min(lsn), output.lsns.1.max(lsn));
-    Ok(output.writer.value(&key, lsn, value)?)
 }

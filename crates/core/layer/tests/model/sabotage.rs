@@ -35,11 +35,17 @@ pub enum Sabotage {
     StaleManifest,
     /// An owner that was superseded goes on to remove layers.
     SupersededRemoves,
+    /// A history layer expires although a branch point reads it.
+    ExpiredUnderBranch,
+    /// Thinning takes a version for superseded that is not.
+    InventedSuccessor,
+    /// A partition moves past a level-0 layer that has its pages.
+    SkippedChange,
 }
 
 impl Sabotage {
     /// All of them.
-    pub const ALL: [Sabotage; 16] = [
+    pub const ALL: [Sabotage; 19] = [
         Sabotage::DroppedDelta,
         Sabotage::WrongFilter,
         Sabotage::FlushedTooMuch,
@@ -56,5 +62,8 @@ impl Sabotage {
         Sabotage::RemovedInUse,
         Sabotage::StaleManifest,
         Sabotage::SupersededRemoves,
+        Sabotage::ExpiredUnderBranch,
+        Sabotage::InventedSuccessor,
+        Sabotage::SkippedChange,
     ];
 }

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lakebed_layer::format::{Codec, IndexCache, LayerReader, LayerWriter, ReadCount, ReadError};
+use lakebed_layer::format::{Codec, IndexCache, LayerReader, LayerWriter, ReadCount, ReadError, Sought};
 use lakebed_layer::{
-    Chain, DeadBytes, Durable, Edit, Finished, ImagePolicy, Job, LayerDesc, LayerId, LayerKind, LayerMap,
-    MakeImage, Memtable, Merge, MergeRules, NewLayers, Plan, PlanPolicy, ReadPoints, Reclaimed, Replayed,
-    Step, Value, ValueKind, durable_steps, plan, read,
+    Chain, Compaction, DeadBytes, Durable, Edit, Finished, ImagePolicy, Job, LayerDesc, LayerId, LayerKind,
+    LayerMap, MakeImage, Memtable, Merge, MergeRules, NewLayers, PartitionJob, Plan, PlanPolicy, ReadLayer,
+    ReadPoints, Reclaimed, Replayed, Revision, Rewrite, RewriteJob, RewriteKind, Step, Value, ValueKind,
+    durable_steps, next_compaction, plan, read,
 };
 use lakebed_types::{Generation, Lsn, PageKey, ShardCount, ShardIdentity};
 
@@ -75,6 +76,20 @@ pub struct Engine {
     sabotage: Option<Sabotage>,
     /// Merges of level 0 with itself.
     pub joined: u64,
+    /// Kinds of revision since the world last looked.
+    pub revised: Vec<Revised>,
+    /// This owner plans as earlier releases did.
+    pub is_released: bool,
+}
+
+/// What a revision of the map did.
+#[derive(Clone, Copy, Debug)]
+pub enum Revised {
+    Expired,
+    Skipped,
+    Concatenated,
+    Thinned,
+    Joined,
 }
 
 /// Sinks for new layers.
@@ -132,6 +147,26 @@ impl MakeImage for Redo<'_> {
     }
 }
 
+impl ReadLayer for Redo<'_> {
+    fn read_layer(&mut self, layer: LayerId, key: &PageKey, upto: Lsn) -> Result<Chain, Violation> {
+        let mut chain = Chain::new(Lsn(0), upto);
+        if self.sabotage == Some(Sabotage::InventedSuccessor) {
+            chain.offer([(
+                upto,
+                Value {
+                    kind: ValueKind::Image,
+                    body: Bytes::new(),
+                },
+            )]);
+        }
+        let (cache, count) = (&IndexCache::new(0), &mut ReadCount::default());
+        self.readers[&layer]
+            .read(&Sought::new(key), &mut chain, cache, count)
+            .map(|()| chain)
+            .map_err(text)
+    }
+}
+
 fn text(error: impl std::fmt::Display) -> Violation {
     error.to_string()
 }
@@ -181,6 +216,8 @@ impl Engine {
             policy,
             sabotage,
             joined: 0,
+            revised: Vec::new(),
+            is_released: false,
         };
         durables.manifests.insert((engine.generation, 0), manifest);
         engine.open_layers(durables)?;
@@ -384,10 +421,31 @@ impl Engine {
 
     fn plan(&mut self, points: &ReadPoints) -> Result<(), Violation> {
         let known = (&DeadBytes::default(), &self.replayed.borrow().clone());
-        let mut job = match plan(&self.map, points, &self.policy, known) {
+        let rules = MergeRules {
+            images: IMAGES,
+            points: points.clone(),
+            layer_bytes: self.policy.layer_bytes,
+            shard: ShardIdentity::new(0, ShardCount::new(1).unwrap()).unwrap(),
+        };
+        let next = match self.is_released {
+            true => plan(&self.map, points, &self.policy, known).map(Compaction::Run),
+            false if self.sabotage == Some(Sabotage::ExpiredUnderBranch) => {
+                let window = ReadPoints::since(points.horizon().unwrap());
+                next_compaction(&self.map, &window, &self.policy, known)
+            }
+            false => next_compaction(&self.map, points, &self.policy, known),
+        };
+        let mut job = match next {
             None => return Ok(()),
-            Some(Plan::Catalogue(layers)) => return self.merge_catalogue(layers),
-            Some(Plan::Merge(job)) => job,
+            Some(Compaction::Run(Plan::Catalogue(layers))) => return self.merge_catalogue(layers),
+            Some(Compaction::Run(Plan::Merge(job))) => job,
+            Some(Compaction::Revise(revision)) => return self.revise(&revision, Revised::Expired),
+            Some(Compaction::Rewrite(job)) => return self.rewrite(*job, rules),
+            Some(Compaction::Absorb(job)) => match self.skip_unchanged(&job).map_err(text)? {
+                Some(revision) => return self.revise(&revision, Revised::Skipped),
+                None => Job::Partition(job),
+            },
+            Some(other) => panic!("{other:?}"),
         };
         match (self.sabotage, &mut job) {
             (Some(Sabotage::MergedTooMuch), Job::Partition(job)) => drop(job.inputs.pop()),
@@ -404,15 +462,56 @@ impl Engine {
             }
             _ => {}
         }
-        let rules = MergeRules {
-            images: IMAGES,
-            points: points.clone(),
-            layer_bytes: self.policy.layer_bytes,
-            shard: ShardIdentity::new(0, ShardCount::new(1).unwrap()).unwrap(),
-        };
         let readers = job.inputs().iter().map(|id| self.readers[id].clone()).collect();
         self.merge = Some(Merge::new(job, rules, readers));
         Ok(())
+    }
+
+    fn skip_unchanged(&self, job: &PartitionJob) -> Result<Option<Revision>, ReadError> {
+        let left_out = usize::from(self.sabotage == Some(Sabotage::SkippedChange));
+        job.skip_unchanged(&self.map, |pages, partition| {
+            let layers = self.map.level0_of(pages, partition).skip(left_out);
+            let bytes = layers.map(|desc| self.readers[&desc.id].bytes_of(&pages, &self.cache));
+            Ok(bytes.sum::<Result<u64, ReadError>>()? > 0)
+        })
+    }
+
+    fn rewrite(&mut self, job: RewriteJob, rules: MergeRules) -> Result<(), Violation> {
+        let what = match job.kind {
+            RewriteKind::Thin => Revised::Thinned,
+            RewriteKind::Join => Revised::Joined,
+            _ => Revised::Concatenated,
+        };
+        let readers = job.inputs.iter().map(|id| self.readers[id].clone()).collect();
+        let mut rewrite = Rewrite::new(job, rules, readers);
+        let mut sinks = Sinks {
+            generation: self.generation,
+            next_layer: &mut self.next_layer,
+        };
+        let mut redo = Redo {
+            start: &|_| Err("a rewrite needs no redo".to_owned()),
+            map: &self.map,
+            readers: &self.readers,
+            sabotage: self.sabotage,
+        };
+        loop {
+            if let Some(done) = rewrite.step(&mut sinks, &mut redo).map_err(text)? {
+                self.stored
+                    .extend(done.layer.map(|(bytes, desc)| (desc.id, bytes.into())));
+                return self.revise(&done.revision, what);
+            }
+        }
+    }
+
+    fn revise(&mut self, revision: &Revision, what: Revised) -> Result<(), Violation> {
+        self.revised.push(what);
+        self.steps = revision.durable_steps(&self.map).map_err(text)?.into();
+        Ok(())
+    }
+
+    /// Whether a compaction has begun.
+    pub fn is_merging(&self) -> bool {
+        self.merge.is_some()
     }
 
     fn begin_merge(&mut self, mut finished: Finished<Vec<u8>>) -> Result<(), Violation> {

@@ -30,10 +30,12 @@ pub struct Done {
     superseded: u64,
     branches: u64,
     horizons: u64,
+    /// By [`Revised`](crate::timeline::Revised).
+    revisions: [u64; 5],
 }
 
 impl Done {
-    fn fields(&mut self) -> [&mut u64; 13] {
+    fn fields(&mut self) -> impl Iterator<Item = &mut u64> {
         [
             &mut self.values,
             &mut self.reads,
@@ -49,19 +51,21 @@ impl Done {
             &mut self.branches,
             &mut self.horizons,
         ]
+        .into_iter()
+        .chain(&mut self.revisions)
     }
 
     /// Adds what another run did.
     pub fn add(&mut self, other: &Done) {
         let mut other = *other;
-        for (sum, more) in self.fields().into_iter().zip(other.fields()) {
+        for (sum, more) in self.fields().zip(other.fields()) {
             *sum += *more;
         }
     }
 
     /// Whether everything happened at least once.
     pub fn is_varied(mut self) -> bool {
-        self.fields().into_iter().all(|field| *field > 0)
+        self.fields().all(|field| *field > 0)
     }
 }
 
@@ -136,7 +140,9 @@ impl World {
         match self.rng.random_range(0..100) {
             0..30 => self.ingest(at),
             30..42 => self.flush(at),
-            42..62 => self.merge(at),
+            42..58 => self.merge(at),
+            58..61 => self.settle(at),
+            61..62 => self.age(at),
             62..80 => self.durable(at),
             80..84 => self.image(at),
             84..88 => self.move_horizon(at),
@@ -224,7 +230,35 @@ impl World {
         let before = timeline.engine.joined;
         let merged = timeline.engine.merge(&points, &start, steps);
         self.done.merges_of_level0 += timeline.engine.joined - before;
+        for what in timeline.engine.revised.drain(..) {
+            self.done.revisions[what as usize] += 1;
+        }
         merged
+    }
+
+    /// Compacts until nothing is left. Only then do the steps of low priority run, and a planner in a loop shows.
+    fn settle(&mut self, at: usize) -> Result<(), Violation> {
+        for _ in 0..1000 {
+            while self.timelines[at].engine.is_busy() {
+                self.durable(at)?;
+            }
+            self.merge(at)?;
+            let engine = &self.timelines[at].engine;
+            if !engine.is_busy() && !engine.is_merging() {
+                return Ok(());
+            }
+        }
+        Err("compaction does not end".to_owned())
+    }
+
+    /// Many flushes and compactions in a row, so that history builds up.
+    fn age(&mut self, at: usize) -> Result<(), Violation> {
+        for _ in 0..self.rng.random_range(1..30) {
+            self.ingest(at)?;
+            self.flush(at)?;
+            self.settle(at)?;
+        }
+        Ok(())
     }
 
     fn durable(&mut self, at: usize) -> Result<(), Violation> {
@@ -261,6 +295,11 @@ impl World {
         let timeline = &mut self.timelines[at];
         let span = timeline.engine.last_record.0 - timeline.horizon.0;
         let wanted = Lsn(timeline.horizon.0 + self.rng.random_range(0..=span / 3));
+        let wanted = if self.rng.random_bool(0.1) {
+            timeline.engine.last_record
+        } else {
+            wanted
+        };
         // Often just before a value, where being wrong by one matters.
         let next = timeline
             .durables
@@ -298,7 +337,14 @@ impl World {
         let timeline = &mut self.timelines[at];
         self.done.crashes += 1;
         self.done.crashes_in_a_change += u64::from(timeline.engine.is_busy());
-        let engine = Engine::open(&mut timeline.durables, timeline.start, self.policy, self.sabotage)?;
+        // Small layers leave partitions to join when a later owner has large ones.
+        let layer_bytes = self.policy.layer_bytes << [0, 0, 3, 6][self.rng.random_range(0..4)];
+        let policy = PlanPolicy {
+            layer_bytes,
+            ..self.policy
+        };
+        let mut engine = Engine::open(&mut timeline.durables, timeline.start, policy, self.sabotage)?;
+        engine.is_released = self.rng.random_bool(0.2);
         let earlier = std::mem::replace(&mut timeline.engine, engine);
         if self.rng.random_bool(0.5) {
             timeline.earlier.push(earlier);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lakebed_blobstore::BlobStore;
-use lakebed_layer::{ImagePolicy, LayerKind, PlanPolicy};
+use lakebed_layer::{ImagePolicy, LayerId, LayerKind, PlanPolicy};
 use lakebed_pageserver::catalogue::Entry;
 use lakebed_pageserver::timeline::history::Kept;
 use lakebed_pageserver::timeline::{Storage, Thresholds, Timeline};
@@ -16,7 +16,7 @@ use lakebed_wal::record::DecodedRecord;
 
 use crate::timelines::branch::take_in;
 use crate::timelines::records::{BLOCKS, Expected, Numbers, ingest, make, make_some, truncation};
-use crate::timelines::toy::{REL, RMID_OF_CHANGES, imported_pages, managers, record, taken_over};
+use crate::timelines::toy::{REL, RMID_OF_CHANGES, imported_pages, managers, record, reopened, taken_over};
 
 const BRANCH: TimelineId = TimelineId([3; 16]);
 /// More than what is no page of the relation, in bytes.
@@ -86,6 +86,36 @@ impl World {
     async fn ingest(&self, records: &[DecodedRecord<'_>]) {
         ingest(&self.timeline, records);
         self.timeline.flush().await.unwrap();
+    }
+
+    /// Replaces these pages by random bytes, and flushes.
+    async fn fill(&mut self, blocks: impl IntoIterator<Item = u32>) -> Lsn {
+        for block in blocks {
+            let data: Vec<u8> = (0..4000).map(|_| self.numbers.below(256) as u8).collect();
+            ingest(
+                &self.timeline,
+                &[record(self.timeline.last_record(), 100, &[(block, &data)], true)],
+            );
+        }
+        self.timeline.flush().await.unwrap();
+        self.timeline.last_record()
+    }
+
+    /// Changes these pages until level 0 is compacted.
+    async fn churn(&mut self, blocks: &[u32]) -> Lsn {
+        for _ in 0..3 {
+            self.fill(blocks.iter().copied()).await;
+        }
+        self.bytes().await;
+        self.timeline.last_record()
+    }
+
+    fn layers(&self, kind: LayerKind) -> Vec<LayerId> {
+        let map = self.timeline.layer_map();
+        map.layers()
+            .filter(|desc| desc.kind == kind)
+            .map(|desc| desc.id)
+            .collect()
     }
 
     /// Bytes of pages, once there is nothing to merge.
@@ -214,4 +244,104 @@ async fn a_database_that_was_copied_changed_and_dropped_stops_no_merge() {
     world.allow(end, &[]);
     world.bytes().await;
     world.check(&[end]);
+}
+
+fn key(block: u32) -> PageKey {
+    PageKey::Rel { rel: REL, block }
+}
+
+#[tokio::test]
+async fn unchanged_partitions_keep_their_layers_until_they_are_dropped_and_joined() {
+    let (local, store) = (temp_dir(), BlobStore::open("memory:").unwrap());
+    let mut world = World::new(local.path(), &store).await;
+    let filled = world.fill(0..200).await;
+    let page = world.timeline.page(&key(100), filled).unwrap();
+    world.churn(&[0, 199]).await;
+    let before = world.layers(LayerKind::Current);
+    assert!(before.len() >= 8, "{before:?}");
+    let last = world.churn(&[0, 199]).await;
+    let after = world.layers(LayerKind::Current);
+    assert_eq!(before.iter().filter(|id| !after.contains(id)).count(), 2);
+    assert_eq!(world.layers(LayerKind::Level0), []);
+    assert!(world.timeline.page(&key(100), last).unwrap() == page);
+
+    // Level 0 again has nothing for the partitions in the middle, but their pages are gone.
+    world.truncate().await;
+    let last = world.churn(&[0, 199]).await;
+    assert!(world.timeline.page(&key(100), filled).unwrap() == page);
+    world.allow(last, &[]);
+    assert!(world.bytes().await < 3 * LITTLE);
+    assert_eq!(world.timeline.sizes().partitions, 1);
+}
+
+#[tokio::test]
+async fn a_small_truncation_is_erased_too() {
+    let (local, store) = (temp_dir(), BlobStore::open("memory:").unwrap());
+    let mut world = World::new(local.path(), &store).await;
+    world.fill(0..16).await;
+    let last = world.churn(&[0]).await;
+    world.allow(last, &[]);
+    let before = world.bytes().await;
+    world.ingest(&[truncation(last, 15)]).await;
+    world.allow(world.timeline.last_record(), &[]);
+    assert!(world.bytes().await <= before - 4000);
+}
+
+#[tokio::test]
+async fn history_expires_without_a_write() {
+    let (local, store) = (temp_dir(), BlobStore::open("memory:").unwrap());
+    let mut world = World::new(local.path(), &store).await;
+    let mut ends = Vec::new();
+    for _ in 0..12 {
+        ends.push(world.churn(&[0, 1]).await);
+    }
+    let history = world.layers(LayerKind::History);
+    assert_eq!(history.len(), 12);
+    for (expired, end) in (1..).zip(ends) {
+        let page = world.timeline.page(&key(0), end).unwrap();
+        world.allow(end, &[]);
+        assert_eq!(world.timeline.compact().await.unwrap(), Default::default());
+        assert_eq!(world.layers(LayerKind::History), history[expired..]);
+        assert!(world.timeline.page(&key(0), end).unwrap() == page);
+    }
+}
+
+#[tokio::test]
+async fn a_branch_point_keeps_no_version_that_a_newer_layer_superseded_before_it() {
+    let (local, store) = (temp_dir(), BlobStore::open("memory:").unwrap());
+    let mut world = World::new(local.path(), &store).await;
+    world.fill(0..10).await;
+    let point = world.fill(0..10).await;
+    world.timeline.add_branch(BRANCH, point).await.unwrap();
+    let pages = |world: &World| [0, 5].map(|block| world.timeline.page(&key(block), point).unwrap());
+    let before = pages(&world);
+    let last = world.churn(&[0]).await;
+    world.allow(last, &[BRANCH]);
+    world.bytes().await;
+    assert!((4000..LITTLE).contains(&world.timeline.sizes().history_bytes));
+    assert!(pages(&world) == before);
+}
+
+#[tokio::test]
+async fn a_cold_read_of_the_past_opens_history_layers_side_by_side() {
+    let (local, store) = (temp_dir(), BlobStore::open("memory:").unwrap());
+    let mut world = World::new(&local.path().join("a"), &store).await;
+    // Each layer gets an old page on both sides of page 40, so only its filter can rule it out.
+    let mut large = storage(&local.path().join("b"), &store);
+    large.thresholds.plan.layer_bytes = 500_000;
+    world.timeline = taken_over(&world.timeline, &store, large).await;
+    let point = world.fill(0..=80).await;
+    let page = world.timeline.page(&key(40), point).unwrap();
+    for distance in 0..=40 {
+        world.churn(&[40 - distance, 40 + distance]).await;
+    }
+    assert!(world.timeline.layer_map().read_order(&key(40), point).count() > 40);
+    let cold = reopened(&world.timeline, &store, storage(&local.path().join("c"), &store)).await;
+    let mut attempts = 0;
+    let read = cold.obtaining(|| {
+        attempts += 1;
+        cold.page(&key(40), point)
+    });
+    assert!(read.await.unwrap() == page);
+    assert!(attempts <= 10, "{attempts}");
 }
