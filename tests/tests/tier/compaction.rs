@@ -4,6 +4,7 @@
 use std::process::Stdio;
 
 use lakebed_pgtest::{Cluster, wait_until};
+use lakebed_storage_sim::{Scenario, Table};
 use lakebed_tests::comparison::{Writer, compare};
 use lakebed_tests::pages::Pages;
 use lakebed_tests::recovery::{longest_wal_directory, recover};
@@ -139,4 +140,60 @@ fn layers_are_merged_under_load_and_over_kills() {
         let from_disk = counter(&metrics, "pageserver_pages_from_disk_total");
         assert_eq!(from_disk > 0, forgotten, "{name}: {from_disk} pages from disk");
     }
+}
+
+#[test]
+fn equal_work_uploads_what_the_simulation_predicts_at_every_age() {
+    const ROWS: u32 = 1500;
+    const ROW_BYTES: u32 = 512;
+    let (periods, compactions) = (3, 9);
+    let tier = Tier::start(&Shape {
+        safekeepers: 1,
+        shards: 1,
+        flush_bytes: 64 << 20,
+        ..Shape::default()
+    });
+    let uploaded = || counter(&tier.metrics("pageserver-1"), "blobstore_written_bytes_total") as f64;
+    let catalog_bytes = uploaded();
+    let compute = tier.compute("main", "main");
+    let number = |query: &str| compute.sql(&[query]).parse::<f64>().unwrap();
+    let wal = || number("select pg_current_wal_lsn() - '0/0'");
+    compute.sql(&[
+        "create extension pgcrypto",
+        "create table t (v bytea) with (fillfactor = 40, autovacuum_enabled = off)",
+        &format!("insert into t select gen_random_bytes({ROW_BYTES}) from generate_series(1, {ROWS})"),
+    ]);
+    let (wal_before, mut flushes, mut real) = (wal(), 0, Vec::new());
+    for _ in 0..periods {
+        let before = uploaded();
+        for _ in 0..compactions * 4 {
+            flushes += 1;
+            compute.sql(&[&format!("update t set v = gen_random_bytes({ROW_BYTES})")]);
+            // A changed settings file is stored by a flush.
+            compute.sql(&[&format!("alter system set work_mem = {}", 1000 + flushes)]);
+            wait_until("compaction has caught up", || level0(&tier, "pageserver-1") < 4);
+        }
+        real.push(uploaded() - before);
+    }
+
+    let (pages, wal) = (
+        number("select pg_relation_size('t') / 8192"),
+        (wal() - wal_before) / f64::from(flushes),
+    );
+    // A page has the live and the previous version of each row.
+    let table = Table::new(
+        pages,
+        f64::from(2 * ROWS * ROW_BYTES) / pages,
+        wal / f64::from(ROWS),
+    );
+    let catalogs = Table::new(1.0, catalog_bytes, 100.0);
+    let mut scenario = Scenario::new(vec![catalogs, table.loaded(-1.0..0.0).updated(wal / 30.0)]);
+    scenario.flush.interval = std::time::Duration::from_secs(30);
+    let simulated = scenario.run(periods, f64::from(compactions * 4 * 30));
+    let simulated: Vec<f64> = simulated.iter().map(|period| period.uploaded as f64).collect();
+    println!("uploaded {real:?}, simulated {simulated:?}");
+    for (real, simulated) in real.iter().zip(&simulated) {
+        assert!((simulated - real).abs() <= real / 3.0);
+    }
+    assert!(real[2] <= 1.25 * real[0]);
 }
