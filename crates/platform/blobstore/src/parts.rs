@@ -163,9 +163,12 @@ impl BlobStore {
                 Attempt::Done(_) => break,
                 unclear => unclear,
             };
-            self.metrics.ambiguous.inc();
-            if self.size(path).await? == Some(bytes) {
-                break;
+            // A lookup could take the one request that a throttling store allows.
+            if !attempt.is_throttled() {
+                self.metrics.ambiguous.inc();
+                if self.size(path).await? == Some(bytes) {
+                    break;
+                }
             }
             self.before_next(&mut operation, path, attempt).await?;
         }
