@@ -117,6 +117,12 @@ pub struct LayerDesc {
 }
 
 impl LayerDesc {
+    /// Whether a page lies between its lowest and its highest.
+    pub(crate) fn spans(&self, key: &PageKey) -> bool {
+        self.pages_span
+            .is_some_and(|(low, high)| (low..=high).contains(key))
+    }
+
     /// Whether it covers the same LSNs as another one, and its pages come after that one's.
     pub(crate) fn is_beside(&self, before: &LayerDesc) -> bool {
         let pages = before.pages_span.zip(self.pages_span);

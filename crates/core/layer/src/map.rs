@@ -319,10 +319,7 @@ impl LayerMap {
             let history = history
                 .filter(move |id| self.read_until(**id).is_none_or(|until| upto < until))
                 .filter_map(|id| self.get(*id))
-                .filter(move |desc| {
-                    desc.pages_span
-                        .is_some_and(|(low, high)| (low..=high).contains(&key))
-                });
+                .filter(move |desc| desc.spans(&key));
             partition
                 .current
                 .and_then(|id| self.get(id))
@@ -333,7 +330,7 @@ impl LayerMap {
     }
 
     /// The map of a shard that was split off: the same layers, of which those of generations up to this one have pages of
-    /// others too. Merges leave those out, and [`crate::plan()`] rewrites what is made of such layers.
+    /// others too. Merges leave those out, and [`crate::next_compaction`] rewrites what is made of such layers.
     pub fn of_split(mut self, copied: Generation) -> LayerMap {
         self.copied = Some(copied);
         self

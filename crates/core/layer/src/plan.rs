@@ -197,7 +197,9 @@ pub fn next_compaction(
         let history = partition.history.iter().copied();
         let undated: Vec<LayerId> = history.filter(|id| map.read_until(*id).is_none()).collect();
         let is_wasteful = waste.is_worth_a_merge(at, &undated, policy.waste);
-        let reclaims = undated.iter().any(|id| is_wasteful || map.is_copy(*id));
+        let reclaims = undated
+            .iter()
+            .any(|id| is_wasteful || waste.is_stale(*id, partition) || map.is_copy(*id));
         let read_often = replayed.pays_for_images(map, partition, policy);
         let rewrites = reclaims
             || read_often
@@ -212,18 +214,24 @@ pub fn next_compaction(
             }
         })
     };
+    let window = history::Window::new(map, points);
+    let of_history = |at| {
+        Some(Compaction::Rewrite(Box::new(history::rewrite(
+            map, at, &window, policy,
+        )?)))
+    };
     let of_level0 = |job| Compaction::Run(Plan::Merge(Job::Level0(job)));
     let many = policy.level0.max(1);
     if let Some(at) = level0.ripest(many, policy.rewrite) {
         // The partitions of a large shard are due together, and take hours. Flushes must not pile up meanwhile.
         let overdue = level0.job(LATE * many).filter(|job| is_small(map, job, policy));
-        return overdue.map(of_level0).or_else(|| of_partition(at, true));
+        // History comes before its partition, or a shard that is always behind would never reclaim any.
+        return overdue
+            .map(of_level0)
+            .or_else(|| of_history(at))
+            .or_else(|| of_partition(at, true));
     }
-    let window = history::Window::new(map, points);
-    let of_any = |at| {
-        let rewrite = || history::rewrite(map, at, &window, policy);
-        of_partition(at, false).or_else(|| Some(Compaction::Rewrite(Box::new(rewrite()?))))
-    };
+    let of_any = |at| of_partition(at, false).or_else(|| of_history(at));
     (level0.job(many).map(of_level0))
         .or_else(|| of_catalogue(map, policy).map(Compaction::Run))
         .or_else(|| (0..map.partitions().count()).find_map(of_any))

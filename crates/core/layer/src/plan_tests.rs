@@ -495,3 +495,58 @@ fn flushes_are_compacted_while_the_partitions_of_a_large_shard_are_due() {
         );
     }
 }
+
+/// A partition with a current layer of 1000 bytes and a history layer of 10, which was last reclaimed at LSN 300.
+fn with_history(lsns: (u64, u64), superseded: &str, pinned: &[Lsn]) -> LayerMap {
+    let empty = LayerMap::default();
+    let (pages, of) = empty.partitions().next().unwrap();
+    let merged = Merged {
+        pages,
+        of: of.clone(),
+        through: Lsn(500),
+        current: Some(desc(10, LayerKind::Current, (1, 500), Some((0, 9)))),
+        history: Some(LayerDesc {
+            bytes: 10,
+            ..desc(20, LayerKind::History, lsns, Some((0, 9)))
+        }),
+        superseded: serde_json::from_str(superseded).unwrap(),
+        pinned: Vec::new(),
+        reclaimed: Some(Reclaimed {
+            horizon: Lsn(300),
+            pinned: pinned.to_vec(),
+        }),
+    };
+    empty.apply(&Edit::Merge(Box::new(merged))).unwrap().0
+}
+
+#[test]
+fn expired_history_is_reclaimed_however_little_it_is() {
+    let mostly_pinned = with_history((1, 20), r#"{"steps":[["0/6",99],["0/190",1]],"pinned":0}"#, &[]);
+    let rows = [
+        (
+            "a later base of a detached branch",
+            with_history((1, 1), "null", &[]),
+        ),
+        (
+            "a deleted branch of an earlier release",
+            with_history((1, 20), r#"{"steps":[],"pinned":9}"#, &[Lsn(7)]),
+        ),
+        (
+            "while level 0 is due",
+            with_level0(&mostly_pinned, &[(50, (0, 9)), (51, (0, 9))]),
+        ),
+        ("beside what a snapshot keeps", mostly_pinned),
+    ];
+    for (what, map) in rows {
+        let (points, known) = (
+            ReadPoints::since(Lsn(400)).and(Lsn(5)),
+            (&DeadBytes::default(), &Replayed::default()),
+        );
+        let first = match next_compaction(&map, &points, &POLICY, known) {
+            Some(Compaction::Run(Plan::Merge(job))) => job.inputs()[0],
+            Some(Compaction::Rewrite(job)) => job.inputs[0],
+            other => panic!("{what}: {other:?}"),
+        };
+        assert_eq!(first.number, 20, "{what}");
+    }
+}

@@ -108,6 +108,13 @@ impl<'a> Waste<'a> {
         dead > 0 && dead.saturating_mul(one_in.max(1)) >= bytes()
     }
 
+    /// Whether a third of a history layer is waste, however small it is beside its partition.
+    pub fn is_stale(&self, id: LayerId, partition: &Partition) -> bool {
+        self.map
+            .get(id)
+            .is_some_and(|desc| self.of_history(desc, partition) > desc.bytes / 3)
+    }
+
     fn of_history(&self, desc: &LayerDesc, partition: &Partition) -> u64 {
         let horizon = self.points.horizon().unwrap_or(Lsn::MAX);
         let bytes = desc.bytes;
@@ -118,7 +125,7 @@ impl<'a> Waste<'a> {
             Some(superseded) => superseded.part(bytes, (partition.reclaimed, horizon)),
             // Images of one LSN, which is the branch point of a branch that was detached: once the window is past it, what
             // is still read of them belongs into the current layer.
-            None if desc.first == desc.last && (partition.reclaimed..horizon).contains(&desc.last) => bytes,
+            None if desc.first == desc.last && desc.last < horizon => bytes,
             None => between(desc, partition.reclaimed, horizon),
         };
         let held = |lsn: &&Lsn| **lsn >= desc.first;

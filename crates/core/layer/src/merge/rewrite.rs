@@ -154,11 +154,20 @@ impl<R: ReadAt, S: Write> Rewrite<R, S> {
             .horizon()
             .map_or(Lsn::MAX, |horizon| Lsn(horizon.0.saturating_add(1)));
         'points: while let Some(point) = points.newest_in(earliest, until.min(horizon)) {
-            for (layer, _) in self.job.newer.iter().filter(|(_, first)| *first <= point) {
-                let chain = timeline.read_layer(*layer, key, point)?;
+            for desc in self
+                .job
+                .newer
+                .iter()
+                .filter(|desc| desc.first <= point && desc.spans(key))
+            {
+                let chain = timeline.read_layer(desc.id, key, point)?;
                 if let Some(base) = chain.values().next().filter(|_| chain.has_base()) {
                     until = base.lsn;
                     continue 'points;
+                }
+                // The successor is after the point, and so is everything in the remaining layers.
+                if !timeline.read_layer(desc.id, key, Lsn::MAX)?.is_empty() {
+                    break;
                 }
             }
             break;

@@ -46,8 +46,8 @@ pub struct RewriteJob {
     pub(crate) partitions: (Vec<Partition>, Partition),
     /// Of all inputs.
     pub(crate) superseded: Superseded,
-    /// The partition's layers after the inputs, oldest first, with their first LSNs.
-    pub(crate) newer: Vec<(LayerId, Lsn)>,
+    /// The partition's layers after the inputs, oldest first.
+    pub(crate) newer: Vec<LayerDesc>,
 }
 
 impl RewriteJob {
@@ -127,7 +127,10 @@ impl<'a> Window<'a> {
         let quarters = || superseded.expired(4, self.points);
         match superseded.until() {
             _ if superseded.first() > Some(self.horizon) => false,
-            Some(until) if until <= self.horizon => quarters() >= 2,
+            // After thinning, the last step is that of a branch point.
+            Some(until) if until <= self.horizon => {
+                !self.points.contains(Lsn(until.0.saturating_sub(1))) || quarters() >= 2
+            }
             Some(until) => until.0 - self.horizon.0 > self.span && quarters() >= 3,
             None => false,
         }
@@ -175,7 +178,7 @@ pub(super) fn rewrite(
         inputs,
         partitions: (vec![partition.clone()], partition.clone()),
         superseded,
-        newer: newer.map(|desc| (desc.id, desc.first)).collect(),
+        newer: newer.copied().collect(),
     })
 }
 
