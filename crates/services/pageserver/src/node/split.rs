@@ -204,6 +204,8 @@ impl Node {
                 false => None,
             };
             take_over.push(async move {
+                // The flush below may store nothing, and the old shard is deleted on the strength of this manifest.
+                timeline.ensure_claimed().await?;
                 let upto = stored.upto;
                 wait_for(timeline, upto, CATCH_UP).await?;
                 let adopted = files.map_or(Ok(0), |files| timeline.adopt(&files, upto))?;

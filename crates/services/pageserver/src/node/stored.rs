@@ -47,8 +47,12 @@ impl Stored {
             } else {
                 (place.read(version).await, Origin::ObjectStorage)
             };
+            // Only a claim proves a detach, after which the parent may be purged.
+            let is_detached = |manifest: &Manifest| manifest.parent.is_none() && spec.parent.is_some();
             // A former owner may have deleted it since the listing. The claim reports any other cause.
-            if let Ok(manifest) = found {
+            if let Ok(manifest) = found
+                && !is_detached(&manifest)
+            {
                 manifest::check_lsns(&path, &manifest)?;
                 return Ok(Some(Stored::Unclaimed(Unclaimed {
                     version,

@@ -65,6 +65,11 @@ impl Inventory {
                 && let Some(layers) = parent(first, paths::LAYERS)
                 && parent(last, paths::LAYERS) == Some(layers)
             {
+                // The skipped layers may be of any age.
+                inventory.add(&Listed {
+                    written_unix_s: i64::MAX,
+                    ..last.clone()
+                });
                 // `0` follows `/`, so this skips the rest of the directory.
                 listing = store.listing(&directory, &format!("{layers}0"), PAGE_OBJECTS);
             }

@@ -407,3 +407,23 @@ async fn archived_wal_is_held_until_a_claim_confirms_the_manifest() {
     tokio::time::sleep(HOURS).await;
     assert_eq!(progress(), (START, Lsn::INVALID));
 }
+
+#[tokio::test]
+async fn a_former_owner_cannot_undo_a_detach_that_was_reported() {
+    let world = World::new(&[0]).await;
+    world.owner(1, 1).await.stop().await;
+    let place = Place::new(&world.store(), TENANT, shard(), id(1));
+    let attached = place.latest(Generation(1)).await.unwrap().unwrap();
+    let mut detached = attached.clone();
+    detached.parent = None;
+    place.write((Generation(1), 2), &detached).await.unwrap();
+    let node = world.owner(2, 2).await;
+    assert!(
+        node.detach_timeline((TENANT, shard()), Generation(2), id(1))
+            .unwrap()
+            .done
+    );
+    // The former owner got no response to its last write.
+    place.write((Generation(1), 3), &attached).await.unwrap();
+    assert_eq!(place.latest(Generation(2)).await.unwrap().unwrap().parent, None);
+}
