@@ -8,9 +8,10 @@ mod ledger;
 mod shares;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use lakebed_layer::SpareMemory;
 use lakebed_layer::format::IndexCache;
 use serde::Serialize;
 use tokio::sync::futures::Notified;
@@ -119,6 +120,7 @@ impl Memory {
             memory: self.clone(),
             id,
             usage: Mutex::default(),
+            is_stuck: AtomicBool::new(false),
             selected,
         }
     }
@@ -136,11 +138,14 @@ impl Memory {
         }
     }
 
-    /// Reserves a portion of an import and its upload, and returns the portion's size. An import can take hours, so it
-    /// leaves half of the free memory to later ones.
-    pub async fn reserve_import(&self, max_portion: usize) -> (usize, Reservation) {
-        let portion = (self.imports.free() / 4).max(MIB).min(max_portion);
-        (portion, self.imports.reserve(2 * portion).await)
+    /// Reserves one portion of an import, of at most `max_bytes`, and its upload.
+    pub async fn reserve_import(self: &Arc<Self>, max_bytes: usize) -> ImportPortion {
+        let bytes = (self.shares.imports / 4).min(max_bytes);
+        ImportPortion {
+            bytes,
+            memory: self.clone(),
+            reservation: Some(self.imports.reserve(2 * bytes).await),
+        }
     }
 
     pub fn used(&self) -> MemoryUse {
@@ -158,12 +163,32 @@ impl Memory {
     }
 }
 
+/// The memory of an import. An import can take hours, so imports take turns by portion.
+pub(crate) struct ImportPortion {
+    pub bytes: usize,
+    memory: Arc<Memory>,
+    reservation: Option<Reservation>,
+}
+
+impl ImportPortion {
+    /// Lets waiting imports go first, after a portion is stored. Returns the `spare` memory if there are none.
+    pub async fn renew(&mut self, spare: SpareMemory) -> SpareMemory {
+        if !self.memory.imports.is_contended() {
+            return spare;
+        }
+        drop((spare, self.reservation.take()));
+        self.reservation = Some(self.memory.imports.reserve(2 * self.bytes).await);
+        SpareMemory::default()
+    }
+}
+
 /// One timeline's entry in the ledger, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Account {
     memory: Arc<Memory>,
     id: u64,
     usage: Mutex<Usage>,
+    is_stuck: AtomicBool,
     selected: Arc<Notify>,
 }
 
@@ -178,7 +203,7 @@ impl Account {
         let usage = Usage { buffered, metadata };
         let mut recorded = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
         if std::mem::replace(&mut *recorded, usage) != usage {
-            self.memory.change(|ledger| ledger.set(self.id, usage));
+            self.record(usage);
         }
     }
 
@@ -203,6 +228,20 @@ impl Account {
     /// Returns when the timeline must free its write buffers, and then call [`Account::flushed`].
     pub async fn selected(&self) {
         self.selected.notified().await;
+    }
+
+    /// While a timeline can neither flush nor ingest, its write buffers count like metadata, which cannot block others.
+    pub fn set_stuck(&self, is_stuck: bool) {
+        let usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        self.is_stuck.store(is_stuck, Ordering::Relaxed);
+        self.record(*usage);
+    }
+
+    fn record(&self, mut usage: Usage) {
+        if self.is_stuck.load(Ordering::Relaxed) {
+            usage.metadata += std::mem::take(&mut usage.buffered);
+        }
+        self.memory.change(|ledger| ledger.set(self.id, usage));
     }
 
     /// Lets the timeline be selected again.
@@ -285,5 +324,32 @@ impl Waiters {
 
     fn count(&self) -> usize {
         Arc::strong_count(&self.0) - 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_new_import_waits_for_one_portion_only() {
+        let memory = Arc::<Memory>::default();
+        let reserve = || memory.reserve_import(usize::MAX);
+        let (mut first, second) = (reserve().await, reserve().await);
+        let mut third = std::pin::pin!(reserve());
+        assert!(futures::FutureExt::now_or_never(&mut third).is_none());
+        let (_, bytes) = tokio::join!(first.renew(SpareMemory::default()), async { third.await.bytes });
+        assert_eq!(bytes, second.bytes);
+    }
+
+    #[test]
+    fn a_stuck_timeline_does_not_block_others() {
+        let memory = Arc::<Memory>::default();
+        let (stuck, other) = (memory.open_account(), memory.open_account());
+        stuck.set(memory.shares.timelines, 0);
+        for is_stuck in [true, false] {
+            stuck.set_stuck(is_stuck);
+            assert_eq!(other.has_spare_room(), is_stuck);
+        }
     }
 }

@@ -511,13 +511,15 @@ impl Node {
             None,
             self.storage.of_timeline(key, generation, timeline),
         );
-        let (portion_bytes, _memory) = self.disk.memory().reserve_import(self.config.flush_bytes).await;
+        let mut memory = self.disk.memory().reserve_import(self.config.flush_bytes).await;
         let portions = new.clone();
         let runtime = tokio::runtime::Handle::current();
-        let (images, rest) = blocking(move || {
-            import.read(portion_bytes, &mut |portion| {
-                runtime.block_on(portions.store_portion(portion))
-            })
+        let ((images, rest), _memory) = blocking(move || {
+            let last = import.read(memory.bytes, &mut |portion| {
+                let spare = runtime.block_on(portions.store_portion(portion))?;
+                Ok(runtime.block_on(memory.renew(spare)))
+            });
+            last.map(|last| (last, memory))
         })
         .await??;
         new.publish_first(images, rest, taken.start);

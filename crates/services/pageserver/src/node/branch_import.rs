@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use lakebed_layer::SpareMemory;
 use lakebed_types::{Generation, TimelineId};
 
 use super::attach::BRANCH_WAIT;
@@ -51,11 +52,14 @@ pub(super) async fn store(
         };
         let storage = owner.storage.of_timeline(key, generation, timeline);
         let branch = Timeline::create(identity, Some((parent, from.lsn)), storage);
-        let (portion_bytes, _memory) = owner.disk.memory().reserve_import(owner.config.flush_bytes).await;
+        let mut memory = owner.disk.memory().reserve_import(owner.config.flush_bytes).await;
         let runtime = tokio::runtime::Handle::current();
         blocking(move || {
-            from.store(&import, &branch, portion_bytes, || {
-                runtime.block_on(branch.flush())
+            from.store(&import, &branch, memory.bytes, || {
+                runtime.block_on(branch.flush())?;
+                branch.release_memory();
+                runtime.block_on(memory.renew(SpareMemory::default()));
+                Ok(())
             })
         })
         .await??;

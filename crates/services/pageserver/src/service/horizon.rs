@@ -2,6 +2,7 @@
 
 use lakebed_proto::v1;
 use lakebed_types::Lsn;
+use lakebed_wal::page::boundary_before;
 use tonic::Status;
 
 use super::status;
@@ -52,7 +53,9 @@ pub(super) fn lease(
     timeline: &Timeline,
     request: &v1::LeaseHistoryRequest,
 ) -> Result<v1::LeaseHistoryResponse, Status> {
-    let (lsn, holder) = (Lsn(request.lsn), request.holder.as_str());
+    // Reads at the start of a WAL page are served from before its header, so that LSN must be the leased one.
+    let lsn = boundary_before(Lsn(request.lsn), timeline.identity.cluster.wal_segment_bytes);
+    let holder = request.holder.as_str();
     if holder.is_empty() || holder.len() > MAX_HOLDER_BYTES {
         return Err(Status::invalid_argument(
             "the name of a lease holder must have 1 to 255 bytes",
@@ -63,6 +66,15 @@ pub(super) fn lease(
         return Ok(v1::LeaseHistoryResponse::default());
     }
     super::check_consistent(timeline, lsn)?;
+    // A new compute reads at this LSN, and must not wait for ingest after a restart of this node.
+    if !timeline
+        .kept_history()
+        .leases
+        .iter()
+        .any(|lease| lease.holder == holder)
+    {
+        timeline.flush_schedule().request(lsn);
+    }
     let granted = timeline
         .lease(lsn, holder)
         .map_err(|error| status(error.into()))?;

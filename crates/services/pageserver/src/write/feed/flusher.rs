@@ -34,9 +34,12 @@ pub(super) async fn run(node: Arc<Node>, timeline: Arc<Timeline>, stop: Cancella
         while let Err(error) = timeline.flush().await {
             if let TimelineError::Manifest(error @ ManifestError::Superseded { .. }) = error {
                 tracing::warn!(%error, "the feed ends");
+                timeline.account().set_stuck(true);
                 stop.cancel();
             } else if timeline.check_key().is_err() {
+                timeline.account().set_stuck(true);
                 stop.run_until_cancelled(timeline.key_available()).await;
+                timeline.account().set_stuck(false);
             } else {
                 node.metrics.flush_failures.inc();
                 tracing::warn!(%error, "could not store a layer; trying again");

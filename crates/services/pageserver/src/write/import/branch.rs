@@ -79,7 +79,7 @@ impl Inheritance {
         import: &Import,
         branch: &Timeline,
         portion_bytes: usize,
-        flush: impl Fn() -> Result<(), TimelineError>,
+        mut flush: impl FnMut() -> Result<(), TimelineError>,
     ) -> Result<(), ImportError> {
         let keeps_catalogue = import.shard.keeps_catalogue();
         let stop = keeps_catalogue

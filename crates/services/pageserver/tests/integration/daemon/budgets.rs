@@ -172,12 +172,28 @@ async fn a_trickle_of_commits_costs_a_few_requests_an_hour() {
 async fn files_and_expired_history_are_flushed_promptly() {
     let (home, store) = (tempfile::tempdir().unwrap(), BlobStore::open("memory:").unwrap());
     let (node, timeline, _) = start(home.path(), &store).await;
-    for cause in ["a file", "the horizon", "a short retention period"] {
+    for cause in [
+        "a file",
+        "a new compute",
+        "the horizon",
+        "a short retention period",
+    ] {
         commit(&timeline);
         sleep(MINUTE).await;
         assert!(timeline.disk_consistent() < timeline.last_record());
         match cause {
             "a file" => timeline.compute_term(Term(1)).unwrap(),
+            "a new compute" => {
+                let request = v1::LeaseHistoryRequest {
+                    shard: Some(convert::shard_ref(TENANT, shard())),
+                    timeline: TIMELINE.0.to_vec().into(),
+                    lsn: timeline.last_record().0,
+                    holder: cause.to_owned(),
+                    ..Default::default()
+                };
+                let service = PageService::new(node.clone());
+                service.lease_history(Request::new(request)).await.unwrap();
+            }
             "the horizon" => expire(&timeline, timeline.last_record()),
             _ => {
                 let request = v1::FindHorizonRequest {
