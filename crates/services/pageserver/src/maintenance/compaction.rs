@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lakebed_transport::Backoff;
 use lakebed_types::Epoch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -31,6 +32,8 @@ const REST: u32 = 3;
 const LONGEST_REST: u32 = 12;
 /// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(5);
+/// After lasting failures it doubles up to this one, because each attempt may upload layers.
+const LONGEST_RETRY: Duration = Duration::from_secs(300);
 /// Sweeps are at least this far apart, or twice the idle period if that is shorter.
 const SWEEP: Duration = Duration::from_secs(60);
 
@@ -38,62 +41,79 @@ const SWEEP: Duration = Duration::from_secs(60);
 pub async fn run(node: Arc<Node>, timeline: Arc<Timeline>, stop: CancellationToken) {
     let identity = &timeline.identity;
     let span = tracing::info_span!("compaction", tenant = %identity.tenant, timeline = %identity.timeline, shard = %identity.shard);
-    let work = work(&node, &timeline).instrument(span);
     // What is cancelled in the middle has not happened.
     tokio::select! {
-        () = work => {}
+        () = compactions(&node, &timeline).instrument(span.clone()) => {}
+        // Beside them, because a busy timeline may always have a compaction to run.
+        () = sweeps(&node, &timeline).instrument(span) => {}
         () = stop.cancelled() => {}
     }
 }
 
-async fn work(node: &Node, timeline: &Arc<Timeline>) {
+async fn compactions(node: &Node, timeline: &Arc<Timeline>) {
     let mut flushed = timeline.watch_disk_consistent();
+    loop {
+        flushed.borrow_and_update();
+        if retry(node, timeline, || compact(node, timeline)).await.is_none() {
+            return;
+        }
+        tokio::select! {
+            changed = flushed.changed() => if changed.is_err() { return },
+            () = timeline.merges_may_be_due() => {}
+        }
+    }
+}
+
+async fn sweeps(node: &Node, timeline: &Arc<Timeline>) {
     let delay = SWEEP.min(node.config.idle() * 2);
     // An earlier owner's obsolete layers may have expired already.
-    let mut sweep_due = timeline
+    let mut due = timeline
         .obsolete_layers_expire()
         .await
         .map(|_| Instant::now() + delay);
     loop {
-        flushed.borrow_and_update();
-        // Boxed, so that an idle timeline's task stays small.
-        let mut done = Box::pin(compact(node, timeline)).await;
-        if done.is_ok() && sweep_due.is_some_and(|due| Instant::now() >= due) {
-            done = Box::pin(sweep(node, timeline)).await.map(|again| {
-                sweep_due = again.and_then(|again| Instant::now().checked_add(again.max(delay)));
-            });
+        tokio::select! {
+            () = timeline.manifest_superseded() => {
+                let soon = Instant::now().checked_add(timeline.sweep_interval().await.max(delay));
+                due = due.into_iter().chain(soon).min();
+            }
+            () = sleep_until(due) => {
+                let Some(again) = retry(node, timeline, || sweep(node, timeline)).await else { return };
+                due = again.and_then(|again| Instant::now().checked_add(again.max(delay)));
+            }
         }
+    }
+}
+
+/// Repeats `work` until it succeeds. Returns `None` if another node owns the shard.
+async fn retry<T, F: Future<Output = Result<T, TimelineError>>>(
+    node: &Node,
+    timeline: &Timeline,
+    work: impl Fn() -> F,
+) -> Option<T> {
+    let mut backoff = Backoff::new(RETRY, LONGEST_RETRY);
+    loop {
+        // Boxed, so that an idle timeline's task stays small.
+        let done = Box::pin(work()).await;
         node.tell_kept();
         match done {
-            Ok(()) => {}
+            Ok(done) => return Some(done),
             Err(TimelineError::Manifest(error @ ManifestError::Superseded { .. })) => {
                 tracing::warn!(%error, "compaction ends");
-                return;
+                return None;
             }
-            Err(_) if timeline.check_key().is_err() => {
-                timeline.key_available().await;
-                continue;
-            }
+            Err(_) if timeline.check_key().is_err() => timeline.key_available().await,
             Err(error) => {
                 // A former owner may have deleted an input.
                 timeline.want_claim();
                 node.metrics.compaction_failures.inc();
                 tracing::warn!(%error, "compaction failed; trying again");
-                tokio::time::sleep(RETRY).await;
-                continue;
-            }
-        }
-        loop {
-            tokio::select! {
-                // First: on a busy timeline the others are always ready.
-                biased;
-                () = timeline.manifest_superseded() => {
-                    let soon = Instant::now().checked_add(timeline.sweep_interval().await.max(delay));
-                    sweep_due = sweep_due.into_iter().chain(soon).min();
-                }
-                changed = flushed.changed() => if changed.is_err() { return } else { break },
-                () = timeline.merges_may_be_due() => break,
-                () = sleep_until(sweep_due) => break,
+                tokio::time::sleep(if error.may_pass() {
+                    RETRY
+                } else {
+                    backoff.next_delay()
+                })
+                .await;
             }
         }
     }
@@ -150,7 +170,7 @@ async fn base(node: &Node, timeline: &Arc<Timeline>, basing: Box<Basing>) -> Res
         let turn = node.turns.next().await;
         let begin = Instant::now();
         let (goes_on, based) = timeline.base_for(basing, SLICE).await?;
-        let worked = begin.elapsed();
+        let worked = work_since(begin);
         let pages = timeline.detached().pages_done - before;
         metrics.pages_detached.inc_by(pages);
         drop(turn);
@@ -162,6 +182,11 @@ async fn base(node: &Node, timeline: &Arc<Timeline>, basing: Box<Basing>) -> Res
         }
         basing = goes_on;
     }
+}
+
+/// A slice that took much longer has waited for the store, which needs no rest.
+fn work_since(begin: Instant) -> Duration {
+    begin.elapsed().min(SLICE * 2)
 }
 
 /// How many times as long as it works a merge rests while pages are served: even below all others in priority, it takes caches
@@ -187,7 +212,7 @@ async fn merge(node: &Node, timeline: &Arc<Timeline>, running: Box<Running>) -> 
         let turn = node.turns.next().await;
         let begin = Instant::now();
         let slice = timeline.merge_for(running, SLICE).await?;
-        let worked = begin.elapsed();
+        let worked = work_since(begin);
         let (running, finished, goes_on) = match slice {
             Slice::Pause(running) => (running, None, true),
             Slice::Cut(running, finished) => (running, Some(finished), true),

@@ -240,6 +240,8 @@ pub struct LayerDisk {
     used_layers: AtomicUsize,
     /// Bytes written since the last check of the limits.
     unchecked_bytes: AtomicU64,
+    /// The tick at which an eviction last found no local layer to remove.
+    exhausted: AtomicU64,
     checks: AtomicU64,
     /// The budget, or [`NOMINAL_BYTES`].
     capacity: u64,
@@ -291,6 +293,7 @@ impl LayerDisk {
             used_bytes: AtomicU64::new(0),
             used_layers: AtomicUsize::new(0),
             unchecked_bytes: AtomicU64::new(0),
+            exhausted: AtomicU64::new(u64::MAX),
             checks: AtomicU64::new(0),
             capacity,
             flushes: Share::new(capacity / 4),
@@ -460,7 +463,10 @@ impl LayerDisk {
     pub(super) fn evict_for(&self, bytes: u64) {
         if self.unchecked_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= CHECK_BYTES {
             self.checks.fetch_add(1, Ordering::Relaxed);
-            self.evict(0, SLACK_BYTES.min(self.capacity / 32));
+            // Each attempt goes through all layers of the node.
+            if self.exhausted.load(Ordering::Relaxed) != self.tick() {
+                self.evict(0, SLACK_BYTES.min(self.capacity / 32));
+            }
             // Only now, so that other writers wait for the eviction too.
             self.unchecked_bytes.store(0, Ordering::Relaxed);
         }
@@ -500,6 +506,9 @@ impl LayerDisk {
                     handle.close_partial();
                 }
             }
+        }
+        if candidates.is_empty() {
+            self.exhausted.store(self.tick(), Ordering::Relaxed);
         }
         let freed = eviction::evict(
             candidates,
