@@ -14,7 +14,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 ROLES = ("controller", "safekeeper", "pageserver", "agent", "gateway")
-# Replaced layers and archived WAL would otherwise fill the disk. Page history keeps its default retention.
+# Replaced layers would otherwise fill the disk. Page history and archived WAL keep their default retention.
 GARBAGE_SECONDS = 60
 START_SECONDS = 300
 
@@ -54,7 +54,7 @@ class Cluster:
         self.spawn("store", "/", sys.executable, Path(__file__).with_name("store.py"), self.http_port["store"], bucket, delay_ms)
         store = f"s3://bench?region=us-east-1&endpoint=http://127.0.0.1:{self.http_port['store']}"
         self.configure("controller", {"node_id": 1, "default_safekeepers": 1})
-        self.configure("safekeeper", {"node_id": 1, "backup.store": store, "backup.retention_s": GARBAGE_SECONDS})
+        self.configure("safekeeper", {"node_id": 1, "backup.store": store})
         pageserver = {"node_id": 2, "store": store, "disk_budget_bytes": disk_budget, "rewind_s": GARBAGE_SECONDS}
         self.configure("pageserver", pageserver, *pageserver_options)
         self.configure("agent", {"name": "bench", "pg_bin": str(self.pg_bin), "local_cache_bytes": compute_cache})
