@@ -49,6 +49,7 @@ mod lake;
 mod large_transactions;
 mod load;
 mod local_cache;
+mod long_running;
 mod major_upgrade;
 mod membership;
 mod migration;

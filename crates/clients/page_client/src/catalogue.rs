@@ -14,7 +14,7 @@ use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{connect, convert, v1};
 use lakebed_transport::Backoff;
 use lakebed_types::{ForkNumber, Lsn, RelTag, Term};
-use tokio::sync::{Mutex, Notify, OnceCell, watch};
+use tokio::sync::{Mutex, Notify, OnceCell, RwLock, watch};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -50,6 +50,8 @@ const NEIGHBOURS: u32 = 1024;
 type Neighbourhood = (u32, u32, u32);
 /// Relfilenode, fork and blocks of those that exist, ascending.
 type Forks = Vec<(u32, ForkNumber, u32)>;
+/// Forks and their sizes, by tablespace and database.
+type Databases = HashMap<(u32, u32), Vec<(RelTag, u32)>>;
 
 fn unused_around(forks: &Forks, relnode: u32) -> Option<RangeInclusive<u32>> {
     let (below, rest) = forks.split_at(forks.partition_point(|(other, ..)| *other < relnode));
@@ -91,6 +93,8 @@ pub struct CatalogueClient {
     known: Arc<Mutex<HashMap<Neighbourhood, Arc<OnceCell<Forks>>>>>,
     /// Tablespaces and databases that were listed and have no relation.
     empty: Arc<Mutex<HashSet<(u32, u32)>>>,
+    /// Set by [`CatalogueClient::load_all`]. Requests hold the lock, so none is in flight afterwards.
+    all: Arc<RwLock<Option<Databases>>>,
     relation_requests: Arc<AtomicU64>,
 }
 
@@ -107,6 +111,7 @@ impl CatalogueClient {
             connection: Arc::default(),
             known: Arc::default(),
             empty: Arc::default(),
+            all: Arc::default(),
             relation_requests: Arc::default(),
         }
     }
@@ -302,6 +307,20 @@ impl CatalogueClient {
         Ok(listed)
     }
 
+    /// Loads every relation, so that this client's LSN need not stay readable. `databases` must have every pair of tablespace and
+    /// database at that LSN.
+    ///
+    /// # Errors
+    /// Retrying cannot help.
+    pub async fn load_all(&self, databases: &[(u32, u32)]) -> Result<(), Status> {
+        let mut all = Databases::new();
+        for database in databases {
+            all.insert(*database, self.ask_for(*database, 0, 0).await?);
+        }
+        *self.all.write().await = Some(all);
+        Ok(())
+    }
+
     /// Forks of `count` relfilenodes; with 0 of all from `first` on.
     async fn ask_for(
         &self,
@@ -309,6 +328,13 @@ impl CatalogueClient {
         first: u32,
         count: u32,
     ) -> Result<Vec<(RelTag, u32)>, Status> {
+        let all = self.all.read().await;
+        if let Some(all) = &*all {
+            let forks = all.get(&(tablespace, database)).into_iter().flatten().copied();
+            return Ok(forks
+                .filter(|(rel, _)| rel.relnode >= first && (count == 0 || rel.relnode - first < count))
+                .collect());
+        }
         if self.empty.lock().await.contains(&(tablespace, database)) {
             return Ok(Vec::new());
         }

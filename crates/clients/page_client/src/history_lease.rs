@@ -1,6 +1,6 @@
 //! The lease of the LSN at which this compute reads its pages.
 //!
-//! A compute reads at the LSN at which it booted, for as long as it runs, which may be longer than history is kept. So before
+//! A compute reads at the LSN at which it booted, or at a later one, possibly for longer than history is kept. So before
 //! it reads anything it takes a lease of that LSN from every shard, and renews it while it runs. Controllers have no part in
 //! that. A shard that was out of reach for longer than the lease may have given up what was kept for it: it refuses, and the
 //! compute ends; it could read no page any more, and a new one boots at the branch's end.
@@ -42,6 +42,9 @@ pub struct HistoryLease {
     shards: watch::Receiver<Vec<ShardAddress>>,
     stale: Arc<Notify>,
     lost: Arc<watch::Sender<Option<String>>>,
+    /// Ends the renewals.
+    ended: CancellationToken,
+    duration: Duration,
 }
 
 /// The compute that holds a lease, as operators see it in the list of leases.
@@ -67,7 +70,9 @@ impl HistoryLease {
             0 => "replica".to_owned(),
             term => format!("compute of term {term}"),
         };
-        let lease = HistoryLease {
+        let mut lease = HistoryLease {
+            ended: stop.child_token(),
+            duration: Duration::ZERO,
             branch: Arc::new(branch.clone()),
             at,
             holder: format!("{role} on {}, port {}", host.trim(), holder.pg_port()),
@@ -75,7 +80,7 @@ impl HistoryLease {
             stale: placement.stale.clone(),
             lost: Arc::new(watch::Sender::new(None)),
         };
-        lease.begin(branch.shards.len(), stop).await?;
+        lease.begin(branch.shards.len()).await?;
         Ok(lease)
     }
 
@@ -84,18 +89,29 @@ impl HistoryLease {
     /// # Errors
     /// As of [`HistoryLease::take`].
     pub async fn another(&self, at: Lsn, stop: &CancellationToken) -> anyhow::Result<HistoryLease> {
-        let lease = HistoryLease { at, ..self.clone() };
+        let mut lease = HistoryLease {
+            at,
+            ended: stop.child_token(),
+            ..self.clone()
+        };
         let shards = self.shards.borrow().len();
-        lease.begin(shards, stop).await?;
+        lease.begin(shards).await?;
         Ok(lease)
     }
 
-    async fn begin(&self, shards: usize, stop: &CancellationToken) -> anyhow::Result<()> {
+    /// How long the shards keep it without a renewal.
+    pub fn duration(&self) -> Duration {
+        self.duration
+    }
+
+    async fn begin(&mut self, shards: usize) -> anyhow::Result<()> {
         let granted = try_join_all((0..shards).map(|index| self.first(index)));
         let granted = tokio::time::timeout(START, granted).await;
         let granted = granted
             .with_context(|| format!("not every shard granted a lease of {}", self.at))
             .context(Unanswered)??;
+        self.duration = granted.iter().copied().min().unwrap_or_default();
+        let stop = &self.ended;
         for (index, time) in granted.into_iter().enumerate() {
             self.spawn_renewal(index, (time, time / RENEWALS), stop);
         }
@@ -148,6 +164,7 @@ impl HistoryLease {
 
     /// Gives it back, as far as shards answer. Otherwise it ends with its time.
     pub async fn release(&self) {
+        self.ended.cancel();
         let shards = self.shards.borrow().len();
         let all = (0..shards).map(|index| self.ask(index, true));
         if tokio::time::timeout(RELEASE, join_all(all)).await.is_err() {
@@ -160,6 +177,7 @@ impl HistoryLease {
         serde_json::json!({
             "lsn": self.at.to_string(),
             "holder": self.holder,
+            "released": self.ended.is_cancelled(),
             "lost": *self.lost.borrow(),
         })
     }

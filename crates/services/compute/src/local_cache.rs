@@ -14,6 +14,7 @@ mod checkpoints;
 mod rounds;
 mod session;
 mod space;
+pub(crate) mod start_point;
 
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
@@ -37,6 +38,7 @@ use crate::files::{FileCounters, Files};
 use crate::replica::progress::Progress;
 use rounds::Rounds;
 use space::{AT_ONCE, Space, automatic_bound};
+use start_point::StartPoint;
 
 /// The longest and shortest time between two measurements of the files.
 const LOOK: Duration = Duration::from_secs(1);
@@ -167,6 +169,7 @@ pub(crate) struct Storage {
     pub(crate) files: Arc<Files>,
     pub(crate) cache: Arc<LocalCache>,
     pub(crate) history: HistoryLease,
+    pub(crate) start: StartPoint,
 }
 
 /// What changes a compute's pages.
@@ -181,12 +184,17 @@ pub enum PageWriter {
 impl Evictor {
     /// Runs until stopped.
     pub async fn run(self, stop: CancellationToken) {
+        self.run_from(None, stop).await;
+    }
+
+    /// As [`Evictor::run`], and eventually releases the lease of `start`.
+    pub(crate) async fn run_from(self, start: Option<StartPoint>, stop: CancellationToken) {
         let (advance, horizon) = watch::channel(Horizon {
             boot: self.files.pages().read_lsn(),
             ..Horizon::default()
         });
         let (report, passes) = watch::channel(Pass::default());
-        let mut rounds = Rounds::new(&self, advance, passes.clone());
+        let mut rounds = Rounds::new(&self, advance, passes.clone(), start);
         let checkpoints = async {
             match &self.writer {
                 PageWriter::Sessions(postgres, _) => checkpoints::run(&self.cache, postgres, passes).await,
@@ -194,8 +202,13 @@ impl Evictor {
                 PageWriter::Replay(_) => self.files.command_ids.settle(Lsn(u64::MAX)),
             }
         };
-        let work = futures::future::join3(checkpoints, rounds.run(&stop), self.keep_bound(horizon, report));
-        stop.run_until_cancelled(work).await;
+        if self.cache.is_automatic || self.cache.bound > 0 {
+            let work =
+                futures::future::join3(checkpoints, rounds.run(&stop), self.keep_bound(horizon, report));
+            stop.run_until_cancelled(work).await;
+        } else {
+            stop.run_until_cancelled(rounds.run(&stop)).await;
+        }
         self.region.control().backpressure.set(Reserve::default(), false);
         rounds.release().await;
     }

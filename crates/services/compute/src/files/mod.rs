@@ -17,7 +17,7 @@ mod command_ids;
 pub mod evict;
 mod fill;
 mod free_space;
-mod names;
+pub(crate) mod names;
 mod save;
 pub mod server;
 mod slots;

@@ -41,7 +41,7 @@ pub(super) fn is_carried(path: &str) -> bool {
 }
 
 /// Tablespace and database whose directory this is.
-pub(super) fn database_of(path: &str) -> Option<(u32, u32)> {
+pub(crate) fn database_of(path: &str) -> Option<(u32, u32)> {
     use lakebed_types::data_directory::{DEFAULT_TABLESPACE, GLOBAL_TABLESPACE};
     let parts: Vec<&str> = path.trim_end_matches('/').split('/').collect();
     match parts.as_slice() {

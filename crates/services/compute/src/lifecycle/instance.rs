@@ -29,6 +29,7 @@ use super::running::{Ended, Running};
 use crate::config::ComputeConfig;
 use crate::configuration::settings::Settings;
 use crate::files::{Files, server};
+use crate::local_cache::start_point::StartPoint;
 use crate::local_cache::{Evictor, LocalCache, PageWriter, Storage};
 use crate::old_wal::OldWal;
 use crate::prewarm::Prewarm;
@@ -58,6 +59,7 @@ pub(crate) struct BaseBackup {
     on_demand: HashMap<String, u64>,
     term: Term,
     history: HistoryLease,
+    start: StartPoint,
 }
 
 /// Dropping it cancels the compute's tasks and releases its directory.
@@ -134,6 +136,8 @@ impl Instance {
         let on_demand = catalogue.receive_basebackup(at.term, at.previous, unpack).await?;
         let pages = PageClient::start(&self.branch, at.lsn, &self.placement, &self.stop);
         Ok(BaseBackup {
+            start: StartPoint::new(catalogue.clone(), &self.config.data_dir())
+                .context("listing the databases")?,
             catalogue,
             pages: pages.context("the branch has no shards")?,
             on_demand,
@@ -170,6 +174,7 @@ impl Instance {
             files,
             cache: Arc::new(LocalCache::new(config)),
             history: backup.history,
+            start: backup.start,
         })
     }
 
@@ -211,16 +216,14 @@ impl Instance {
     /// Starts log rotation, eviction, the tuning of read-ahead, and prewarming.
     pub(crate) fn start_maintenance(&self, storage: &Storage, writer: PageWriter) -> Prewarm {
         tokio::spawn(log_files::bound(self.config.dir.clone(), self.stop.clone()));
-        if self.config.has_cache_limit() {
-            let evictor = Evictor {
-                cache: storage.cache.clone(),
-                files: storage.files.clone(),
-                region: storage.region,
-                history: storage.history.clone(),
-                writer,
-            };
-            tokio::spawn(evictor.run(self.stop.clone()));
-        }
+        let evictor = Evictor {
+            cache: storage.cache.clone(),
+            files: storage.files.clone(),
+            region: storage.region,
+            history: storage.history.clone(),
+            writer,
+        };
+        tokio::spawn(evictor.run_from(Some(storage.start.clone()), self.stop.clone()));
         let miss_cost = crate::miss_cost::publish(storage.clone());
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(miss_cost));
         Prewarm::start(&self.config, self.branch.version, storage, &self.stop)

@@ -13,6 +13,8 @@
 //!
 //! On a replica only replay changes pages, so steps 2 to 4 are: take the end of the WAL that was sent to Postgres, and wait
 //! until it is replayed. Reading at an LSN ahead of replay would make redo skip records.
+//!
+//! A round also runs every few hours, so that a compute whose cache never fills retains no old history.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -24,6 +26,7 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::session::Session;
+use super::start_point::StartPoint;
 use super::{Evictor, LocalCache, PageWriter, REST};
 use crate::commit::pace::Pace;
 use crate::files::evict::{Horizon, Pass};
@@ -33,6 +36,8 @@ use crate::replica::progress::Progress;
 const POLL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
 /// A wait of this length is logged.
 const LONG: Duration = Duration::from_secs(60);
+/// The time between periodic rounds, in durations of a lease: six hours by default.
+const PERIOD_LEASES: u32 = 24;
 
 /// Transactions that wrote in `epoch` or up to `lsn` have IDs below `xid`.
 #[derive(Clone, Copy)]
@@ -52,6 +57,8 @@ pub(super) struct Rounds<'a> {
     open: Option<Mark>,
     /// Of the LSN at which pages are read.
     lease: Option<(HistoryLease, DropGuard)>,
+    /// `None` once its lease is released.
+    start: Option<StartPoint>,
 }
 
 impl<'a> Rounds<'a> {
@@ -59,6 +66,7 @@ impl<'a> Rounds<'a> {
         evictor: &'a Evictor,
         horizon: watch::Sender<Horizon>,
         passes: watch::Receiver<Pass>,
+        start: Option<StartPoint>,
     ) -> Rounds<'a> {
         Rounds {
             evictor,
@@ -66,13 +74,29 @@ impl<'a> Rounds<'a> {
             passes,
             open: None,
             lease: None,
+            start,
         }
     }
 
     /// Runs a round whenever a pass calls for one.
     pub(super) async fn run(&mut self, stop: &CancellationToken) {
         let (cache, mut complained) = (&self.evictor.cache, false);
-        while self.passes.changed().await.is_ok() {
+        let period = (self.evictor.history.duration() * PERIOD_LEASES).max(REST);
+        let (mut periodic, mut replayed) = (tokio::time::Instant::now() + period, self.replayed());
+        loop {
+            tokio::select! {
+                changed = self.passes.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep_until(periodic) => {
+                    // A replica at a fixed point has no later LSN to read at.
+                    let before = std::mem::replace(&mut replayed, self.replayed());
+                    if (replayed.is_none() || replayed > before) && let Err(error) = self.release_history(stop).await {
+                        tracing::warn!(error = format!("{error:#}"), "this compute keeps old history from expiring");
+                    }
+                    cache.wait_for(None);
+                    periodic = tokio::time::Instant::now() + period;
+                    continue;
+                }
+            }
             let done = match self.is_due().await {
                 Ok(true) => self.round(stop).await,
                 other => other.map(drop),
@@ -95,6 +119,23 @@ impl<'a> Rounds<'a> {
             }
             complained = problem.is_some();
         }
+    }
+
+    /// How far a replica has replayed.
+    fn replayed(&self) -> Option<Lsn> {
+        match &self.evictor.writer {
+            PageWriter::Replay(progress) => Some(progress.borrow().replayed()),
+            PageWriter::Sessions(..) => None,
+        }
+    }
+
+    async fn release_history(&mut self, stop: &CancellationToken) -> anyhow::Result<()> {
+        self.round(stop).await?;
+        if let (Some(start), Some(_)) = (&self.start, &self.lease) {
+            start.leave(&self.evictor.history).await?;
+            self.start = None;
+        }
+        Ok(())
     }
 
     pub(super) async fn release(self) {
@@ -178,7 +219,11 @@ impl<'a> Rounds<'a> {
             wait.a_moment().await;
         }
         let mut wait = self.wait(format!("pageservers to ingest WAL up to {end}"));
-        while !self.evictor.history.is_ingested(end).await {
+        let lease = self
+            .lease
+            .as_ref()
+            .map_or(&self.evictor.history, |(lease, _)| lease);
+        while !lease.is_ingested(end).await {
             wait.a_moment().await;
         }
         end
@@ -241,7 +286,7 @@ impl Wait<'_> {
         self.cache.wait_for(Some(self.what.clone()));
         if !self.complained && self.begin.elapsed() >= LONG {
             let waits_for = &self.what;
-            tracing::warn!(waits_for, "the local page cache exceeds its size limit");
+            tracing::warn!(waits_for, "cannot evict written pages or release old history");
             self.complained = true;
         }
         tokio::time::sleep((self.begin.elapsed() / 8).clamp(POLL.0, POLL.1)).await;
