@@ -4,6 +4,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use lakebed_blobstore::{BlobError, BlobStore};
+use lakebed_placement::replicated::Replicated;
 use lakebed_placement::{State, StateVersion};
 use lakebed_storage_format::control;
 
@@ -50,20 +51,28 @@ pub fn newest(versions: &[StateVersion]) -> Vec<&StateVersion> {
         .collect()
 }
 
-/// Reads and checks a backup.
+/// Reads and checks a backup, and discards its tables.
 ///
 /// # Errors
 /// The store fails, or the object is corrupt or of a newer format.
 pub async fn read(store: &BlobStore, version: &StateVersion) -> anyhow::Result<State> {
+    Ok(read_whole(store, version).await?.into_parts().0)
+}
+
+/// Reads and checks a backup with its tables.
+///
+/// # Errors
+/// As for [`read`].
+pub async fn read_whole(store: &BlobStore, version: &StateVersion) -> anyhow::Result<Replicated> {
     let path = path(version);
     let object = store.get(&path).await?;
     let decode = || {
-        let state = State::decode(control::open(&object)?)?;
+        let whole = Replicated::decode(control::open(&object)?)?;
         ensure!(
-            state.version() == Some(version),
+            whole.state().version() == Some(version),
             "it holds another state than its name says"
         );
-        Ok(state)
+        Ok(whole)
     };
     decode().with_context(|| format!("cannot use the backup {path}"))
 }

@@ -12,7 +12,7 @@ mod endpoints;
 mod history;
 mod lake;
 mod leases;
-mod recovery;
+pub(crate) mod recovery;
 mod safekeepers;
 mod settings;
 mod shards;

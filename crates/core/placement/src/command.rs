@@ -9,6 +9,7 @@ use crate::change::Change;
 use crate::name::Name;
 use crate::records::RECORD_FORMAT;
 pub use crate::rejection::{Rejection, RejectionKind};
+use crate::replicated::TABLE_FORMAT;
 use crate::retention::{Horizon, Retention};
 use crate::state::{
     BASE_FORMAT, CLUSTER_FORMAT, ClusterIdentity, DecodeError, NodeRole, RECOVERY_FORMAT, decode_versioned,
@@ -29,12 +30,15 @@ impl Stamped {
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
         let format = match &self.command {
             // A member of an earlier release must stop here, and not reject what the others apply.
-            Command::Change(Change::Recover { state }) => {
-                [RECOVERY_FORMAT, BRANCH_VERSION_FORMAT, RECORD_FORMAT]
-                    .into_iter()
-                    .find(|format| state.starts_with(&format!("[{format},")))
-                    .unwrap_or(CLUSTER_FORMAT)
-            }
+            Command::Change(Change::Recover { state }) => [
+                RECOVERY_FORMAT,
+                BRANCH_VERSION_FORMAT,
+                RECORD_FORMAT,
+                TABLE_FORMAT,
+            ]
+            .into_iter()
+            .find(|format| state.starts_with(&format!("[{format},")))
+            .unwrap_or(CLUSTER_FORMAT),
             Command::Initialize { .. } | Command::Change(_) => CLUSTER_FORMAT,
             _ => BASE_FORMAT,
         };

@@ -1,12 +1,13 @@
-//! The entries of the Raft log: a single command, an atomic update of a tenant's settings, a step of an upgrade, or a change of records.
+//! The entries of the Raft log: a single command, an atomic update of a tenant's settings, a step of an upgrade, or a change of
+//! records or tables.
 
 use lakebed_types::{ImageBounds, TenantId, TimelineId};
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 pub use crate::apply::upgrade::UpgradeStep;
 use crate::records::{RECORD_FORMAT, RecordChange};
-use crate::state::{DecodeError, decode_versioned};
+use crate::replicated::{TABLE_FORMAT, TableChange, refuse_unknown_fields};
+use crate::state::{DecodeError, decode_versioned, stored_format};
 use crate::versions::BRANCH_VERSION_FORMAT;
 use crate::{Change, Command, Outcome, Rejection, Retention, Stamped, State};
 
@@ -106,6 +107,13 @@ pub enum LogEntry {
         /// The command.
         change: RecordChange,
     },
+    /// A command of format 9.
+    Tables {
+        /// As in [`Stamped`].
+        at_unix_micros: i64,
+        /// The command.
+        change: TableChange,
+    },
 }
 
 impl LogEntry {
@@ -116,17 +124,22 @@ impl LogEntry {
             LogEntry::UpdateTenant { .. } => serde_json::to_vec(&(TENANT_UPDATE_FORMAT, self)),
             LogEntry::Upgrade { .. } => serde_json::to_vec(&(BRANCH_VERSION_FORMAT, self)),
             LogEntry::Records { .. } => serde_json::to_vec(&(RECORD_FORMAT, self)),
+            LogEntry::Tables { .. } => serde_json::to_vec(&(TABLE_FORMAT, self)),
         }
     }
 
     /// Reads the stored form.
     pub fn decode(bytes: &[u8]) -> Result<LogEntry, DecodeError> {
-        match serde_json::from_slice::<(u32, IgnoredAny)>(bytes)?.0 {
+        let entry = match stored_format(bytes)? {
             ..TENANT_UPDATE_FORMAT => decode_versioned(bytes).map(LogEntry::Command),
             // A recovery has the format of the state that it installs.
             _ => decode_versioned(bytes)
                 .or_else(|error| decode_versioned(bytes).map(LogEntry::Command).map_err(|_| error)),
+        }?;
+        if let LogEntry::Tables { .. } = entry {
+            refuse_unknown_fields(&serde_json::from_slice(bytes)?, &entry.encode()?)?;
         }
+        Ok(entry)
     }
 
     /// Whether it removes a secret from the state, which earlier entries and snapshots still have.
@@ -141,7 +154,8 @@ impl LogEntry {
         )
     }
 
-    /// See [`State::apply`].
+    /// See [`State::apply`]. A log with entries of format 9 needs [`Replicated::apply`](crate::replicated::Replicated::apply):
+    /// this function rejects them.
     pub fn apply(&self, state: &mut State) -> Result<Outcome, Rejection> {
         match self {
             LogEntry::Command(stamped) => state.apply(stamped),
@@ -162,6 +176,9 @@ impl LogEntry {
                 at_unix_micros,
                 change,
             } => state.transition(*at_unix_micros, true, |state| change.clone().apply(state)),
+            LogEntry::Tables { .. } => Err(Rejection::Invalid(
+                "an entry of format 9 needs the tables; apply the log with `Replicated::apply`",
+            )),
         }
     }
 }

@@ -10,6 +10,8 @@
 //!   each member, in whatever version, reaches the same state.
 //! * [`state`] and [`apply`](mod@apply): the state, and the one function that changes it. A rejected command changes
 //!   nothing. Nothing here panics on a command, however odd.
+//! * [`replicated`]: the state together with the typed tables that hold newer records, such as each [`operation`].
+//! * [`compat`]: the codec of older records, which are stored as leases.
 //! * [`choose`]: placement policy, run once by the member that proposes; its result is validated by `apply`.
 //! * [`branch_point`]: which timeline holds a position, and how far a quorum has committed.
 //! * [`versions`]: the Postgres version of each timeline.
@@ -35,6 +37,7 @@ pub mod change;
 pub mod choose;
 pub mod cluster;
 pub mod command;
+pub mod compat;
 pub mod drains;
 pub mod encryption;
 pub mod endpoint;
@@ -44,12 +47,14 @@ pub mod invariants;
 pub mod lake;
 pub mod liveness;
 pub mod name;
+pub mod operation;
 pub mod plan;
 pub mod reconcile;
 pub mod records;
 pub mod recovery;
 mod rejection;
 pub mod repair;
+pub mod replicated;
 pub mod restart;
 pub mod retention;
 pub mod state;

@@ -1,6 +1,6 @@
 //! Format 8: what the released [`Timeline`](crate::Timeline) has no field for.
 //!
-//! A record is a permanent lease, named after its kind and timeline, whose holder is JSON. The first [`RecordChange`] raises the
+//! [`compat`] stores these records, and newer kinds are [tables](crate::replicated). The first [`RecordChange`] raises the
 //! state's format for good. Only from then on do the commands of earlier formats maintain records, so a controller of an earlier
 //! release stops before its state could differ.
 
@@ -10,56 +10,19 @@ pub mod snapshots;
 pub mod succession;
 
 use lakebed_types::{TenantId, TimelineId};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::state::Lease;
+use crate::compat::{self, SINCE};
 use crate::{Name, Outcome, Rejection, State, drains};
-use names::{BranchUpdate, FormerNames};
-use snapshots::{Keep, NewSnapshot, Schedule, Snapshot};
-use succession::{BackupOf, Source};
+use names::BranchUpdate;
+use snapshots::{Keep, NewSnapshot};
 
 /// The format of a state that keeps records, and of a [`RecordChange`].
 pub const RECORD_FORMAT: u32 = 8;
-const PREFIX: &str = "lakebed.record.";
-
-/// A kind of record.
-trait Record: Serialize + DeserializeOwned {
-    const KIND: &str;
-}
-
-fn lease_name(suffix: &str) -> Name {
-    format!("{PREFIX}{suffix}")
-        .parse()
-        .expect("reserved names are valid")
-}
-
-fn record_name(kind: &str, timeline: TimelineId) -> Name {
-    lease_name(&format!("{kind}.{timeline}"))
-}
-
-/// The leases that a timeline's records may have.
-pub(crate) fn lease_names(timeline: TimelineId) -> [Name; 5] {
-    [
-        Source::KIND,
-        BackupOf::KIND,
-        FormerNames::KIND,
-        Snapshot::KIND,
-        Schedule::KIND,
-    ]
-    .map(|kind| record_name(kind, timeline))
-}
 
 /// Whether this lease belongs to format 8.
 pub fn is_record(name: &Name) -> bool {
-    name.as_str().starts_with(PREFIX)
-}
-
-pub(crate) fn permanent(holder: String) -> Lease {
-    Lease {
-        holder,
-        expires_unix_micros: i64::MAX,
-    }
+    compat::is_record(name)
 }
 
 /// A branch as a request has found it. The change is refused if the name has moved since.
@@ -139,78 +102,28 @@ impl RecordChange {
                 purge_unix_micros,
             } => snapshots::prune(state, tenant, timeline, purge_unix_micros)?,
         };
-        if state.records_since().is_some() {
-            return Ok(outcome);
-        }
-        state.leases.insert(
-            lease_name("since"),
-            permanent(state.clock_unix_micros.to_string()),
-        );
-        Ok(Outcome::Applied)
+        Ok(match state.begin_records() {
+            Outcome::Applied => Outcome::Applied,
+            Outcome::Unchanged => outcome,
+        })
     }
 }
 
 impl State {
     /// When the state got format 8, in microseconds since 1970.
     pub fn records_since(&self) -> Option<i64> {
-        self.record_lease(&lease_name("since"))
+        SINCE.get(self, ())
     }
 
-    /// A client of an earlier release could take such a name, but not permanently.
-    fn record_lease<T: DeserializeOwned>(&self, name: &Name) -> Option<T> {
-        let lease = self
-            .leases
-            .get(name)
-            .filter(|lease| lease.expires_unix_micros == i64::MAX)?;
-        serde_json::from_str(&lease.holder).ok()
-    }
-
-    fn record<R: Record>(&self, timeline: TimelineId) -> Option<R> {
-        self.record_lease(&record_name(R::KIND, timeline))
-    }
-
-    fn set_record<R: Record>(&mut self, timeline: TimelineId, record: &R) {
-        let text = serde_json::to_string(record).expect("a record is plain data");
-        self.leases
-            .insert(record_name(R::KIND, timeline), permanent(text));
-    }
-
-    fn take_record<R: Record>(&mut self, timeline: TimelineId) -> Option<R> {
-        let lease = self.leases.remove(&record_name(R::KIND, timeline))?;
-        serde_json::from_str(&lease.holder).ok()
-    }
-
-    /// The timelines of all tenants that have a record of this kind.
-    fn recorded<R: Record>(&self) -> impl Iterator<Item = TimelineId> {
-        let prefix = lease_name(&format!("{}.", R::KIND));
-        self.leases
-            .range(prefix.clone()..)
-            .map_while(move |(name, _)| name.as_str().strip_prefix(prefix.as_str()))
-            .filter_map(|id| id.parse().ok())
-    }
-
-    /// Makes the records those that `source` has for the timelines of this state.
-    pub(crate) fn take_records(&mut self, source: &std::collections::BTreeMap<Name, Lease>) {
-        let since = lease_name("since");
-        if !source.contains_key(&since) {
-            return;
+    /// Raises the format to 8.
+    pub(crate) fn begin_records(&mut self) -> Outcome {
+        if self.records_since().is_some() {
+            return Outcome::Unchanged;
         }
-        self.leases.retain(|name, _| !is_of_timeline(name));
-        let timelines = self.tenants.values().flat_map(|tenant| tenant.timelines.keys());
-        let names = timelines.flat_map(|id| lease_names(*id)).chain([since]);
-        self.leases
-            .extend(names.filter_map(|name| source.get(&name).map(|lease| (name, lease.clone()))));
+        let now = self.clock_unix_micros;
+        SINCE.set(self, (), &now);
+        Outcome::Applied
     }
-}
-
-/// Whether this lease is the record of one timeline.
-fn is_of_timeline(name: &Name) -> bool {
-    is_record(name)
-        && name
-            .as_str()
-            .rsplit('.')
-            .next()
-            .is_some_and(|id| id.parse::<TimelineId>().is_ok())
 }
 
 #[cfg(test)]

@@ -164,9 +164,7 @@ pub fn adapt(
         // Slots and lake tables may bear the ID of a job that the backup missed.
         cluster.lake.last_id = cluster.lake.last_id.max(epoch.saturating_mul(EPOCH_GENERATIONS));
     }
-    state
-        .leases
-        .retain(|name, _| aftermath::is_reserved(name) || crate::drains::is_reserved(name));
+    state.leases.retain(|name, _| crate::compat::is_reserved(name));
     Ok(restored)
 }
 

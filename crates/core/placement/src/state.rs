@@ -16,6 +16,7 @@ use crate::encryption::Encryption;
 use crate::endpoint::{Endpoint, EndpointName};
 use crate::name::Name;
 use crate::recovery::{aftermath, relocation};
+use crate::replicated::Replicated;
 use crate::retention::{Horizon, Retention};
 
 /// Version of the stored form of [`State`] and of commands. A member that does not know a new one stops, and does not guess.
@@ -26,7 +27,8 @@ use crate::retention::{Horizon, Retention};
 /// 6: [`TenantUpdate`](crate::entry::TenantUpdate), only in the log.
 /// 7: [branches of another Postgres version](crate::versions). A state has it only while one exists.
 /// 8: [records](crate::records) and permanent drains. A state keeps it from their first use.
-pub const FORMAT: u32 = 8;
+/// 9: [tables](crate::replicated) beside the state, also kept from their first use.
+pub const FORMAT: u32 = 9;
 /// The format of a recovered cluster.
 pub(crate) const RECOVERY_FORMAT: u32 = 5;
 /// The format of an initialized cluster until it is recovered.
@@ -34,7 +36,7 @@ pub(crate) const CLUSTER_FORMAT: u32 = 4;
 /// The format that is written until [`Command::Initialize`](crate::Command::Initialize), so that an upgrade can be rolled back.
 pub const BASE_FORMAT: u32 = 3;
 
-/// Everything the control plane knows.
+/// What the control plane knows, apart from its [tables](crate::replicated).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The highest time that a command carried, in microseconds since 1970. Leases expire by it.
@@ -566,12 +568,11 @@ impl State {
                 .collect(),
             ..State::default()
         };
-        lineage.take_origins(&self.leases);
-        lineage.take_records(&self.leases);
+        crate::compat::copy_timeline_records(&mut lineage, self);
         lineage
     }
 
-    /// The format in which it is stored.
+    /// The format in which it is stored without tables. See [`Replicated::format`].
     pub fn format(&self) -> u32 {
         if self.cluster.is_none() {
             BASE_FORMAT
@@ -586,14 +587,14 @@ impl State {
         }
     }
 
-    /// The stored form.
+    /// The stored form, without tables. Snapshots and backups need [`Replicated::encode`].
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
         serde_json::to_vec(&(self.format(), self))
     }
 
-    /// Reads the stored form.
+    /// Reads and checks the stored form as [`Replicated::decode`] does, and discards the tables.
     pub fn decode(bytes: &[u8]) -> Result<State, DecodeError> {
-        decode_versioned(bytes)
+        Ok(Replicated::decode(bytes)?.into_parts().0)
     }
 }
 
@@ -610,12 +611,18 @@ pub enum DecodeError {
     Malformed(#[from] serde_json::Error),
 }
 
-/// Reads `[format, value]`, looking at the format before the value.
-pub(crate) fn decode_versioned<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, DecodeError> {
+/// The format of `[format, value]`, if this release reads it.
+pub(crate) fn stored_format(bytes: &[u8]) -> Result<u32, DecodeError> {
     let (format, _): (u32, serde::de::IgnoredAny) = serde_json::from_slice(bytes)?;
     if format > FORMAT {
         return Err(DecodeError::Newer(format));
     }
+    Ok(format)
+}
+
+/// Reads `[format, value]`, looking at the format before the value.
+pub(crate) fn decode_versioned<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, DecodeError> {
+    stored_format(bytes)?;
     let (_, value): (u32, T) = serde_json::from_slice(bytes)?;
     Ok(value)
 }

@@ -298,6 +298,7 @@ impl<'a> Attempt<'a> {
 
     fn record(&self, hold: Hold) -> anyhow::Result<Record> {
         let (before, mut state) = (&self.backup.state, self.placement.state.clone());
+        let encode = |state: &State| anyhow::Ok(String::from_utf8(self.backup.tables.encode(state)?)?);
         let mut record = Record::default();
         (record.epoch, record.scope) = (self.backup.next_epoch, self.backup.scope);
         for (id, plan) in &self.plans {
@@ -396,8 +397,4 @@ impl<'a> Attempt<'a> {
         );
         ends
     }
-}
-
-fn encode(state: &State) -> anyhow::Result<String> {
-    Ok(String::from_utf8(state.encode()?)?)
 }

@@ -8,6 +8,7 @@ use lakebed_blobstore::{BlobStore, Limits, file_address};
 use lakebed_control_client::backups;
 use lakebed_control_client::recoveries::ControlListing;
 use lakebed_placement::recovery::aftermath;
+use lakebed_placement::replicated::{Replicated, Tables};
 use lakebed_placement::{State, StateVersion};
 use lakebed_storage_format::control::BackupError;
 use lakebed_storage_format::recovery::{Record, Scope, claim_path};
@@ -36,6 +37,8 @@ pub fn open(address: &str) -> anyhow::Result<BlobStore> {
 pub struct Backup {
     pub scope: Scope,
     pub state: State,
+    /// They pass through unchanged. The controllers keep the rows of the tenants that they install.
+    pub tables: Tables,
     /// The newest version in the store. `state` is older if that one is corrupt.
     pub version: StateVersion,
     /// The recovery that `state` comes from, if it was interrupted after it took effect.
@@ -129,14 +132,15 @@ impl Backup {
         // Backups of earlier epochs no longer count, whenever they arrive.
         let first =
             versions.partition_point(|version| Some(version.epoch) < last.map(|last| last.epoch.get()));
-        let state = match newest_readable(store, &versions[first..]).await? {
-            Some(state) => state,
-            None => decode(
+        let whole = match newest_readable(store, &versions[first..]).await? {
+            Some(whole) => whole,
+            None => decode_whole(
                 &last
                     .context("every backup of the controllers' state is corrupt")?
                     .state,
             )?,
         };
+        let (state, tables) = whole.into_parts();
         ensure!(
             state.version().map(|version| Epoch::new(version.epoch)) >= corrupt,
             "the record of the last recovery is corrupt, and no later backup is readable"
@@ -170,6 +174,7 @@ impl Backup {
             archived_lsns: BTreeMap::new(),
             scope: Scope::Cluster,
             state,
+            tables,
             version,
             interrupted: last.filter(|_| first == versions.len()).cloned(),
             next_epoch: Epoch::new(used.get() + 1),
@@ -215,7 +220,8 @@ impl Backup {
             let Some(encoded) = is_addition.then_some(&record.state).or(record.left_out.as_ref()) else {
                 continue;
             };
-            let state = aftermath::leave_out(&mut decode(encoded)?, &wanted);
+            let (mut recorded, tables) = decode_whole(encoded)?.into_parts();
+            let state = aftermath::leave_out(&mut recorded, &wanted);
             if !state.tenants.is_empty() {
                 let left_out = serde_json::from_value::<Report>(record.report.clone())?.left_out;
                 return Ok(Some(Backup {
@@ -225,6 +231,7 @@ impl Backup {
                         .collect(),
                     scope: Scope::Tenants,
                     state,
+                    tables,
                     interrupted: is_addition.then(|| record.clone()),
                     ..self.clone()
                 }));
@@ -237,12 +244,16 @@ impl Backup {
 }
 
 pub fn decode(state: &str) -> anyhow::Result<State> {
-    State::decode(state.as_bytes()).context("cannot read the state in a recovery record")
+    Ok(decode_whole(state)?.into_parts().0)
 }
 
-async fn newest_readable(store: &BlobStore, versions: &[StateVersion]) -> anyhow::Result<Option<State>> {
+fn decode_whole(state: &str) -> anyhow::Result<Replicated> {
+    Replicated::decode(state.as_bytes()).context("cannot read the state in a recovery record")
+}
+
+async fn newest_readable(store: &BlobStore, versions: &[StateVersion]) -> anyhow::Result<Option<Replicated>> {
     for version in versions.iter().rev() {
-        match backups::read(store, version).await {
+        match backups::read_whole(store, version).await {
             Err(error) if error.downcast_ref() == Some(&BackupError::Corrupt) => {
                 eprintln!("warning: {error:#}; using the one before, which lacks the last changes");
             }

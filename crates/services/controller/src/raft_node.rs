@@ -6,6 +6,7 @@
 //!
 //! * [`driver`]: the thread that owns raft. Nothing is sent or applied before it is durable.
 //! * [`storage`], [`log_file`], [`snapshot_file`]: what survives a crash, and the checks when it is read.
+//! * `machine`: the applied state and tables.
 //! * [`stamps`]: the clock that commands carry.
 //!
 //! Members exchange [`Message`]s through [`Outgoing`] and [`RaftNode::step`]; [`messages`] converts them for the network.
@@ -15,6 +16,7 @@
 pub mod disk;
 mod driver;
 pub mod log_file;
+mod machine;
 mod membership;
 pub(crate) mod messages;
 mod slog_bridge;
@@ -25,12 +27,13 @@ pub mod storage;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::sync::{Arc, RwLockReadGuard, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use lakebed_placement::entry::{LogEntry, TenantUpdate, UpgradeStep};
 use lakebed_placement::records::RecordChange;
+use lakebed_placement::replicated::Tables;
 use lakebed_placement::{Change, Command, Outcome, Rejection, Stamped, State};
 use lakebed_types::{TenantId, TimelineId};
 use raft::eraftpb::Message;
@@ -38,6 +41,7 @@ use tokio::sync::{oneshot, watch};
 
 use disk::DiskError;
 use driver::{Driver, Input};
+use machine::StateMachine;
 pub use membership::MemberChange;
 use stamps::Stamps;
 
@@ -179,7 +183,7 @@ impl Published {
 /// A running member.
 pub struct RaftNode {
     inputs: SyncSender<Input>,
-    state: Arc<RwLock<State>>,
+    machine: Arc<StateMachine>,
     status: watch::Receiver<RaftStatus>,
     published: Weak<Published>,
     stamps: Stamps,
@@ -190,10 +194,10 @@ impl RaftNode {
     /// Opens the member's directory and starts its driver.
     pub fn start(config: RaftConfig, outgoing: Outgoing) -> Result<RaftNode, RaftError> {
         let (inputs, received) = sync_channel(MAX_QUEUED_INPUTS);
-        let state = Arc::new(RwLock::new(State::default()));
+        let machine = Arc::new(StateMachine::default());
         let publish = Arc::new(Published::default());
         let (status, published) = (publish.status.subscribe(), Arc::downgrade(&publish));
-        let mut driver = Driver::open(config, received, outgoing, state.clone(), publish)?;
+        let mut driver = Driver::open(config, received, outgoing, machine.clone(), publish)?;
         driver.publish_status();
         let thread = std::thread::Builder::new()
             .name("raft".to_owned())
@@ -201,7 +205,7 @@ impl RaftNode {
             .map_err(RaftError::Thread)?;
         Ok(RaftNode {
             inputs,
-            state,
+            machine,
             status,
             published,
             stamps: Stamps::new(),
@@ -233,25 +237,17 @@ impl RaftNode {
         command: Command,
         timeout: Duration,
     ) -> Result<Outcome, ProposeError> {
-        let known = {
-            let state = self.state();
-            // The entry would keep the previous release from opening the log.
-            if matches!(command, Command::Change(_)) && state.cluster.is_none() {
-                return Err(Rejection::UpgradeIncomplete.into());
-            }
-            state.clock_unix_micros
+        // The entry would keep the previous release from opening the log.
+        if matches!(command, Command::Change(_)) && self.state().cluster.is_none() {
+            return Err(Rejection::UpgradeIncomplete.into());
+        }
+        let entry = |at_unix_micros| {
+            LogEntry::Command(Box::new(Stamped {
+                at_unix_micros,
+                command,
+            }))
         };
-        let limit = match command {
-            Command::Change(Change::Recover { .. }) => MAX_RECOVERY_BYTES,
-            Command::Change(Change::Lake(_)) => MAX_LAKE_COMMAND_BYTES,
-            _ => MAX_COMMAND_BYTES,
-        };
-        let stamped = Stamped {
-            at_unix_micros: self.stamps.next(known, unix_micros()),
-            command,
-        };
-        self.append(term, LogEntry::Command(Box::new(stamped)), limit, timeout)
-            .await
+        self.propose_entry(term, entry, timeout).await
     }
 
     /// As [`propose_in`](Self::propose_in). Every member must read the format of the update.
@@ -262,13 +258,12 @@ impl RaftNode {
         update: TenantUpdate,
         timeout: Duration,
     ) -> Result<Outcome, ProposeError> {
-        let at_unix_micros = self.stamps.next(self.state().clock_unix_micros, unix_micros());
-        let entry = LogEntry::UpdateTenant {
+        let entry = |at_unix_micros| LogEntry::UpdateTenant {
             at_unix_micros,
             tenant,
             update,
         };
-        self.append(Some(term), entry, MAX_COMMAND_BYTES, timeout).await
+        self.propose_entry(Some(term), entry, timeout).await
     }
 
     /// As [`propose`](Self::propose). Every member must read the format of the change.
@@ -277,12 +272,11 @@ impl RaftNode {
         change: RecordChange,
         timeout: Duration,
     ) -> Result<Outcome, ProposeError> {
-        let at_unix_micros = self.stamps.next(self.state().clock_unix_micros, unix_micros());
-        let entry = LogEntry::Records {
+        let entry = |at_unix_micros| LogEntry::Records {
             at_unix_micros,
             change,
         };
-        self.append(None, entry, MAX_COMMAND_BYTES, timeout).await
+        self.propose_entry(None, entry, timeout).await
     }
 
     /// As [`propose_in`](Self::propose_in). Every member must read the format of the step.
@@ -293,27 +287,28 @@ impl RaftNode {
         step: UpgradeStep,
         timeout: Duration,
     ) -> Result<Outcome, ProposeError> {
-        let at_unix_micros = self.stamps.next(self.state().clock_unix_micros, unix_micros());
-        let entry = LogEntry::Upgrade {
+        let entry = |at_unix_micros| LogEntry::Upgrade {
             at_unix_micros,
             tenant,
             timeline,
             step,
         };
-        self.append(term, entry, MAX_COMMAND_BYTES, timeout).await
+        self.propose_entry(term, entry, timeout).await
     }
 
-    async fn append(
+    /// As [`propose_in`](Self::propose_in), for the entry that `entry` makes of a timestamp. Every member must read its format.
+    pub(crate) async fn propose_entry(
         &self,
         term: Option<u64>,
-        entry: LogEntry,
-        limit: usize,
+        entry: impl FnOnce(i64) -> LogEntry,
         timeout: Duration,
     ) -> Result<Outcome, ProposeError> {
+        let known = self.state().clock_unix_micros;
+        let entry = entry(self.stamps.next(known, unix_micros()));
         let data = entry
             .encode()
             .map_err(|error| ProposeError::Unstorable(error.to_string()))?;
-        if data.len() > limit {
+        if data.len() > max_bytes(&entry) {
             return Err(ProposeError::Unstorable(format!(
                 "{} bytes are too many",
                 data.len()
@@ -430,8 +425,13 @@ impl RaftNode {
 
     /// The state that this member has applied. To be held briefly: the driver waits for it.
     pub fn state(&self) -> RwLockReadGuard<'_, State> {
-        // The state machine does not panic; were it to, the driver stops and nothing new is applied.
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.machine.state()
+    }
+
+    /// The tables that this member has applied. They match a [`state`](Self::state) that the caller holds. Drop them soon: the
+    /// driver copies tables that are still shared when it applies an entry.
+    pub(crate) fn tables(&self) -> Arc<Tables> {
+        self.machine.tables()
     }
 
     /// Follows where the member stands; changes whenever something was applied.
@@ -448,6 +448,21 @@ impl Drop for RaftNode {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
+    }
+}
+
+fn max_bytes(entry: &LogEntry) -> usize {
+    match entry {
+        LogEntry::Command(stamped) => match stamped.command {
+            Command::Change(Change::Recover { .. }) => MAX_RECOVERY_BYTES,
+            Command::Change(Change::Lake(_)) => MAX_LAKE_COMMAND_BYTES,
+            _ => MAX_COMMAND_BYTES,
+        },
+        LogEntry::Records {
+            change: RecordChange::Lake(_),
+            ..
+        } => MAX_LAKE_COMMAND_BYTES,
+        _ => MAX_COMMAND_BYTES,
     }
 }
 

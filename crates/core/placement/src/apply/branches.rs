@@ -259,10 +259,7 @@ impl State {
             return Err(Rejection::NotEmpty);
         }
         tenant.timelines.remove(&timeline_id);
-        self.leases.remove(&crate::versions::lease_name(timeline_id));
-        for name in crate::records::lease_names(timeline_id) {
-            self.leases.remove(&name);
-        }
+        crate::compat::forget_timeline(self, timeline_id);
         Ok(Outcome::Applied)
     }
 }

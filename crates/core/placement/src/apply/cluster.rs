@@ -47,7 +47,7 @@ impl State {
         match change {
             Change::SetStore { store } => set(&mut cluster.store, Some(store)),
             Change::SetController { id, member } => set_controller(cluster, id, member),
-            Change::Recover { state } => super::recovery::apply(self, &state),
+            Change::Recover { state } => super::recovery::apply(self, &mut Default::default(), &state),
             Change::SkipGenerations => {
                 self.tenants
                     .values_mut()

@@ -1,13 +1,17 @@
 //! [`Change::Recover`]: installs a recovered state, or adds tenants that an earlier recovery left out.
 
+use std::mem::take;
+
 use serde::{Deserialize, Serialize};
 
 use super::{Applied, changed};
 use crate::change::Change;
 use crate::command::{Outcome, Rejection};
+use crate::compat::{self, LEFT_OUT};
 use crate::name::Name;
 use crate::recovery::aftermath;
-use crate::state::{Node, RECOVERY_FORMAT, State, decode_versioned};
+use crate::replicated::{Replicated, Tables};
+use crate::state::{Node, RECOVERY_FORMAT, State};
 
 /// The second form of the command's argument, since format 5.
 #[derive(Serialize, Deserialize)]
@@ -18,17 +22,31 @@ struct Addition {
 impl Change {
     /// The command that adds those tenants of `part` that are still left out.
     pub fn recover_tenants(part: State) -> Result<Change, serde_json::Error> {
-        let state =
-            serde_json::to_string(&(part.format().max(RECOVERY_FORMAT), Addition { add_tenants: part }))?;
+        Change::add_recovered(part.into())
+    }
+
+    /// As [`recover_tenants`](Self::recover_tenants), with the tenants' rows of the tables.
+    pub fn add_recovered(part: Replicated) -> Result<Change, serde_json::Error> {
+        let (add_tenants, tables) = part.into_parts();
+        let format = add_tenants.format().max(RECOVERY_FORMAT);
+        let state = tables.encode_beside(format, &Addition { add_tenants })?;
+        Ok(Change::Recover { state })
+    }
+
+    /// The command that replaces the state and the tables.
+    pub fn install_recovered(whole: Replicated) -> Result<Change, serde_json::Error> {
+        let state = whole.tables().encode_beside(whole.format(), whole.state())?;
         Ok(Change::Recover { state })
     }
 }
 
-pub(super) fn apply(state: &mut State, encoded: &str) -> Applied {
-    if let Ok(Addition { add_tenants }) = decode_versioned(encoded.as_bytes()) {
-        return add(state, add_tenants);
+/// The proposer checks the records. A check here could reject an entry that members of an earlier release have applied.
+pub(crate) fn apply(state: &mut State, tables: &mut Tables, encoded: &str) -> Applied {
+    if let Ok((Addition { add_tenants }, backed_up)) = Tables::decode_beside(encoded.as_bytes()) {
+        return add(state, tables, add_tenants, backed_up);
     }
-    let mut recovered = State::decode(encoded.as_bytes()).map_err(|_| invalid())?;
+    let (mut recovered, backed_up) =
+        Tables::decode_beside::<State>(encoded.as_bytes()).map_err(|_| invalid())?;
     let (own, theirs) = state
         .cluster
         .as_ref()
@@ -41,10 +59,10 @@ pub(super) fn apply(state: &mut State, encoded: &str) -> Applied {
     theirs.controllers.clone_from(&own.controllers);
     recovered.clock_unix_micros = recovered.clock_unix_micros.max(state.clock_unix_micros);
     // The recovery may have discarded timelines.
-    let leases = recovered.leases.clone();
-    recovered.take_origins(&leases);
-    recovered.take_records(&leases);
+    compat::prune_timeline_records(&mut recovered);
+    let rows = backed_up.recovered_with(&recovered);
     *state = recovered;
+    tables.replace(state, rows);
     Ok(Outcome::Applied)
 }
 
@@ -52,22 +70,22 @@ fn invalid() -> Rejection {
     Rejection::Invalid("the recovered state is not valid")
 }
 
-fn add(state: &mut State, mut part: State) -> Applied {
+fn add(state: &mut State, tables: &mut Tables, mut part: State, backed_up: Tables) -> Applied {
     let mut lake = part.cluster.take().ok_or_else(invalid)?.lake;
-    part.tenants.retain(|id, _| {
-        !state.tenants.contains_key(id) && state.leases.remove(&aftermath::left_out_lease(*id)).is_some()
-    });
+    part.tenants
+        .retain(|id, _| !state.tenants.contains_key(id) && LEFT_OUT.remove(state, *id));
     let is_new = !part.tenants.is_empty();
+    let rows = backed_up.recovered_with(&part);
     if let Some(until) = aftermath::held_until(&part, state.clock_unix_micros).filter(|_| is_new) {
         aftermath::hold(state, until);
     }
     // A node that was removed meanwhile returns as one that is down, so that the repair replaces it.
     let loads = part.loads();
-    for (id, node) in part.nodes.into_iter().filter(|(id, _)| loads[id] > 0) {
+    for (id, node) in take(&mut part.nodes).into_iter().filter(|(id, _)| loads[id] > 0) {
         let address = String::new();
         state.nodes.entry(id).or_insert(Node { address, ..node });
     }
-    for (id, tenant) in part.tenants {
+    for (id, tenant) in take(&mut part.tenants) {
         state.tenants.insert(id, tenant);
         state.rename_displaced_endpoints(id, None);
         if let Some(cluster) = &mut state.cluster {
@@ -78,9 +96,10 @@ fn add(state: &mut State, mut part: State) -> Applied {
             }
         }
     }
-    part.leases.extend(state.leases.clone());
-    state.take_origins(&part.leases);
-    state.take_records(&part.leases);
+    compat::merge_timeline_records(state, &part);
+    if is_new {
+        tables.absorb(state, rows);
+    }
     Ok(changed(is_new))
 }
 

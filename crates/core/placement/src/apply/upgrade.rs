@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::Applied;
 use super::branches::named;
 use crate::branch_point::family;
+use crate::compat::ORIGIN;
 use crate::endpoint::Mode;
 use crate::recovery::site_of;
 use crate::versions::Origin;
@@ -115,7 +116,7 @@ impl UpgradeStep {
                 found.state = TimelineState::Creating;
                 (found.start_lsn, found.start_last_record) = (start_lsn, last_record);
                 (found.created_unix_micros, found.expires_unix_micros) = (now, expires_unix_micros);
-                state.set_origin(timeline, Origin { cluster, branch_lsn });
+                ORIGIN.set(state, timeline, &Origin { cluster, branch_lsn });
                 let donor = parent.and_then(|parent| state.endpoint_donor(id, parent));
                 state.add_default_endpoints(Some((id, timeline)), donor);
                 Ok(Outcome::Applied)
@@ -181,7 +182,7 @@ fn begin(
     let tenant = state.tenant_mut(id)?;
     tenant.timelines.insert(timeline, child);
     state.give_name(id, name, timeline)?;
-    state.set_origin(timeline, Origin { cluster, branch_lsn });
+    ORIGIN.set(state, timeline, &Origin { cluster, branch_lsn });
     Ok(Outcome::Applied)
 }
 

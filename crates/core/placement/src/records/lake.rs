@@ -6,20 +6,15 @@ use lakebed_lake_spec::{Definition, Options, Spec};
 use lakebed_types::TenantId;
 use serde::{Deserialize, Serialize};
 
-use super::{lease_name, permanent};
+use crate::compat::{LAKE_JOB, LEFT_OUT, MASK_KEY};
 use crate::encryption::WrappedTenantKey;
 use crate::lake::{Job, LakeChange, LakeRejection, MaskKey};
-use crate::recovery::aftermath::left_out_lease;
-use crate::{Name, Outcome, Rejection, State, StateVersion};
+use crate::{Outcome, Rejection, State, StateVersion};
 
 /// The controllers' environment variable with the URI of the key for [`WrappedMaskKey::Cluster`].
 pub const WRAPPING_KEY_VARIABLE: &str = "LAKEBED_MASK_WRAPPING_KEY";
 /// The most that the options of all jobs take as JSON.
 const MAX_OPTIONS_BYTES: usize = 512 << 10;
-/// Followed by a job's ID.
-const JOB: &str = "lake-job-";
-/// Followed by a tenant's ID.
-const KEY: &str = "mask-key-";
 
 /// An encrypted mask key. It is no secret.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -32,7 +27,7 @@ pub enum WrappedMaskKey {
 }
 
 #[derive(Serialize, Deserialize)]
-struct JobRecord {
+pub(crate) struct JobRecord {
     tenant: TenantId,
     options: Options,
     /// The last refresh request that is an erasure.
@@ -40,7 +35,7 @@ struct JobRecord {
 }
 
 #[derive(Serialize, Deserialize)]
-struct KeyRecord {
+pub(crate) struct KeyRecord {
     key: WrappedMaskKey,
     /// The last state that had it as plain text.
     plain_until: Option<StateVersion>,
@@ -75,30 +70,6 @@ pub enum LakeRecordChange {
     DeleteKey(TenantId),
 }
 
-fn job_lease(id: u64) -> Name {
-    lease_name(&format!("{JOB}{id}"))
-}
-
-fn key_lease(tenant: TenantId) -> Name {
-    lease_name(&format!("{KEY}{tenant}"))
-}
-
-fn json(record: &impl Serialize) -> String {
-    serde_json::to_string(record).expect("a record is plain data")
-}
-
-/// The leases whose names continue with `kind`: the name, its end, and the record.
-fn records<'a>(state: &'a State, kind: &str) -> impl Iterator<Item = (&'a Name, &'a str, &'a str)> + use<'a> {
-    let (first, prefix) = (
-        lease_name(&format!("{kind}0")),
-        format!("{}{kind}", super::PREFIX),
-    );
-    let leases = state.leases.range(first..);
-    leases.map_while(move |(name, lease)| {
-        Some((name, name.as_str().strip_prefix(&prefix)?, lease.holder.as_str()))
-    })
-}
-
 fn take_plain_key(state: &mut State, tenant: TenantId) -> Option<MaskKey> {
     state
         .cluster
@@ -127,15 +98,12 @@ impl LakeRecordChange {
                 if state.lake().is_none_or(|lake| lake.last_id != last_job) {
                     return Ok(Outcome::Unchanged);
                 }
-                let plain_until = match (take_plain_key(state, tenant), state.key_record(tenant)) {
+                let plain_until = match (take_plain_key(state, tenant), MASK_KEY.get(state, tenant)) {
                     (Some(_), _) => state.version().cloned(),
                     (None, Some(known)) if known.key != key => known.plain_until,
                     (None, _) => return Ok(Outcome::Unchanged),
                 };
-                state.leases.insert(
-                    key_lease(tenant),
-                    permanent(json(&KeyRecord { key, plain_until })),
-                );
+                MASK_KEY.set(state, tenant, &KeyRecord { key, plain_until });
                 Ok(Outcome::Applied)
             }
             LakeRecordChange::DeleteKey(tenant) => {
@@ -147,11 +115,8 @@ impl LakeRecordChange {
                         "the tenant has lake jobs with a policy, which need its mask key; delete them first",
                     ));
                 }
-                match (
-                    take_plain_key(state, tenant),
-                    state.leases.remove(&key_lease(tenant)),
-                ) {
-                    (None, None) => Ok(Outcome::Unchanged),
+                match (take_plain_key(state, tenant), MASK_KEY.remove(state, tenant)) {
+                    (None, false) => Ok(Outcome::Unchanged),
                     _ => Ok(Outcome::Applied),
                 }
             }
@@ -168,17 +133,15 @@ fn create_job(
     let LakeChange::Create { tenant, .. } = create else {
         return Err(Rejection::Invalid("the command creates no lake job"));
     };
-    let record = (!options.is_empty()).then(|| {
-        json(&JobRecord {
-            tenant,
-            options,
-            erasure: None,
-        })
+    let record = (!options.is_empty()).then_some(JobRecord {
+        tenant,
+        options,
+        erasure: None,
     });
-    let stored: usize = records(state, JOB).map(|(.., record)| record.len()).sum();
+    let stored = LAKE_JOB.total_bytes(state);
     if record
         .as_ref()
-        .is_some_and(|record| stored + record.len() > MAX_OPTIONS_BYTES)
+        .is_some_and(|record| stored + LAKE_JOB.bytes_of(record) > MAX_OPTIONS_BYTES)
     {
         return Err(Rejection::Invalid(
             "the column options of all lake jobs take at most 512 KiB; delete some jobs",
@@ -189,16 +152,18 @@ fn create_job(
     if let Some(key) = mask_key.filter(|_| !had_plain_key)
         && take_plain_key(state, tenant).is_some()
     {
-        state.leases.insert(
-            key_lease(tenant),
-            permanent(json(&KeyRecord {
+        MASK_KEY.set(
+            state,
+            tenant,
+            &KeyRecord {
                 key,
                 plain_until: None,
-            })),
+            },
         );
     }
-    let name = state.lake().map(|lake| job_lease(lake.last_id));
-    state.leases.extend(name.zip(record.map(permanent)));
+    if let Some((id, record)) = state.lake().map(|lake| lake.last_id).zip(record) {
+        LAKE_JOB.set(state, id, &record);
+    }
     Ok(Outcome::Applied)
 }
 
@@ -218,7 +183,7 @@ fn erase(state: &mut State, id: u64) -> Result<Outcome, Rejection> {
         erasure: Some(job.refreshes.saturating_add(1)),
     };
     state.change_lake(LakeChange::Refresh(id))?;
-    state.leases.insert(job_lease(id), permanent(json(&record)));
+    LAKE_JOB.set(state, id, &record);
     // A worker reads the definition only at a start, so the present run would serve an ordinary refresh.
     state.restart_job(id)
 }
@@ -228,22 +193,26 @@ pub(crate) fn settle(state: &mut State) {
     if state.records_since().is_none() {
         return;
     }
-    let is_awaited = |tenant| state.leases.contains_key(&left_out_lease(tenant));
+    let is_awaited = |tenant| LEFT_OUT.contains(state, tenant);
     let ids: BTreeSet<u64> = state.jobs().map(|(_, job)| job.id).collect();
-    let jobs = records(state, JOB).filter(|(_, id, record)| {
-        id.parse().is_ok_and(|id: u64| !ids.contains(&id))
-            && serde_json::from_str(record).is_ok_and(|record: JobRecord| !is_awaited(record.tenant))
-    });
-    let keys = records(state, KEY).filter(|(_, id, _)| {
-        id.parse()
-            .is_ok_and(|id: TenantId| !state.tenants.contains_key(&id) && !is_awaited(id))
-    });
-    for name in jobs
-        .chain(keys)
-        .map(|(name, ..)| name.clone())
-        .collect::<Vec<_>>()
-    {
-        state.leases.remove(&name);
+    let jobs: Vec<u64> = LAKE_JOB
+        .keys(state)
+        .filter(|id| {
+            !ids.contains(id)
+                && LAKE_JOB
+                    .get(state, *id)
+                    .is_some_and(|job| !is_awaited(job.tenant))
+        })
+        .collect();
+    let tenants: Vec<TenantId> = MASK_KEY
+        .keys(state)
+        .filter(|id| !state.tenants.contains_key(id) && !is_awaited(*id))
+        .collect();
+    for job in jobs {
+        LAKE_JOB.remove(state, job);
+    }
+    for tenant in tenants {
+        MASK_KEY.remove(state, tenant);
     }
 }
 
@@ -251,7 +220,7 @@ impl State {
     /// A job's settings, and the erasure that it has yet to serve.
     pub fn job_definition(&self, job: &Job) -> Definition {
         let mut definition = Definition::new(job.spec.clone(), Options::default());
-        if let Some(record) = self.record_lease::<JobRecord>(&job_lease(job.id)) {
+        if let Some(record) = LAKE_JOB.get(self, job.id) {
             definition.options = record.options;
             definition.erasure = record.erasure.filter(|request| *request > job.refreshed);
         }
@@ -265,19 +234,15 @@ impl State {
 
     /// A tenant's mask key, once it is wrapped.
     pub fn wrapped_mask_key(&self, tenant: TenantId) -> Option<WrappedMaskKey> {
-        self.key_record(tenant).map(|record| record.key)
+        MASK_KEY.get(self, tenant).map(|record| record.key)
     }
 
     /// The last state that had the plain text of a key that is now wrapped.
     pub fn mask_keys_exposed_until(&self) -> Option<StateVersion> {
         let tenants = self.lake()?.tenants.keys();
         tenants
-            .filter_map(|tenant| self.key_record(*tenant)?.plain_until)
+            .filter_map(|tenant| MASK_KEY.get(self, *tenant)?.plain_until)
             .max()
-    }
-
-    fn key_record(&self, tenant: TenantId) -> Option<KeyRecord> {
-        self.record_lease(&key_lease(tenant))
     }
 }
 

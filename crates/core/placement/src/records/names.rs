@@ -4,7 +4,8 @@
 use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
-use super::{BranchRef, Record, succession};
+use super::{BranchRef, succession};
+use crate::compat::FORMER_NAMES;
 use crate::{Name, Outcome, Rejection, State, Tenant, TimelineState};
 
 /// Older ones are forgotten.
@@ -14,11 +15,7 @@ const MAX_TTL_SECONDS: u64 = 3_153_600_000;
 
 /// Newest first.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct FormerNames(Vec<Name>);
-
-impl Record for FormerNames {
-    const KIND: &str = "names";
-}
+pub(crate) struct FormerNames(Vec<Name>);
 
 /// New properties of a branch. `None` keeps one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,10 +69,10 @@ impl BranchUpdate {
             succession::before_rename(state, tenant, timeline, &new);
             state.tenant_mut(tenant)?.branches.remove(&name);
             state.give_name(tenant, new, timeline)?;
-            let mut former: FormerNames = state.record(timeline).unwrap_or_default();
+            let mut former = FORMER_NAMES.get(state, timeline).unwrap_or_default();
             former.0.insert(0, name);
             former.0.truncate(MAX_FORMER_NAMES);
-            state.set_record(timeline, &former);
+            FORMER_NAMES.set(state, timeline, &former);
         }
         Ok(Outcome::Applied)
     }
@@ -84,10 +81,12 @@ impl BranchUpdate {
 impl State {
     /// The timeline of the branch that had this name before a rename. It may be deleted.
     pub fn formerly_named(&self, tenant: &Tenant, name: &Name) -> Option<TimelineId> {
-        self.recorded::<FormerNames>()
+        FORMER_NAMES
+            .keys(self)
             .filter(|id| tenant.timelines.contains_key(id))
             .find(|id| {
-                self.record(*id)
+                FORMER_NAMES
+                    .get(self, *id)
                     .is_some_and(|FormerNames(names)| names.contains(name))
             })
     }
@@ -101,9 +100,9 @@ impl State {
     ) -> Result<(), Rejection> {
         self.tenant_mut(tenant)?.branches.insert(name.clone(), timeline);
         if let Some(renamed) = self.formerly_named(&self.tenants[&tenant], &name) {
-            let mut former: FormerNames = self.record(renamed).unwrap_or_default();
+            let mut former = FORMER_NAMES.get(self, renamed).unwrap_or_default();
             former.0.retain(|other| *other != name);
-            self.set_record(renamed, &former);
+            FORMER_NAMES.set(self, renamed, &former);
         }
         Ok(())
     }

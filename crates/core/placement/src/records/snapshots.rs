@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use lakebed_types::{Lsn, NodeId, TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
-use super::{BranchRef, Record};
+use super::BranchRef;
+use crate::compat::{SCHEDULE, SNAPSHOT};
 use crate::{Name, Outcome, Rejection, State, Tenant, Timeline, TimelineState};
 
 const MAX_KEPT: u32 = 100;
@@ -83,10 +84,6 @@ impl Rule {
 /// A branch's schedule.
 pub type Schedule = BTreeMap<Period, Rule>;
 
-impl Record for Schedule {
-    const KIND: &str = "schedule";
-}
-
 /// Marks a timeline as a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -95,10 +92,6 @@ pub struct Snapshot {
     pub of: TimelineId,
     /// The rule that prunes it. None: only a user deletes it.
     pub period: Option<Period>,
-}
-
-impl Record for Snapshot {
-    const KIND: &str = "snapshot";
 }
 
 /// A snapshot to take.
@@ -144,9 +137,9 @@ impl NewSnapshot {
         state.give_name(tenant, self.name, self.timeline)?;
         state.inherit_origin(self.timeline, of, self.lsn);
         let period = self.scheduled.map(|(period, _)| period);
-        state.set_record(self.timeline, &Snapshot { of, period });
+        SNAPSHOT.set(state, self.timeline, &Snapshot { of, period });
         if period.is_some() {
-            state.set_record(of, &schedule);
+            SCHEDULE.set(state, of, &schedule);
         }
         Ok(Outcome::Applied)
     }
@@ -160,14 +153,14 @@ pub(super) fn schedule(state: &mut State, branch: &BranchRef, keep: Keep) -> Res
             "a schedule keeps at most 100 snapshots of each period",
         ));
     }
-    let mut schedule: Schedule = state.take_record(branch.timeline).unwrap_or_default();
+    let mut schedule = SCHEDULE.take(state, branch.timeline).unwrap_or_default();
     for (period, keep) in keep {
         let rule = schedule.entry(period).or_default();
         (rule.keep, rule.missed) = (keep, 0);
     }
     schedule.retain(|_, rule| rule.keep > 0);
     if !schedule.is_empty() {
-        state.set_record(branch.timeline, &schedule);
+        SCHEDULE.set(state, branch.timeline, &schedule);
     }
     Ok(Outcome::Applied)
 }
@@ -191,7 +184,8 @@ pub(super) fn prune(
         None => state.delete_branch(id, &name)?,
     };
     // If it is undeleted, it stays.
-    state.set_record(
+    SNAPSHOT.set(
+        state,
         timeline,
         &Snapshot {
             period: None,
@@ -208,17 +202,17 @@ pub(super) fn is_live(timeline: &Timeline) -> bool {
 impl State {
     /// None unless the timeline is a snapshot.
     pub fn snapshot(&self, timeline: TimelineId) -> Option<Snapshot> {
-        self.record(timeline)
+        SNAPSHOT.get(self, timeline)
     }
 
     /// The schedule of the branch on this timeline.
     pub fn schedule(&self, timeline: TimelineId) -> Schedule {
-        self.record(timeline).unwrap_or_default()
+        SCHEDULE.get(self, timeline).unwrap_or_default()
     }
 
     /// The timelines that have a schedule.
     pub fn scheduled_timelines(&self) -> BTreeSet<TimelineId> {
-        self.recorded::<Schedule>().collect()
+        SCHEDULE.keys(self).collect()
     }
 
     /// Refuses a snapshot.

@@ -5,15 +5,14 @@
 use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
-use super::Record;
-use super::names::FormerNames;
-use super::snapshots::{Schedule, Snapshot};
+use super::snapshots::Snapshot;
+use crate::compat::{BACKUP_OF, FORMER_NAMES, SCHEDULE, SNAPSHOT, SOURCE};
 use crate::{Name, State};
 
 /// The branch that a branch was created from, or last reset to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Source {
+pub(crate) enum Source {
     /// It is the tenant's first, or detached.
     Nothing,
     /// The present timeline of that branch.
@@ -24,17 +23,9 @@ pub(super) enum Source {
     Uncertain(TimelineId),
 }
 
-impl Record for Source {
-    const KIND: &str = "source";
-}
-
 /// Marks a previous state with the present timeline of its branch.
 #[derive(Serialize, Deserialize)]
-pub(super) struct BackupOf(TimelineId);
-
-impl Record for BackupOf {
-    const KIND: &str = "backup";
-}
+pub(crate) struct BackupOf(TimelineId);
 
 fn source(state: &State, id: TenantId, timeline: TimelineId) -> Source {
     let found = state
@@ -44,7 +35,7 @@ fn source(state: &State, id: TenantId, timeline: TimelineId) -> Source {
     let Some((found, parent)) = found.and_then(|found| Some((found, found.parent?))) else {
         return Source::Nothing;
     };
-    if let Some(recorded) = state.record(timeline) {
+    if let Some(recorded) = SOURCE.get(state, timeline) {
         return recorded;
     }
     if state.cluster_of(id, timeline) != state.cluster_of(id, parent) {
@@ -73,7 +64,7 @@ fn timelines(state: &State, tenant: TenantId) -> Vec<TimelineId> {
 fn redirect(state: &mut State, tenant: TenantId, from: TimelineId, to: TimelineId) {
     for id in timelines(state, tenant) {
         if source(state, tenant, id) == Source::Branch(from) {
-            state.set_record(id, &Source::Branch(to));
+            SOURCE.set(state, id, &Source::Branch(to));
         }
     }
 }
@@ -90,10 +81,10 @@ pub(super) fn before_rename(state: &mut State, tenant: TenantId, timeline: Timel
         .map(|(id, _)| (id, source(state, tenant, id)))
         .collect();
     for (id, source) in children {
-        state.set_record(id, &source);
+        SOURCE.set(state, id, &source);
     }
     if is_promoted {
-        state.take_record::<BackupOf>(timeline);
+        BACKUP_OF.remove(state, timeline);
     }
 }
 
@@ -106,7 +97,7 @@ impl State {
 
     /// The present timeline of the branch whose previous state this is. That branch may be deleted.
     pub fn backup_of(&self, timeline: TimelineId) -> Option<TimelineId> {
-        self.record(timeline).map(|BackupOf(branch)| branch)
+        BACKUP_OF.get(self, timeline).map(|BackupOf(branch)| branch)
     }
 
     /// The timeline that a reset takes by default.
@@ -147,22 +138,22 @@ impl State {
             other => other,
         };
         redirect(self, tenant, old, new);
-        self.set_record(new, &inherited);
+        SOURCE.set(self, new, &inherited);
         for id in timelines(self, tenant) {
             if id == old || self.backup_of(id) == Some(old) {
-                self.set_record(id, &BackupOf(new));
+                BACKUP_OF.set(self, id, &BackupOf(new));
             }
             if let Some(snapshot) = self.snapshot(id).filter(|snapshot| snapshot.of == old) {
-                self.set_record(id, &Snapshot { of: new, ..snapshot });
+                SNAPSHOT.set(self, id, &Snapshot { of: new, ..snapshot });
             }
         }
         // A switch may promote a backup.
-        self.take_record::<BackupOf>(new);
-        if let Some(schedule) = self.take_record::<Schedule>(old) {
-            self.set_record(new, &schedule);
+        BACKUP_OF.remove(self, new);
+        if let Some(schedule) = SCHEDULE.take(self, old) {
+            SCHEDULE.set(self, new, &schedule);
         }
-        if let Some(names) = self.take_record::<FormerNames>(old) {
-            self.set_record(new, &names);
+        if let Some(names) = FORMER_NAMES.take(self, old) {
+            FORMER_NAMES.set(self, new, &names);
         }
     }
 
@@ -172,7 +163,7 @@ impl State {
             .backup_of(from)
             .or(self.snapshot(from).map(|snapshot| snapshot.of));
         if self.records_since().is_some() && owner != Some(timeline) {
-            self.set_record(timeline, &Source::Branch(from));
+            SOURCE.set(self, timeline, &Source::Branch(from));
         }
     }
 }

@@ -8,44 +8,32 @@ use lakebed_types::TenantId;
 
 use crate::cluster::Cluster;
 use crate::command::Rejection;
+use crate::compat::{self, LEFT_OUT};
 use crate::name::Name;
-use crate::state::{Lease, State};
+use crate::state::State;
 
 /// Name and holder of the lease that suspends purges, expiry and retention.
-pub const HOLD: &str = "lakebed.recovery.hold";
-/// Followed by a tenant's ID; the holder is its name.
-const LEFT_OUT: &str = "lakebed.recovery.left-out.";
+pub const HOLD: &str = compat::HOLD_NAME;
 
-fn lease_name(text: &str) -> Name {
-    text.parse().expect("reserved names are valid")
-}
-
-/// Whether this lease is part of the state: no client may take it, and a recovery keeps it.
+/// As [`compat::is_reserved`], but without the drains of agents.
 pub fn is_reserved(name: &Name) -> bool {
-    name.as_str() == HOLD
-        || name.as_str().starts_with(LEFT_OUT)
-        || crate::versions::is_origin(name)
-        || crate::records::is_record(name)
+    compat::is_aftermath(name) || compat::is_origin(name) || compat::is_record(name)
 }
 
 /// The lease that stands for a tenant that was left out.
 pub fn left_out_lease(tenant: TenantId) -> Name {
-    lease_name(&format!("{LEFT_OUT}{tenant}"))
+    LEFT_OUT.lease_name(tenant)
 }
 
 /// When the hold ends, if it is in force at `now_unix_micros`.
 pub fn held_until(state: &State, now_unix_micros: i64) -> Option<i64> {
-    let until = state.leases.get(&lease_name(HOLD))?.expires_unix_micros;
-    (until > now_unix_micros).then_some(until)
+    compat::hold_end(state).filter(|until| *until > now_unix_micros)
 }
 
 /// Starts or prolongs the hold.
 pub fn hold(state: &mut State, until_unix_micros: i64) {
-    let lease = Lease {
-        holder: HOLD.to_owned(),
-        expires_unix_micros: held_until(state, until_unix_micros).unwrap_or(until_unix_micros),
-    };
-    state.leases.insert(lease_name(HOLD), lease);
+    let end = held_until(state, until_unix_micros).unwrap_or(until_unix_micros);
+    compat::set_hold_end(state, end);
 }
 
 /// Restarts the grace periods that are over: the backup may have missed an undelete.
@@ -64,10 +52,7 @@ pub fn restart_grace_periods(state: &mut State, now_unix_micros: i64, until_unix
 
 /// The tenants that are not recovered yet, with their names.
 pub fn left_out(state: &State) -> impl Iterator<Item = (TenantId, &str)> {
-    state.leases.iter().filter_map(|(name, lease)| {
-        let tenant = name.as_str().strip_prefix(LEFT_OUT)?.parse().ok()?;
-        Some((tenant, lease.holder.as_str()))
-    })
+    compat::left_out(state)
 }
 
 /// What users are told about such a tenant.
@@ -97,11 +82,8 @@ pub fn leave_out(state: &mut State, tenants: &BTreeSet<TenantId>) -> State {
             .collect(),
         ..State::default()
     };
-    part.take_origins(&state.leases);
-    state.leases.retain(|name, _| !part.leases.contains_key(name));
-    let leases = state.leases.clone();
-    part.take_records(&leases);
-    state.take_records(&leases);
+    compat::copy_timeline_records(&mut part, state);
+    compat::prune_timeline_records(state);
     if let Some(cluster) = &mut state.cluster {
         let moved = part.cluster.insert(Cluster {
             tokens: Default::default(),
@@ -120,11 +102,7 @@ pub fn leave_out(state: &mut State, tenants: &BTreeSet<TenantId>) -> State {
             .collect();
     }
     for (id, tenant) in &part.tenants {
-        let lease = Lease {
-            holder: tenant.name.to_string(),
-            expires_unix_micros: i64::MAX,
-        };
-        state.leases.insert(left_out_lease(*id), lease);
+        LEFT_OUT.set(state, *id, &tenant.name);
     }
     part
 }

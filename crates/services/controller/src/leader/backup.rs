@@ -249,7 +249,7 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
         let state = controller.raft.state();
         let version = state.version().cloned().context("the state has no version")?;
         let encoded = (!versions.contains(&version))
-            .then(|| state.encode())
+            .then(|| controller.raft.tables().encode(&state))
             .transpose()?;
         (
             version,

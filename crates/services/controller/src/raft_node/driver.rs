@@ -5,17 +5,19 @@
 //! applied, proposers answered. Proposals that arrive during one fsync share the next.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use lakebed_placement::Outcome;
 use lakebed_placement::entry::LogEntry;
-use lakebed_placement::{Outcome, State};
+use lakebed_placement::replicated::Replicated;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole, Storage};
 use tokio::sync::oneshot;
 
+use super::machine::StateMachine;
 use super::storage::{DurableLog, first_snapshot};
 use super::{
     ELECTION_TICKS, MemberChange, Outgoing, ProposeError, Published, RaftConfig, RaftError, RaftStatus,
@@ -66,7 +68,7 @@ pub(super) struct Driver {
     raw: RawNode<DurableLog>,
     inputs: Receiver<Input>,
     outgoing: Outgoing,
-    state: Arc<RwLock<State>>,
+    machine: Arc<StateMachine>,
     publish: Arc<Published>,
     tick: Duration,
     snapshot_every_entries: u64,
@@ -87,17 +89,17 @@ impl Driver {
         config: RaftConfig,
         inputs: Receiver<Input>,
         outgoing: Outgoing,
-        state: Arc<RwLock<State>>,
+        machine: Arc<StateMachine>,
         publish: Arc<Published>,
     ) -> Result<Driver, RaftError> {
         let storage = DurableLog::open(&config.directory, &config.voters)?;
         let snapshot = storage.last_snapshot();
         let applied = snapshot.get_metadata().index;
-        let restored = State::decode(&snapshot.data).map_err(|source| RaftError::Decode {
+        let restored = Replicated::decode(&snapshot.data).map_err(|source| RaftError::Decode {
             index: applied,
             source,
         })?;
-        *state.write().unwrap_or_else(PoisonError::into_inner) = restored;
+        machine.install(restored);
         let conf = snapshot.get_metadata().get_conf_state();
         if conf.voters.len() == 1 && conf.voters != [config.node_id] && conf.learners.is_empty() {
             let reason = format!(
@@ -124,7 +126,7 @@ impl Driver {
             needs_snapshot: false,
             inputs,
             outgoing,
-            state,
+            machine,
             publish,
             tick: config.tick,
             snapshot_every_entries: config.snapshot_every_entries,
@@ -403,9 +405,10 @@ impl Driver {
 
     fn install(&mut self, snapshot: raft::eraftpb::Snapshot) -> Result<(), RaftError> {
         let index = snapshot.get_metadata().index;
-        let state = State::decode(&snapshot.data).map_err(|source| RaftError::Decode { index, source })?;
+        let state =
+            Replicated::decode(&snapshot.data).map_err(|source| RaftError::Decode { index, source })?;
         self.raw.mut_store().install(snapshot)?;
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+        self.machine.install(state);
         self.applied = index;
         Ok(())
     }
@@ -439,7 +442,7 @@ impl Driver {
                         let entry = LogEntry::decode(&entry.data)
                             .map_err(|source| RaftError::Decode { index, source })?;
                         self.needs_snapshot |= entry.removes_secret();
-                        entry.apply(&mut self.state.write().unwrap_or_else(PoisonError::into_inner))
+                        self.machine.apply(&entry)
                     }
                 };
                 if let Err(rejection) = &result {
@@ -469,11 +472,7 @@ impl Driver {
         {
             return Ok(());
         }
-        let data = self
-            .state
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .encode()?;
+        let data = self.machine.encode()?;
         let conf = self.raw.raft.prs().conf().to_conf_state();
         let snapshot = self.raw.store().make_snapshot(self.applied, conf, data)?;
         let bytes = self.raw.store().log_bytes();

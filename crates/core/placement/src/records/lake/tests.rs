@@ -1,7 +1,7 @@
 use super::*;
 use crate::entry::LogEntry;
 use crate::fixture::{active, apply, initialized, tenant_id};
-use crate::recovery::aftermath::leave_out;
+use crate::recovery::aftermath::{leave_out, left_out_lease};
 
 /// A released job, the wrapping of its key, a job with options, an erasure of the first job, and the key's deletion.
 const COMMANDS: &str = include_str!("../../../../../../tests/fixtures/controller-lake-8.jsonl");
@@ -35,8 +35,10 @@ fn after(lines: &[usize]) -> State {
 }
 
 fn stored(state: &State) -> serde_json::Value {
-    let all = records(state, JOB).chain(records(state, KEY));
-    all.map(|(name, _, record)| (name.to_string(), record)).collect()
+    let jobs = LAKE_JOB.keys(state).map(|id| LAKE_JOB.lease_name(id));
+    let all = jobs.chain(MASK_KEY.keys(state).map(|id| MASK_KEY.lease_name(id)));
+    all.map(|name| (name.to_string(), state.leases[&name].holder.as_str()))
+        .collect()
 }
 
 #[test]

@@ -1,0 +1,289 @@
+//! Format 9: the value that the controllers replicate is the released [`State`] and typed [`Tables`] beside it.
+//!
+//! `State` can get no further field, so every new kind of record is a table. Until the first [`TableChange`], the value is stored
+//! exactly as its state is. From then on it is `[9, {"state": …, "tables": …}]`, which earlier releases refuse by its number.
+
+use serde::de::{Error as _, IgnoredAny};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::entry::LogEntry;
+use crate::operation::{OperationChange, Operations};
+use crate::state::{DecodeError, stored_format};
+use crate::{Change, Command, Outcome, Rejection, State, compat};
+
+/// The format of a state that has tables, and of a [`TableChange`].
+pub const TABLE_FORMAT: u32 = 9;
+
+/// A command of format 9. The first one raises the format for good, even if it is rejected, because it stays in the log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum TableChange {
+    /// Only raises the format.
+    Begin,
+    /// Stores the next revision of an operation.
+    Operation(Box<OperationChange>),
+}
+
+/// One field for each table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Rows {
+    operations: Operations,
+}
+
+impl Rows {
+    /// Removes the rows of tenants that `state` does not have.
+    fn settle(&mut self, state: &State) {
+        let Rows { operations } = self;
+        operations.settle(state);
+    }
+
+    /// Adapts rows that come from a backup.
+    fn recovered(&mut self) {
+        let Rows { operations } = self;
+        operations.recovered();
+    }
+
+    /// Adds the rows of other tenants.
+    fn absorb(&mut self, Rows { operations }: Rows) {
+        self.operations.absorb(operations);
+    }
+}
+
+/// The replicated records that are not in [`State`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tables {
+    is_enabled: bool,
+    rows: Rows,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Stored<S, T> {
+    state: S,
+    tables: T,
+}
+
+impl Tables {
+    /// Whether the state has format 9, which implies format 8. Until then the tables are empty.
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
+    /// The running and recent operations.
+    pub fn operations(&self) -> &Operations {
+        &self.rows.operations
+    }
+
+    /// [`Replicated::format`], for a caller that keeps the state separately.
+    pub fn format(&self, state: &State) -> u32 {
+        if self.is_enabled {
+            TABLE_FORMAT
+        } else {
+            state.format()
+        }
+    }
+
+    /// [`Replicated::encode`], for a caller that keeps the state separately.
+    pub fn encode(&self, state: &State) -> Result<Vec<u8>, serde_json::Error> {
+        self.encode_beside(state.format(), state).map(String::into_bytes)
+    }
+
+    /// [`Replicated::apply`], for a caller that keeps the state separately.
+    pub fn apply(&mut self, state: &mut State, entry: &LogEntry) -> Result<Outcome, Rejection> {
+        let outcome = match entry {
+            LogEntry::Tables {
+                at_unix_micros,
+                change,
+            } => self.change(state, *at_unix_micros, change.clone())?,
+            _ => {
+                self.rows.operations.permits(entry)?;
+                if let LogEntry::Command(stamped) = entry
+                    && let Command::Change(Change::Recover { state: encoded }) = &stamped.command
+                    && state.cluster.is_some()
+                {
+                    let recover = |state: &mut State| crate::apply::recovery::apply(state, self, encoded);
+                    state.transition(stamped.at_unix_micros, true, recover)?
+                } else {
+                    entry.apply(state)?
+                }
+            }
+        };
+        if outcome == Outcome::Applied {
+            self.rows.settle(state);
+        }
+        Ok(outcome)
+    }
+
+    fn change(
+        &mut self,
+        state: &mut State,
+        at_unix_micros: i64,
+        change: TableChange,
+    ) -> Result<Outcome, Rejection> {
+        // This comes first, so that the change's effect on the state maintains the records of format 8.
+        let enabled = state.transition(at_unix_micros, true, |state| match state.cluster {
+            Some(_) => Ok(self.enable(state)),
+            None => Err(Rejection::UpgradeIncomplete),
+        })?;
+        match change {
+            TableChange::Begin => Ok(enabled),
+            TableChange::Operation(change) => state.transition(at_unix_micros, true, |state| {
+                self.rows.operations.apply(state, *change)
+            }),
+        }
+    }
+
+    fn enable(&mut self, state: &mut State) -> Outcome {
+        let outcome = state.begin_records();
+        match std::mem::replace(&mut self.is_enabled, true) {
+            true => outcome,
+            false => Outcome::Applied,
+        }
+    }
+
+    /// What a recovery installs of these backed-up tables, along with the tenants of `part`.
+    pub(crate) fn recovered_with(mut self, part: &State) -> Tables {
+        if self.is_enabled {
+            self.rows.settle(part);
+            self.rows.recovered();
+        }
+        self
+    }
+
+    /// Replaces all rows by recovered ones. The format never falls.
+    pub(crate) fn replace(&mut self, state: &mut State, recovered: Tables) {
+        self.rows = recovered.rows;
+        if self.is_enabled || recovered.is_enabled {
+            self.enable(state);
+        }
+    }
+
+    /// Adds the rows of tenants that an earlier recovery left out.
+    pub(crate) fn absorb(&mut self, state: &mut State, recovered: Tables) {
+        if recovered.is_enabled {
+            self.rows.absorb(recovered.rows);
+            self.enable(state);
+        }
+    }
+
+    /// Stores `state` with the tables, or alone in `format` while there are none.
+    pub(crate) fn encode_beside(
+        &self,
+        format: u32,
+        state: &impl Serialize,
+    ) -> Result<String, serde_json::Error> {
+        let tables = &self.rows;
+        match self.is_enabled {
+            true => serde_json::to_string(&(TABLE_FORMAT, Stored { state, tables })),
+            false => serde_json::to_string(&(format, state)),
+        }
+    }
+
+    /// The inverse of [`encode_beside`](Self::encode_beside).
+    pub(crate) fn decode_beside<S: for<'a> Deserialize<'a>>(
+        bytes: &[u8],
+    ) -> Result<(S, Tables), DecodeError> {
+        if stored_format(bytes)? < TABLE_FORMAT {
+            let (_, state): (u32, S) = serde_json::from_slice(bytes)?;
+            return Ok((state, Tables::default()));
+        }
+        let (_, Stored { state, tables: rows }): (u32, Stored<S, Rows>) = serde_json::from_slice(bytes)?;
+        let (_, untyped): (u32, Stored<IgnoredAny, Value>) = serde_json::from_slice(bytes)?;
+        refuse_unknown_fields(&untyped.tables, &serde_json::to_vec(&rows)?)?;
+        Ok((
+            state,
+            Tables {
+                is_enabled: true,
+                rows,
+            },
+        ))
+    }
+}
+
+/// Fails if decoding has dropped a field of `stored`. Serde's attribute would miss those in the released types that a row contains.
+pub(crate) fn refuse_unknown_fields(stored: &Value, reencoded: &[u8]) -> Result<(), serde_json::Error> {
+    fn dropped<'a>(stored: &'a Value, kept: &Value) -> Option<&'a str> {
+        match stored {
+            Value::Object(fields) => fields.iter().find_map(|(name, value)| match kept.get(name) {
+                Some(kept) => dropped(value, kept),
+                None => Some(name.as_str()),
+            }),
+            Value::Array(items) => items
+                .iter()
+                .enumerate()
+                .find_map(|(at, item)| dropped(item, &kept[at])),
+            _ => None,
+        }
+    }
+    match dropped(stored, &serde_json::from_slice(reencoded)?) {
+        Some(name) => Err(serde_json::Error::custom(format!(
+            "unknown table or field `{name}`"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Everything that a Raft snapshot or a backup holds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Replicated {
+    state: State,
+    tables: Tables,
+}
+
+impl From<State> for Replicated {
+    fn from(state: State) -> Replicated {
+        Replicated::new(state, Tables::default())
+    }
+}
+
+impl Replicated {
+    /// Joins the parts.
+    pub fn new(state: State, tables: Tables) -> Replicated {
+        Replicated { state, tables }
+    }
+
+    /// Separates the parts.
+    pub fn into_parts(self) -> (State, Tables) {
+        (self.state, self.tables)
+    }
+
+    /// The released part.
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// The tables.
+    pub fn tables(&self) -> &Tables {
+        &self.tables
+    }
+
+    /// The format in which it is stored, and which every controller must read.
+    pub fn format(&self) -> u32 {
+        self.tables.format(&self.state)
+    }
+
+    /// Applies an entry of any kind. See [`State::apply`].
+    pub fn apply(&mut self, entry: &LogEntry) -> Result<Outcome, Rejection> {
+        self.tables.apply(&mut self.state, entry)
+    }
+
+    /// The stored form.
+    pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
+        self.tables.encode(&self.state)
+    }
+
+    /// Reads the stored form of any format.
+    ///
+    /// # Errors
+    /// The format is newer, or a record is corrupt, or a table or one of its fields is unknown.
+    pub fn decode(bytes: &[u8]) -> Result<Replicated, DecodeError> {
+        let (state, tables) = Tables::decode_beside(bytes)?;
+        compat::check(&state).map_err(serde_json::Error::custom)?;
+        Ok(Replicated { state, tables })
+    }
+}
+
+#[cfg(test)]
+mod tests;
