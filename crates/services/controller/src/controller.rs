@@ -32,7 +32,7 @@ use crate::peers::Peers;
 use crate::raft_node::{RaftConfig, RaftNode, RaftStatus};
 use crate::{lock, random, wire};
 use refusals::Refusals;
-use work::{BackupStatus, Claims, Endpoints, Keys, Waiting};
+use work::{BackupStatus, Claims, Endpoints, Keys, Signing, Waiting};
 
 /// The largest request: every message of the schema is small.
 pub(crate) const MAX_REQUEST_BYTES: usize = 1 << 20;
@@ -73,8 +73,7 @@ pub struct Controller {
     pub(crate) backup: watch::Sender<BackupStatus>,
     /// Held across the steps of a change of the Raft group.
     pub(crate) changing_members: tokio::sync::Mutex<()>,
-    /// Held from reading a tenant's settings until the merged ones are applied. Taken before `changing_members`.
-    pub(crate) changing_settings: tokio::sync::Mutex<()>,
+    pub(crate) signing: Signing,
     /// When it last gave up the leadership because it could not reach nodes.
     pub(crate) resigned: Mutex<Option<Instant>>,
     pub(crate) refusals: Refusals,
@@ -137,7 +136,7 @@ impl Controller {
             providers: Providers::from_environment(),
             backup: watch::Sender::default(),
             changing_members: tokio::sync::Mutex::default(),
-            changing_settings: tokio::sync::Mutex::default(),
+            signing: Signing::default(),
             resigned: Mutex::default(),
             refusals: Refusals::default(),
             credential_problems: Default::default(),

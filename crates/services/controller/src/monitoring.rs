@@ -18,13 +18,13 @@ use serde_json::{Value, json};
 
 use crate::controller::Controller;
 use crate::raft_node::unix_micros;
-use crate::service::Service;
+use crate::service::inventory::inventory;
+use crate::service::status::cluster_status;
 
 /// The metrics of the whole cluster. Only the leader has them, so that no series is reported twice.
 pub fn sample(controller: &Arc<Controller>, samples: &mut Samples) {
-    let service = Service::new(controller.clone());
-    let status = service.status(false);
-    let Some(inventory) = service.inventory(&status) else {
+    let status = cluster_status(controller, false);
+    let Some(inventory) = inventory(controller, &status) else {
         return;
     };
     for process in &inventory.processes {

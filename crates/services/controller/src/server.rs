@@ -19,7 +19,7 @@ use crate::config::ControllerConfig;
 pub use crate::controller::Controller;
 use crate::controller::LEADER_TIMEOUT;
 use crate::raft_transport::{self, RaftService};
-use crate::service::Service;
+use crate::service::{endpoints, grpc, mask_keys, snapshots};
 use crate::{access, join, leader, watchdog};
 
 /// Serves until `shutdown`; tells the address once requests are answered.
@@ -52,27 +52,25 @@ impl Controller {
         let background = [
             tokio::spawn(raft_transport::send(self.clone())),
             tokio::spawn(watchdog::run(self.clone())),
-            tokio::spawn(Service::announce_wrapping_key(self.clone())),
+            tokio::spawn(mask_keys::announce_wrapping_key(self.clone())),
             tokio::spawn(join::run(self.clone())),
             tokio::spawn(access::follow_trust(self.clone())),
             tokio::spawn(access::problems::report(self.clone())),
             tokio::spawn(leader::run(self.clone(), |controller| {
                 Box::pin(async move {
                     tokio::join!(
-                        Service::remove_temporary_endpoints(controller.clone()),
-                        Service::drain_agents(controller.clone()),
-                        Service::follow_schedules(controller.clone()),
-                        Service::maintain_mask_keys(controller.clone()),
-                        Service::resume_handovers(controller)
+                        endpoints::look_back::remove_temporary_endpoints(&controller),
+                        endpoints::drain::drain_agents(&controller),
+                        snapshots::follow_schedules(&controller),
+                        mask_keys::maintain_mask_keys(&controller),
+                        endpoints::handover::resume_handovers(&controller)
                     );
                 })
             })),
         ];
         tracing::info!(%address, node_id = self.config.node_id, "controller ready");
         let _ = on_ready.send(address);
-        let routes = Service::new(self.clone())
-            .into_routes()
-            .add_service(RaftServer::new(RaftService(self.clone())));
+        let routes = grpc::routes(self.clone()).add_service(RaftServer::new(RaftService(self.clone())));
         let (controller, told, mut raft) = (self.clone(), shutdown.clone(), self.raft.status());
         let served = GrpcServer::on(listener).serve_until(access::protect(routes, &self), async move {
             tokio::select! {

@@ -1,8 +1,9 @@
 //! What the leader's background tasks share with requests.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
+use lakebed_auth::token::Signer;
 use lakebed_placement::StateVersion;
 use lakebed_proto::v1;
 use lakebed_types::{NodeId, TenantId, TimelineId};
@@ -107,3 +108,6 @@ pub(crate) struct Waiting {
     pub lines: Vec<String>,
     pub progress: Vec<v1::StepProgress>,
 }
+
+/// This process's key for tokens, and the time until which it signs.
+pub(crate) type Signing = tokio::sync::Mutex<Option<(Arc<Signer>, u64)>>;

@@ -15,7 +15,7 @@ use super::inspect::{AGENT_TIMEOUT, is_running};
 use super::{Answer, Api};
 use crate::nodes::NodeError;
 use crate::rfc3339;
-use crate::service::Service;
+use crate::service::sizes::add_sizes;
 
 super::rules::routes! {
     get_usage: GetEndpoint,
@@ -54,7 +54,7 @@ async fn get_usage(State(api): State<Api>, Path(path): Path<EndpointPath>) -> An
         read_only: true,
     };
     let mut branch = [client.resolve_branch(request).await?.into_inner()];
-    on_behalf_of(None, Service::new(api.controller.clone()).add_sizes(&mut branch)).await;
+    on_behalf_of(None, add_sizes(&api.controller.nodes, &mut branch)).await;
     let history = on_behalf_of(None, history(&api, &endpoint)).await;
     let series = |value: fn(&UsageSample, &UsageSample) -> Option<f64>| {
         let interval = |pair: &[UsageSample]| {

@@ -5,99 +5,165 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
-use lakebed_proto::v1::agent_placement_server::AgentPlacementServer;
-use lakebed_proto::v1::branch_imports_server::BranchImportsServer;
-use lakebed_proto::v1::branch_upgrades_server::BranchUpgradesServer;
-use lakebed_proto::v1::branches_server::BranchesServer;
-use lakebed_proto::v1::controller_server::ControllerServer;
-use lakebed_proto::v1::endpoint_logs_server::EndpointLogsServer;
-use lakebed_proto::v1::endpoint_restarts_server::EndpointRestartsServer;
-use lakebed_proto::v1::lake_erasure_server::LakeErasureServer;
-use lakebed_proto::v1::node_health_server::NodeHealthServer;
-use lakebed_proto::v1::tenant_settings_server::TenantSettingsServer;
+use lakebed_transport::Caller;
+use tokio::sync::Mutex;
 use tonic::service::Routes;
 use tonic::{Request, Response};
 
-use super::{Answer, Service};
+use super::*;
 use crate::access::{caller, with_audit_result};
-use crate::controller::MAX_REQUEST_BYTES;
+use crate::config::ControllerConfig;
+use crate::controller::work::Signing;
+use crate::controller::{Controller, MAX_REQUEST_BYTES};
+use crate::nodes::Nodes;
+
+struct Service {
+    controller: Arc<Controller>,
+    /// Held from reading a tenant's settings until the merged ones are applied. Taken before `changing_members`.
+    changing_settings: Mutex<()>,
+}
+
+/// What a handler can be given.
+struct Context<'a> {
+    caller: Caller,
+    controller: &'a Arc<Controller>,
+    log: Log<'a>,
+    views: Views<'a>,
+    points: BranchPoints<'a>,
+    calls: AgentCalls<'a>,
+    nodes: &'a Nodes,
+    config: &'a ControllerConfig,
+    signing: &'a Signing,
+    changing_settings: &'a Mutex<()>,
+}
 
 impl Service {
-    pub(crate) fn into_routes(self) -> Routes {
-        let service = Arc::new(self);
-        Routes::new(ControllerServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES))
-            .add_service(
-                BranchUpgradesServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
-            )
-            .add_service(
-                BranchesServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
-            )
-            .add_service(
-                BranchImportsServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
-            )
-            .add_service(
-                EndpointRestartsServer::from_arc(service.clone())
-                    .max_decoding_message_size(MAX_REQUEST_BYTES),
-            )
-            .add_service(
-                AgentPlacementServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
-            )
-            .add_service(
-                LakeErasureServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
-            )
-            .add_service(
-                NodeHealthServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
-            )
-            .add_service(
-                EndpointLogsServer::from_arc(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES),
-            )
-            .add_service(TenantSettingsServer::from_arc(service).max_decoding_message_size(MAX_REQUEST_BYTES))
+    fn context(&self, caller: Caller) -> Context<'_> {
+        let controller = &self.controller;
+        Context {
+            caller,
+            controller,
+            log: Log::of(controller),
+            views: Views::of(controller),
+            points: BranchPoints::of(controller),
+            calls: AgentCalls::of(controller),
+            nodes: &controller.nodes,
+            config: &controller.config,
+            signing: &controller.signing,
+            changing_settings: &self.changing_settings,
+        }
     }
 }
 
-/// Runs an RPC, given the service `$s`, the caller `$c` and the request `$r`. The default, in the last arm, passes the
-/// request to the method of the same name.
+/// The handler of each RPC, given the [`Context`] `$c` and the request `$r`.
 #[rustfmt::skip]
 macro_rules! handle {
-    (advance_lake_copy, $s:tt, $c:tt, $r:tt) => { $s.advance_copy(&$c, $r).await? };
-    (control_lake_job, $s:tt, $c:tt, $r:tt) => { $s.control_job(&$c.principal, $r).await? };
-    (create_lake_job, $s:tt, $c:tt, $r:tt) => {
-        $s.create_job(&$c, $r).await.map(|(job, made)| with_audit_result(job, &made))?
+    (claim_endpoint, $c:tt, $r:tt) => { agents::claim_endpoint($c.controller, $r).await? };
+    (register_agent, $c:tt, $r:tt) => { agents::register_agent($c.controller, $r).await? };
+    (register_gateway, $c:tt, $r:tt) => { agents::register_gateway($c.controller, $r).await? };
+    (resolve_endpoint, $c:tt, $r:tt) => { agents::resolve_endpoint($c.controller, &$r.name).await? };
+    (list_audit, $c:tt, $r:tt) => { audit::list_audit($c.log, &$c.caller.principal, $r).await? };
+    (record_audit, $c:tt, $r:tt) => { audit::record_audit($c.log, $r).await? };
+    (abort_branch_import, $c:tt, $r:tt) => { branch_import::abort_branch_import($c.log, $r).await? };
+    (begin_branch_import, $c:tt, $r:tt) => { branch_import::begin_branch_import($c.log, $c.views, $c.points, $r).await? };
+    (finish_branch_import, $c:tt, $r:tt) => { branch_import::finish_branch_import($c.log, $c.views, $r).await? };
+    (switch_branch, $c:tt, $r:tt) => { branch_import::switch_branch($c.controller, $r).await? };
+    (update_branch, $c:tt, $r:tt) => { branch_update::update_branch($c.controller, $r).await? };
+    (change_settings, $c:tt, $r:tt) => { branches::change_settings($c.controller, $r).await? };
+    (create_branch, $c:tt, $r:tt) => { branches::create_branch($c.log, $c.views, $c.points, $r).await? };
+    (detach_branch, $c:tt, $r:tt) => { branches::detach_branch($c.log, $r).await? };
+    (resolve_branch, $c:tt, $r:tt) => {
+        branches::resolve_branch($c.controller, $r).await.map(|branch| crate::ancestry::respond(&$c.log.state(), branch))?
     };
-    (create_token, $s:tt, $c:tt, $r:tt) => { $s.create_token(&$c.principal, $r).await? };
-    (delete_endpoint, $s:tt, $c:tt, $r:tt) => {
-        $s.delete_endpoint(&$r.name).await.map(|()| v1::DeleteEndpointResponse {})?
+    (delete_branch, $c:tt, $r:tt) => { deletion::delete_branch($c.log, $c.views, $c.calls, $c.config, $r).await? };
+    (delete_tenant, $c:tt, $r:tt) => { deletion::delete_tenant($c.log, $c.views, $c.calls, $c.config, $r).await? };
+    (protect_branch, $c:tt, $r:tt) => { deletion::protect_branch($c.log, $c.views, $r).await? };
+    (undelete_branch, $c:tt, $r:tt) => { deletion::undelete_branch($c.log, $c.views, $r).await? };
+    (undelete_tenant, $c:tt, $r:tt) => { deletion::undelete_tenant($c.log, $c.views, $r).await? };
+    (encrypt_tenant, $c:tt, $r:tt) => { encryption::encrypt_tenant($c.controller, $r).await? };
+    (rotate_tenant_key, $c:tt, $r:tt) => { encryption::rotate_tenant_key($c.controller, $r).await? };
+    (control_endpoint, $c:tt, $r:tt) => { endpoints::control_endpoint($c.controller, $r).await? };
+    (create_endpoint, $c:tt, $r:tt) => { endpoints::create_endpoint($c.controller, $r).await? };
+    (delete_endpoint, $c:tt, $r:tt) => {
+        endpoints::delete_endpoint($c.log, $c.views, $c.calls, &$r.name).await.map(|()| v1::DeleteEndpointResponse {})?
     };
-    (delete_lake_job, $s:tt, $c:tt, $r:tt) => { $s.delete_job($r).await? };
-    (erase_lake_job, $s:tt, $c:tt, $r:tt) => { $s.erase_job(&$c.principal, &$r.name).await? };
-    (get_compute_token, $s:tt, $c:tt, $r:tt) => { $s.compute_token(&$c.principal, &$r.endpoint).await? };
-    (get_endpoint, $s:tt, $c:tt, $r:tt) => { $s.get_endpoint(&$r.name).await? };
-    (get_lake_job, $s:tt, $c:tt, $r:tt) => { $s.get_job(&$c.principal, &$r.name).await? };
-    (get_member, $s:tt, $c:tt, $r:tt) => { $s.get_member(&$c.principal) };
-    (get_safekeepers, $s:tt, $c:tt, $r:tt) => { $s.safekeepers((&$r.tenant, &$r.branch)).await? };
-    (get_status, $s:tt, $c:tt, $r:tt) => { $s.get_status(&$c.principal, $r).await };
-    (get_tenant, $s:tt, $c:tt, $r:tt) => { $s.info(&$r.tenant).await? };
-    (get_trust, $s:tt, $c:tt, $r:tt) => { $s.get_trust(&$c, $r).await? };
-    (list_audit, $s:tt, $c:tt, $r:tt) => { $s.list_audit(&$c.principal, $r).await? };
-    (list_endpoints, $s:tt, $c:tt, $r:tt) => { $s.list_endpoints(&$c.principal, $r).await? };
-    (list_lake_jobs, $s:tt, $c:tt, $r:tt) => { $s.list_jobs(&$c.principal, $r).await? };
-    (list_tenants, $s:tt, $c:tt, $r:tt) => { $s.list_tenants(&$c.principal, $r).await? };
-    (list_tokens, $s:tt, $c:tt, $r:tt) => {
-        $s.list_tokens().await.map(|tokens| v1::ListTokensResponse { tokens })?
+    (get_endpoint, $c:tt, $r:tt) => { endpoints::get_endpoint($c.views, $c.calls, &$r.name).await? };
+    (list_endpoints, $c:tt, $r:tt) => { endpoints::list_endpoints($c.log, $c.views, &$c.caller.principal, $r).await? };
+    (update_endpoint, $c:tt, $r:tt) => { endpoints::update_endpoint($c.controller, $r).await? };
+    (drain_agent, $c:tt, $r:tt) => { endpoints::drain::drain_agent($c.controller, $r).await? };
+    (read_endpoint_log, $c:tt, $r:tt) => { endpoints::logs::read_endpoint_log($c.views, $c.calls, $r).await? };
+    (hand_over_endpoint, $c:tt, $r:tt) => { endpoints::restart::hand_over_endpoint($c.controller, $r).await? };
+    (control_lake_job, $c:tt, $r:tt) => { lake::control_job($c.log, $c.views, &$c.caller.principal, $r).await? };
+    (create_lake_job, $c:tt, $r:tt) => {
+        lake::create_job($c.controller, &$c.caller, $r).await.map(|(job, made)| with_audit_result(job, &made))?
     };
-    (register_lake_worker, $s:tt, $c:tt, $r:tt) => { $s.register_worker($r).await? };
-    (report_caught_up, $s:tt, $c:tt, $r:tt) => {
-        $s.report_caught_up($r).await.map(|()| v1::ReportCaughtUpResponse {})?
+    (delete_lake_job, $c:tt, $r:tt) => { lake::delete_job($c.log, $r).await? };
+    (erase_lake_job, $c:tt, $r:tt) => { lake::erase_job($c.log, $c.views, &$c.caller.principal, &$r.name).await? };
+    (get_lake_job, $c:tt, $r:tt) => { lake::get_job($c.log, $c.views, &$c.caller.principal, &$r.name).await? };
+    (list_lake_jobs, $c:tt, $r:tt) => { lake::list_jobs($c.log, $c.views, &$c.caller.principal, $r).await? };
+    (acquire_lease, $c:tt, $r:tt) => { leases::acquire_lease($c.log, $r).await? };
+    (release_lease, $c:tt, $r:tt) => { leases::release_lease($c.log, $r).await? };
+    (list_branch_tree, $c:tt, $r:tt) => { lists::list_branch_tree($c.log, $c.nodes, $r).await? };
+    (list_branches, $c:tt, $r:tt) => { lists::list_branches($c.log, $c.nodes, $r).await? };
+    (list_tenants, $c:tt, $r:tt) => { lists::list_tenants($c.log, $c.views, &$c.caller.principal, $r).await? };
+    (delete_mask_key, $c:tt, $r:tt) => { mask_keys::delete_mask_key($c.log, $r).await? };
+    (add_controller, $c:tt, $r:tt) => { members::add_controller($c.controller, $r).await? };
+    (get_member, $c:tt, $r:tt) => { members::get_member($c.controller, &$c.caller.principal) };
+    (recover, $c:tt, $r:tt) => { members::recover($c.controller, $r).await? };
+    (remove_controller, $c:tt, $r:tt) => { members::remove_controller($c.controller, $r).await? };
+    (decommission_node, $c:tt, $r:tt) => { nodes::decommission_node($c.controller, $r).await? };
+    (drain_node, $c:tt, $r:tt) => { nodes::drain_node($c.controller, $r).await? };
+    (drain_safekeeper, $c:tt, $r:tt) => { nodes::drain_safekeeper($c.controller, $r).await? };
+    (rebalance, $c:tt, $r:tt) => { nodes::rebalance($c.log, $c.views, $r).await? };
+    (register_node, $c:tt, $r:tt) => { nodes::register_node($c.controller, $r).await? };
+    (report_health, $c:tt, $r:tt) => { nodes::report_health($c.controller, $r).await? };
+    (cancel_operation, $c:tt, $r:tt) => { operations::cancel_operation($c.controller, &$c.caller.principal, $r).await? };
+    (get_operation, $c:tt, $r:tt) => { operations::get_operation($c.controller, &$c.caller.principal, $r).await? };
+    (list_operations, $c:tt, $r:tt) => { operations::list_operations($c.controller, &$c.caller.principal, $r).await? };
+    (reset_branch, $c:tt, $r:tt) => { restore::reset_branch($c.controller, $r).await? };
+    (restore_branch, $c:tt, $r:tt) => { restore::restore_branch($c.controller, $r).await? };
+    (abort_safekeeper_change, $c:tt, $r:tt) => { safekeepers::abort_safekeeper_change($c.log, $c.nodes, $r).await? };
+    (change_safekeepers, $c:tt, $r:tt) => { safekeepers::change_safekeepers($c.log, $c.views, $c.nodes, $r).await? };
+    (get_safekeepers, $c:tt, $r:tt) => { safekeepers::get_safekeepers($c.log, $c.nodes, (&$r.tenant, &$r.branch)).await? };
+    (report_caught_up, $c:tt, $r:tt) => {
+        safekeepers::report_caught_up($c.log, $r).await.map(|()| v1::ReportCaughtUpResponse {})?
     };
-    (report_settled, $s:tt, $c:tt, $r:tt) => {
-        $s.report_settled($r).await.map(|()| v1::ReportSettledResponse {})?
+    (report_settled, $c:tt, $r:tt) => {
+        safekeepers::report_settled($c.controller, $r).await.map(|()| v1::ReportSettledResponse {})?
     };
-    (resolve_branch, $s:tt, $c:tt, $r:tt) => {
-        $s.resolve_branch($r).await.map(|branch| crate::ancestry::respond(&$s.0.raft.state(), branch))?
+    (abort_split, $c:tt, $r:tt) => { shards::abort_split($c.log, $c.views, $r).await? };
+    (move_shard, $c:tt, $r:tt) => { shards::move_shard($c.controller, $r).await? };
+    (split_tenant, $c:tt, $r:tt) => { shards::split_tenant($c.log, $c.views, $r).await? };
+    (create_snapshot, $c:tt, $r:tt) => { snapshots::create_snapshot($c.log, $c.views, $c.points, $r).await? };
+    (delete_snapshot, $c:tt, $r:tt) => { snapshots::delete_snapshot($c.log, $c.views, $c.calls, $c.config, $r).await? };
+    (get_snapshot_schedule, $c:tt, $r:tt) => { snapshots::get_snapshot_schedule($c.log, $r).await? };
+    (list_snapshots, $c:tt, $r:tt) => { snapshots::list_snapshots($c.log, $r).await? };
+    (restore_snapshot, $c:tt, $r:tt) => { snapshots::restore_snapshot($c.controller, $r).await? };
+    (set_snapshot_schedule, $c:tt, $r:tt) => { snapshots::set_snapshot_schedule($c.log, $c.views, $r).await? };
+    (get_status, $c:tt, $r:tt) => { status::get_status($c.controller, &$c.caller.principal, $r).await };
+    (create_tenant, $c:tt, $r:tt) => { tenants::create_tenant($c.controller, $r).await? };
+    (finish_import, $c:tt, $r:tt) => { tenants::finish_import($c.controller, $r).await? };
+    (protect_tenant, $c:tt, $r:tt) => { tenants::protect_tenant($c.controller, $c.changing_settings, $r).await? };
+    (set_image_bounds, $c:tt, $r:tt) => { tenants::set_image_bounds($c.controller, $c.changing_settings, $r).await? };
+    (set_retention, $c:tt, $r:tt) => { tenants::set_retention($c.controller, $c.changing_settings, $r).await? };
+    (set_secondaries, $c:tt, $r:tt) => { tenants::set_secondaries($c.controller, $c.changing_settings, $r).await? };
+    (update_tenant, $c:tt, $r:tt) => { tenants::update_tenant($c.controller, $c.changing_settings, $r).await? };
+    (create_token, $c:tt, $r:tt) => { tokens::create_token($c.log, $c.signing, &$c.caller.principal, $r).await? };
+    (get_compute_token, $c:tt, $r:tt) => {
+        tokens::compute_token($c.log, $c.views, $c.signing, &$c.caller.principal, &$r.endpoint).await?
     };
-    (resolve_endpoint, $s:tt, $c:tt, $r:tt) => { $s.resolve_endpoint(&$r.name).await? };
-    (resolve_lake_endpoint, $s:tt, $c:tt, $r:tt) => { $s.resolve_job_endpoint($r).await? };
-    ($method:ident, $s:tt, $c:tt, $r:tt) => { $s.$method($r).await? };
+    (get_trust, $c:tt, $r:tt) => { tokens::get_trust($c.controller, &$c.caller, $r).await? };
+    (list_tokens, $c:tt, $r:tt) => { tokens::list_tokens($c.log).await.map(|tokens| v1::ListTokensResponse { tokens })? };
+    (revoke_token, $c:tt, $r:tt) => { tokens::revoke_token($c.log, $r).await? };
+    (rotate_token_key, $c:tt, $r:tt) => { tokens::rotate_token_key($c.log, $c.signing, $r).await? };
+    (abort_branch_upgrade, $c:tt, $r:tt) => { upgrades::abort_branch_upgrade($c.controller, $r).await? };
+    (get_branch_upgrade, $c:tt, $r:tt) => { upgrades::get_branch_upgrade($c.controller, $r).await? };
+    (upgrade_branch, $c:tt, $r:tt) => { upgrades::upgrade_branch($c.controller, $r).await? };
+    (get_tenant, $c:tt, $r:tt) => { $c.views.get_tenant(&$r.tenant).await? };
+    (list_agents, $c:tt, $r:tt) => { $c.views.list_agents($r).await? };
+    (advance_lake_copy, $c:tt, $r:tt) => { workers::advance_copy($c.controller, &$c.caller, $r).await? };
+    (register_lake_worker, $c:tt, $r:tt) => { workers::register_worker($c.controller, $r).await? };
+    (resolve_lake_endpoint, $c:tt, $r:tt) => { workers::resolve_job_endpoint($c.controller, $r).await? };
 }
 
 /// What the handler gets of the request `$r`: by default its message, without the metadata.
@@ -107,7 +173,7 @@ macro_rules! unpack {
         ($r.into_inner(), capacity)
     }};
     (resolve_lake_endpoint, $r:tt) => {{
-        super::workers::check_epoch(&$r)?;
+        workers::check_epoch(&$r)?;
         $r.into_inner()
     }};
     ($method:ident, $r:tt) => {
@@ -116,22 +182,31 @@ macro_rules! unpack {
 }
 
 macro_rules! implement {
-    ($($service:ident { $($rpc:ident($request:ident) -> $response:ident $rule:tt)* })*) => { pastey::paste! {$(
-        impl v1::[<$service:snake _server>]::$service for Service {$(
+    ($($service:ident { $($rpc:ident($request:ident) -> $response:ident $rule:tt)* })*) => { pastey::paste! {
+        pub(crate) fn routes(controller: Arc<Controller>) -> Routes {
+            let service = Arc::new(Service { controller, changing_settings: Mutex::default() });
+            Routes::default()$(.add_service(
+                v1::[<$service:snake _server>]::[<$service Server>]::from_arc(service.clone())
+                    .max_decoding_message_size(MAX_REQUEST_BYTES),
+            ))*
+        }
+
+        $(impl v1::[<$service:snake _server>]::$service for Service {$(
             fn [<$rpc:snake>]<'a: 'b, 'b>(&'a self, request: Request<v1::$request>) -> BoxFuture<'b, Answer<v1::$response>> {
                 // Under the trait's lifetime bounds, the compiler would prove `Send` again for every RPC, which is slow.
                 fn start(service: &Service, request: Request<v1::$request>) -> BoxFuture<'_, Answer<v1::$response>> {
                     Box::pin(async move {
-                        let (_caller, _request) = (caller(&request)?, unpack!([<$rpc:snake>], request));
+                        let context = service.context(caller(&request)?);
+                        let _request = unpack!([<$rpc:snake>], request);
                         // A handler returns a message or a whole response.
                         #[allow(clippy::useless_conversion)]
-                        Ok(Response::<v1::$response>::from(handle!([<$rpc:snake>], service, _caller, _request)))
+                        Ok(Response::<v1::$response>::from(handle!([<$rpc:snake>], context, _request)))
                     })
                 }
                 start(self, request)
             }
-        )*}
-    )*}};
+        )*})*
+    }};
 }
 
 lakebed_proto::controller_operations!(implement);

@@ -9,95 +9,92 @@ use lakebed_placement::State;
 use lakebed_proto::v1::{self, EndpointState, Liveness};
 use lakebed_types::NodeId;
 
-use super::Service;
+use crate::controller::Controller;
 use crate::raft_node::unix_micros;
 
 const MAX_GROUPS: usize = 10_000;
 
-pub(crate) fn role_name(role: v1::NodeRole) -> &'static str {
+pub fn role_name(role: v1::NodeRole) -> &'static str {
     match role {
         v1::NodeRole::Safekeeper => "safekeeper",
         _ => "pageserver",
     }
 }
 
-impl Service {
-    /// Asks the other controllers for their vitals, which Raft's messages do not carry.
-    pub(super) async fn hear_controllers(&self, members: &[v1::ControllerMember]) {
-        let others = members
-            .iter()
-            .filter(|member| member.node_id != self.0.config.node_id);
-        let hear = async |member: &v1::ControllerMember| {
-            if let Ok(info) = self.0.probe(&member.address).await
-                && info.node_id == member.node_id
-            {
-                self.0.core().roster.record(
-                    roster::name("controller", info.node_id),
-                    info.vitals,
-                    unix_micros(),
-                );
-            }
-        };
-        let mut asked = Vec::new();
-        for member in others {
-            asked.push(hear(member));
+/// Asks the other controllers for their vitals, which Raft's messages do not carry.
+pub async fn hear_controllers(controller: &Controller, members: &[v1::ControllerMember]) {
+    let others = members
+        .iter()
+        .filter(|member| member.node_id != controller.config.node_id);
+    let hear = async |member: &v1::ControllerMember| {
+        if let Ok(info) = controller.probe(&member.address).await
+            && info.node_id == member.node_id
+        {
+            controller.core().roster.record(
+                roster::name("controller", info.node_id),
+                info.vitals,
+                unix_micros(),
+            );
         }
-        futures::future::join_all(asked).await;
+    };
+    let mut asked = Vec::new();
+    for member in others {
+        asked.push(hear(member));
     }
+    futures::future::join_all(asked).await;
+}
 
-    /// None unless this controller manages the cluster.
-    pub(crate) fn inventory(&self, status: &v1::ControllerStatus) -> Option<v1::Inventory> {
-        let controller = &self.0;
-        if !matches!(*controller.standing.borrow(), Standing::Active(_)) {
-            return None;
-        }
-        let mut processes = processes(status);
-        let state = controller.raft.state();
-        let core = controller.core();
-        let mut computes: BTreeMap<String, Vec<v1::RunningCompute>> = BTreeMap::new();
-        for found in state.endpoints() {
-            let Some(agent) = &found.endpoint.agent else {
-                continue;
-            };
-            let running = core.agents.status(Some(agent), found.name.as_str());
-            if running.state() == EndpointState::Running {
-                let branch = core.index.branch(found);
-                computes
-                    .entry(roster::name("agent", agent))
-                    .or_default()
-                    .push(v1::RunningCompute {
-                        tenant: found.tenant.1.name.to_string(),
-                        branch: branch.map(ToString::to_string).unwrap_or_default(),
-                        endpoint: found.name.to_string(),
-                        admin: running.admin,
-                    });
-            }
-        }
-        let complete = !core.agents.is_new() && processes.iter().all(|process| process.up.is_some());
-        drop(core);
-        let mut safekeeper_groups = groups(&state);
-        drop(state);
-        let omitted_groups = safekeeper_groups.len().saturating_sub(MAX_GROUPS) as u64;
-        safekeeper_groups.truncate(MAX_GROUPS);
-        let (own, mut core) = (vitals::current(), controller.core());
-        core.roster
-            .record(roster::name("controller", status.node_id), own, unix_micros());
-        for process in &mut processes {
-            core.roster.complete(process);
-            process.computes = computes.remove(&process.name).unwrap_or_default();
-        }
-        drop(core);
-        let backup = controller.backup.borrow().clone();
-        Some(v1::Inventory {
-            processes,
-            safekeeper_groups,
-            omitted_groups,
-            clock_unix_micros: unix_micros(),
-            backup_age_ms: backup.confirmed.map(|at| at.elapsed().as_millis() as u64),
-            backup_error: backup.error.unwrap_or_default(),
-            complete,
-        })
+/// None unless this controller manages the cluster.
+pub fn inventory(controller: &Controller, status: &v1::ControllerStatus) -> Option<v1::Inventory> {
+    if !matches!(*controller.standing.borrow(), Standing::Active(_)) {
+        return None;
     }
+    let mut processes = processes(status);
+    let state = controller.raft.state();
+    let core = controller.core();
+    let mut computes: BTreeMap<String, Vec<v1::RunningCompute>> = BTreeMap::new();
+    for found in state.endpoints() {
+        let Some(agent) = &found.endpoint.agent else {
+            continue;
+        };
+        let running = core.agents.status(Some(agent), found.name.as_str());
+        if running.state() == EndpointState::Running {
+            let branch = core.index.branch(found);
+            computes
+                .entry(roster::name("agent", agent))
+                .or_default()
+                .push(v1::RunningCompute {
+                    tenant: found.tenant.1.name.to_string(),
+                    branch: branch.map(ToString::to_string).unwrap_or_default(),
+                    endpoint: found.name.to_string(),
+                    admin: running.admin,
+                });
+        }
+    }
+    let complete = !core.agents.is_new() && processes.iter().all(|process| process.up.is_some());
+    drop(core);
+    let mut safekeeper_groups = groups(&state);
+    drop(state);
+    let omitted_groups = safekeeper_groups.len().saturating_sub(MAX_GROUPS) as u64;
+    safekeeper_groups.truncate(MAX_GROUPS);
+    let (own, mut core) = (vitals::current(), controller.core());
+    core.roster
+        .record(roster::name("controller", status.node_id), own, unix_micros());
+    for process in &mut processes {
+        core.roster.complete(process);
+        process.computes = computes.remove(&process.name).unwrap_or_default();
+    }
+    drop(core);
+    let backup = controller.backup.borrow().clone();
+    Some(v1::Inventory {
+        processes,
+        safekeeper_groups,
+        omitted_groups,
+        clock_unix_micros: unix_micros(),
+        backup_age_ms: backup.confirmed.map(|at| at.elapsed().as_millis() as u64),
+        backup_error: backup.error.unwrap_or_default(),
+        complete,
+    })
 }
 
 /// All but the nodes that were declared lost.

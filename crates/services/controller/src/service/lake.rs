@@ -1,10 +1,7 @@
 //! Lake jobs, as users manage them.
 
 use lakebed_auth::{Principal, Target};
-use lakebed_control_client::controller::Client;
-use lakebed_controller_core::progress::{Progress, progress};
 use lakebed_lake_spec::{Definition, Spec, State as JobState};
-use lakebed_page_client::configuration::Stored;
 use lakebed_placement::lake::{CopyState, Job, LakeChange};
 use lakebed_placement::records::RecordChange;
 use lakebed_placement::records::lake::LakeRecordChange;
@@ -14,13 +11,15 @@ use lakebed_proto::{convert, v1};
 use lakebed_transport::Caller;
 use tonic::Status;
 
-use super::{Service, lists, mask_keys};
+use super::endpoints::get_endpoint;
+use super::mask_keys::draw_mask_key;
+use super::{AgentCalls, Log, Result, Views, lists, mask_keys};
 use crate::audit::Entry;
-use crate::raft_node::unix_micros;
+use crate::controller::Controller;
 use crate::wire::{self, lake};
 
 /// The action under which the audit log records the use of a policy.
-pub(super) const USE_POLICY: &str = "UsePolicy";
+pub(crate) const USE_POLICY: &str = "UsePolicy";
 /// The most failed jobs in the status.
 const MAX_PROBLEMS: usize = 20;
 
@@ -32,260 +31,261 @@ enum Detail {
     Policy,
 }
 
-impl Service {
-    fn job_progress(&self, state: &State, job: &Job) -> Progress {
-        let mut progress = progress(&self.0.core().workers, state, job, unix_micros());
-        if progress.report_age.is_none()
-            && !job.deleting
-            && state.halt(job).is_none()
-            && let Some(Err(error)) = self.0.mask_keys.of_job(state, job)
-        {
-            (progress.status.state, progress.status.error) = (JobState::Failed, Some(error));
-        }
-        progress
+fn describe_job(
+    views: Views<'_>,
+    state: &State,
+    (name, job): (&Name, &Job),
+    detail: Detail,
+) -> v1::LakeJobInfo {
+    let mut progress = views.job_progress(state, job);
+    let table_count = match &job.spec {
+        Spec::Export(export) => export.tables.len(),
+        Spec::Sync(_) => 1,
+        Spec::Copy(_) => progress.status.tables.len(),
+    };
+    if detail == Detail::Summary {
+        progress.status.tables.clear();
+        progress.status.error = progress.status.short_error();
     }
+    let endpoint = match (&job.spec, &job.copy) {
+        (_, CopyState::Done(_)) => state.copy_endpoint(job),
+        (Spec::Copy(_), _) => None,
+        _ => state.job_endpoint(job),
+    };
+    let endpoint = endpoint.map(|found| views.describe(found)).unwrap_or_default();
+    let (tenant_name, branch) = lake::branch_of(state, job);
+    let mut definition = state.job_definition(job);
+    if detail != Detail::Policy {
+        definition.spec = definition.spec.without_policy_text();
+    }
+    let mut spec = definition.encode_for_display();
+    if job.spec.policy().is_some()
+        && state.plain_mask_key(job.tenant).is_some()
+        && let Ok(mut fields) = spec.parse::<serde_json::Value>()
+    {
+        fields["plain_mask_key"] = true.into();
+        spec = fields.to_string();
+    }
+    v1::LakeJobInfo {
+        name: name.to_string(),
+        id: job.id,
+        tenant_name,
+        branch,
+        timeline: Some(convert::timeline_ref(job.tenant, job.timeline)),
+        spec,
+        policy_sha256: lake::policy_sha256(&job.spec).unwrap_or_default(),
+        status: lake::json(&progress.status),
+        paused: job.paused,
+        deleting: job.deleting,
+        refreshes: job.refreshes,
+        worker: progress.worker.map(String::from).unwrap_or_default(),
+        report_age_ms: progress.report_age.map(|age| age.as_millis() as u64),
+        created_unix_micros: job.created_unix_micros,
+        endpoint: endpoint.name,
+        endpoint_state: endpoint.status.map_or(0, |status| status.state),
+        table_count: table_count as u32,
+    }
+}
 
-    fn describe_job(&self, state: &State, (name, job): (&Name, &Job), detail: Detail) -> v1::LakeJobInfo {
-        let mut progress = self.job_progress(state, job);
-        let table_count = match &job.spec {
-            Spec::Export(export) => export.tables.len(),
-            Spec::Sync(_) => 1,
-            Spec::Copy(_) => progress.status.tables.len(),
+pub async fn get_job(
+    log: Log<'_>,
+    views: Views<'_>,
+    reader: &Principal,
+    name: &str,
+) -> Result<v1::LakeJobInfo> {
+    log.look(|state| {
+        let found = lake::find(state, name)?;
+        let detail = match reader.may(MANAGERS, Target::Named(Some(found.1.tenant), "")) {
+            true => Detail::Policy,
+            false => Detail::Tables,
         };
-        if detail == Detail::Summary {
-            progress.status.tables.clear();
-            progress.status.error = progress.status.short_error();
-        }
-        let endpoint = match (&job.spec, &job.copy) {
-            (_, CopyState::Done(_)) => state.copy_endpoint(job),
-            (Spec::Copy(_), _) => None,
-            _ => state.job_endpoint(job),
+        Ok(describe_job(views, state, found, detail))
+    })
+    .await
+}
+
+/// Also returns the job's description for the audit log.
+pub async fn create_job(
+    controller: &Controller,
+    caller: &Caller,
+    request: v1::CreateLakeJobRequest,
+) -> Result<(v1::CreateLakeJobResponse, String)> {
+    let log = Log::of(controller);
+    let views = Views::of(controller);
+    let (name, branch) = (wire::name(&request.name)?, wire::branch_name(&request.branch)?);
+    let Definition { spec, options, .. } = lake::definition(&request.spec)?;
+    let found = log.look(|state| {
+        let (tenant, owner) = wire::tenant(state, &request.tenant)?;
+        let (timeline, found) = wire::branch(owner, &branch)?;
+        let options = found.primary().map(|name| found.endpoints[name].options());
+        let wal_level = options.map(|mut options| options.settings.remove("wal_level"));
+        Ok((tenant, timeline, format!("{}/{branch}", owner.name), wal_level))
+    });
+    let (tenant, timeline, full_name, wal_level) = found.await?;
+    let set_wal_level = match (&spec, wal_level) {
+        (Spec::Export(_), Some(Some(level))) => !level.eq_ignore_ascii_case("logical"),
+        (Spec::Export(_), Some(None)) => !stores_logical(views, &tenant.to_string(), branch.as_str()).await?,
+        _ => false,
+    };
+    let details = lake::audit_details(&name, &spec, &full_name);
+    let entry = spec
+        .policy()
+        .map(|_| Entry::new(caller, USE_POLICY, &details, Some(tenant)));
+    let (mask_key, wrapped) = match spec.policy() {
+        Some(_) => draw_mask_key(controller, tenant).await?,
+        None => (mask_keys::UNUSED, None),
+    };
+    if let Some(entry) = &entry {
+        controller.audit_begin(entry).await?;
+    }
+    let create = LakeChange::Create {
+        name,
+        tenant,
+        timeline,
+        spec: Box::new(spec),
+        mask_key,
+        set_wal_level,
+    };
+    let created = if options.is_empty() && wrapped.is_none() {
+        log.commit(create).await
+    } else {
+        let change = LakeRecordChange::Create {
+            create: Box::new(create),
+            options,
+            mask_key: wrapped,
         };
-        let endpoint = endpoint.map(|found| self.0.describe(found)).unwrap_or_default();
-        let (tenant_name, branch) = lake::branch_of(state, job);
-        let mut definition = state.job_definition(job);
-        if detail != Detail::Policy {
-            definition.spec = definition.spec.without_policy_text();
-        }
-        let mut spec = definition.encode_for_display();
-        if job.spec.policy().is_some()
-            && state.plain_mask_key(job.tenant).is_some()
-            && let Ok(mut fields) = spec.parse::<serde_json::Value>()
-        {
-            fields["plain_mask_key"] = true.into();
-            spec = fields.to_string();
-        }
-        v1::LakeJobInfo {
-            name: name.to_string(),
-            id: job.id,
-            tenant_name,
-            branch,
-            timeline: Some(convert::timeline_ref(job.tenant, job.timeline)),
-            spec,
-            policy_sha256: lake::policy_sha256(&job.spec).unwrap_or_default(),
-            status: lake::json(&progress.status),
-            paused: job.paused,
-            deleting: job.deleting,
-            refreshes: job.refreshes,
-            worker: progress.worker.map(String::from).unwrap_or_default(),
-            report_age_ms: progress.report_age.map(|age| age.as_millis() as u64),
-            created_unix_micros: job.created_unix_micros,
-            endpoint: endpoint.name,
-            endpoint_state: endpoint.status.map_or(0, |status| status.state),
-            table_count: table_count as u32,
-        }
+        log.commit_record(RecordChange::Lake(change)).await
+    };
+    if let Some(entry) = entry {
+        let status = created.clone().err().unwrap_or_else(|| Status::ok("created"));
+        controller.audit_end(entry, &status).await;
     }
-
-    pub(super) async fn get_job(&self, reader: &Principal, name: &str) -> Result<v1::LakeJobInfo, Status> {
-        self.look(|state| {
-            let found = lake::find(state, name)?;
-            let detail = match reader.may(MANAGERS, Target::Named(Some(found.1.tenant), "")) {
-                true => Detail::Policy,
-                false => Detail::Tables,
-            };
-            Ok(self.describe_job(state, found, detail))
-        })
-        .await
+    created?;
+    tracing::info!(job = request.name, branch = full_name, "lake job created");
+    let mut job = get_job(log, views, &caller.principal, &request.name).await?;
+    // The last heartbeat may predate the start of a compute that lacks the setting.
+    if set_wal_level
+        && let Ok(endpoint) = get_endpoint(views, AgentCalls::of(controller), &job.endpoint).await
+    {
+        job.endpoint_state = endpoint.status.map_or(0, |status| status.state);
     }
+    let details = format!("id={} {details}", job.id);
+    let response = v1::CreateLakeJobResponse {
+        job: Some(job),
+        set_wal_level,
+        no_worker: !controller.core().workers.any_alive(),
+    };
+    Ok((response, details))
+}
 
-    /// Also returns the job's description for the audit log.
-    pub(super) async fn create_job(
-        &self,
-        caller: &Caller,
-        request: v1::CreateLakeJobRequest,
-    ) -> Result<(v1::CreateLakeJobResponse, String), Status> {
-        let (name, branch) = (wire::name(&request.name)?, wire::branch_name(&request.branch)?);
-        let Definition { spec, options, .. } = lake::definition(&request.spec)?;
-        let found = self.look(|state| {
-            let (tenant, owner) = wire::tenant(state, &request.tenant)?;
-            let (timeline, found) = wire::branch(owner, &branch)?;
-            let options = found.primary().map(|name| found.endpoints[name].options());
-            let wal_level = options.map(|mut options| options.settings.remove("wal_level"));
-            Ok((tenant, timeline, format!("{}/{branch}", owner.name), wal_level))
+/// Whether a branch's own configuration has `wal_level = logical`.
+async fn stores_logical(views: Views<'_>, tenant: &str, branch: &str) -> Result<bool> {
+    let (settings, _) = views.stored_configuration(tenant, branch).await?.settings();
+    Ok(settings
+        .iter()
+        .any(|setting| setting.name == "wal_level" && setting.value.eq_ignore_ascii_case("logical")))
+}
+
+pub async fn list_jobs(
+    log: Log<'_>,
+    views: Views<'_>,
+    reader: &Principal,
+    request: v1::ListLakeJobsRequest,
+) -> Result<v1::ListLakeJobsResponse> {
+    if !request.page_token.is_empty() && wire::name(&request.page_token).is_err() {
+        return Err(Status::invalid_argument("page_token is not from this list"));
+    }
+    log.look(|state| {
+        let tenant = (!request.tenant.is_empty())
+            .then(|| wire::tenant(state, &request.tenant))
+            .transpose()?;
+        let timeline = match (tenant, request.branch.as_str()) {
+            (_, "") => None,
+            (Some((_, tenant)), branch) => Some(wire::branch(tenant, &wire::name(branch)?)?.0),
+            (None, _) => return Err(Status::invalid_argument("a branch needs a tenant")),
+        };
+        let selected = state.jobs().filter(|(_, job)| {
+            tenant.is_none_or(|(id, _)| id == job.tenant)
+                && timeline.is_none_or(|id| id == job.timeline)
+                && reader.sees(Some(job.tenant))
         });
-        let (tenant, timeline, full_name, wal_level) = found.await?;
-        let set_wal_level = match (&spec, wal_level) {
-            (Spec::Export(_), Some(Some(level))) => !level.eq_ignore_ascii_case("logical"),
-            (Spec::Export(_), Some(None)) => {
-                !self.stores_logical(&tenant.to_string(), branch.as_str()).await?
-            }
-            _ => false,
-        };
-        let details = lake::audit_details(&name, &spec, &full_name);
-        let entry = spec
-            .policy()
-            .map(|_| Entry::new(caller, USE_POLICY, &details, Some(tenant)));
-        let (mask_key, wrapped) = match spec.policy() {
-            Some(_) => self.draw_mask_key(tenant).await?,
-            None => (mask_keys::UNUSED, None),
-        };
-        if let Some(entry) = &entry {
-            self.0.audit_begin(entry).await?;
-        }
-        let create = LakeChange::Create {
-            name,
-            tenant,
-            timeline,
-            spec: Box::new(spec),
-            mask_key,
-            set_wal_level,
-        };
-        let created = if options.is_empty() && wrapped.is_none() {
-            self.commit(create).await
-        } else {
-            let change = LakeRecordChange::Create {
-                create: Box::new(create),
-                options,
-                mask_key: wrapped,
-            };
-            self.commit_record(RecordChange::Lake(change)).await
-        };
-        if let Some(entry) = entry {
-            let status = created.clone().err().unwrap_or_else(|| Status::ok("created"));
-            self.0.audit_end(entry, &status).await;
-        }
-        created?;
-        tracing::info!(job = request.name, branch = full_name, "lake job created");
-        let mut job = self.get_job(&caller.principal, &request.name).await?;
-        // The last heartbeat may predate the start of a compute that lacks the setting.
-        if set_wal_level && let Ok(endpoint) = self.get_endpoint(&job.endpoint).await {
-            job.endpoint_state = endpoint.status.map_or(0, |status| status.state);
-        }
-        let details = format!("id={} {details}", job.id);
-        let response = v1::CreateLakeJobResponse {
-            job: Some(job),
-            set_wal_level,
-            no_worker: !self.0.core().workers.any_alive(),
-        };
-        Ok((response, details))
-    }
-
-    /// Whether a branch's own configuration has `wal_level = logical`.
-    async fn stores_logical(&self, tenant: &str, branch: &str) -> Result<bool, Status> {
-        let address = self.0.own_address().to_string();
-        let own = self.0.peers.connections.channel(&address).await;
-        let own = Client::new(own.map_err(|error| Status::unavailable(error.to_string()))?);
-        let (settings, _) = Stored::read(own, tenant, branch).await?.settings();
-        Ok(settings
-            .iter()
-            .any(|setting| setting.name == "wal_level" && setting.value.eq_ignore_ascii_case("logical")))
-    }
-
-    pub(super) async fn list_jobs(
-        &self,
-        reader: &Principal,
-        request: v1::ListLakeJobsRequest,
-    ) -> Result<v1::ListLakeJobsResponse, Status> {
-        if !request.page_token.is_empty() && wire::name(&request.page_token).is_err() {
-            return Err(Status::invalid_argument("page_token is not from this list"));
-        }
-        self.look(|state| {
-            let tenant = (!request.tenant.is_empty())
-                .then(|| wire::tenant(state, &request.tenant))
-                .transpose()?;
-            let timeline = match (tenant, request.branch.as_str()) {
-                (_, "") => None,
-                (Some((_, tenant)), branch) => Some(wire::branch(tenant, &wire::name(branch)?)?.0),
-                (None, _) => return Err(Status::invalid_argument("a branch needs a tenant")),
-            };
-            let selected = state.jobs().filter(|(_, job)| {
-                tenant.is_none_or(|(id, _)| id == job.tenant)
-                    && timeline.is_none_or(|id| id == job.timeline)
-                    && reader.sees(Some(job.tenant))
-            });
-            let items = selected.map(|found| (found.0.to_string(), found)).collect();
-            let (jobs, next_page_token) =
-                lists::page(items, request.page_size, &request.page_token, |found| {
-                    self.describe_job(state, found, Detail::Summary)
-                });
-            Ok(v1::ListLakeJobsResponse {
-                jobs,
-                next_page_token,
-            })
+        let items = selected.map(|found| (found.0.to_string(), found)).collect();
+        let (jobs, next_page_token) = lists::page(items, request.page_size, &request.page_token, |found| {
+            describe_job(views, state, found, Detail::Summary)
+        });
+        Ok(v1::ListLakeJobsResponse {
+            jobs,
+            next_page_token,
         })
-        .await
-    }
+    })
+    .await
+}
 
-    pub(super) async fn control_job(
-        &self,
-        caller: &Principal,
-        request: v1::ControlLakeJobRequest,
-    ) -> Result<v1::LakeJobInfo, Status> {
-        let job = self
-            .look(|state| Ok(lake::find(state, &request.name)?.1.id))
-            .await?;
-        let change = match request.action() {
-            v1::LakeAction::Refresh => LakeChange::Refresh(job),
-            v1::LakeAction::Pause => LakeChange::Pause { job, paused: true },
-            v1::LakeAction::Resume => LakeChange::Pause { job, paused: false },
-            v1::LakeAction::Unspecified => return Err(Status::invalid_argument("the request has no action")),
-        };
-        self.commit(change).await?;
-        self.get_job(caller, &request.name).await
-    }
-
-    pub(super) async fn erase_job(&self, caller: &Principal, name: &str) -> Result<v1::LakeJobInfo, Status> {
-        let job = self.look(|state| Ok(lake::find(state, name)?.1.id)).await?;
-        self.commit_record(RecordChange::Lake(LakeRecordChange::Erase(job)))
-            .await?;
-        self.get_job(caller, name).await
-    }
-
-    pub(super) async fn delete_job(
-        &self,
-        request: v1::DeleteLakeJobRequest,
-    ) -> Result<v1::DeleteLakeJobResponse, Status> {
-        let id = self
-            .look(|state| Ok(lake::find(state, &request.name)?.1.id))
-            .await?;
-        self.commit(LakeChange::Delete {
-            job: id,
-            force: request.force,
-        })
+pub async fn control_job(
+    log: Log<'_>,
+    views: Views<'_>,
+    caller: &Principal,
+    request: v1::ControlLakeJobRequest,
+) -> Result<v1::LakeJobInfo> {
+    let job = log
+        .look(|state| Ok(lake::find(state, &request.name)?.1.id))
         .await?;
-        let deleted = self.0.raft.state().jobs().all(|(_, job)| job.id != id);
-        Ok(v1::DeleteLakeJobResponse { id, deleted })
-    }
+    let change = match request.action() {
+        v1::LakeAction::Refresh => LakeChange::Refresh(job),
+        v1::LakeAction::Pause => LakeChange::Pause { job, paused: true },
+        v1::LakeAction::Resume => LakeChange::Pause { job, paused: false },
+        v1::LakeAction::Unspecified => return Err(Status::invalid_argument("the request has no action")),
+    };
+    log.commit(change).await?;
+    get_job(log, views, caller, &request.name).await
+}
 
-    /// What `lakebed doctor` reports about jobs.
-    pub(super) fn job_problems(&self, state: &State) -> Vec<v1::Problem> {
-        let problem = |(name, job): (&Name, &Job)| {
-            let progress = self.job_progress(state, job);
-            // A paused job is no problem, whatever the reason.
-            let error = progress
-                .status
-                .short_error()
-                .filter(|_| progress.status.state != JobState::Paused)?;
-            Some(v1::Problem {
-                what: format!("lake job {name}: {error}"),
-                action: format!("see `lakebed lake show {name}`, and docs/runbook.md"),
-            })
-        };
-        state
-            .jobs()
-            .filter_map(problem)
-            .chain(mask_keys::plain_keys(state))
-            .take(MAX_PROBLEMS)
-            .collect()
-    }
+pub async fn erase_job(
+    log: Log<'_>,
+    views: Views<'_>,
+    caller: &Principal,
+    name: &str,
+) -> Result<v1::LakeJobInfo> {
+    let job = log.look(|state| Ok(lake::find(state, name)?.1.id)).await?;
+    log.commit_record(RecordChange::Lake(LakeRecordChange::Erase(job)))
+        .await?;
+    get_job(log, views, caller, name).await
+}
+
+pub async fn delete_job(
+    log: Log<'_>,
+    request: v1::DeleteLakeJobRequest,
+) -> Result<v1::DeleteLakeJobResponse> {
+    let id = log
+        .look(|state| Ok(lake::find(state, &request.name)?.1.id))
+        .await?;
+    log.commit(LakeChange::Delete {
+        job: id,
+        force: request.force,
+    })
+    .await?;
+    let deleted = log.state().jobs().all(|(_, job)| job.id != id);
+    Ok(v1::DeleteLakeJobResponse { id, deleted })
+}
+
+/// What `lakebed doctor` reports about jobs.
+pub fn job_problems(views: Views<'_>, state: &State) -> Vec<v1::Problem> {
+    let problem = |(name, job): (&Name, &Job)| {
+        let progress = views.job_progress(state, job);
+        // A paused job is no problem, whatever the reason.
+        let error = progress
+            .status
+            .short_error()
+            .filter(|_| progress.status.state != JobState::Paused)?;
+        Some(v1::Problem {
+            what: format!("lake job {name}: {error}"),
+            action: format!("see `lakebed lake show {name}`, and docs/runbook.md"),
+        })
+    };
+    state
+        .jobs()
+        .filter_map(problem)
+        .chain(mask_keys::plain_keys(state))
+        .take(MAX_PROBLEMS)
+        .collect()
 }

@@ -4,54 +4,52 @@ use lakebed_placement::Command;
 use lakebed_proto::v1;
 use tonic::Status;
 
-use super::Service;
+use super::{Log, Result};
 use crate::wire;
 
 /// The longest lease.
 const MAX_LEASE_MS: u32 = 3_600_000;
 
-impl Service {
-    pub(super) async fn acquire_lease(
-        &self,
-        request: v1::AcquireLeaseRequest,
-    ) -> Result<v1::AcquireLeaseResponse, Status> {
-        let name = wire::name(&request.name)?;
-        if lakebed_placement::recovery::aftermath::is_reserved(&name)
-            || lakebed_placement::drains::is_reserved(&name)
-        {
-            return Err(Status::invalid_argument(format!("the name {name} is reserved")));
-        }
-        if !(1..=MAX_LEASE_MS).contains(&request.duration_ms) {
-            return Err(Status::invalid_argument(format!(
-                "duration_ms is {}; a lease lasts 1 to {MAX_LEASE_MS} milliseconds",
-                request.duration_ms
-            )));
-        }
-        self.propose(Command::AcquireLease {
-            name,
-            holder: request.holder,
-            micros: request.duration_ms * 1000,
-        })
-        .await?;
-        Ok(v1::AcquireLeaseResponse {})
+pub async fn acquire_lease(
+    log: Log<'_>,
+    request: v1::AcquireLeaseRequest,
+) -> Result<v1::AcquireLeaseResponse> {
+    let name = wire::name(&request.name)?;
+    if lakebed_placement::recovery::aftermath::is_reserved(&name)
+        || lakebed_placement::drains::is_reserved(&name)
+    {
+        return Err(Status::invalid_argument(format!("the name {name} is reserved")));
     }
+    if !(1..=MAX_LEASE_MS).contains(&request.duration_ms) {
+        return Err(Status::invalid_argument(format!(
+            "duration_ms is {}; a lease lasts 1 to {MAX_LEASE_MS} milliseconds",
+            request.duration_ms
+        )));
+    }
+    log.propose(Command::AcquireLease {
+        name,
+        holder: request.holder,
+        micros: request.duration_ms * 1000,
+    })
+    .await?;
+    Ok(v1::AcquireLeaseResponse {})
+}
 
-    pub(super) async fn release_lease(
-        &self,
-        request: v1::ReleaseLeaseRequest,
-    ) -> Result<v1::ReleaseLeaseResponse, Status> {
-        let name = wire::name(&request.name)?;
-        if lakebed_placement::versions::is_origin(&name)
-            || lakebed_placement::records::is_record(&name)
-            || lakebed_placement::drains::is_reserved(&name)
-        {
-            return Err(Status::invalid_argument(format!("the name {name} is reserved")));
-        }
-        self.propose(Command::ReleaseLease {
-            name,
-            holder: request.holder,
-        })
-        .await?;
-        Ok(v1::ReleaseLeaseResponse {})
+pub async fn release_lease(
+    log: Log<'_>,
+    request: v1::ReleaseLeaseRequest,
+) -> Result<v1::ReleaseLeaseResponse> {
+    let name = wire::name(&request.name)?;
+    if lakebed_placement::versions::is_origin(&name)
+        || lakebed_placement::records::is_record(&name)
+        || lakebed_placement::drains::is_reserved(&name)
+    {
+        return Err(Status::invalid_argument(format!("the name {name} is reserved")));
     }
+    log.propose(Command::ReleaseLease {
+        name,
+        holder: request.holder,
+    })
+    .await?;
+    Ok(v1::ReleaseLeaseResponse {})
 }

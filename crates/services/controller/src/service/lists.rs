@@ -4,19 +4,21 @@
 use std::collections::BTreeMap;
 
 use lakebed_auth::Principal;
-use lakebed_placement::{Name, State, Tenant};
+use lakebed_placement::{Name, Tenant};
 use lakebed_proto::v1;
 use lakebed_types::{TenantId, TimelineId};
 use tonic::Status;
 
-use super::Service;
+use super::sizes::add_sizes;
+use super::{Log, Result, Views};
+use crate::nodes::Nodes;
 use crate::wire;
 
 /// A page ends after this many bytes, well below the 4 MiB that clients accept.
 const MAX_PAGE_BYTES: usize = 2 << 20;
 
 /// One page of `items`, which are sorted by their keys, and the token of the next.
-pub(super) fn page<I, T: prost::Message>(
+pub fn page<I, T: prost::Message>(
     mut items: Vec<(String, I)>,
     size: u32,
     token: &str,
@@ -36,7 +38,7 @@ pub(super) fn page<I, T: prost::Message>(
     (page, String::new())
 }
 
-pub(super) fn check_token(token: &str) -> Result<(), Status> {
+pub fn check_token(token: &str) -> Result<()> {
     match token.is_empty()
         || token
             .rsplit_once(',')
@@ -52,128 +54,118 @@ fn key(name: &Name, id: impl std::fmt::Display) -> String {
     format!("{name},{id}")
 }
 
-impl Service {
-    /// A tenant, with which of its shards are attached.
-    pub(super) fn tenant_info(&self, state: &State, id: TenantId, tenant: &Tenant) -> v1::TenantInfo {
-        let (mut info, observed) = (wire::tenant_info(state, id, tenant), self.0.observed.borrow());
-        for (location, (shard, placed)) in info.shards.iter_mut().zip(tenant.shards_in_force()) {
-            location.attached =
-                observed.is_attached(id, shard, &placed) && !self.0.condition(placed.node).is_down();
-        }
-        drop(observed);
-        info.encryption = self.0.encryption_info(state, id, tenant);
-        info
-    }
-
-    pub(super) async fn list_tenants(
-        &self,
-        reader: &Principal,
-        request: v1::ListTenantsRequest,
-    ) -> Result<v1::ListTenantsResponse, Status> {
-        check_token(&request.page_token)?;
-        self.look(|state| {
-            let is_listed = |tenant: &Tenant| match request.deleted {
-                true => tenant.is_restorable(),
-                false => tenant.purge_unix_micros.is_none(),
-            };
-            let listed = state
-                .tenants
-                .iter()
-                .filter(|(id, tenant)| is_listed(tenant) && reader.sees(Some(**id)));
-            let items = listed
-                .map(|(id, tenant)| (key(&tenant.name, id), (*id, tenant)))
-                .collect();
-            let (tenants, next_page_token) =
-                page(items, request.page_size, &request.page_token, |(id, tenant)| {
-                    self.tenant_info(state, id, tenant)
-                });
-            Ok(v1::ListTenantsResponse {
-                tenants,
-                next_page_token,
-            })
-        })
-        .await
-    }
-
-    pub(super) async fn list_branches(
-        &self,
-        request: v1::ListBranchesRequest,
-    ) -> Result<v1::ListBranchesResponse, Status> {
-        let v1::BranchTree {
-            entries,
-            next_page_token,
-        } = self.branch_page(request, false).await?;
-        let branches = entries.into_iter().filter_map(|entry| entry.branch).collect();
-        Ok(v1::ListBranchesResponse {
-            branches,
-            next_page_token,
-        })
-    }
-
-    pub(super) async fn list_branch_tree(
-        &self,
-        request: v1::ListBranchesRequest,
-    ) -> Result<v1::BranchTree, Status> {
-        let as_tree = !request.deleted;
-        self.branch_page(request, as_tree).await
-    }
-
-    async fn branch_page(
-        &self,
-        request: v1::ListBranchesRequest,
-        as_tree: bool,
-    ) -> Result<v1::BranchTree, Status> {
-        check_token(&request.page_token)?;
-        let listed = self.look(|state| {
-            let (id, tenant) = wire::tenant(state, &request.tenant)?;
-            let live = || tenant.branches.iter().map(|(name, timeline)| (*timeline, name));
-            let deleted = || {
-                tenant
-                    .deleted_branches()
-                    .map(|(timeline, deleted)| (timeline, &deleted.name))
-            };
-            let names: BTreeMap<TimelineId, &Name> = live().chain(deleted()).collect();
-            let backup_of = |timeline| names.get(&state.backup_of(timeline)?).filter(|_| as_tree);
-            let item = |(timeline, name)| match backup_of(timeline) {
-                // The tilde sorts after the ID in that branch's own key.
-                Some(branch) => (format!("{branch},~{}", key(name, timeline)), timeline),
-                None => (key(name, timeline), timeline),
-            };
-            let is_listed = |(timeline, _): &(TimelineId, _)| !as_tree || state.snapshot(*timeline).is_none();
-            let items = match request.deleted {
-                true => deleted().map(item).collect(),
-                false => live().filter(is_listed).map(item).collect(),
-            };
-            let render = |timeline| {
-                let source = as_tree.then(|| state.reset_source(id, timeline).ok()).flatten();
-                let found = (timeline, &tenant.timelines[&timeline]);
-                v1::BranchTreeEntry {
-                    branch: Some(wire::named_branch_info(state, (id, tenant), found, |of| {
-                        names.get(&of).copied()
-                    })),
-                    source: source
-                        .and_then(|of| names.get(&of))
-                        .map(ToString::to_string)
-                        .unwrap_or_default(),
-                    backup_of: backup_of(timeline).map(ToString::to_string).unwrap_or_default(),
-                }
-            };
-            Ok(page(items, request.page_size, &request.page_token, render))
-        });
-        let (mut entries, next_page_token) = listed.await?;
-        let mut branches: Vec<_> = entries
-            .iter_mut()
-            .filter_map(|entry| entry.branch.take())
+pub async fn list_tenants(
+    log: Log<'_>,
+    views: Views<'_>,
+    reader: &Principal,
+    request: v1::ListTenantsRequest,
+) -> Result<v1::ListTenantsResponse> {
+    check_token(&request.page_token)?;
+    log.look(|state| {
+        let is_listed = |tenant: &Tenant| match request.deleted {
+            true => tenant.is_restorable(),
+            false => tenant.purge_unix_micros.is_none(),
+        };
+        let listed = state
+            .tenants
+            .iter()
+            .filter(|(id, tenant)| is_listed(tenant) && reader.sees(Some(**id)));
+        let items = listed
+            .map(|(id, tenant)| (key(&tenant.name, id), (*id, tenant)))
             .collect();
-        self.add_sizes(&mut branches).await;
-        for (entry, branch) in entries.iter_mut().zip(branches) {
-            entry.branch = Some(branch);
-        }
-        Ok(v1::BranchTree {
-            entries,
+        let (tenants, next_page_token) =
+            page(items, request.page_size, &request.page_token, |(id, tenant)| {
+                views.tenant_info(state, id, tenant)
+            });
+        Ok(v1::ListTenantsResponse {
+            tenants,
             next_page_token,
         })
+    })
+    .await
+}
+
+pub async fn list_branches(
+    log: Log<'_>,
+    nodes: &Nodes,
+    request: v1::ListBranchesRequest,
+) -> Result<v1::ListBranchesResponse> {
+    let v1::BranchTree {
+        entries,
+        next_page_token,
+    } = branch_page(log, nodes, request, false).await?;
+    let branches = entries.into_iter().filter_map(|entry| entry.branch).collect();
+    Ok(v1::ListBranchesResponse {
+        branches,
+        next_page_token,
+    })
+}
+
+pub async fn list_branch_tree(
+    log: Log<'_>,
+    nodes: &Nodes,
+    request: v1::ListBranchesRequest,
+) -> Result<v1::BranchTree> {
+    let as_tree = !request.deleted;
+    branch_page(log, nodes, request, as_tree).await
+}
+
+async fn branch_page(
+    log: Log<'_>,
+    nodes: &Nodes,
+    request: v1::ListBranchesRequest,
+    as_tree: bool,
+) -> Result<v1::BranchTree> {
+    check_token(&request.page_token)?;
+    let listed = log.look(|state| {
+        let (id, tenant) = wire::tenant(state, &request.tenant)?;
+        let live = || tenant.branches.iter().map(|(name, timeline)| (*timeline, name));
+        let deleted = || {
+            tenant
+                .deleted_branches()
+                .map(|(timeline, deleted)| (timeline, &deleted.name))
+        };
+        let names: BTreeMap<TimelineId, &Name> = live().chain(deleted()).collect();
+        let backup_of = |timeline| names.get(&state.backup_of(timeline)?).filter(|_| as_tree);
+        let item = |(timeline, name)| match backup_of(timeline) {
+            // The tilde sorts after the ID in that branch's own key.
+            Some(branch) => (format!("{branch},~{}", key(name, timeline)), timeline),
+            None => (key(name, timeline), timeline),
+        };
+        let is_listed = |(timeline, _): &(TimelineId, _)| !as_tree || state.snapshot(*timeline).is_none();
+        let items = match request.deleted {
+            true => deleted().map(item).collect(),
+            false => live().filter(is_listed).map(item).collect(),
+        };
+        let render = |timeline| {
+            let source = as_tree.then(|| state.reset_source(id, timeline).ok()).flatten();
+            let found = (timeline, &tenant.timelines[&timeline]);
+            v1::BranchTreeEntry {
+                branch: Some(wire::named_branch_info(state, (id, tenant), found, |of| {
+                    names.get(&of).copied()
+                })),
+                source: source
+                    .and_then(|of| names.get(&of))
+                    .map(ToString::to_string)
+                    .unwrap_or_default(),
+                backup_of: backup_of(timeline).map(ToString::to_string).unwrap_or_default(),
+            }
+        };
+        Ok(page(items, request.page_size, &request.page_token, render))
+    });
+    let (mut entries, next_page_token) = listed.await?;
+    let mut branches: Vec<_> = entries
+        .iter_mut()
+        .filter_map(|entry| entry.branch.take())
+        .collect();
+    add_sizes(nodes, &mut branches).await;
+    for (entry, branch) in entries.iter_mut().zip(branches) {
+        entry.branch = Some(branch);
     }
+    Ok(v1::BranchTree {
+        entries,
+        next_page_token,
+    })
 }
 
 #[cfg(test)]

@@ -15,19 +15,18 @@ use lakebed_types::TenantId;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::Service;
+use super::{Log, Result};
 use crate::controller::Controller;
 use crate::leader::keys::AT_A_TIME;
 use crate::mask_keys::Owner;
-use crate::wire;
 
 /// Fills the plain key of a command that does not use it.
-pub(super) const UNUSED: MaskKey = MaskKey([0; 32]);
+pub(crate) const UNUSED: MaskKey = MaskKey([0; 32]);
 const PAUSE: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Reports the keys that are not wrapped. `lakebed doctor` recognizes this warning by the variable's name.
-pub(super) fn plain_keys(state: &State) -> Option<v1::Problem> {
+pub fn plain_keys(state: &State) -> Option<v1::Problem> {
     let mut plain = state
         .tenants
         .iter()
@@ -47,117 +46,117 @@ pub(super) fn plain_keys(state: &State) -> Option<v1::Problem> {
     })
 }
 
-impl Service {
-    /// A random key for a tenant that may have none: plain or, if possible, wrapped.
-    pub(super) async fn draw_mask_key(
-        &self,
-        tenant: TenantId,
-    ) -> Result<(MaskKey, Option<WrappedMaskKey>), Status> {
-        let (keys, key) = (&self.0.mask_keys, MaskKey(*TenantKey::generate().expose()));
-        let (owner, has_key) = {
-            let state = self.0.raft.state();
-            let has_key = state.plain_mask_key(tenant).is_some() || state.wrapped_mask_key(tenant).is_some();
-            (Owner::of(&state, tenant), has_key)
-        };
-        if !has_key && keys.should_wrap(&owner, None) && self.may_store_wrapped_keys().await? {
-            let wrapped = self.wrap_mask_key(&owner, &key).await.map_err(|error| {
-                Status::failed_precondition(format!(
-                    "the controller cannot wrap the tenant's mask key: {error:#}"
-                ))
-            })?;
-            return Ok((UNUSED, Some(wrapped)));
-        }
-        Ok((key, None))
+/// A random key for a tenant that may have none: plain or, if possible, wrapped.
+pub async fn draw_mask_key(
+    controller: &Controller,
+    tenant: TenantId,
+) -> Result<(MaskKey, Option<WrappedMaskKey>)> {
+    let (keys, key) = (&controller.mask_keys, MaskKey(*TenantKey::generate().expose()));
+    let (owner, has_key) = {
+        let state = controller.raft.state();
+        let has_key = state.plain_mask_key(tenant).is_some() || state.wrapped_mask_key(tenant).is_some();
+        (Owner::of(&state, tenant), has_key)
+    };
+    if !has_key && keys.should_wrap(&owner, None) && may_store_wrapped_keys(Log::of(controller)).await? {
+        let wrapped = wrap_mask_key(controller, &owner, &key).await.map_err(|error| {
+            Status::failed_precondition(format!(
+                "the controller cannot wrap the tenant's mask key: {error:#}"
+            ))
+        })?;
+        return Ok((UNUSED, Some(wrapped)));
     }
+    Ok((key, None))
+}
 
-    async fn wrap_mask_key(&self, owner: &Owner, key: &MaskKey) -> anyhow::Result<WrappedMaskKey> {
-        let mut others = self.0.raft.status().borrow().voters.clone();
-        others.retain(|id| *id != self.0.config.node_id);
-        self.0.mask_keys.check_shared(owner, &others).await?;
-        self.0.mask_keys.wrap(owner, key).await
-    }
+async fn wrap_mask_key(
+    controller: &Controller,
+    owner: &Owner,
+    key: &MaskKey,
+) -> anyhow::Result<WrappedMaskKey> {
+    let mut others = controller.raft.status().borrow().voters.clone();
+    others.retain(|id| *id != controller.config.node_id);
+    controller.mask_keys.check_shared(owner, &others).await?;
+    controller.mask_keys.wrap(owner, key).await
+}
 
-    /// Runs on every member.
-    pub(crate) async fn announce_wrapping_key(controller: Arc<Controller>) {
-        controller
-            .ending
-            .run_until_cancelled(controller.mask_keys.announce())
-            .await;
-    }
+/// Runs on every member.
+pub async fn announce_wrapping_key(controller: Arc<Controller>) {
+    controller
+        .ending
+        .run_until_cancelled(controller.mask_keys.announce())
+        .await;
+}
 
-    /// False during a rolling upgrade.
-    async fn may_store_wrapped_keys(&self) -> Result<bool, Status> {
-        self.begin_records_if_possible().await?;
-        Ok(self.0.raft.state().records_since().is_some())
-    }
+/// False during a rolling upgrade.
+async fn may_store_wrapped_keys(log: Log<'_>) -> Result<bool> {
+    log.begin_records_if_possible().await?;
+    Ok(log.state().records_since().is_some())
+}
 
-    pub(super) async fn delete_mask_key(
-        &self,
-        request: v1::DeleteMaskKeyRequest,
-    ) -> Result<v1::DeleteMaskKeyResponse, Status> {
-        let tenant = self
-            .look(|state| Ok(wire::tenant(state, &request.tenant)?.0))
-            .await?;
-        let change = RecordChange::Lake(LakeRecordChange::DeleteKey(tenant));
-        let deleted = self.commit_record(change).await? == Outcome::Applied;
-        Ok(v1::DeleteMaskKeyResponse { deleted })
-    }
+pub async fn delete_mask_key(
+    log: Log<'_>,
+    request: v1::DeleteMaskKeyRequest,
+) -> Result<v1::DeleteMaskKeyResponse> {
+    let tenant = log.tenant_id(&request.tenant).await?;
+    let change = RecordChange::Lake(LakeRecordChange::DeleteKey(tenant));
+    let deleted = log.commit_record(change).await? == Outcome::Applied;
+    Ok(v1::DeleteMaskKeyResponse { deleted })
+}
 
-    /// Runs while this member manages the cluster.
-    pub(crate) async fn maintain_mask_keys(controller: Arc<Controller>) {
-        let service = Service::new(controller);
-        let mut failed: BTreeMap<TenantId, Instant> = BTreeMap::new();
-        loop {
-            failed.retain(|_, at| at.elapsed() < RETRY);
-            let mut steps = Vec::new();
-            {
-                let state = service.0.raft.state();
-                service.0.mask_keys.prune(&state);
-                let tenants = state.lake().into_iter().flat_map(|lake| lake.tenants.keys());
-                for &tenant in tenants.filter(|tenant| !failed.contains_key(tenant)) {
-                    let step = service.maintain_mask_key(tenant);
-                    steps.push(async move { (tenant, step.await) });
-                }
-            }
-            let mut results = futures::stream::iter(steps).buffer_unordered(AT_A_TIME);
-            while let Some((tenant, result)) = results.next().await {
-                if let Err(error) = result {
-                    tracing::warn!(%tenant, "cannot use or wrap a mask key; retrying: {error:#}");
-                    failed.insert(tenant, Instant::now());
-                }
-            }
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
-
-    /// Unwraps a tenant's key for its workers, and wraps one that is plain or under a former wrapping key.
-    async fn maintain_mask_key(&self, tenant: TenantId) -> anyhow::Result<()> {
-        let (owner, plain, wrapped, last_job) = {
-            let state = self.0.raft.state();
-            (
-                Owner::of(&state, tenant),
-                state.plain_mask_key(tenant).cloned(),
-                state.wrapped_mask_key(tenant),
-                state.lake().map_or(0, |lake| lake.last_id),
-            )
-        };
-        let keys = &self.0.mask_keys;
-        let key = match (plain, &wrapped) {
-            (Some(plain), _) => plain,
-            (None, Some(wrapped)) => keys.unwrap(&owner, wrapped).await.map_err(anyhow::Error::msg)?,
-            (None, None) => return Ok(()),
-        };
-        if keys.should_wrap(&owner, wrapped.as_ref()) && self.may_store_wrapped_keys().await? {
-            let key = self.wrap_mask_key(&owner, &key).await?;
-            let change = RecordChange::Lake(LakeRecordChange::WrapKey {
-                tenant,
-                last_job,
-                key,
-            });
-            if self.commit_record(change).await? == Outcome::Applied {
-                tracing::info!(%tenant, "wrapped the tenant's mask key");
+/// Runs while this member manages the cluster.
+pub async fn maintain_mask_keys(controller: &Controller) {
+    let mut failed: BTreeMap<TenantId, Instant> = BTreeMap::new();
+    loop {
+        failed.retain(|_, at| at.elapsed() < RETRY);
+        let mut steps = Vec::new();
+        {
+            let state = controller.raft.state();
+            controller.mask_keys.prune(&state);
+            let tenants = state.lake().into_iter().flat_map(|lake| lake.tenants.keys());
+            for &tenant in tenants.filter(|tenant| !failed.contains_key(tenant)) {
+                let step = maintain_mask_key(controller, tenant);
+                steps.push(async move { (tenant, step.await) });
             }
         }
-        Ok(())
+        let mut results = futures::stream::iter(steps).buffer_unordered(AT_A_TIME);
+        while let Some((tenant, result)) = results.next().await {
+            if let Err(error) = result {
+                tracing::warn!(%tenant, "cannot use or wrap a mask key; retrying: {error:#}");
+                failed.insert(tenant, Instant::now());
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
     }
+}
+
+/// Unwraps a tenant's key for its workers, and wraps one that is plain or under a former wrapping key.
+async fn maintain_mask_key(controller: &Controller, tenant: TenantId) -> anyhow::Result<()> {
+    let log = Log::of(controller);
+    let (owner, plain, wrapped, last_job) = {
+        let state = controller.raft.state();
+        (
+            Owner::of(&state, tenant),
+            state.plain_mask_key(tenant).cloned(),
+            state.wrapped_mask_key(tenant),
+            state.lake().map_or(0, |lake| lake.last_id),
+        )
+    };
+    let keys = &controller.mask_keys;
+    let key = match (plain, &wrapped) {
+        (Some(plain), _) => plain,
+        (None, Some(wrapped)) => keys.unwrap(&owner, wrapped).await.map_err(anyhow::Error::msg)?,
+        (None, None) => return Ok(()),
+    };
+    if keys.should_wrap(&owner, wrapped.as_ref()) && may_store_wrapped_keys(log).await? {
+        let key = wrap_mask_key(controller, &owner, &key).await?;
+        let change = RecordChange::Lake(LakeRecordChange::WrapKey {
+            tenant,
+            last_job,
+            key,
+        });
+        if log.commit_record(change).await? == Outcome::Applied {
+            tracing::info!(%tenant, "wrapped the tenant's mask key");
+        }
+    }
+    Ok(())
 }

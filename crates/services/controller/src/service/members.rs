@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use lakebed_admin::Health;
+use lakebed_auth::Principal;
 use lakebed_blobstore::BlobStore;
 use lakebed_control_client::controller::{Client, version_from_wire};
 use lakebed_control_client::{backups, recoveries};
@@ -12,203 +14,214 @@ use lakebed_storage_format::recovery::Scope;
 use lakebed_types::Epoch;
 use tonic::Status;
 
-use super::Service;
-use crate::controller::PROPOSE_TIMEOUT;
+use super::{Log, Result};
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::raft_node::MemberChange;
 use crate::wire;
 
 /// Time to replicate a recovered state.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-impl Service {
-    async fn change_members(&self, change: MemberChange) -> Result<(), Status> {
-        self.0
-            .raft
-            .change_members(change, PROPOSE_TIMEOUT)
+async fn change_members(controller: &Controller, change: MemberChange) -> Result<()> {
+    controller
+        .raft
+        .change_members(change, PROPOSE_TIMEOUT)
+        .await
+        .map(drop)
+        .map_err(wire::not_proposed)
+}
+
+pub async fn add_controller(
+    controller: &Controller,
+    request: v1::AddControllerRequest,
+) -> Result<v1::AddControllerResponse> {
+    let id = request.node_id;
+    let member = Member {
+        address: wire::address(&request.address)?,
+        zone: wire::zone(&request.zone)?,
+    };
+    // Also while a recovery is needed, so that the recovered state is replicated from the start. The revision of an
+    // outdated state must not rise, however.
+    if let Standing::NeedsRecovery(reason) = controller.checked_standing().await?
+        && !controller.raft.state().tenants.is_empty()
+    {
+        return Err(Status::failed_precondition(reason));
+    }
+    let _alone = controller.changing_members.lock().await;
+    let (format, is_initialized) = {
+        let state = controller.raft.state();
+        (state.format(), state.cluster.is_some())
+    };
+    if !is_initialized {
+        return Err(wire::rejected(&Rejection::UpgradeIncomplete));
+    }
+    if request.state_format < format {
+        return Err(Status::failed_precondition(format!(
+            "controller {id} cannot read state format {format}; upgrade it"
+        )));
+    }
+    let found = controller.probe(&member.address).await;
+    let found = found.map_err(|error| {
+        Status::failed_precondition(format!("the leader cannot reach controller {id}: {error}"))
+    })?;
+    if id == 0 || found.node_id != id || !found.empty {
+        return Err(Status::failed_precondition(format!(
+            "{} is not an empty controller with node_id {id}",
+            member.address
+        )));
+    }
+    let status = controller.raft_status();
+    if status.voters.contains(&id) || status.learners.contains(&id) {
+        let former = controller
+            .member(id)
+            .map(|former| former.address)
+            .unwrap_or_default();
+        if controller
+            .probe(&former)
             .await
-            .map(drop)
-            .map_err(wire::not_proposed)
-    }
-
-    pub(super) async fn add_controller(
-        &self,
-        request: v1::AddControllerRequest,
-    ) -> Result<v1::AddControllerResponse, Status> {
-        let (controller, id) = (&self.0, request.node_id);
-        let member = Member {
-            address: wire::address(&request.address)?,
-            zone: wire::zone(&request.zone)?,
-        };
-        // Also while a recovery is needed, so that the recovered state is replicated from the start. The revision of an
-        // outdated state must not rise, however.
-        if let Standing::NeedsRecovery(reason) = controller.checked_standing().await?
-            && !controller.raft.state().tenants.is_empty()
+            .is_ok_and(|former| former.node_id == id && !former.empty)
         {
-            return Err(Status::failed_precondition(reason));
-        }
-        let _alone = controller.changing_members.lock().await;
-        let (format, is_initialized) = {
-            let state = controller.raft.state();
-            (state.format(), state.cluster.is_some())
-        };
-        if !is_initialized {
-            return Err(wire::rejected(&Rejection::UpgradeIncomplete));
-        }
-        if request.state_format < format {
             return Err(Status::failed_precondition(format!(
-                "controller {id} cannot read state format {format}; upgrade it"
+                "controller {id} is running at {former}; give this one another node_id"
             )));
         }
-        let found = controller.probe(&member.address).await;
-        let found = found.map_err(|error| {
-            Status::failed_precondition(format!("the leader cannot reach controller {id}: {error}"))
-        })?;
-        if id == 0 || found.node_id != id || !found.empty {
-            return Err(Status::failed_precondition(format!(
-                "{} is not an empty controller with node_id {id}",
-                member.address
-            )));
-        }
-        let status = controller.raft_status();
-        if status.voters.contains(&id) || status.learners.contains(&id) {
-            let former = controller
-                .member(id)
-                .map(|former| former.address)
-                .unwrap_or_default();
-            if controller
-                .probe(&former)
-                .await
-                .is_ok_and(|former| former.node_id == id && !former.empty)
-            {
-                return Err(Status::failed_precondition(format!(
-                    "controller {id} is running at {former}; give this one another node_id"
-                )));
-            }
-            // It has lost its directory, and with it its votes and what it had acknowledged.
-            self.change_members(MemberChange::Remove(id)).await?;
-        }
-        controller.peers.forget(id);
-        controller
-            .change(Change::SetController {
-                id,
-                member: Some(member),
-            })
-            .await?;
-        self.change_members(MemberChange::AddLearner(id)).await?;
-        Ok(v1::AddControllerResponse {})
+        // It has lost its directory, and with it its votes and what it had acknowledged.
+        change_members(controller, MemberChange::Remove(id)).await?;
     }
+    controller.peers.forget(id);
+    controller
+        .change(Change::SetController {
+            id,
+            member: Some(member),
+        })
+        .await?;
+    change_members(controller, MemberChange::AddLearner(id)).await?;
+    Ok(v1::AddControllerResponse {})
+}
 
-    pub(super) async fn remove_controller(
-        &self,
-        request: v1::RemoveControllerRequest,
-    ) -> Result<v1::RemoveControllerResponse, Status> {
-        let (controller, id, own) = (&self.0, request.node_id, self.0.config.node_id);
-        controller.active().await?;
-        let alone = controller.changing_members.lock().await;
-        let status = controller.raft_status();
-        let others: Vec<u64> = status
-            .voters
-            .iter()
-            .copied()
-            .filter(|voter| *voter != id)
-            .collect();
-        let reachable = others
-            .iter()
-            .filter(|voter| **voter == own || controller.is_working(**voter))
-            .count();
-        if 2 * reachable <= others.len() {
-            return Err(Status::failed_precondition(format!(
-                "without controller {id}, {reachable} of {} controllers would be running, which is no majority",
-                others.len()
-            )));
-        }
-        if id == own {
-            drop(alone);
-            let successor = controller
-                .hand_over()
-                .await
-                .and_then(|leader| controller.member(leader));
-            let successor = successor.ok_or_else(|| {
-                Status::unavailable("no other controller took over the leadership; try again")
-            })?;
-            let channel = controller.peers.connections.channel(&successor.address).await;
-            let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-            return Ok(Client::new(channel)
-                .remove_controller(request)
-                .await?
-                .into_inner());
-        }
-        if status.voters.contains(&id) || status.learners.contains(&id) {
-            self.change_members(MemberChange::Remove(id)).await?;
-        }
-        controller.peers.forget(id);
-        controller
-            .change(Change::SetController { id, member: None })
-            .await?;
-        Ok(v1::RemoveControllerResponse {})
+pub async fn remove_controller(
+    controller: &Controller,
+    request: v1::RemoveControllerRequest,
+) -> Result<v1::RemoveControllerResponse> {
+    let (id, own) = (request.node_id, controller.config.node_id);
+    controller.active().await?;
+    let alone = controller.changing_members.lock().await;
+    let status = controller.raft_status();
+    let others: Vec<u64> = status
+        .voters
+        .iter()
+        .copied()
+        .filter(|voter| *voter != id)
+        .collect();
+    let reachable = others
+        .iter()
+        .filter(|voter| **voter == own || controller.is_working(**voter))
+        .count();
+    if 2 * reachable <= others.len() {
+        return Err(Status::failed_precondition(format!(
+            "without controller {id}, {reachable} of {} controllers would be running, which is no majority",
+            others.len()
+        )));
     }
-
-    pub(super) async fn recover(&self, request: v1::RecoverRequest) -> Result<v1::RecoverResponse, Status> {
-        let controller = &self.0;
-        let version = request
-            .state
-            .as_ref()
-            .map(version_from_wire)
-            .ok_or_else(|| Status::invalid_argument("the message lacks its field 'state'"))?;
-        let is_outdated = matches!(controller.checked_standing().await?, Standing::NeedsRecovery(_));
-        {
-            let state = controller.raft.state();
-            if !is_outdated
-                && !state.tenants.is_empty()
-                && !state.version().is_some_and(|own| version.is_after(own))
-            {
-                return Err(Status::failed_precondition(
-                    "this controller manages tenants and its state is current; nothing was changed",
-                ));
-            }
-        }
-        // The caller's address may lead to a copy of the store that this controller would write to.
-        let address = controller.backup.borrow().store.clone().unwrap_or(request.store);
-        let read = async {
-            let store = BlobStore::open(&address)?;
-            match recoveries::record(&store, &version.cluster, Epoch::new(version.epoch)).await? {
-                Some(record) => Ok((record.scope, State::decode(record.state.as_bytes())?)),
-                // The command of an earlier release stores only a backup.
-                None => anyhow::Ok((Scope::Cluster, backups::read(&store, &version).await?)),
-            }
-        };
-        let (scope, recovered) = read.await.map_err(|error| {
-            Status::failed_precondition(format!(
-                "the controller cannot read the recovered state from {address}; check that address and its credentials: {error:#}"
-            ))
-        })?;
-        if scope == Scope::Tenants {
-            let add =
-                Change::recover_tenants(recovered).map_err(|error| Status::internal(error.to_string()))?;
-            self.propose(add).await?;
-            controller.backed_up().await;
-            return Ok(v1::RecoverResponse {});
-        }
-        let state = recovered
-            .encode()
-            .map_err(|error| Status::internal(error.to_string()))?;
-        let state = String::from_utf8(state).map_err(|error| Status::internal(error.to_string()))?;
-        controller.initialize().await?;
-        controller
-            .raft
-            .propose(Change::Recover { state }.into(), RECOVERY_TIMEOUT)
+    if id == own {
+        drop(alone);
+        let successor = controller
+            .hand_over()
             .await
-            .map_err(wire::not_proposed)?;
-        tracing::info!(cluster = version.cluster, %version, "the controllers' state was recovered from object storage");
-        controller.core().nodes.clear_objections();
-        controller.check_store_again();
-        let mut standing = controller.standing.subscribe();
-        let active = standing.wait_for(|standing| *standing == Standing::Active(version.epoch));
-        if tokio::time::timeout(PROPOSE_TIMEOUT, active).await.is_err() {
-            return Err(Status::unavailable(
-                "the state was recovered, but the controller does not manage the cluster yet; see `lakebed status`",
+            .and_then(|leader| controller.member(leader));
+        let successor = successor
+            .ok_or_else(|| Status::unavailable("no other controller took over the leadership; try again"))?;
+        let channel = controller.peers.connections.channel(&successor.address).await;
+        let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+        return Ok(Client::new(channel)
+            .remove_controller(request)
+            .await?
+            .into_inner());
+    }
+    if status.voters.contains(&id) || status.learners.contains(&id) {
+        change_members(controller, MemberChange::Remove(id)).await?;
+    }
+    controller.peers.forget(id);
+    controller
+        .change(Change::SetController { id, member: None })
+        .await?;
+    Ok(v1::RemoveControllerResponse {})
+}
+
+pub async fn recover(controller: &Controller, request: v1::RecoverRequest) -> Result<v1::RecoverResponse> {
+    let version = request
+        .state
+        .as_ref()
+        .map(version_from_wire)
+        .ok_or_else(|| Status::invalid_argument("the message lacks its field 'state'"))?;
+    let is_outdated = matches!(controller.checked_standing().await?, Standing::NeedsRecovery(_));
+    {
+        let state = controller.raft.state();
+        if !is_outdated
+            && !state.tenants.is_empty()
+            && !state.version().is_some_and(|own| version.is_after(own))
+        {
+            return Err(Status::failed_precondition(
+                "this controller manages tenants and its state is current; nothing was changed",
             ));
         }
-        Ok(v1::RecoverResponse {})
+    }
+    // The caller's address may lead to a copy of the store that this controller would write to.
+    let address = controller.backup.borrow().store.clone().unwrap_or(request.store);
+    let read = async {
+        let store = BlobStore::open(&address)?;
+        match recoveries::record(&store, &version.cluster, Epoch::new(version.epoch)).await? {
+            Some(record) => Ok((record.scope, State::decode(record.state.as_bytes())?)),
+            // The command of an earlier release stores only a backup.
+            None => anyhow::Ok((Scope::Cluster, backups::read(&store, &version).await?)),
+        }
+    };
+    let (scope, recovered) = read.await.map_err(|error| {
+        Status::failed_precondition(format!(
+            "the controller cannot read the recovered state from {address}; check that address and its credentials: {error:#}"
+        ))
+    })?;
+    if scope == Scope::Tenants {
+        let add = Change::recover_tenants(recovered).map_err(|error| Status::internal(error.to_string()))?;
+        Log::of(controller).propose(add).await?;
+        controller.backed_up().await;
+        return Ok(v1::RecoverResponse {});
+    }
+    let state = recovered
+        .encode()
+        .map_err(|error| Status::internal(error.to_string()))?;
+    let state = String::from_utf8(state).map_err(|error| Status::internal(error.to_string()))?;
+    controller.initialize().await?;
+    controller
+        .raft
+        .propose(Change::Recover { state }.into(), RECOVERY_TIMEOUT)
+        .await
+        .map_err(wire::not_proposed)?;
+    tracing::info!(cluster = version.cluster, %version, "the controllers' state was recovered from object storage");
+    controller.core().nodes.clear_objections();
+    controller.check_store_again();
+    let mut standing = controller.standing.subscribe();
+    let active = standing.wait_for(|standing| *standing == Standing::Active(version.epoch));
+    if tokio::time::timeout(PROPOSE_TIMEOUT, active).await.is_err() {
+        return Err(Status::unavailable(
+            "the state was recovered, but the controller does not manage the cluster yet; see `lakebed status`",
+        ));
+    }
+    Ok(v1::RecoverResponse {})
+}
+
+pub fn get_member(controller: &Controller, reader: &Principal) -> v1::MemberInfo {
+    // The last measurement may be old, or stuck on the disk.
+    let problem = match controller.health() {
+        Health::Ok => String::new(),
+        Health::Unavailable(problem) => crate::wire::bounded(&problem),
+    };
+    let vitals = lakebed_admin::vitals::current().map(|vitals| v1::Vitals { problem, ..vitals });
+    v1::MemberInfo {
+        node_id: controller.config.node_id,
+        process: controller.process,
+        empty: controller.raft_status().voters.is_empty(),
+        leader_id: controller.known_leader(),
+        vitals: vitals.filter(|_| reader.sees(None)),
     }
 }

@@ -13,216 +13,220 @@ use lakebed_transport::version::{OLDEST_PROTOCOL, PROTOCOL, negotiate};
 use lakebed_types::NodeId;
 use tonic::Status;
 
-use super::Service;
 use super::inventory::role_name;
+use super::status::registered_nodes;
+use super::{Log, Result, Views};
+use crate::controller::Controller;
 use crate::raft_node::unix_micros;
 use crate::wire;
 
 /// The longest store address or problem in a heartbeat.
 const MAX_TEXT_BYTES: usize = 2048;
 
-impl Service {
-    pub(super) async fn register_node(
-        &self,
-        mut report: v1::RegisterNodeRequest,
-    ) -> Result<v1::RegisterNodeResponse, Status> {
-        if report.node_id == 0 {
-            return Err(Status::invalid_argument("node_id is 0"));
-        }
-        let node = NodeId(report.node_id);
-        let (vitals, received) = (report.vitals.take(), unix_micros());
-        let (role, address, zone) = (
-            wire::role(report.role)?,
-            wire::address(&report.address)?,
-            wire::zone(&report.zone)?,
+pub async fn register_node(
+    controller: &Controller,
+    mut report: v1::RegisterNodeRequest,
+) -> Result<v1::RegisterNodeResponse> {
+    let log = Log::of(controller);
+    if report.node_id == 0 {
+        return Err(Status::invalid_argument("node_id is 0"));
+    }
+    let node = NodeId(report.node_id);
+    let (vitals, received) = (report.vitals.take(), unix_micros());
+    let (role, address, zone) = (
+        wire::role(report.role)?,
+        wire::address(&report.address)?,
+        wire::zone(&report.zone)?,
+    );
+    if report.store.len() > MAX_TEXT_BYTES || report.version.len() > MAX_TEXT_BYTES {
+        return Err(Status::invalid_argument(format!(
+            "a store address or version has at most {MAX_TEXT_BYTES} bytes"
+        )));
+    }
+    report
+        .problem
+        .truncate(report.problem.floor_char_boundary(MAX_TEXT_BYTES));
+    if negotiate(report.oldest_protocol, report.protocol).is_none() {
+        return Err(Status::failed_precondition(format!(
+            "it speaks protocol versions {} to {}, and the controllers {OLDEST_PROTOCOL} to {PROTOCOL}; upgrade the controllers first, one release at a time",
+            report.oldest_protocol, report.protocol
+        )));
+    }
+    controller.checked_standing().await?;
+    let store = controller.backup.borrow().store.clone();
+    if let Some(store) =
+        store.filter(|store| !report.store.is_empty() && !is_same_store(store, &report.store))
+    {
+        report.problem = format!(
+            "its object store is {}, but the cluster's is {store}; correct its `store`",
+            report.store
         );
-        if report.store.len() > MAX_TEXT_BYTES || report.version.len() > MAX_TEXT_BYTES {
-            return Err(Status::invalid_argument(format!(
-                "a store address or version has at most {MAX_TEXT_BYTES} bytes"
-            )));
+    }
+    let (seen, name) = (
+        report.seen.as_ref().map(version_from_wire),
+        roster::name(role_name(report.role()), node),
+    );
+    let needs_recovery = controller.needs_recovery().is_some();
+    let (registration, is_first) = controller.decide(|core, state| {
+        let admission = core
+            .nodes
+            .heartbeat(state, report, seen.as_ref(), needs_recovery)?;
+        if !admission.is_impostor {
+            core.roster.record(name, vitals, received);
         }
-        report
-            .problem
-            .truncate(report.problem.floor_char_boundary(MAX_TEXT_BYTES));
-        if negotiate(report.oldest_protocol, report.protocol).is_none() {
-            return Err(Status::failed_precondition(format!(
-                "it speaks protocol versions {} to {}, and the controllers {OLDEST_PROTOCOL} to {PROTOCOL}; upgrade the controllers first, one release at a time",
-                report.oldest_protocol, report.protocol
-            )));
-        }
-        let controller = &self.0;
-        controller.checked_standing().await?;
-        let store = controller.backup.borrow().store.clone();
-        if let Some(store) =
-            store.filter(|store| !report.store.is_empty() && !is_same_store(store, &report.store))
-        {
-            report.problem = format!(
-                "its object store is {}, but the cluster's is {store}; correct its `store`",
-                report.store
-            );
-        }
-        let (seen, name) = (
-            report.seen.as_ref().map(version_from_wire),
-            roster::name(role_name(report.role()), node),
-        );
-        let needs_recovery = controller.needs_recovery().is_some();
-        let (registration, is_first) = controller.decide(|core, state| {
-            let admission = core
-                .nodes
-                .heartbeat(state, report, seen.as_ref(), needs_recovery)?;
-            if !admission.is_impostor {
-                core.roster.record(name, vitals, received);
-            }
-            let is_first = state
-                .cluster
-                .as_ref()
-                .is_none_or(|cluster| cluster.store.is_none());
-            Ok::<_, Status>((admission.registration, is_first))
-        })?;
-        if is_first {
-            controller.store_checked().await;
-        }
-        // Not a refusal: the node keeps running, and is admitted after the recovery.
-        if let Standing::NeedsRecovery(reason) = controller.judge() {
-            controller.confirm_leadership().await?;
-            return Err(Status::unavailable(reason));
-        }
-        if let Some(registration) = registration {
-            self.propose(registration).await?;
-            tracing::info!(%node, ?role, address, "node registered");
-            controller
-                .audit_own(
-                    "RegisterNode",
-                    &format!("node_id={node} role={role:?} address={address:?}"),
-                    None,
-                )
-                .await;
-        }
-        controller.finish_upgrade().await?;
-        let has_moved = {
-            let state = controller.raft.state();
-            state.cluster.is_some() && state.zone(node) != zone
-        };
-        if has_moved {
-            self.propose(Change::SetZone { node, zone }).await?;
-        }
+        let is_first = state
+            .cluster
+            .as_ref()
+            .is_none_or(|cluster| cluster.store.is_none());
+        Ok::<_, Status>((admission.registration, is_first))
+    })?;
+    if is_first {
+        controller.store_checked().await;
+    }
+    // Not a refusal: the node keeps running, and is admitted after the recovery.
+    if let Standing::NeedsRecovery(reason) = controller.judge() {
+        controller.confirm_leadership().await?;
+        return Err(Status::unavailable(reason));
+    }
+    if let Some(registration) = registration {
+        log.propose(registration).await?;
+        tracing::info!(%node, ?role, address, "node registered");
+        controller
+            .audit_own(
+                "RegisterNode",
+                &format!("node_id={node} role={role:?} address={address:?}"),
+                None,
+            )
+            .await;
+    }
+    controller.finish_upgrade().await?;
+    let has_moved = {
         let state = controller.raft.state();
-        Ok(v1::RegisterNodeResponse {
-            protocol: protocol_in_use(&state),
-            state: state.version().map(version_to_wire),
-        })
+        state.cluster.is_some() && state.zone(node) != zone
+    };
+    if has_moved {
+        log.propose(Change::SetZone { node, zone }).await?;
     }
+    let state = controller.raft.state();
+    Ok(v1::RegisterNodeResponse {
+        protocol: protocol_in_use(&state),
+        state: state.version().map(version_to_wire),
+    })
+}
 
-    pub(super) async fn report_health(&self, report: v1::HealthReport) -> Result<v1::HealthOrders, Status> {
-        let process = Process::parse(&report.role, &report.id);
-        let process =
-            process.ok_or_else(|| Status::invalid_argument("the report has no valid role and ID"))?;
-        self.0.active().await?;
-        Ok(self.0.core().health.report(&process, report))
+pub async fn report_health(controller: &Controller, report: v1::HealthReport) -> Result<v1::HealthOrders> {
+    let process = Process::parse(&report.role, &report.id);
+    let process = process.ok_or_else(|| Status::invalid_argument("the report has no valid role and ID"))?;
+    controller.active().await?;
+    Ok(controller.core().health.report(&process, report))
+}
+
+pub async fn drain_safekeeper(
+    controller: &Controller,
+    request: v1::DrainSafekeeperRequest,
+) -> Result<v1::DrainSafekeeperResponse> {
+    let v1::DrainSafekeeperRequest {
+        node_id,
+        draining,
+        lost,
+    } = request;
+    let node = NodeId(node_id);
+    controller.active().await?;
+    if lost {
+        check_silent(controller, node)?;
     }
+    Log::of(controller)
+        .commit(Command::DrainSafekeeper { node, draining, lost })
+        .await?;
+    tracing::info!(%node, draining, lost, "safekeeper decommissioning state changed");
+    Ok(v1::DrainSafekeeperResponse {})
+}
 
-    pub(super) async fn drain_safekeeper(
-        &self,
-        request: v1::DrainSafekeeperRequest,
-    ) -> Result<v1::DrainSafekeeperResponse, Status> {
-        let v1::DrainSafekeeperRequest {
-            node_id,
-            draining,
-            lost,
-        } = request;
-        let node = NodeId(node_id);
-        self.0.active().await?;
-        if lost {
-            self.check_silent(node)?;
-        }
-        self.commit(Command::DrainSafekeeper { node, draining, lost })
+fn check_silent(controller: &Controller, node: NodeId) -> Result<()> {
+    // Another node may have taken over its address.
+    let has_address = controller.raft.state().address(node).is_some();
+    let was_heard = controller.core().nodes.report(node).is_some();
+    match has_address && was_heard && !controller.condition(node).is_down() {
+        true => Err(Status::failed_precondition(format!(
+            "node {node} sent a heartbeat recently, so it is not lost: leave out --lost, or stop it and try again once `lakebed status` shows it as down"
+        ))),
+        false => Ok(()),
+    }
+}
+
+pub async fn drain_node(
+    controller: &Controller,
+    request: v1::DrainNodeRequest,
+) -> Result<v1::RegisteredNode> {
+    evacuate(
+        controller,
+        NodeId(request.node_id),
+        request.draining.then_some(Evacuation::Drain),
+    )
+    .await
+}
+
+pub async fn decommission_node(
+    controller: &Controller,
+    request: v1::DecommissionNodeRequest,
+) -> Result<v1::RegisteredNode> {
+    let log = Log::of(controller);
+    let node = NodeId(request.node_id);
+    let role = log
+        .look(|state| Ok(state.nodes.get(&node).map(|known| known.role)))
+        .await?;
+    if request.lost {
+        check_silent(controller, node)?;
+        if role == Some(NodeRole::Safekeeper) {
+            log.propose(Command::DrainSafekeeper {
+                node,
+                draining: true,
+                lost: true,
+            })
             .await?;
-        tracing::info!(%node, draining, lost, "safekeeper decommissioning state changed");
-        Ok(v1::DrainSafekeeperResponse {})
-    }
-
-    fn check_silent(&self, node: NodeId) -> Result<(), Status> {
-        // Another node may have taken over its address.
-        let has_address = self.0.raft.state().address(node).is_some();
-        let was_heard = self.0.core().nodes.report(node).is_some();
-        match has_address && was_heard && !self.0.condition(node).is_down() {
-            true => Err(Status::failed_precondition(format!(
-                "node {node} sent a heartbeat recently, so it is not lost: leave out --lost, or stop it and try again once `lakebed status` shows it as down"
-            ))),
-            false => Ok(()),
         }
     }
+    evacuate(controller, node, Some(Evacuation::Decommission)).await
+}
 
-    pub(super) async fn drain_node(
-        &self,
-        request: v1::DrainNodeRequest,
-    ) -> Result<v1::RegisteredNode, Status> {
-        self.evacuate(
-            NodeId(request.node_id),
-            request.draining.then_some(Evacuation::Drain),
-        )
-        .await
-    }
+async fn evacuate(
+    controller: &Controller,
+    node: NodeId,
+    evacuation: Option<Evacuation>,
+) -> Result<v1::RegisteredNode> {
+    Log::of(controller)
+        .propose(Change::Evacuate { node, evacuation })
+        .await?;
+    tracing::info!(%node, ?evacuation, "a node's evacuation state changed");
+    let found = registered_nodes(controller, &controller.raft.state())
+        .into_iter()
+        .find(|known| known.node.as_ref().is_some_and(|at| at.node_id == node.0));
+    controller.backed_up().await;
+    found.ok_or_else(|| wire::rejected(&Rejection::UnknownNode(node)))
+}
 
-    pub(super) async fn decommission_node(
-        &self,
-        request: v1::DecommissionNodeRequest,
-    ) -> Result<v1::RegisteredNode, Status> {
-        let node = NodeId(request.node_id);
-        let role = self
-            .look(|state| Ok(state.nodes.get(&node).map(|known| known.role)))
-            .await?;
-        if request.lost {
-            self.check_silent(node)?;
-            if role == Some(NodeRole::Safekeeper) {
-                self.propose(Command::DrainSafekeeper {
-                    node,
-                    draining: true,
-                    lost: true,
-                })
-                .await?;
-            }
-        }
-        self.evacuate(node, Some(Evacuation::Decommission)).await
-    }
-
-    async fn evacuate(
-        &self,
-        node: NodeId,
-        evacuation: Option<Evacuation>,
-    ) -> Result<v1::RegisteredNode, Status> {
-        self.propose(Change::Evacuate { node, evacuation }).await?;
-        tracing::info!(%node, ?evacuation, "a node's evacuation state changed");
-        let found = self
-            .nodes(&self.0.raft.state())
-            .into_iter()
-            .find(|known| known.node.as_ref().is_some_and(|at| at.node_id == node.0));
-        self.0.backed_up().await;
-        found.ok_or_else(|| wire::rejected(&Rejection::UnknownNode(node)))
-    }
-
-    pub(super) async fn rebalance(
-        &self,
-        request: v1::RebalanceRequest,
-    ) -> Result<v1::RebalanceResponse, Status> {
-        let moves = self.look(|state| {
-            let planned = rebalance_preview(state, &self.0.conditions(state)).into_iter();
-            let moves = planned.map(|planned| v1::PlannedMove {
-                tenant: state
-                    .tenants
-                    .get(&planned.tenant)
-                    .map(|tenant| tenant.name.to_string())
-                    .unwrap_or_default(),
-                shard: planned.shard.index().into(),
-                from: planned.from.0,
-                to: planned.to.0,
-            });
-            Ok(moves.collect())
+pub async fn rebalance(
+    log: Log<'_>,
+    views: Views<'_>,
+    request: v1::RebalanceRequest,
+) -> Result<v1::RebalanceResponse> {
+    let moves = log.look(|state| {
+        let planned = rebalance_preview(state, &views.conditions(state)).into_iter();
+        let moves = planned.map(|planned| v1::PlannedMove {
+            tenant: state
+                .tenants
+                .get(&planned.tenant)
+                .map(|tenant| tenant.name.to_string())
+                .unwrap_or_default(),
+            shard: planned.shard.index().into(),
+            from: planned.from.0,
+            to: planned.to.0,
         });
-        let moves = moves.await?;
-        if !request.dry_run {
-            self.propose(Change::SetRebalancing { rebalancing: true }).await?;
-        }
-        Ok(v1::RebalanceResponse { moves })
+        Ok(moves.collect())
+    });
+    let moves = moves.await?;
+    if !request.dry_run {
+        log.propose(Change::SetRebalancing { rebalancing: true }).await?;
     }
+    Ok(v1::RebalanceResponse { moves })
 }

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lakebed_control_client::controller::Client;
 use lakebed_page_client::configuration::Stored;
 use lakebed_pgconf::syntax::boolean;
 use lakebed_pghost::requirements::{CONTEXT, buffer_bytes};
@@ -17,7 +16,8 @@ use lakebed_types::{TenantId, TimelineId};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::Service;
+use super::{Result, Views};
+use crate::controller::Controller;
 use crate::inheritance;
 use crate::nodes::NodeError;
 
@@ -30,160 +30,157 @@ fn refused(reason: impl std::fmt::Display) -> Status {
     Status::invalid_argument(format!("Postgres would not work: {reason}"))
 }
 
-impl Service {
-    /// Checks the settings of an endpoint that differ from `before`.
-    pub(super) async fn check_endpoint_settings(
-        &self,
-        branch: (TenantId, TimelineId),
-        before: &Settings,
-        options: &Options,
-    ) -> Result<(), Status> {
-        let mut changed = options.settings.clone();
-        changed.retain(|name, value| before.get(name) != Some(value));
-        if changed
-            .get("lakebed.pool_reset")
-            .is_some_and(|value| value != "on" && value != "off")
-        {
-            return Err(Status::invalid_argument("lakebed.pool_reset must be on or off"));
-        }
-        let needs_context =
-            |name: &String| CONTEXT.contains(&name.as_str()) || name.ends_with("_preload_libraries");
-        let mut stored = None;
-        if changed.keys().any(needs_context) {
-            stored = timeout(TIMEOUT, self.configuration_of(branch))
-                .await
-                .ok()
-                .flatten();
-        }
-        let can_ask_agents = stored.is_some() || !changed.keys().any(needs_context);
-        self.check_settings(
-            branch,
-            changed,
-            stored.as_ref(),
-            can_ask_agents.then_some(options),
-        )
+/// Checks the settings of an endpoint that differ from `before`.
+pub async fn check_endpoint_settings(
+    controller: &Controller,
+    branch: (TenantId, TimelineId),
+    before: &Settings,
+    options: &Options,
+) -> Result<()> {
+    let mut changed = options.settings.clone();
+    changed.retain(|name, value| before.get(name) != Some(value));
+    if changed
+        .get("lakebed.pool_reset")
+        .is_some_and(|value| value != "on" && value != "off")
+    {
+        return Err(Status::invalid_argument("lakebed.pool_reset must be on or off"));
+    }
+    let needs_context =
+        |name: &String| CONTEXT.contains(&name.as_str()) || name.ends_with("_preload_libraries");
+    let mut stored = None;
+    if changed.keys().any(needs_context) {
+        stored = timeout(TIMEOUT, configuration_of(Views::of(controller), branch))
+            .await
+            .ok()
+            .flatten();
+    }
+    let can_ask_agents = stored.is_some() || !changed.keys().any(needs_context);
+    check_settings(
+        controller,
+        branch,
+        changed,
+        stored.as_ref(),
+        can_ask_agents.then_some(options),
+    )
+    .await
+}
+
+/// Checks `NAME=VALUE` arguments for a branch's stored configuration.
+pub async fn check_branch_settings(controller: &Controller, stored: &Stored, set: &[String]) -> Result<()> {
+    let branch = (stored.branch.tenant, stored.branch.timeline);
+    // Without an endpoint, its computes run on hosts that have no agent.
+    let primary = inheritance::primary_of(&controller.raft.state(), branch.0, branch.1);
+    let options = primary.map(|(_, endpoint)| endpoint.options());
+    check_settings(
+        controller,
+        branch,
+        Stored::parse(set)?,
+        Some(stored),
+        options.as_ref(),
+    )
+    .await
+}
+
+async fn configuration_of(views: Views<'_>, (tenant, timeline): (TenantId, TimelineId)) -> Option<Stored> {
+    views
+        .stored_configuration(&tenant.to_string(), &timeline.to_string())
         .await
-    }
+        .ok()
+}
 
-    /// Checks `NAME=VALUE` arguments for a branch's stored configuration.
-    pub(super) async fn check_branch_settings(&self, stored: &Stored, set: &[String]) -> Result<(), Status> {
-        let branch = (stored.branch.tenant, stored.branch.timeline);
-        // Without an endpoint, its computes run on hosts that have no agent.
-        let primary = inheritance::primary_of(&self.0.raft.state(), branch.0, branch.1);
-        let options = primary.map(|(_, endpoint)| endpoint.options());
-        self.check_settings(branch, Stored::parse(set)?, Some(stored), options.as_ref())
-            .await
-    }
-
-    async fn configuration_of(&self, (tenant, timeline): (TenantId, TimelineId)) -> Option<Stored> {
-        let own = self
-            .0
-            .peers
-            .connections
-            .channel(&self.0.own_address().to_string())
-            .await
-            .ok()?;
-        Stored::read(Client::new(own), &tenant.to_string(), &timeline.to_string())
-            .await
-            .ok()
-    }
-
-    /// Without `options`, only names and values are checked.
-    async fn check_settings(
-        &self,
-        (tenant, timeline): (TenantId, TimelineId),
-        mut changed: Settings,
-        stored: Option<&Stored>,
-        options: Option<&Options>,
-    ) -> Result<(), Status> {
-        // Postgres accepts any value for a setting of an extension, and later at most warns.
-        changed.retain(|name, _| !name.contains('.'));
-        let version = self
-            .0
-            .raft
-            .state()
-            .cluster_of(tenant, timeline)
-            .map(|cluster| cluster.postgres_major);
-        let (Some(version), false) = (version, changed.is_empty()) else {
-            return Ok(());
+/// Without `options`, only names and values are checked.
+async fn check_settings(
+    controller: &Controller,
+    (tenant, timeline): (TenantId, TimelineId),
+    mut changed: Settings,
+    stored: Option<&Stored>,
+    options: Option<&Options>,
+) -> Result<()> {
+    // Postgres accepts any value for a setting of an extension, and later at most warns.
+    changed.retain(|name, _| !name.contains('.'));
+    let version = controller
+        .raft
+        .state()
+        .cluster_of(tenant, timeline)
+        .map(|cluster| cluster.postgres_major);
+    let (Some(version), false) = (version, changed.is_empty()) else {
+        return Ok(());
+    };
+    if let Some(options) = options {
+        let in_files = stored
+            .iter()
+            .flat_map(|stored| stored.settings().0)
+            .map(|it| (it.name, it.value));
+        let is_context = |(name, _): &(String, String)| CONTEXT.contains(&name.as_str());
+        let request = v1::CheckSettingsRequest {
+            postgres_major: version.into(),
+            changed: changed.keys().cloned().collect(),
+            stored: in_files.filter(is_context).collect(),
+            endpoint: options
+                .settings
+                .clone()
+                .into_iter()
+                .filter(is_context)
+                .chain(changed.clone())
+                .collect(),
         };
-        if let Some(options) = options {
-            let in_files = stored
+        let buffers = changed
+            .get("shared_buffers")
+            .and_then(|value| buffer_bytes(value));
+        if options.memory_bytes != 0 && buffers.is_some_and(|bytes| bytes >= options.memory_bytes) {
+            return Err(refused(
+                "shared_buffers must be less than the endpoint's memory limit",
+            ));
+        }
+        if changed.get("ssl").and_then(|value| boolean(value)) == Some(true)
+            && ![&request.stored, &request.endpoint]
                 .iter()
-                .flat_map(|stored| stored.settings().0)
-                .map(|it| (it.name, it.value));
-            let is_context = |(name, _): &(String, String)| CONTEXT.contains(&name.as_str());
-            let request = v1::CheckSettingsRequest {
-                postgres_major: version.into(),
-                changed: changed.keys().cloned().collect(),
-                stored: in_files.filter(is_context).collect(),
-                endpoint: options
-                    .settings
-                    .clone()
-                    .into_iter()
-                    .filter(is_context)
-                    .chain(changed.clone())
-                    .collect(),
-            };
-            let buffers = changed
-                .get("shared_buffers")
-                .and_then(|value| buffer_bytes(value));
-            if options.memory_bytes != 0 && buffers.is_some_and(|bytes| bytes >= options.memory_bytes) {
-                return Err(refused(
-                    "shared_buffers must be less than the endpoint's memory limit",
-                ));
-            }
-            if changed.get("ssl").and_then(|value| boolean(value)) == Some(true)
-                && ![&request.stored, &request.endpoint]
+                .any(|all| all.contains_key("ssl_cert_file"))
+            && stored.is_some_and(|stored| {
+                stored
+                    .configuration
+                    .files
                     .iter()
-                    .any(|all| all.contains_key("ssl_cert_file"))
-                && stored.is_some_and(|stored| {
-                    stored
-                        .configuration
-                        .files
-                        .iter()
-                        .all(|file| file.path != "server.crt")
-                })
-            {
-                return Err(refused(
-                    "ssl needs ssl_cert_file and ssl_key_file; for TLS to clients, give the gateway a certificate",
-                ));
-            }
-            if let Ok(Some(verdict)) = timeout(TIMEOUT, self.ask_agents(request)).await {
-                return verdict;
-            }
+                    .all(|file| file.path != "server.crt")
+            })
+        {
+            return Err(refused(
+                "ssl needs ssl_cert_file and ssl_key_file; for TLS to clients, give the gateway a certificate",
+            ));
         }
-        let configured = self.0.config.pg_bin.clone();
-        let refusal = tokio::task::spawn_blocking(move || {
-            settings::refusal(&installed::preferring(configured.into_iter(), version)?, &changed)
-        });
-        refusal
-            .await
-            .ok()
-            .flatten()
-            .map_or(Ok(()), |reason| Err(refused(reason)))
+        if let Ok(Some(verdict)) = timeout(TIMEOUT, ask_agents(controller, request)).await {
+            return verdict;
+        }
     }
+    let configured = controller.config.pg_bin.clone();
+    let refusal = tokio::task::spawn_blocking(move || {
+        settings::refusal(&installed::preferring(configured.into_iter(), version)?, &changed)
+    });
+    refusal
+        .await
+        .ok()
+        .flatten()
+        .map_or(Ok(()), |reason| Err(refused(reason)))
+}
 
-    /// Hosts may differ and endpoints can move, so one agent that accepts is enough. None if they cannot tell.
-    async fn ask_agents(&self, request: v1::CheckSettingsRequest) -> Option<Result<(), Status>> {
-        let agents = self.0.core().agents.list();
-        let mut refusal = None;
-        for agent in agents.into_iter().filter(|agent| agent.alive) {
-            let request = request.clone();
-            let call = async |channel| SettingChecksClient::new(channel).check_settings(request).await;
-            match self
-                .0
-                .endpoints
-                .connections
-                .call(&agent.address, TIMEOUT, call)
-                .await
-            {
-                Ok(verdict) if verdict.refusal.is_empty() => return Some(Ok(())),
-                Ok(verdict) => refusal = Some(refused(verdict.refusal)),
-                Err(NodeError::Answered { status, .. }) if status.code() == Code::NotFound => {}
-                Err(_) => return None,
-            }
+/// Hosts may differ and endpoints can move, so one agent that accepts is enough. None if they cannot tell.
+async fn ask_agents(controller: &Controller, request: v1::CheckSettingsRequest) -> Option<Result<()>> {
+    let agents = controller.core().agents.list();
+    let mut refusal = None;
+    for agent in agents.into_iter().filter(|agent| agent.alive) {
+        let request = request.clone();
+        let call = async |channel| SettingChecksClient::new(channel).check_settings(request).await;
+        match controller
+            .endpoints
+            .connections
+            .call(&agent.address, TIMEOUT, call)
+            .await
+        {
+            Ok(verdict) if verdict.refusal.is_empty() => return Some(Ok(())),
+            Ok(verdict) => refusal = Some(refused(verdict.refusal)),
+            Err(NodeError::Answered { status, .. }) if status.code() == Code::NotFound => {}
+            Err(_) => return None,
         }
-        refusal.map(Err)
     }
+    refusal.map(Err)
 }

@@ -1,6 +1,5 @@
 //! Snapshots on demand, and the task that follows [their schedules](lakebed_controller_core::snapshots).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
@@ -12,10 +11,12 @@ use lakebed_proto::v1;
 use lakebed_types::{TenantId, TimelineId};
 use tonic::Status;
 
+use super::deletion::{delete_branch, purge_time};
 use super::lists::{check_token, page};
-use super::tenants::random_id;
-use super::{Answer, Service};
+use super::restore::reset_branch;
+use super::{AgentCalls, Answer, BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
+use crate::config::ControllerConfig;
 use crate::controller::Controller;
 use crate::raft_node::unix_micros;
 use crate::{rfc3339, wire};
@@ -56,267 +57,284 @@ fn generated_name(tenant: &Tenant, branch: &Name, kind: &str) -> Name {
         .expect("a tenant has fewer branches")
 }
 
-impl Service {
-    async fn find_snapshot(
-        &self,
-        tenant: &str,
-        name: &str,
-    ) -> Result<(TimelineId, v1::SnapshotInfo), Status> {
-        let name = wire::name(name)?;
-        self.look(|state| {
-            let tenant = wire::tenant(state, tenant)?;
-            let found = tenant
-                .1
-                .branches
-                .get(&name)
-                .and_then(|id| Some((*id, describe(state, tenant, *id)?)));
-            found.ok_or_else(|| {
-                Status::not_found(format!(
-                    "tenant '{}' has no snapshot '{name}'; `lakebed snapshot list` shows the names",
-                    tenant.1.name
-                ))
-            })
+async fn find_snapshot(log: Log<'_>, tenant: &str, name: &str) -> Result<(TimelineId, v1::SnapshotInfo)> {
+    let name = wire::name(name)?;
+    log.look(|state| {
+        let tenant = wire::tenant(state, tenant)?;
+        let found = tenant
+            .1
+            .branches
+            .get(&name)
+            .and_then(|id| Some((*id, describe(state, tenant, *id)?)));
+        found.ok_or_else(|| {
+            Status::not_found(format!(
+                "tenant '{}' has no snapshot '{name}'; `lakebed snapshot list` shows the names",
+                tenant.1.name
+            ))
         })
-        .await
-    }
+    })
+    .await
+}
 
-    /// Records a snapshot of everything that is committed. Returns none if its rule is no longer due.
-    async fn take_snapshot(
-        &self,
-        branch: BranchRef,
-        name: Option<Name>,
-        period: Option<Period>,
-    ) -> Result<Option<(Name, TimelineId)>, Status> {
-        let (tenant, scheduled) = (branch.tenant, period.map(|period| (period, unix_micros())));
-        let found = self.look(|state| {
-            let (_, found) = wire::tenant(state, &tenant.to_string())?;
-            let kind = period.map_or("snapshot", Period::as_str);
-            let name = name.unwrap_or_else(|| generated_name(found, &branch.name, kind));
-            Ok((state.lineage(tenant, branch.timeline), name))
-        });
-        let (lineage, name) = found.await?;
-        let point = self
-            .branch_point(&lineage, tenant, branch.timeline, At::Head)
-            .await?;
-        let timeline = TimelineId(random_id()?);
-        let new = NewSnapshot {
-            name: name.clone(),
-            timeline,
-            lsn: point.lsn,
-            last_record: point.last_record,
-            safekeepers: self.branch_safekeepers(tenant, branch.timeline).await?,
-            scheduled,
+/// Records a snapshot of everything that is committed. Returns none if its rule is no longer due.
+async fn take_snapshot(
+    log: Log<'_>,
+    points: BranchPoints<'_>,
+    branch: BranchRef,
+    name: Option<Name>,
+    period: Option<Period>,
+) -> Result<Option<(Name, TimelineId)>> {
+    let (tenant, scheduled) = (branch.tenant, period.map(|period| (period, unix_micros())));
+    let found = log.look(|state| {
+        let (_, found) = wire::tenant(state, &tenant.to_string())?;
+        let kind = period.map_or("snapshot", Period::as_str);
+        let name = name.unwrap_or_else(|| generated_name(found, &branch.name, kind));
+        Ok((state.lineage(tenant, branch.timeline), name))
+    });
+    let (lineage, name) = found.await?;
+    let point = points.find(&lineage, tenant, branch.timeline, At::Head).await?;
+    let timeline = TimelineId(random_id()?);
+    let new = NewSnapshot {
+        name: name.clone(),
+        timeline,
+        lsn: point.lsn,
+        last_record: point.last_record,
+        safekeepers: points.safekeepers(tenant, branch.timeline).await?,
+        scheduled,
+    };
+    let outcome = log.commit_record(RecordChange::Snapshot(branch, new)).await?;
+    Ok((outcome == Outcome::Applied).then_some((name, timeline)))
+}
+
+pub async fn create_snapshot(
+    log: Log<'_>,
+    views: Views<'_>,
+    points: BranchPoints<'_>,
+    request: v1::CreateSnapshotRequest,
+) -> Result<v1::SnapshotInfo> {
+    let name = (!request.name.is_empty())
+        .then(|| wire::name(&request.name))
+        .transpose()?;
+    let branch = views
+        .branch_ref(&request.tenant, wire::branch_name(&request.branch)?.as_str())
+        .await?;
+    let tenant = branch.tenant;
+    let taken = take_snapshot(log, points, branch, name, None).await?;
+    let (name, timeline) = taken.ok_or_else(|| Status::internal("the snapshot was not recorded"))?;
+    views.active_branch(tenant, timeline).await?;
+    Ok(find_snapshot(log, &request.tenant, name.as_str()).await?.1)
+}
+
+pub async fn list_snapshots(
+    log: Log<'_>,
+    request: v1::ListSnapshotsRequest,
+) -> Result<v1::ListSnapshotsResponse> {
+    check_token(&request.page_token)?;
+    log.look(|state| {
+        let (id, tenant) = wire::tenant(state, &request.tenant)?;
+        let of = match request.branch.as_str() {
+            "" => None,
+            branch => Some(wire::branch(tenant, &wire::name(branch)?)?.0),
         };
-        let outcome = self.commit_record(RecordChange::Snapshot(branch, new)).await?;
-        Ok((outcome == Outcome::Applied).then_some((name, timeline)))
-    }
-
-    pub(super) async fn create_snapshot(
-        &self,
-        request: v1::CreateSnapshotRequest,
-    ) -> Result<v1::SnapshotInfo, Status> {
-        let name = (!request.name.is_empty())
-            .then(|| wire::name(&request.name))
-            .transpose()?;
-        let branch = self
-            .branch_ref(&request.tenant, wire::branch_name(&request.branch)?.as_str())
-            .await?;
-        let tenant = branch.tenant;
-        let taken = self.take_snapshot(branch, name, None).await?;
-        let (name, timeline) = taken.ok_or_else(|| Status::internal("the snapshot was not recorded"))?;
-        self.active_branch(tenant, timeline).await?;
-        Ok(self.find_snapshot(&request.tenant, name.as_str()).await?.1)
-    }
-
-    pub(super) async fn list_snapshots(
-        &self,
-        request: v1::ListSnapshotsRequest,
-    ) -> Result<v1::ListSnapshotsResponse, Status> {
-        check_token(&request.page_token)?;
-        self.look(|state| {
-            let (id, tenant) = wire::tenant(state, &request.tenant)?;
-            let of = match request.branch.as_str() {
-                "" => None,
-                branch => Some(wire::branch(tenant, &wire::name(branch)?)?.0),
-            };
-            let items = tenant
-                .branches
-                .values()
-                .filter(|timeline| {
-                    state
-                        .snapshot(**timeline)
-                        .is_some_and(|snapshot| of.is_none_or(|of| of == snapshot.of))
-                })
-                .map(|timeline| {
-                    (
-                        format!(
-                            "{:020},{timeline}",
-                            tenant.timelines[timeline].created_unix_micros
-                        ),
-                        *timeline,
-                    )
-                });
-            let render = |timeline| describe(state, (id, tenant), timeline).unwrap_or_default();
-            let (snapshots, next_page_token) =
-                page(items.collect(), request.page_size, &request.page_token, render);
-            Ok(v1::ListSnapshotsResponse {
-                snapshots,
-                next_page_token,
+        let items = tenant
+            .branches
+            .values()
+            .filter(|timeline| {
+                state
+                    .snapshot(**timeline)
+                    .is_some_and(|snapshot| of.is_none_or(|of| of == snapshot.of))
             })
+            .map(|timeline| {
+                (
+                    format!(
+                        "{:020},{timeline}",
+                        tenant.timelines[timeline].created_unix_micros
+                    ),
+                    *timeline,
+                )
+            });
+        let render = |timeline| describe(state, (id, tenant), timeline).unwrap_or_default();
+        let (snapshots, next_page_token) =
+            page(items.collect(), request.page_size, &request.page_token, render);
+        Ok(v1::ListSnapshotsResponse {
+            snapshots,
+            next_page_token,
         })
-        .await
-    }
+    })
+    .await
+}
 
-    pub(super) async fn delete_snapshot(
-        &self,
-        request: v1::DeleteSnapshotRequest,
-    ) -> Result<v1::DeleteBranchResponse, Status> {
-        let v1::DeleteSnapshotRequest { tenant, name } = request;
-        let timeline = self.find_snapshot(&tenant, &name).await?.0.0.to_vec().into();
-        self.delete_branch(v1::DeleteBranchRequest {
+pub async fn delete_snapshot(
+    log: Log<'_>,
+    views: Views<'_>,
+    calls: AgentCalls<'_>,
+    config: &ControllerConfig,
+    request: v1::DeleteSnapshotRequest,
+) -> Result<v1::DeleteBranchResponse> {
+    let v1::DeleteSnapshotRequest { tenant, name } = request;
+    let timeline = find_snapshot(log, &tenant, &name).await?.0.0.to_vec().into();
+    delete_branch(
+        log,
+        views,
+        calls,
+        config,
+        v1::DeleteBranchRequest {
             tenant,
             name,
             purge: false,
             timeline,
-        })
-        .await
-    }
+        },
+    )
+    .await
+}
 
-    pub(super) async fn restore_snapshot(
-        &self,
-        request: v1::RestoreSnapshotRequest,
-    ) -> Answer<v1::RestoreBranchResponse> {
-        let v1::RestoreSnapshotRequest {
-            tenant,
-            name,
-            mut keep_as,
-        } = request;
-        let branch = self.find_snapshot(&tenant, &name).await?.1.branch;
-        if branch.is_empty() {
-            return Err(Status::failed_precondition(format!(
-                "the branch of snapshot '{name}' is deleted; `lakebed branch create NAME --from {name}` makes a new one"
-            )));
-        }
-        if keep_as.is_empty() {
-            let generated = self.look(|state| {
-                Ok(generated_name(
-                    wire::tenant(state, &tenant)?.1,
-                    &wire::name(&branch)?,
-                    "before",
-                ))
-            });
-            keep_as = generated.await?.to_string();
-        }
-        self.reset_branch(v1::ResetBranchRequest {
+pub async fn restore_snapshot(
+    controller: &Controller,
+    request: v1::RestoreSnapshotRequest,
+) -> Answer<v1::RestoreBranchResponse> {
+    let log = Log::of(controller);
+    let v1::RestoreSnapshotRequest {
+        tenant,
+        name,
+        mut keep_as,
+    } = request;
+    let branch = find_snapshot(log, &tenant, &name).await?.1.branch;
+    if branch.is_empty() {
+        return Err(Status::failed_precondition(format!(
+            "the branch of snapshot '{name}' is deleted; `lakebed branch create NAME --from {name}` makes a new one"
+        )));
+    }
+    if keep_as.is_empty() {
+        let generated = log.look(|state| {
+            Ok(generated_name(
+                wire::tenant(state, &tenant)?.1,
+                &wire::name(&branch)?,
+                "before",
+            ))
+        });
+        keep_as = generated.await?.to_string();
+    }
+    reset_branch(
+        controller,
+        v1::ResetBranchRequest {
             tenant,
             branch,
             from: name,
             keep_as,
+        },
+    )
+    .await
+}
+
+pub async fn get_snapshot_schedule(
+    log: Log<'_>,
+    request: v1::GetSnapshotScheduleRequest,
+) -> Result<v1::SnapshotSchedule> {
+    log.look(|state| {
+        let (_, tenant) = wire::tenant(state, &request.tenant)?;
+        let schedule = state.schedule(wire::branch(tenant, &wire::name(&request.branch)?)?.0);
+        let keep = |period| schedule.get(&period).map_or(0, |rule| rule.keep);
+        Ok(v1::SnapshotSchedule {
+            daily: keep(Period::Daily),
+            weekly: keep(Period::Weekly),
+            monthly: keep(Period::Monthly),
+        })
+    })
+    .await
+}
+
+pub async fn set_snapshot_schedule(
+    log: Log<'_>,
+    views: Views<'_>,
+    request: v1::SetSnapshotScheduleRequest,
+) -> Result<v1::SnapshotSchedule> {
+    let given = [
+        (Period::Daily, request.daily),
+        (Period::Weekly, request.weekly),
+        (Period::Monthly, request.monthly),
+    ];
+    let keep = given
+        .into_iter()
+        .filter_map(|(period, keep)| Some((period, keep?)))
+        .collect();
+    let (tenant, branch) = (request.tenant, request.branch);
+    let found = views.branch_ref(&tenant, &branch).await?;
+    log.commit_record(RecordChange::Schedule(found, keep)).await?;
+    get_snapshot_schedule(log, v1::GetSnapshotScheduleRequest { tenant, branch }).await
+}
+
+async fn take_scheduled(controller: &Controller, (branch, period): (BranchRef, Period)) {
+    let (tenant, timeline) = (branch.tenant, branch.timeline);
+    let taken = tokio::time::timeout(
+        ATTEMPT_TIMEOUT,
+        take_snapshot(
+            Log::of(controller),
+            BranchPoints::of(controller),
+            branch,
+            None,
+            Some(period),
+        ),
+    )
+    .await;
+    let taken = taken.unwrap_or_else(|_| Err(Status::deadline_exceeded("it timed out")));
+    let failure = taken.as_ref().err().map(|status| wire::bounded(status.message()));
+    controller
+        .core()
+        .snapshots
+        .finished((timeline, period), unix_micros(), failure);
+    match taken {
+        Ok(Some((name, _))) => {
+            controller
+                .audit_own("CreateSnapshot", &format!("name=\"{name}\""), Some(tenant))
+                .await
+        }
+        Ok(None) => {}
+        Err(status) => {
+            tracing::warn!(%tenant, %timeline, error = status.message(), "cannot take a snapshot")
+        }
+    }
+}
+
+async fn prune(controller: &Controller, (tenant, timeline): (TenantId, TimelineId)) {
+    let purge_unix_micros = purge_time(&controller.config, &controller.raft.state(), false);
+    match Log::of(controller)
+        .commit_record(RecordChange::Prune {
+            tenant,
+            timeline,
+            purge_unix_micros,
         })
         .await
-    }
-
-    pub(super) async fn get_snapshot_schedule(
-        &self,
-        request: v1::GetSnapshotScheduleRequest,
-    ) -> Result<v1::SnapshotSchedule, Status> {
-        self.look(|state| {
-            let (_, tenant) = wire::tenant(state, &request.tenant)?;
-            let schedule = state.schedule(wire::branch(tenant, &wire::name(&request.branch)?)?.0);
-            let keep = |period| schedule.get(&period).map_or(0, |rule| rule.keep);
-            Ok(v1::SnapshotSchedule {
-                daily: keep(Period::Daily),
-                weekly: keep(Period::Weekly),
-                monthly: keep(Period::Monthly),
-            })
-        })
-        .await
-    }
-
-    pub(super) async fn set_snapshot_schedule(
-        &self,
-        request: v1::SetSnapshotScheduleRequest,
-    ) -> Result<v1::SnapshotSchedule, Status> {
-        let given = [
-            (Period::Daily, request.daily),
-            (Period::Weekly, request.weekly),
-            (Period::Monthly, request.monthly),
-        ];
-        let keep = given
-            .into_iter()
-            .filter_map(|(period, keep)| Some((period, keep?)))
-            .collect();
-        let (tenant, branch) = (request.tenant, request.branch);
-        let found = self.branch_ref(&tenant, &branch).await?;
-        self.commit_record(RecordChange::Schedule(found, keep)).await?;
-        self.get_snapshot_schedule(v1::GetSnapshotScheduleRequest { tenant, branch })
-            .await
-    }
-
-    async fn take_scheduled(&self, (branch, period): (BranchRef, Period)) {
-        let (tenant, timeline) = (branch.tenant, branch.timeline);
-        let taken =
-            tokio::time::timeout(ATTEMPT_TIMEOUT, self.take_snapshot(branch, None, Some(period))).await;
-        let taken = taken.unwrap_or_else(|_| Err(Status::deadline_exceeded("it timed out")));
-        let failure = taken.as_ref().err().map(|status| wire::bounded(status.message()));
-        self.0
-            .core()
-            .snapshots
-            .finished((timeline, period), unix_micros(), failure);
-        match taken {
-            Ok(Some((name, _))) => {
-                self.0
-                    .audit_own("CreateSnapshot", &format!("name=\"{name}\""), Some(tenant))
-                    .await
-            }
-            Ok(None) => {}
-            Err(status) => {
-                tracing::warn!(%tenant, %timeline, error = status.message(), "cannot take a snapshot")
-            }
+    {
+        Ok(Outcome::Applied) => {
+            controller
+                .audit_own("DeleteSnapshot", &format!("timeline={timeline}"), Some(tenant))
+                .await
+        }
+        Ok(Outcome::Unchanged) => {}
+        Err(status) => {
+            tracing::warn!(%tenant, %timeline, error = status.message(), "cannot prune a snapshot")
         }
     }
+}
 
-    async fn prune(&self, (tenant, timeline): (TenantId, TimelineId)) {
-        let purge_unix_micros = self.purge_time(&self.0.raft.state(), false);
-        match self
-            .commit_record(RecordChange::Prune {
-                tenant,
-                timeline,
-                purge_unix_micros,
-            })
-            .await
-        {
-            Ok(Outcome::Applied) => {
-                self.0
-                    .audit_own("DeleteSnapshot", &format!("timeline={timeline}"), Some(tenant))
-                    .await
-            }
-            Ok(Outcome::Unchanged) => {}
-            Err(status) => {
-                tracing::warn!(%tenant, %timeline, error = status.message(), "cannot prune a snapshot")
-            }
+/// Runs while this member manages the cluster.
+pub async fn follow_schedules(controller: &Controller) {
+    let mut idle_at = None;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let now = unix_micros();
+        // An idle cluster is scanned only every five seconds.
+        let inputs = Some((controller.raft_status().applied, now / 5_000_000));
+        if std::mem::replace(&mut idle_at, inputs) == inputs {
+            continue;
         }
-    }
-
-    /// Runs while this member manages the cluster.
-    pub(crate) async fn follow_schedules(controller: Arc<Controller>) {
-        let (service, mut idle_at) = (Service::new(controller), None);
-        loop {
-            tokio::time::sleep(INTERVAL).await;
-            let now = unix_micros();
-            // An idle cluster is scanned only every five seconds.
-            let inputs = Some((service.0.raft_status().applied, now / 5_000_000));
-            if std::mem::replace(&mut idle_at, inputs) == inputs {
-                continue;
-            }
-            let due = service.0.decide(|core, state| core.snapshots.due(state, now));
-            stream::iter(due)
-                .for_each_concurrent(AT_A_TIME, |due| service.take_scheduled(due))
-                .await;
-            let surplus = surplus(&service.0.raft.state(), now);
-            stream::iter(surplus)
-                .for_each_concurrent(AT_A_TIME, |snapshot| service.prune(snapshot))
-                .await;
-        }
+        let due = controller.decide(|core, state| core.snapshots.due(state, now));
+        stream::iter(due)
+            .for_each_concurrent(AT_A_TIME, |due| take_scheduled(controller, due))
+            .await;
+        let surplus = surplus(&controller.raft.state(), now);
+        stream::iter(surplus)
+            .for_each_concurrent(AT_A_TIME, |snapshot| prune(controller, snapshot))
+            .await;
     }
 }

@@ -14,7 +14,10 @@ use lakebed_placement::{Condition, Conditions, Evacuation, Node, NodeRole, State
 use lakebed_proto::v1;
 use lakebed_types::NodeId;
 
-use super::Service;
+use super::inventory::{hear_controllers, inventory};
+use super::lake::job_problems;
+use super::{Log, Views};
+use crate::controller::Controller;
 use crate::{lock, wire};
 
 const MAX_PROBLEMS: usize = 100;
@@ -57,385 +60,409 @@ fn after_recovery(state: &State) -> impl Iterator<Item = String> {
         .chain(hold)
 }
 
-impl Service {
-    /// For a caller that is limited to tenants: the leader, and the work on those tenants.
-    pub(super) fn visible_status(
-        &self,
-        reader: &Principal,
-        status: v1::ControllerStatus,
-    ) -> v1::ControllerStatus {
-        let state = self.0.raft.state();
-        let visible = || state.tenants.iter().filter(|(id, _)| reader.sees(Some(**id)));
-        let timelines = visible().flat_map(|(_, tenant)| tenant.timelines.keys());
-        let ids: Vec<String> = visible()
-            .map(|(id, _)| id.to_string())
-            .chain(timelines.map(ToString::to_string))
-            .collect();
-        v1::ControllerStatus {
-            node_id: status.node_id,
-            leader_id: status.leader_id,
-            term: status.term,
-            limited: true,
-            waiting_for: status
-                .waiting_for
-                .into_iter()
-                .filter(|line| ids.iter().any(|id| line.contains(id)))
-                .collect(),
-            progress: status
-                .progress
-                .into_iter()
-                .filter(|step| visible().any(|(id, _)| id.0 == *step.tenant))
-                .collect(),
-            ..Default::default()
-        }
+/// For a caller that is limited to tenants: the leader, and the work on those tenants.
+pub fn visible_status(
+    log: Log<'_>,
+    reader: &Principal,
+    status: v1::ControllerStatus,
+) -> v1::ControllerStatus {
+    let state = log.state();
+    let visible = || state.tenants.iter().filter(|(id, _)| reader.sees(Some(**id)));
+    let timelines = visible().flat_map(|(_, tenant)| tenant.timelines.keys());
+    let ids: Vec<String> = visible()
+        .map(|(id, _)| id.to_string())
+        .chain(timelines.map(ToString::to_string))
+        .collect();
+    v1::ControllerStatus {
+        node_id: status.node_id,
+        leader_id: status.leader_id,
+        term: status.term,
+        limited: true,
+        waiting_for: status
+            .waiting_for
+            .into_iter()
+            .filter(|line| ids.iter().any(|id| line.contains(id)))
+            .collect(),
+        progress: status
+            .progress
+            .into_iter()
+            .filter(|step| visible().any(|(id, _)| id.0 == *step.tenant))
+            .collect(),
+        ..Default::default()
     }
+}
 
-    /// Also without a leader: this is what one looks at then.
-    pub(crate) fn status(&self, addresses_only: bool) -> v1::ControllerStatus {
-        let (controller, raft) = (&self.0, self.0.raft_status());
-        let mut status = v1::ControllerStatus {
-            node_id: controller.config.node_id,
-            leader_id: controller.known_leader(),
-            term: raft.term,
-            applied_index: raft.applied,
-            ..Default::default()
-        };
-        if addresses_only {
-            let state = controller.raft.state();
-            status.nodes = state
-                .nodes
-                .iter()
-                .map(|(id, node)| address_only(&state, *id, node))
-                .collect();
-            return status;
-        }
-        let members = raft
-            .voters
-            .iter()
-            .map(|id| (*id, true))
-            .chain(raft.learners.iter().map(|id| (*id, false)));
-        status.controllers = members
-            .map(|(id, voter)| self.controller_member(id, voter))
-            .collect();
-        let (backup, waiting, standing) = (
-            controller.backup.borrow().clone(),
-            lock(&controller.waiting).clone(),
-            controller.standing.borrow().clone(),
-        );
+/// Also without a leader: this is what one looks at then.
+pub fn cluster_status(controller: &Controller, addresses_only: bool) -> v1::ControllerStatus {
+    let raft = controller.raft_status();
+    let mut status = v1::ControllerStatus {
+        node_id: controller.config.node_id,
+        leader_id: controller.known_leader(),
+        term: raft.term,
+        applied_index: raft.applied,
+        ..Default::default()
+    };
+    if addresses_only {
         let state = controller.raft.state();
-        status.nodes = self.nodes(&state);
-        (status.waiting_for, status.progress) = (waiting.lines, waiting.progress);
-        status.state = state.version().map(version_to_wire);
-        status.store = backup.store.clone().unwrap_or_default();
-        status.stored_revision = backup.stored.map_or(0, |stored| stored.revision);
-        status.protocol = protocol_in_use(&state);
-        status.waiting_for.extend(after_recovery(&state));
-        status.rebalancing = state.cluster.as_ref().is_some_and(|cluster| cluster.rebalancing);
-        let is_incomplete = state.tenants.is_empty() || aftermath::left_out(&state).next().is_some();
-        if is_incomplete || matches!(standing, Standing::NeedsRecovery(_)) {
-            status.waiting_nodes = controller.core().nodes.running();
+        status.nodes = state
+            .nodes
+            .iter()
+            .map(|(id, node)| address_only(&state, *id, node))
+            .collect();
+        return status;
+    }
+    let members = raft
+        .voters
+        .iter()
+        .map(|id| (*id, true))
+        .chain(raft.learners.iter().map(|id| (*id, false)));
+    status.controllers = members
+        .map(|(id, voter)| controller_member(controller, id, voter))
+        .collect();
+    let (backup, waiting, standing) = (
+        controller.backup.borrow().clone(),
+        lock(&controller.waiting).clone(),
+        controller.standing.borrow().clone(),
+    );
+    let state = controller.raft.state();
+    status.nodes = registered_nodes(controller, &state);
+    (status.waiting_for, status.progress) = (waiting.lines, waiting.progress);
+    status.state = state.version().map(version_to_wire);
+    status.store = backup.store.clone().unwrap_or_default();
+    status.stored_revision = backup.stored.map_or(0, |stored| stored.revision);
+    status.protocol = protocol_in_use(&state);
+    status.waiting_for.extend(after_recovery(&state));
+    status.rebalancing = state.cluster.as_ref().is_some_and(|cluster| cluster.rebalancing);
+    let is_incomplete = state.tenants.is_empty() || aftermath::left_out(&state).next().is_some();
+    if is_incomplete || matches!(standing, Standing::NeedsRecovery(_)) {
+        status.waiting_nodes = controller.core().nodes.running();
+    }
+    let (mut problems, stray) = (Vec::new(), controller.peers.stray());
+    let fault = controller.fault();
+    problems.extend(fault.iter().map(|fault| problem(fault, "")));
+    match standing {
+        _ if stray.is_some() => problems.extend(stray.map(|reason| problem(reason, ""))),
+        Standing::Follower if fault.is_some() => {}
+        Standing::Follower => {
+            let refusals: Vec<String> = raft
+                .voters
+                .iter()
+                .filter_map(|id| controller.peers.refusal(*id))
+                .collect();
+            let action = match raft.voters.is_empty() || 2 * refusals.len() < raft.voters.len() {
+                true => "start the controllers that are down; running computes are not affected",
+                false => {
+                    "too many have lost their directories: empty the rest too, restart them and run `lakebed recover`"
+                }
+            };
+            problems.push(problem(controller.why_no_leader(), action));
+            problems.extend(refusals.into_iter().map(|refusal| problem(refusal, "")));
         }
-        let (mut problems, stray) = (Vec::new(), controller.peers.stray());
-        let fault = controller.fault();
-        problems.extend(fault.iter().map(|fault| problem(fault, "")));
-        match standing {
-            _ if stray.is_some() => problems.extend(stray.map(|reason| problem(reason, ""))),
-            Standing::Follower if fault.is_some() => {}
-            Standing::Follower => {
-                let refusals: Vec<String> = raft
-                    .voters
-                    .iter()
-                    .filter_map(|id| controller.peers.refusal(*id))
-                    .collect();
-                let action = match raft.voters.is_empty() || 2 * refusals.len() < raft.voters.len() {
-                    true => "start the controllers that are down; running computes are not affected",
-                    false => {
-                        "too many have lost their directories: empty the rest too, restart them and run `lakebed recover`"
-                    }
-                };
-                problems.push(problem(controller.why_no_leader(), action));
-                problems.extend(refusals.into_iter().map(|refusal| problem(refusal, "")));
+        Standing::NeedsRecovery(reason) => {
+            problems.push(problem(&reason, ""));
+            status.needs_recovery = reason;
+        }
+        Standing::Active(_) => {
+            let mut core = controller.core();
+            let loads = lakebed_controller_core::drain::list(&mut core, &state).into_iter();
+            status
+                .waiting_for
+                .extend(loads.flat_map(|load| load.waiting_for).take(MAX_FAILED_ENDPOINTS));
+            problems.extend(core.agents.shortages().take(MAX_FAILED_ENDPOINTS));
+            (status.agents, status.gateways) = (core.agents.list(), core.gateways.list().cloned().collect());
+            problems.extend(
+                core.health
+                    .findings()
+                    .take(MAX_PROBLEMS / 2)
+                    .map(Finding::problem),
+            );
+            if core.gateways.are_lost() {
+                problems.push(problem(
+                    "no gateway is running, so applications cannot connect to endpoints",
+                    "start one; if that is intended, this is forgotten after an hour",
+                ));
             }
-            Standing::NeedsRecovery(reason) => {
-                problems.push(problem(&reason, ""));
-                status.needs_recovery = reason;
-            }
-            Standing::Active(_) => {
-                let mut core = controller.core();
-                let loads = lakebed_controller_core::drain::list(&mut core, &state).into_iter();
+            problems.extend(
+                core.agents
+                    .failed()
+                    .take(MAX_FAILED_ENDPOINTS)
+                    .map(|(name, reason)| {
+                        problem(
+                            format!("endpoint {name} has failed: {reason}"),
+                            format!("remove the cause, and run `lakebed endpoint start {name}`"),
+                        )
+                    }),
+            );
+            let snapshots = core.snapshots.problems(&state, crate::raft_node::unix_micros());
+            problems.extend(snapshots.into_iter().take(MAX_FAILED_ENDPOINTS));
+            drop(core);
+            status.lake_workers = controller.core().workers.list(&state);
+            status.lake_jobs = state.jobs().count() as u32;
+            status.lake_problems = job_problems(Views::of(controller), &state);
+            problems.extend(
                 status
-                    .waiting_for
-                    .extend(loads.flat_map(|load| load.waiting_for).take(MAX_FAILED_ENDPOINTS));
-                problems.extend(core.agents.shortages().take(MAX_FAILED_ENDPOINTS));
-                (status.agents, status.gateways) =
-                    (core.agents.list(), core.gateways.list().cloned().collect());
-                problems.extend(
-                    core.health
-                        .findings()
-                        .take(MAX_PROBLEMS / 2)
-                        .map(Finding::problem),
-                );
-                if core.gateways.are_lost() {
-                    problems.push(problem(
-                        "no gateway is running, so applications cannot connect to endpoints",
-                        "start one; if that is intended, this is forgotten after an hour",
-                    ));
-                }
-                problems.extend(
-                    core.agents
-                        .failed()
-                        .take(MAX_FAILED_ENDPOINTS)
-                        .map(|(name, reason)| {
-                            problem(
-                                format!("endpoint {name} has failed: {reason}"),
-                                format!("remove the cause, and run `lakebed endpoint start {name}`"),
-                            )
-                        }),
-                );
-                let snapshots = core.snapshots.problems(&state, crate::raft_node::unix_micros());
-                problems.extend(snapshots.into_iter().take(MAX_FAILED_ENDPOINTS));
-                drop(core);
-                status.lake_workers = controller.core().workers.list(&state);
-                status.lake_jobs = state.jobs().count() as u32;
-                status.lake_problems = self.job_problems(&state);
-                problems.extend(status.lake_workers.iter().filter(|worker| !worker.alive).map(|worker| {
-                    problem(
-                        format!("lake worker {} is down", worker.name),
-                        "start it; other workers take over its jobs, and it is forgotten after an hour",
-                    )
-                }));
-                problems.extend(status.agents.iter().filter(|agent| !agent.alive).map(|agent| {
-                    problem(
-                        format!("agent {} is down", agent.name),
-                        "start it; other agents take over its endpoints, and it is forgotten after an hour",
-                    )
-                }));
-                for member in status
-                    .controllers
+                    .lake_workers
                     .iter()
-                    .filter(|member| member.liveness() == v1::Liveness::Down)
-                {
-                    let id = member.node_id;
-                    if let Some(refusal) = controller.peers.refusal(id) {
-                        problems.push(problem(format!("controller {id} is down: {refusal}"), ""));
-                        continue;
-                    }
-                    let reason = controller.fitness.borrow().unfit_peers.get(&id).cloned();
-                    if let Some(reason) = reason.filter(|reason| !reason.is_empty()) {
-                        problems.push(problem(format!("controller {id} serves no requests"), reason));
-                        continue;
-                    }
-                    problems.push(problem(format!("controller {id} is down"), format!("check its log and network; start it, with an empty directory if its disk is lost, or run `lakebed controller remove {id}`")));
+                    .filter(|worker| !worker.alive)
+                    .map(|worker| {
+                        problem(
+                            format!("lake worker {} is down", worker.name),
+                            "start it; other workers take over its jobs, and it is forgotten after an hour",
+                        )
+                    }),
+            );
+            problems.extend(status.agents.iter().filter(|agent| !agent.alive).map(|agent| {
+                problem(
+                    format!("agent {} is down", agent.name),
+                    "start it; other agents take over its endpoints, and it is forgotten after an hour",
+                )
+            }));
+            for member in status
+                .controllers
+                .iter()
+                .filter(|member| member.liveness() == v1::Liveness::Down)
+            {
+                let id = member.node_id;
+                if let Some(refusal) = controller.peers.refusal(id) {
+                    problems.push(problem(format!("controller {id} is down: {refusal}"), ""));
+                    continue;
                 }
-                let action = "give the controllers the store's credentials, or set `store` in [controller]; until then only their directories hold the names of tenants and branches";
-                match (backup.error, backup.store) {
-                    (Some(error), _) => problems.push(problem(error, action)),
-                    (None, None) if !state.tenants.is_empty() => problems.push(problem(
-                        "the controllers' state is not backed up: no node has reported an object store",
-                        action,
-                    )),
-                    _ => {}
+                let reason = controller.fitness.borrow().unfit_peers.get(&id).cloned();
+                if let Some(reason) = reason.filter(|reason| !reason.is_empty()) {
+                    problems.push(problem(format!("controller {id} serves no requests"), reason));
+                    continue;
                 }
-                problems.extend(self.cluster_problems(&state, &status.nodes));
-                problems.extend(controller.key_problems(&state));
-                problems.extend(controller.credential_problems.list());
+                problems.push(problem(format!("controller {id} is down"), format!("check its log and network; start it, with an empty directory if its disk is lost, or run `lakebed controller remove {id}`")));
             }
-            _ => {}
+            let action = "give the controllers the store's credentials, or set `store` in [controller]; until then only their directories hold the names of tenants and branches";
+            match (backup.error, backup.store) {
+                (Some(error), _) => problems.push(problem(error, action)),
+                (None, None) if !state.tenants.is_empty() => problems.push(problem(
+                    "the controllers' state is not backed up: no node has reported an object store",
+                    action,
+                )),
+                _ => {}
+            }
+            problems.extend(cluster_problems(controller, &state, &status.nodes));
+            problems.extend(controller.key_problems(&state));
+            problems.extend(controller.credential_problems.list());
         }
-        problems.truncate(MAX_PROBLEMS);
-        status.problems = problems;
-        status
+        _ => {}
     }
+    problems.truncate(MAX_PROBLEMS);
+    status.problems = problems;
+    status
+}
 
-    fn controller_member(&self, id: u64, voter: bool) -> v1::ControllerMember {
-        let (controller, member) = (&self.0, self.0.member(id));
-        let liveness = match id == controller.config.node_id
-            || controller.is_working(id) && controller.peers.refusal(id).is_none()
-        {
-            true => v1::Liveness::Up,
-            false => v1::Liveness::Down,
+fn controller_member(controller: &Controller, id: u64, voter: bool) -> v1::ControllerMember {
+    let member = controller.member(id);
+    let liveness = match id == controller.config.node_id
+        || controller.is_working(id) && controller.peers.refusal(id).is_none()
+    {
+        true => v1::Liveness::Up,
+        false => v1::Liveness::Down,
+    };
+    let (address, zone) = member
+        .map(|member| (member.address, member.zone))
+        .unwrap_or_default();
+    v1::ControllerMember {
+        node_id: id,
+        address,
+        zone,
+        voter,
+        liveness: liveness.into(),
+    }
+}
+
+pub fn registered_nodes(controller: &Controller, state: &State) -> Vec<v1::RegisteredNode> {
+    let loads = state.loads();
+    let leads = *controller.standing.borrow() != Standing::Follower;
+    let mut leftovers: BTreeMap<NodeId, u64> = BTreeMap::new();
+    for timeline in state
+        .tenants
+        .values()
+        .flat_map(|tenant| tenant.timelines.values())
+    {
+        let unneeded = match timeline.state {
+            TimelineState::Deleting => &timeline.keepers() | &timeline.leaving,
+            _ if timeline.may_delete_on_leaving() => timeline.leaving.clone(),
+            _ => continue,
         };
-        let (address, zone) = member
-            .map(|member| (member.address, member.zone))
-            .unwrap_or_default();
-        v1::ControllerMember {
-            node_id: id,
-            address,
-            zone,
-            voter,
-            liveness: liveness.into(),
+        // A node that is up deletes them in a moment.
+        for node in unneeded
+            .into_iter()
+            .filter(|node| !controller.condition(*node).is_up())
+        {
+            *leftovers.entry(node).or_default() += 1;
         }
     }
+    let describe = |(id, node): (&NodeId, &Node)| {
+        let nodes = &controller.core().nodes;
+        let (silence, report) = (nodes.silence(*id), nodes.report(*id).cloned().unwrap_or_default());
+        let liveness = match nodes.condition(*id) {
+            condition if leads && condition.is_up() => v1::Liveness::Up,
+            condition if leads && condition.is_down() => v1::Liveness::Down,
+            _ => v1::Liveness::Unspecified,
+        };
+        v1::RegisteredNode {
+            zone: node.zone.clone(),
+            liveness: liveness.into(),
+            silent_ms: if leads { silence.as_millis() as u64 } else { 0 },
+            load: loads.get(id).map_or(0, |load| *load as u64),
+            lag_bytes: report.lag_bytes,
+            problem: report.problem,
+            version: report.version,
+            decommissioning: node.evacuation == Some(Evacuation::Decommission),
+            incarnation: node.incarnation,
+            leftovers: leftovers.get(id).copied().unwrap_or(0),
+            ..address_only(state, *id, node)
+        }
+    };
+    state.nodes.iter().map(describe).collect()
+}
 
-    pub(super) fn nodes(&self, state: &State) -> Vec<v1::RegisteredNode> {
-        let loads = state.loads();
-        let leads = *self.0.standing.borrow() != Standing::Follower;
-        let mut leftovers: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for timeline in state
+fn cluster_problems(
+    controller: &Controller,
+    state: &State,
+    nodes: &[v1::RegisteredNode],
+) -> Vec<v1::Problem> {
+    let (conditions, mut problems) = (controller.conditions(state), Vec::new());
+    let old = controller.core().nodes.not_upgraded(state);
+    if state.cluster.is_none() {
+        let ids: Vec<String> = old.iter().map(NodeId::to_string).collect();
+        let what = format!(
+            "the upgrade is incomplete: nodes {} do not run this release yet",
+            ids.join(", ")
+        );
+        problems.push(problem(
+            what,
+            "upgrade them; failover, backups, undelete and more controllers start then",
+        ));
+    }
+    let is_automatic = controller.config.auto_repair && state.cluster.is_some();
+    let is_suspended = is_automatic && is_suspended(state, &conditions);
+    if is_suspended {
+        problems.push(problem(
+            "failover is suspended, because most nodes send no heartbeats",
+            "check the network to the controllers; `lakebed node drain ID` empties a node that is really down",
+        ));
+    }
+    problems.extend(without_quorum(state, &conditions));
+    for ((id, node), shown) in state.nodes.iter().zip(nodes) {
+        problems.extend(node_problem(
+            controller,
+            (state, &conditions),
+            (*id, node),
+            shown,
+            is_automatic && !is_suspended,
+        ));
+    }
+    problems
+}
+
+fn node_problem(
+    controller: &Controller,
+    (state, conditions): (&State, &Conditions),
+    (id, node): (NodeId, &Node),
+    shown: &v1::RegisteredNode,
+    is_automatic: bool,
+) -> Option<v1::Problem> {
+    let (role, items) = match node.role {
+        NodeRole::Safekeeper => ("safekeeper", "branches"),
+        NodeRole::Pageserver => ("pageserver", "shards"),
+    };
+    let (condition, load) = (conditions.of(id), shown.load);
+    if node.lost && load == 0 {
+        return None;
+    }
+    if let Some(address) = controller.core().nodes.duplicate(id) {
+        return Some(problem(
+            format!("a second pageserver, at {address}, has node_id {id} and is not admitted"),
+            "give it its own node_id",
+        ));
+    }
+    if !condition.is_down() && !shown.problem.is_empty() {
+        return Some(problem(format!("{role} {id}: {}", shown.problem), ""));
+    }
+    if !(condition.is_down() || node.evacuation.is_some() && load > 0) {
+        return None;
+    }
+    let is_open = |other: &NodeId| {
+        state.nodes[other].role == node.role
+            && !state.is_draining(*other)
+            && conditions.of(*other) <= Condition::Flapping
+    };
+    let open: Vec<NodeId> = state.nodes.keys().copied().filter(is_open).collect();
+    let timelines = || {
+        state
             .tenants
             .values()
             .flat_map(|tenant| tenant.timelines.values())
-        {
-            let unneeded = match timeline.state {
-                TimelineState::Deleting => &timeline.keepers() | &timeline.leaving,
-                _ if timeline.may_delete_on_leaving() => timeline.leaving.clone(),
-                _ => continue,
-            };
-            // A node that is up deletes them in a moment.
-            for node in unneeded
-                .into_iter()
-                .filter(|node| !self.0.condition(*node).is_up())
-            {
-                *leftovers.entry(node).or_default() += 1;
-            }
-        }
-        let describe = |(id, node): (&NodeId, &Node)| {
-            let nodes = &self.0.core().nodes;
-            let (silence, report) = (nodes.silence(*id), nodes.report(*id).cloned().unwrap_or_default());
-            let liveness = match nodes.condition(*id) {
-                condition if leads && condition.is_up() => v1::Liveness::Up,
-                condition if leads && condition.is_down() => v1::Liveness::Down,
-                _ => v1::Liveness::Unspecified,
-            };
-            v1::RegisteredNode {
-                zone: node.zone.clone(),
-                liveness: liveness.into(),
-                silent_ms: if leads { silence.as_millis() as u64 } else { 0 },
-                load: loads.get(id).map_or(0, |load| *load as u64),
-                lag_bytes: report.lag_bytes,
-                problem: report.problem,
-                version: report.version,
-                decommissioning: node.evacuation == Some(Evacuation::Decommission),
-                incarnation: node.incarnation,
-                leftovers: leftovers.get(id).copied().unwrap_or(0),
-                ..address_only(state, *id, node)
-            }
-        };
-        state.nodes.iter().map(describe).collect()
-    }
-
-    fn cluster_problems(&self, state: &State, nodes: &[v1::RegisteredNode]) -> Vec<v1::Problem> {
-        let (conditions, mut problems) = (self.0.conditions(state), Vec::new());
-        let old = self.0.core().nodes.not_upgraded(state);
-        if state.cluster.is_none() {
-            let ids: Vec<String> = old.iter().map(NodeId::to_string).collect();
-            let what = format!(
-                "the upgrade is incomplete: nodes {} do not run this release yet",
-                ids.join(", ")
-            );
-            problems.push(problem(
+            .filter(|timeline| timeline.state == TimelineState::Active)
+    };
+    let served = || timelines().filter(|timeline| timeline.safekeepers.members().contains(&id));
+    let (is_needed, is_stuck) = match node.role {
+        NodeRole::Pageserver => (load > 0, open.is_empty()),
+        NodeRole::Safekeeper => (
+            served().next().is_some(),
+            served().any(|timeline| {
+                open.iter()
+                    .all(|other| timeline.safekeepers.current.contains(other))
+            }),
+        ),
+    };
+    if !condition.is_down() {
+        let what = format!("{role} {id} cannot be drained: no other {role} can take its {items}");
+        return is_stuck.then(|| {
+            problem(
                 what,
-                "upgrade them; failover, backups, undelete and more controllers start then",
-            ));
-        }
-        let is_automatic = self.0.config.auto_repair && state.cluster.is_some();
-        let is_suspended = is_automatic && is_suspended(state, &conditions);
-        if is_suspended {
-            problems.push(problem(
-                "failover is suspended, because most nodes send no heartbeats",
-                "check the network to the controllers; `lakebed node drain ID` empties a node that is really down",
-            ));
-        }
-        problems.extend(without_quorum(state, &conditions));
-        for ((id, node), shown) in state.nodes.iter().zip(nodes) {
-            problems.extend(self.node_problem(
-                (state, &conditions),
-                (*id, node),
-                shown,
-                is_automatic && !is_suspended,
-            ));
-        }
-        problems
+                format!("start another {role}, or run `lakebed node drain {id} --undo`"),
+            )
+        });
     }
+    let lost = if node.role == NodeRole::Safekeeper {
+        " --lost"
+    } else {
+        ""
+    };
+    let action = match (is_needed, node.role) {
+        (false, _) => {
+            format!("no data depends on it; start it again, or run `lakebed node decommission {id}{lost}`")
+        }
+        _ if is_stuck => format!("start it again, or start another {role} to take its {items}"),
+        _ if !is_automatic && node.evacuation.is_none() => {
+            format!("start it again, or run `lakebed node drain {id}`")
+        }
+        (true, NodeRole::Safekeeper) if condition < Condition::Gone && node.evacuation.is_none() => {
+            let left = Duration::from_secs(controller.config.safekeeper_timeout_s)
+                .saturating_sub(Duration::from_millis(shown.silent_ms));
+            format!(
+                "start it again; otherwise it is replaced in {} s, or at once by `lakebed node drain {id}`",
+                left.as_secs()
+            )
+        }
+        _ => format!("its {items} are moving to other {role}s"),
+    };
+    Some(problem(
+        format!("{role} {id} is down, silent for {} s", shown.silent_ms / 1000),
+        action,
+    ))
+}
 
-    fn node_problem(
-        &self,
-        (state, conditions): (&State, &Conditions),
-        (id, node): (NodeId, &Node),
-        shown: &v1::RegisteredNode,
-        is_automatic: bool,
-    ) -> Option<v1::Problem> {
-        let (role, items) = match node.role {
-            NodeRole::Safekeeper => ("safekeeper", "branches"),
-            NodeRole::Pageserver => ("pageserver", "shards"),
-        };
-        let (condition, load) = (conditions.of(id), shown.load);
-        if node.lost && load == 0 {
-            return None;
-        }
-        if let Some(address) = self.0.core().nodes.duplicate(id) {
-            return Some(problem(
-                format!("a second pageserver, at {address}, has node_id {id} and is not admitted"),
-                "give it its own node_id",
-            ));
-        }
-        if !condition.is_down() && !shown.problem.is_empty() {
-            return Some(problem(format!("{role} {id}: {}", shown.problem), ""));
-        }
-        if !(condition.is_down() || node.evacuation.is_some() && load > 0) {
-            return None;
-        }
-        let is_open = |other: &NodeId| {
-            state.nodes[other].role == node.role
-                && !state.is_draining(*other)
-                && conditions.of(*other) <= Condition::Flapping
-        };
-        let open: Vec<NodeId> = state.nodes.keys().copied().filter(is_open).collect();
-        let timelines = || {
-            state
-                .tenants
-                .values()
-                .flat_map(|tenant| tenant.timelines.values())
-                .filter(|timeline| timeline.state == TimelineState::Active)
-        };
-        let served = || timelines().filter(|timeline| timeline.safekeepers.members().contains(&id));
-        let (is_needed, is_stuck) = match node.role {
-            NodeRole::Pageserver => (load > 0, open.is_empty()),
-            NodeRole::Safekeeper => (
-                served().next().is_some(),
-                served().any(|timeline| {
-                    open.iter()
-                        .all(|other| timeline.safekeepers.current.contains(other))
-                }),
-            ),
-        };
-        if !condition.is_down() {
-            let what = format!("{role} {id} cannot be drained: no other {role} can take its {items}");
-            return is_stuck.then(|| {
-                problem(
-                    what,
-                    format!("start another {role}, or run `lakebed node drain {id} --undo`"),
-                )
-            });
-        }
-        let lost = if node.role == NodeRole::Safekeeper {
-            " --lost"
-        } else {
-            ""
-        };
-        let action = match (is_needed, node.role) {
-            (false, _) => format!(
-                "no data depends on it; start it again, or run `lakebed node decommission {id}{lost}`"
-            ),
-            _ if is_stuck => format!("start it again, or start another {role} to take its {items}"),
-            _ if !is_automatic && node.evacuation.is_none() => {
-                format!("start it again, or run `lakebed node drain {id}`")
-            }
-            (true, NodeRole::Safekeeper) if condition < Condition::Gone && node.evacuation.is_none() => {
-                let left = Duration::from_secs(self.0.config.safekeeper_timeout_s)
-                    .saturating_sub(Duration::from_millis(shown.silent_ms));
-                format!(
-                    "start it again; otherwise it is replaced in {} s, or at once by `lakebed node drain {id}`",
-                    left.as_secs()
-                )
-            }
-            _ => format!("its {items} are moving to other {role}s"),
-        };
-        Some(problem(
-            format!("{role} {id} is down, silent for {} s", shown.silent_ms / 1000),
-            action,
-        ))
+pub async fn get_status(
+    controller: &Controller,
+    reader: &Principal,
+    request: v1::GetControllerStatusRequest,
+) -> v1::ControllerStatus {
+    let mut status = cluster_status(controller, request.addresses_only);
+    if !reader.sees(None) {
+        return visible_status(Log::of(controller), reader, status);
     }
+    if request.inventory && status.leader_id == status.node_id {
+        hear_controllers(controller, &status.controllers).await;
+        status.inventory = inventory(controller, &status);
+    }
+    status
 }
 
 fn without_quorum(state: &State, conditions: &Conditions) -> Option<v1::Problem> {

@@ -8,256 +8,270 @@ use lakebed_placement::{
 };
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, ShardCount, TenantId, TimelineId};
+use tokio::sync::Mutex;
 use tonic::Status;
 
-use super::{Service, encryption};
-use crate::controller::PROPOSE_TIMEOUT;
-use crate::{random, wire};
+use super::encryption::new_key;
+use super::{Log, Result, Views, encryption, random_id};
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
+use crate::wire;
 
-pub(super) fn random_id() -> Result<[u8; 16], Status> {
-    random::id().map_err(|error| {
-        Status::internal(format!(
-            "cannot get random numbers from the operating system: {error}"
-        ))
+pub async fn create_tenant(
+    controller: &Controller,
+    request: v1::CreateTenantRequest,
+) -> Result<v1::CreateTenantResponse> {
+    create_tenant_as(controller, request, |command| command).await
+}
+
+/// `wrap` makes the creation part of another command.
+pub async fn create_tenant_as(
+    controller: &Controller,
+    request: v1::CreateTenantRequest,
+    wrap: impl FnOnce(Command) -> Command,
+) -> Result<v1::CreateTenantResponse> {
+    let (name, branch) = (wire::name(&request.name)?, wire::branch_name(&request.branch)?);
+    let count = match request.shards {
+        0 => ShardCount::new(controller.config.default_shards),
+        shards => u8::try_from(shards).ok().and_then(ShardCount::new),
+    };
+    let count = count.ok_or_else(|| {
+        Status::invalid_argument(format!("{} shards: a tenant has 1 to 128", request.shards))
+    })?;
+    let safekeepers = match request.safekeepers {
+        0 => usize::from(controller.config.default_safekeepers),
+        safekeepers => usize::try_from(safekeepers).unwrap_or(usize::MAX),
+    };
+    let retention = match &request.retention {
+        Some(told) => wire::retention(told)?,
+        None => Retention::USUAL,
+    };
+    let key = Some(request.encryption_key.as_str()).filter(|uri| !uri.is_empty());
+    key.map(encryption::check_uri).transpose()?;
+    let chosen = Log::of(controller).look(|state| {
+        if state.find_tenant(name.as_str()).is_some() {
+            return Ok(None);
+        }
+        let conditions = controller.conditions(state);
+        let shards = choose::live_shards(state, &conditions, count, None).map_err(wire::cannot_place)?;
+        let safekeepers =
+            choose::live_safekeepers(state, &conditions, safekeepers).map_err(wire::cannot_place)?;
+        Ok(Some((shards, safekeepers)))
+    });
+    let mut existed = true;
+    if let Some((shards, safekeepers)) = chosen.await? {
+        let tenant = TenantId(random_id()?);
+        let holders = shards.iter().chain(&safekeepers).copied().collect();
+        let mut command = Command::CreateTenant {
+            tenant,
+            name: name.clone(),
+            branch: branch.clone(),
+            timeline: TimelineId(random_id()?),
+            shards,
+            safekeepers,
+            retention,
+        };
+        if let Some(uri) = key {
+            let (create, key) = (
+                Box::new(command),
+                new_key(controller, tenant, uri, holders).await?,
+            );
+            command = Change::Encryption(EncryptionChange::Create { create, key }).into();
+        }
+        let proposed = controller.raft.propose(wrap(command), PROPOSE_TIMEOUT).await;
+        match proposed {
+            Ok(_) => existed = false,
+            // Two asked at the same time; the answer is the same as if one had come later.
+            Err(crate::raft_node::ProposeError::Rejected(Rejection::TenantExists(_))) => {}
+            Err(error) => return Err(wire::not_proposed(error)),
+        }
+    }
+    if key.is_some() {
+        controller.keys.changed();
+    }
+    let what = format!("tenant '{name}'");
+    let wait = controller.wait_until(&what, |state, observed| {
+        let (id, tenant) = wire::tenant(state, name.as_str())?;
+        if existed {
+            check_equal(tenant, &branch, &request)?;
+        }
+        // Only the leader hears that a shard is attached.
+        if !controller.raft.status().borrow().in_charge {
+            return Err(Status::unavailable(
+                "the controllers' leader has changed; try again",
+            ));
+        }
+        let attached = |(shard, placed)| observed.is_attached(id, shard, &placed);
+        let ready = tenant.state == TenantState::Deleting || tenant.shards_in_force().all(attached);
+        Ok(ready.then(|| answer(state, (id, tenant), existed)))
+    });
+    wait.await
+}
+
+pub async fn update_tenant(
+    controller: &Controller,
+    changing_settings: &Mutex<()>,
+    request: v1::UpdateTenantRequest,
+) -> Result<v1::TenantInfo> {
+    let raft = &controller.raft;
+    controller.active().await?;
+    // The lock excludes this leader's other changes, and the term those of any other leader.
+    let settings = changing_settings.lock().await;
+    let term = raft.flush(PROPOSE_TIMEOUT).await.map_err(wire::not_proposed)?;
+    let (tenant, update) = merge(&raft.state(), &request)?;
+    tracing::info!(%tenant, ?update, "changing tenant settings");
+    let commands = update.commands(tenant);
+    // A controller that joins later starts from a snapshot, so it never reads this entry.
+    let membership = controller.changing_members.lock().await;
+    if commands.len() > 1 && may_log_updates(controller)? {
+        let updated = raft.update_tenant(term, tenant, update, PROPOSE_TIMEOUT).await;
+        updated.map_err(wire::not_proposed)?;
+    } else {
+        // Older releases read these, so a rollback stays possible.
+        for (applied, command) in commands.into_iter().enumerate() {
+            let proposed = raft.propose_in(Some(term), command, PROPOSE_TIMEOUT).await;
+            proposed.map_err(|error| match applied {
+                0 => wire::not_proposed(error),
+                _ => Status::unavailable(format!("only some of the settings were changed: {error}")),
+            })?;
+        }
+    }
+    drop((membership, settings));
+    controller.backed_up().await;
+    Views::of(controller).get_tenant(&tenant.to_string()).await
+}
+
+fn may_log_updates(controller: &Controller) -> Result<bool> {
+    let raft = controller.raft_status();
+    let format = |id: &u64| match *id == controller.config.node_id {
+        true => Some(TENANT_UPDATE_FORMAT),
+        false => controller.peers.format(*id),
+    };
+    // The first release must be able to open the log until the cluster is initialized.
+    if controller.raft.state().cluster.is_none() {
+        return Ok(false);
+    }
+    reads_updates(&raft.voters, &raft.learners, format).ok_or_else(|| {
+        Status::unavailable("some controllers have yet to report their release to the leader; try again, or change one setting at a time")
     })
 }
 
-impl Service {
-    pub(super) async fn create_tenant(
-        &self,
-        request: v1::CreateTenantRequest,
-    ) -> Result<v1::CreateTenantResponse, Status> {
-        self.create_tenant_as(request, |command| command).await
-    }
+pub async fn set_retention(
+    controller: &Controller,
+    changing_settings: &Mutex<()>,
+    request: v1::SetRetentionRequest,
+) -> Result<v1::TenantInfo> {
+    let retention = request
+        .retention
+        .as_ref()
+        .ok_or_else(|| Status::invalid_argument("the message lacks its field 'retention'"))?;
+    let retention = wire::retention(retention)?;
+    let set = |tenant| Command::SetRetention { tenant, retention };
+    set_for_tenant(controller, changing_settings, &request.tenant, set).await
+}
 
-    /// `wrap` makes the creation part of another command.
-    pub(super) async fn create_tenant_as(
-        &self,
-        request: v1::CreateTenantRequest,
-        wrap: impl FnOnce(Command) -> Command,
-    ) -> Result<v1::CreateTenantResponse, Status> {
-        let (name, branch) = (wire::name(&request.name)?, wire::branch_name(&request.branch)?);
-        let count = match request.shards {
-            0 => ShardCount::new(self.0.config.default_shards),
-            shards => u8::try_from(shards).ok().and_then(ShardCount::new),
-        };
-        let count = count.ok_or_else(|| {
-            Status::invalid_argument(format!("{} shards: a tenant has 1 to 128", request.shards))
-        })?;
-        let safekeepers = match request.safekeepers {
-            0 => usize::from(self.0.config.default_safekeepers),
-            safekeepers => usize::try_from(safekeepers).unwrap_or(usize::MAX),
-        };
-        let retention = match &request.retention {
-            Some(told) => wire::retention(told)?,
-            None => Retention::USUAL,
-        };
-        let key = Some(request.encryption_key.as_str()).filter(|uri| !uri.is_empty());
-        key.map(encryption::check_uri).transpose()?;
-        let chosen = self.look(|state| {
-            if state.find_tenant(name.as_str()).is_some() {
-                return Ok(None);
-            }
-            let conditions = self.0.conditions(state);
-            let shards = choose::live_shards(state, &conditions, count, None).map_err(wire::cannot_place)?;
-            let safekeepers =
-                choose::live_safekeepers(state, &conditions, safekeepers).map_err(wire::cannot_place)?;
-            Ok(Some((shards, safekeepers)))
-        });
-        let mut existed = true;
-        if let Some((shards, safekeepers)) = chosen.await? {
-            let tenant = TenantId(random_id()?);
-            let holders = shards.iter().chain(&safekeepers).copied().collect();
-            let mut command = Command::CreateTenant {
-                tenant,
-                name: name.clone(),
-                branch: branch.clone(),
-                timeline: TimelineId(random_id()?),
-                shards,
-                safekeepers,
-                retention,
-            };
-            if let Some(uri) = key {
-                let (create, key) = (Box::new(command), self.new_key(tenant, uri, holders).await?);
-                command = Change::Encryption(EncryptionChange::Create { create, key }).into();
-            }
-            let proposed = self.0.raft.propose(wrap(command), PROPOSE_TIMEOUT).await;
-            match proposed {
-                Ok(_) => existed = false,
-                // Two asked at the same time; the answer is the same as if one had come later.
-                Err(crate::raft_node::ProposeError::Rejected(Rejection::TenantExists(_))) => {}
-                Err(error) => return Err(wire::not_proposed(error)),
-            }
-        }
-        if key.is_some() {
-            self.0.keys.changed();
-        }
-        let what = format!("tenant '{name}'");
-        let wait = self.0.wait_until(&what, |state, observed| {
-            let (id, tenant) = wire::tenant(state, name.as_str())?;
-            if existed {
-                check_equal(tenant, &branch, &request)?;
-            }
-            // Only the leader hears that a shard is attached.
-            if !self.0.raft.status().borrow().in_charge {
-                return Err(Status::unavailable(
-                    "the controllers' leader has changed; try again",
-                ));
-            }
-            let attached = |(shard, placed)| observed.is_attached(id, shard, &placed);
-            let ready = tenant.state == TenantState::Deleting || tenant.shards_in_force().all(attached);
-            Ok(ready.then(|| answer(state, (id, tenant), existed)))
-        });
-        wait.await
-    }
+pub async fn set_image_bounds(
+    controller: &Controller,
+    changing_settings: &Mutex<()>,
+    request: v1::SetImageBoundsRequest,
+) -> Result<v1::TenantInfo> {
+    let images = request.images.as_ref();
+    let images = images.ok_or_else(|| Status::invalid_argument("the message lacks its field 'images'"))?;
+    let images = convert::image_bounds(Some(images));
+    let set = |tenant| Command::SetImageBounds { tenant, images };
+    set_for_tenant(controller, changing_settings, &request.tenant, set).await
+}
 
-    pub(super) async fn update_tenant(
-        &self,
-        request: v1::UpdateTenantRequest,
-    ) -> Result<v1::TenantInfo, Status> {
-        let raft = &self.0.raft;
-        self.0.active().await?;
-        // The lock excludes this leader's other changes, and the term those of any other leader.
-        let settings = self.0.changing_settings.lock().await;
-        let term = raft.flush(PROPOSE_TIMEOUT).await.map_err(wire::not_proposed)?;
-        let (tenant, update) = merge(&raft.state(), &request)?;
-        tracing::info!(%tenant, ?update, "changing tenant settings");
-        let commands = update.commands(tenant);
-        // A controller that joins later starts from a snapshot, so it never reads this entry.
-        let membership = self.0.changing_members.lock().await;
-        if commands.len() > 1 && self.may_log_updates()? {
-            let updated = raft.update_tenant(term, tenant, update, PROPOSE_TIMEOUT).await;
-            updated.map_err(wire::not_proposed)?;
-        } else {
-            // Older releases read these, so a rollback stays possible.
-            for (applied, command) in commands.into_iter().enumerate() {
-                let proposed = raft.propose_in(Some(term), command, PROPOSE_TIMEOUT).await;
-                proposed.map_err(|error| match applied {
-                    0 => wire::not_proposed(error),
-                    _ => Status::unavailable(format!("only some of the settings were changed: {error}")),
-                })?;
-            }
-        }
-        drop((membership, settings));
-        self.0.backed_up().await;
-        self.info(&tenant.to_string()).await
-    }
+/// Changes a setting of a tenant, by name or id; the answer has it.
+pub async fn set_for_tenant(
+    controller: &Controller,
+    changing_settings: &Mutex<()>,
+    name_or_id: &str,
+    command: impl FnOnce(TenantId) -> Command,
+) -> Result<v1::TenantInfo> {
+    let tenant = Log::of(controller).tenant_id(name_or_id).await?;
+    let command = command(tenant);
+    tracing::info!(tenant = name_or_id, command = %serde_json::json!(command), "changing a tenant setting");
+    let settings = changing_settings.lock().await;
+    // Fails at once if the leader has changed during the wait.
+    let term = Some(controller.raft_status().term);
+    let proposed = controller.raft.propose_in(term, command, PROPOSE_TIMEOUT).await;
+    drop(settings);
+    proposed.map_err(wire::not_proposed)?;
+    controller.backed_up().await;
+    Views::of(controller).get_tenant(&tenant.to_string()).await
+}
 
-    fn may_log_updates(&self) -> Result<bool, Status> {
-        let raft = self.0.raft_status();
-        let format = |id: &u64| match *id == self.0.config.node_id {
-            true => Some(TENANT_UPDATE_FORMAT),
-            false => self.0.peers.format(*id),
-        };
-        // The first release must be able to open the log until the cluster is initialized.
-        if self.0.raft.state().cluster.is_none() {
-            return Ok(false);
-        }
-        reads_updates(&raft.voters, &raft.learners, format).ok_or_else(|| {
-            Status::unavailable("some controllers have yet to report their release to the leader; try again, or change one setting at a time")
-        })
-    }
-
-    pub(super) async fn set_retention(
-        &self,
-        request: v1::SetRetentionRequest,
-    ) -> Result<v1::TenantInfo, Status> {
-        let retention = request
-            .retention
-            .as_ref()
-            .ok_or_else(|| Status::invalid_argument("the message lacks its field 'retention'"))?;
-        let retention = wire::retention(retention)?;
-        let set = |tenant| Command::SetRetention { tenant, retention };
-        self.set(&request.tenant, set).await
-    }
-
-    pub(super) async fn set_image_bounds(
-        &self,
-        request: v1::SetImageBoundsRequest,
-    ) -> Result<v1::TenantInfo, Status> {
-        let images = request.images.as_ref();
-        let images =
-            images.ok_or_else(|| Status::invalid_argument("the message lacks its field 'images'"))?;
-        let images = convert::image_bounds(Some(images));
-        let set = |tenant| Command::SetImageBounds { tenant, images };
-        self.set(&request.tenant, set).await
-    }
-
-    /// Changes a setting of a tenant, by name or id; the answer has it.
-    pub(super) async fn set(
-        &self,
-        name_or_id: &str,
-        command: impl FnOnce(TenantId) -> Command,
-    ) -> Result<v1::TenantInfo, Status> {
-        let tenant = self.look(|state| Ok(wire::tenant(state, name_or_id)?.0)).await?;
-        let command = command(tenant);
-        tracing::info!(tenant = name_or_id, command = %serde_json::json!(command), "changing a tenant setting");
-        let settings = self.0.changing_settings.lock().await;
-        // Fails at once if the leader has changed during the wait.
-        let term = Some(self.0.raft_status().term);
-        let proposed = self.0.raft.propose_in(term, command, PROPOSE_TIMEOUT).await;
-        drop(settings);
-        proposed.map_err(wire::not_proposed)?;
-        self.0.backed_up().await;
-        self.info(&tenant.to_string()).await
-    }
-
-    pub(super) async fn set_secondaries(
-        &self,
-        request: v1::SetTenantSecondariesRequest,
-    ) -> Result<v1::TenantInfo, Status> {
-        let set = |tenant| {
-            Change::SetSecondaries {
-                tenant,
-                wanted: request.secondaries,
-            }
-            .into()
-        };
-        self.set(&request.tenant, set).await
-    }
-
-    pub(super) async fn finish_import(
-        &self,
-        request: v1::FinishImportRequest,
-    ) -> Result<v1::TenantInfo, Status> {
-        self.finish_import_as(request, |command| command).await
-    }
-
-    /// `wrap` makes the end of the import part of another command.
-    pub(super) async fn finish_import_as(
-        &self,
-        request: v1::FinishImportRequest,
-        wrap: impl FnOnce(Command) -> Command,
-    ) -> Result<v1::TenantInfo, Status> {
-        let cluster = wire::cluster(request.cluster.as_ref())?;
-        let tenant = self
-            .look(|state| Ok(wire::tenant(state, &request.tenant)?.0))
-            .await?;
-        self.propose(wrap(Command::FinishImport {
+pub async fn set_secondaries(
+    controller: &Controller,
+    changing_settings: &Mutex<()>,
+    request: v1::SetTenantSecondariesRequest,
+) -> Result<v1::TenantInfo> {
+    let set = |tenant| {
+        Change::SetSecondaries {
             tenant,
-            start_lsn: Lsn(request.start_lsn),
-            start_last_record: Lsn(request.last_record_start),
-            cluster,
-            consistent_lsn: Lsn(request.consistent_lsn),
-        }))
-        .await?;
-        let what = format!("the import of tenant {tenant}");
-        let wait = self.0.wait_until(&what, |state, _| {
-            let found = state.tenants.get(&tenant);
-            let found = found.ok_or_else(|| wire::rejected(&Rejection::NoTenant(tenant.to_string())))?;
-            match found.state {
-                TenantState::Importing => Ok(None),
-                TenantState::Active => Ok(Some(wire::tenant_info(state, tenant, found))),
-                state => Err(wire::rejected(&Rejection::TenantIs {
-                    name: found.name.clone(),
-                    state,
-                })),
-            }
-        });
-        let info = wait.await?;
-        self.0.backed_up().await;
-        Ok(info)
-    }
+            wanted: request.secondaries,
+        }
+        .into()
+    };
+    set_for_tenant(controller, changing_settings, &request.tenant, set).await
+}
+
+pub async fn finish_import(
+    controller: &Controller,
+    request: v1::FinishImportRequest,
+) -> Result<v1::TenantInfo> {
+    finish_import_as(controller, request, |command| command).await
+}
+
+/// `wrap` makes the end of the import part of another command.
+pub async fn finish_import_as(
+    controller: &Controller,
+    request: v1::FinishImportRequest,
+    wrap: impl FnOnce(Command) -> Command,
+) -> Result<v1::TenantInfo> {
+    let log = Log::of(controller);
+    let cluster = wire::cluster(request.cluster.as_ref())?;
+    let tenant = log.tenant_id(&request.tenant).await?;
+    log.propose(wrap(Command::FinishImport {
+        tenant,
+        start_lsn: Lsn(request.start_lsn),
+        start_last_record: Lsn(request.last_record_start),
+        cluster,
+        consistent_lsn: Lsn(request.consistent_lsn),
+    }))
+    .await?;
+    let what = format!("the import of tenant {tenant}");
+    let wait = controller.wait_until(&what, |state, _| {
+        let found = state.tenants.get(&tenant);
+        let found = found.ok_or_else(|| wire::rejected(&Rejection::NoTenant(tenant.to_string())))?;
+        match found.state {
+            TenantState::Importing => Ok(None),
+            TenantState::Active => Ok(Some(wire::tenant_info(state, tenant, found))),
+            state => Err(wire::rejected(&Rejection::TenantIs {
+                name: found.name.clone(),
+                state,
+            })),
+        }
+    });
+    let info = wait.await?;
+    controller.backed_up().await;
+    Ok(info)
+}
+
+pub async fn protect_tenant(
+    controller: &Controller,
+    changing_settings: &Mutex<()>,
+    request: v1::ProtectTenantRequest,
+) -> Result<v1::TenantInfo> {
+    let protect = |tenant| {
+        Change::Protect {
+            tenant,
+            branch: None,
+            protected: request.protected,
+        }
+        .into()
+    };
+    set_for_tenant(controller, changing_settings, &request.tenant, protect).await
 }
 
 /// A controller stops at a log entry that it cannot read. That is risked only for a minority that is down anyway.
@@ -272,7 +286,7 @@ fn reads_updates(voters: &[u64], learners: &[u64], format: impl Fn(&u64) -> Opti
 }
 
 /// Completes the settings of which a request gives only a part.
-fn merge(state: &State, request: &v1::UpdateTenantRequest) -> Result<(TenantId, TenantUpdate), Status> {
+fn merge(state: &State, request: &v1::UpdateTenantRequest) -> Result<(TenantId, TenantUpdate)> {
     let (id, tenant) = wire::tenant(state, &request.tenant)?;
     if state.cluster.is_none() && request.protected.or(request.secondaries).is_some() {
         return Err(wire::rejected(&Rejection::UpgradeIncomplete));
@@ -292,7 +306,7 @@ fn check_equal(
     tenant: &Tenant,
     branch: &lakebed_placement::Name,
     request: &v1::CreateTenantRequest,
-) -> Result<(), Status> {
+) -> Result<()> {
     if request.shards != 0 && request.shards as usize != tenant.shards.len() {
         return Err(Status::already_exists(format!(
             "tenant '{}' already exists, with {} shards",

@@ -15,9 +15,10 @@ use lakebed_transport::{Caller, Security};
 use lakebed_types::{TenantId, TimelineId};
 use tonic::Status;
 
-use super::{Answer, Service};
-use crate::wire;
-use crate::{access, random};
+use super::{Answer, Log, Result, Views};
+use crate::controller::Controller;
+use crate::controller::work::Signing;
+use crate::{access, random, wire};
 
 const DAY: u64 = 86_400;
 const MAX_TTL_SECONDS: u64 = 366 * DAY;
@@ -25,10 +26,7 @@ const COMPUTE_TTL_SECONDS: u64 = 7 * DAY;
 /// How long a key signs.
 const SIGNING_SECONDS: u64 = DAY;
 
-/// This process's key, and the time until which it signs.
-pub(super) type Signing = tokio::sync::Mutex<Option<(Arc<Signer>, u64)>>;
-
-pub(super) fn cluster(state: &State) -> Result<&Cluster, Status> {
+pub fn cluster(state: &State) -> Result<&Cluster> {
     state
         .cluster
         .as_ref()
@@ -40,7 +38,7 @@ fn micros(seconds: u64) -> i64 {
 }
 
 /// A token that anybody could get during a switch to TLS would still be valid after it.
-fn check_authenticated(caller: &Principal) -> Result<(), Status> {
+fn check_authenticated(caller: &Principal) -> Result<()> {
     match caller.authenticated {
         true => Ok(()),
         false => Err(Status::failed_precondition(
@@ -49,7 +47,7 @@ fn check_authenticated(caller: &Principal) -> Result<(), Status> {
     }
 }
 
-fn new_id() -> Result<String, Status> {
+fn new_id() -> Result<String> {
     Ok(format!("{:016x}", random::number()?))
 }
 
@@ -66,7 +64,7 @@ fn info(id: &str, token: &Token) -> v1::TokenInfo {
 }
 
 /// The grant that a request asks for, and its scope for people.
-fn grant(state: &State, request: &v1::CreateTokenRequest) -> Result<(Grant, String), Status> {
+fn grant(state: &State, request: &v1::CreateTokenRequest) -> Result<(Grant, String)> {
     let role = request.role.parse::<Role>().ok().filter(|role| !role.is_node());
     let role = role.ok_or_else(|| {
         Status::invalid_argument("the role must be admin, tenant-admin, viewer, compute or replica")
@@ -117,176 +115,185 @@ fn compute_grant(found: Located<'_>) -> Grant {
     }
 }
 
-impl Service {
-    /// The key to sign with. `rotation` forces a new one, and says whether all others are dropped.
-    async fn signer(&self, rotation: Option<bool>) -> Result<Arc<Signer>, Status> {
-        let (mut signing, now) = (self.1.lock().await, unix_seconds());
-        let current = cluster(&self.0.raft.state())?.tokens.current.clone();
-        let is_usable = |(signer, until): &&(Arc<Signer>, u64)| {
-            rotation.is_none() && now < *until && current.as_ref() == Some(&signer.id)
-        };
-        if let Some((signer, _)) = signing.as_ref().filter(is_usable) {
-            return Ok(signer.clone());
-        }
-        let (signer, until) = (Arc::new(Signer::generate()), now + SIGNING_SECONDS);
-        let key = Key {
-            public: signer.public.clone(),
-            until_unix_micros: micros(until + COMPUTE_TTL_SECONDS),
-        };
-        self.change_tokens(TokenChange::AddKey {
+/// The key to sign with. `rotation` forces a new one, and says whether all others are dropped.
+async fn signer(log: Log<'_>, signing: &Signing, rotation: Option<bool>) -> Result<Arc<Signer>> {
+    let (mut held, now) = (signing.lock().await, unix_seconds());
+    let current = cluster(&log.state())?.tokens.current.clone();
+    let is_usable = |(signer, until): &&(Arc<Signer>, u64)| {
+        rotation.is_none() && now < *until && current.as_ref() == Some(&signer.id)
+    };
+    if let Some((signer, _)) = held.as_ref().filter(is_usable) {
+        return Ok(signer.clone());
+    }
+    let (signer, until) = (Arc::new(Signer::generate()), now + SIGNING_SECONDS);
+    let key = Key {
+        public: signer.public.clone(),
+        until_unix_micros: micros(until + COMPUTE_TTL_SECONDS),
+    };
+    change_tokens(
+        log,
+        TokenChange::AddKey {
             id: signer.id.clone(),
             key,
             revoke: rotation == Some(true),
-        })
-        .await?;
-        *signing = Some((signer.clone(), until));
-        Ok(signer)
-    }
+        },
+    )
+    .await?;
+    *held = Some((signer.clone(), until));
+    Ok(signer)
+}
 
-    async fn change_tokens(&self, change: TokenChange) -> Result<(), Status> {
-        self.commit(Change::Token(change)).await?;
-        // The caller's next request must meet the change.
-        Security::installed().inspect(|security| self.0.publish_trust(security.authority()));
-        Ok(())
-    }
+async fn change_tokens(log: Log<'_>, change: TokenChange) -> Result<()> {
+    log.commit(Change::Token(change)).await?;
+    // The caller's next request must meet the change.
+    Security::installed().inspect(|security| log.publish_trust(security.authority()));
+    Ok(())
+}
 
-    pub(super) async fn create_token(
-        &self,
-        caller: &Principal,
-        request: v1::CreateTokenRequest,
-    ) -> Answer<v1::CreatedToken> {
-        check_authenticated(caller)?;
-        let name = wire::name(&request.name)?.to_string();
-        if !(1..=MAX_TTL_SECONDS).contains(&request.ttl_seconds) {
-            return Err(Status::invalid_argument(
-                "a token's lifetime must be between 1 second and 366 days",
-            ));
-        }
-        let (grant, scope) = self.look(|state| grant(state, &request)).await?;
-        let (signer, role) = (self.signer(None).await?, grant.role.to_string());
-        let claims = Claims {
-            jti: new_id()?,
-            sub: name.clone(),
-            exp: unix_seconds() + request.ttl_seconds,
-            grants: vec![grant],
-        };
-        let token = Token {
-            name,
-            role,
-            scope,
-            key: signer.id.clone(),
-            expires_unix_micros: micros(claims.exp),
-            revoked: false,
-        };
-        let info = info(&claims.jti, &token);
-        self.change_tokens(TokenChange::Issue {
+pub async fn create_token(
+    log: Log<'_>,
+    signing: &Signing,
+    caller: &Principal,
+    request: v1::CreateTokenRequest,
+) -> Answer<v1::CreatedToken> {
+    check_authenticated(caller)?;
+    let name = wire::name(&request.name)?.to_string();
+    if !(1..=MAX_TTL_SECONDS).contains(&request.ttl_seconds) {
+        return Err(Status::invalid_argument(
+            "a token's lifetime must be between 1 second and 366 days",
+        ));
+    }
+    let (grant, scope) = log.look(|state| grant(state, &request)).await?;
+    let (signer, role) = (signer(log, signing, None).await?, grant.role.to_string());
+    let claims = Claims {
+        jti: new_id()?,
+        sub: name.clone(),
+        exp: unix_seconds() + request.ttl_seconds,
+        grants: vec![grant],
+    };
+    let token = Token {
+        name,
+        role,
+        scope,
+        key: signer.id.clone(),
+        expires_unix_micros: micros(claims.exp),
+        revoked: false,
+    };
+    let info = info(&claims.jti, &token);
+    change_tokens(
+        log,
+        TokenChange::Issue {
             id: claims.jti.clone(),
             token,
+        },
+    )
+    .await?;
+    let created = v1::CreatedToken {
+        info: Some(info),
+        token: signer.sign(&claims),
+    };
+    Ok(access::with_audit_result(created, &format!("id={}", claims.jti)))
+}
+
+pub async fn compute_token(
+    log: Log<'_>,
+    views: Views<'_>,
+    signing: &Signing,
+    caller: &Principal,
+    endpoint: &str,
+) -> Result<v1::ComputeToken> {
+    check_authenticated(caller)?;
+    let grants = log
+        .look(|state| {
+            views
+                .find_endpoint(state, endpoint)
+                .map(|found| vec![compute_grant(found)])
         })
         .await?;
-        let created = v1::CreatedToken {
-            info: Some(info),
-            token: signer.sign(&claims),
-        };
-        Ok(access::with_audit_result(created, &format!("id={}", claims.jti)))
-    }
+    let signer = signer(log, signing, None).await?;
+    let claims = Claims {
+        jti: new_id()?,
+        sub: endpoint.to_owned(),
+        exp: unix_seconds() + COMPUTE_TTL_SECONDS,
+        grants,
+    };
+    Ok(v1::ComputeToken {
+        token: signer.sign(&claims),
+    })
+}
 
-    pub(super) async fn compute_token(
-        &self,
-        caller: &Principal,
-        endpoint: &str,
-    ) -> Result<v1::ComputeToken, Status> {
-        check_authenticated(caller)?;
-        let grants = self
-            .look(|state| {
-                self.0
-                    .find_endpoint(state, endpoint)
-                    .map(|found| vec![compute_grant(found)])
-            })
-            .await?;
-        let signer = self.signer(None).await?;
-        let claims = Claims {
-            jti: new_id()?,
-            sub: endpoint.to_owned(),
-            exp: unix_seconds() + COMPUTE_TTL_SECONDS,
-            grants,
-        };
-        Ok(v1::ComputeToken {
-            token: signer.sign(&claims),
-        })
+/// A token that only reads one branch; empty if this controller has no credentials.
+pub async fn reader_token(
+    log: Log<'_>,
+    signing: &Signing,
+    tenant: TenantId,
+    branch: (TimelineId, String),
+    ttl_seconds: u64,
+) -> Result<String> {
+    if Security::installed().is_none() {
+        return Ok(String::new());
     }
+    let claims = Claims {
+        jti: new_id()?,
+        sub: "upgrade".to_owned(),
+        exp: unix_seconds() + ttl_seconds,
+        grants: vec![Grant {
+            role: Role::Replica,
+            tenant: Some(tenant),
+            branch: Some(branch),
+        }],
+    };
+    Ok(signer(log, signing, None).await?.sign(&claims))
+}
 
-    /// A token that only reads one branch; empty if this controller has no credentials.
-    pub(super) async fn reader_token(
-        &self,
-        tenant: TenantId,
-        branch: (TimelineId, String),
-        ttl_seconds: u64,
-    ) -> Result<String, Status> {
-        if Security::installed().is_none() {
-            return Ok(String::new());
-        }
-        let claims = Claims {
-            jti: new_id()?,
-            sub: "upgrade".to_owned(),
-            exp: unix_seconds() + ttl_seconds,
-            grants: vec![Grant {
-                role: Role::Replica,
-                tenant: Some(tenant),
-                branch: Some(branch),
-            }],
-        };
-        Ok(self.signer(None).await?.sign(&claims))
-    }
+pub async fn list_tokens(log: Log<'_>) -> Result<Vec<v1::TokenInfo>> {
+    log.look(|state| {
+        let (all, now) = (cluster(state)?.tokens.issued.iter(), micros(unix_seconds()));
+        Ok(all
+            .filter(|(_, token)| token.expires_unix_micros > now)
+            .map(|(id, token)| info(id, token))
+            .collect())
+    })
+    .await
+}
 
-    pub(super) async fn list_tokens(&self) -> Result<Vec<v1::TokenInfo>, Status> {
-        self.look(|state| {
-            let (all, now) = (cluster(state)?.tokens.issued.iter(), micros(unix_seconds()));
-            Ok(all
-                .filter(|(_, token)| token.expires_unix_micros > now)
-                .map(|(id, token)| info(id, token))
-                .collect())
-        })
-        .await
-    }
+pub async fn revoke_token(
+    log: Log<'_>,
+    v1::RevokeTokenRequest { id }: v1::RevokeTokenRequest,
+) -> Result<v1::TokenInfo> {
+    let found = list_tokens(log).await?.into_iter().find(|token| token.id == id);
+    // Without the argument, which may be the token itself.
+    let found = found.ok_or_else(|| {
+        Status::not_found("no unexpired token has this ID; `lakebed token list` shows the IDs")
+    })?;
+    change_tokens(log, TokenChange::Revoke { id }).await?;
+    Ok(v1::TokenInfo {
+        revoked: true,
+        ..found
+    })
+}
 
-    pub(super) async fn revoke_token(
-        &self,
-        v1::RevokeTokenRequest { id }: v1::RevokeTokenRequest,
-    ) -> Result<v1::TokenInfo, Status> {
-        let found = self.list_tokens().await?.into_iter().find(|token| token.id == id);
-        // Without the argument, which may be the token itself.
-        let found = found.ok_or_else(|| {
-            Status::not_found("no unexpired token has this ID; `lakebed token list` shows the IDs")
-        })?;
-        self.change_tokens(TokenChange::Revoke { id }).await?;
-        Ok(v1::TokenInfo {
-            revoked: true,
-            ..found
-        })
-    }
+pub async fn rotate_token_key(
+    log: Log<'_>,
+    signing: &Signing,
+    request: v1::RotateTokenKeyRequest,
+) -> Result<v1::RotateTokenKeyResponse> {
+    Ok(v1::RotateTokenKeyResponse {
+        key: signer(log, signing, Some(request.revoke)).await?.id.clone(),
+    })
+}
 
-    pub(super) async fn rotate_token_key(
-        &self,
-        request: v1::RotateTokenKeyRequest,
-    ) -> Result<v1::RotateTokenKeyResponse, Status> {
-        Ok(v1::RotateTokenKeyResponse {
-            key: self.signer(Some(request.revoke)).await?.id.clone(),
-        })
-    }
-
-    pub(super) async fn get_trust(
-        &self,
-        caller: &Caller,
-        request: v1::GetTrustRequest,
-    ) -> Result<v1::Trust, Status> {
-        self.0.credential_problems.note(caller, &request.problem);
-        let trust = self
-            .look(|state| Ok(access::trust(&cluster(state)?.tokens)))
-            .await?;
-        Ok(v1::Trust {
-            keys: trust.keys.into_iter().collect(),
-            revoked: trust.revoked.into_iter().collect(),
-        })
-    }
+pub async fn get_trust(
+    controller: &Controller,
+    caller: &Caller,
+    request: v1::GetTrustRequest,
+) -> Result<v1::Trust> {
+    controller.credential_problems.note(caller, &request.problem);
+    let trust = Log::of(controller)
+        .look(|state| Ok(access::trust(&cluster(state)?.tokens)))
+        .await?;
+    Ok(v1::Trust {
+        keys: trust.keys.into_iter().collect(),
+        revoked: trust.revoked.into_iter().collect(),
+    })
 }

@@ -12,7 +12,9 @@ use lakebed_proto::v1::{self, EndpointMode};
 use lakebed_types::{PgVersion, TenantId, TimelineId};
 use tonic::Status;
 
-use super::Service;
+use super::tokens::reader_token;
+use super::{Log, Result, Views};
+use crate::controller::Controller;
 use crate::controller::upgrades::Upgrade;
 use crate::nodes::NodeError;
 use crate::{lock, random, wire};
@@ -23,7 +25,7 @@ const MAX_TIMEOUT_SECONDS: u32 = 86_400;
 /// How long an agent may take to look for binaries.
 const FIND_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn check_request(request: &v1::UpgradeBranchRequest) -> Result<(), Status> {
+fn check_request(request: &v1::UpgradeBranchRequest) -> Result<()> {
     PgVersion::try_from(request.version).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let problem = if request.in_place != request.name.is_empty() {
         "an upgrade either names a new branch or is a switch"
@@ -38,10 +40,7 @@ fn check_request(request: &v1::UpgradeBranchRequest) -> Result<(), Status> {
 }
 
 /// The branch to upgrade, and its version.
-fn source_of(
-    state: &State,
-    request: &v1::UpgradeBranchRequest,
-) -> Result<(TenantId, TimelineId, u32), Status> {
+fn source_of(state: &State, request: &v1::UpgradeBranchRequest) -> Result<(TenantId, TimelineId, u32)> {
     let (id, tenant) = wire::tenant(state, &request.tenant)?;
     let (timeline, found) = wire::branch(tenant, &wire::name(&request.branch)?)?;
     let (TimelineState::Active, Some(cluster)) = (found.state, state.cluster_of(id, timeline)) else {
@@ -123,166 +122,174 @@ fn losses(state: &State, source: TimelineId, endpoints: &[v1::EndpointInfo]) -> 
         .collect()
 }
 
-impl Service {
-    pub(super) async fn upgrade_branch(
-        &self,
-        request: v1::UpgradeBranchRequest,
-    ) -> Result<v1::BranchUpgrade, Status> {
-        check_request(&request)?;
-        let term = self.0.raft_status().term;
-        let (tenant, source, from_version) = self.look(|state| source_of(state, &request)).await?;
-        if !self.0.raft.state().has_branch_versions() {
-            self.check_branch_versions()?;
-        }
-        let timeout = match request.timeout_seconds {
-            0 => DEFAULT_TIMEOUT_SECONDS,
-            given => given,
-        };
-        let id = random::number().map_err(|error| Status::internal(error.to_string()))?;
-        let upgrade = Arc::new(Upgrade {
-            tenant,
-            source,
-            abort: Default::default(),
-            progress: Mutex::new(v1::BranchUpgrade {
-                id: format!("{id:016x}"),
-                running: true,
-                from_version,
-                version: request.version,
-                ..Default::default()
-            }),
-        });
-        let job = self.upgrade_job(&upgrade, &request).await?;
-        let agent = self.upgrading_agent(&upgrade, &job).await?;
-        if request.in_place {
-            for loss in losses(&self.0.raft.state(), source, &job.endpoints) {
-                upgrade.notice(&loss);
-            }
-        }
-        let run = Run {
-            // A switch has two runs.
-            token: self
-                .reader_token(
-                    tenant,
-                    (source, request.branch.clone()),
-                    2 * u64::from(timeout) + 600,
-                )
-                .await?,
-            service: Service::new(self.0.clone()),
-            upgrade: upgrade.clone(),
-            timeout: Duration::from_secs(timeout.into()),
-            request,
-            agent,
-            term,
-        };
-        self.0.endpoints.upgrades.add(upgrade.clone(), &run.agent.name)?;
-        let begun = upgrade.view();
-        tokio::spawn(async move {
-            let error = run.all().await.err().map(|status| match status.message() {
-                "" => status.to_string(),
-                message => message.to_owned(),
-            });
-            tracing::info!(%tenant, timeline = %source, has_failed = error.is_some(), "upgrade ended");
-            let mut progress = lock(&upgrade.progress);
-            (progress.running, progress.error) = (false, error.unwrap_or_default());
-        });
-        Ok(begun)
+pub async fn upgrade_branch(
+    controller: &Arc<Controller>,
+    request: v1::UpgradeBranchRequest,
+) -> Result<v1::BranchUpgrade> {
+    let log = Log::of(controller);
+    check_request(&request)?;
+    let term = controller.raft_status().term;
+    let (tenant, source, from_version) = log.look(|state| source_of(state, &request)).await?;
+    if !controller.raft.state().has_branch_versions() {
+        log.check_branch_versions()?;
     }
-
-    /// A job for the branch as it is now, without an LSN.
-    async fn upgrade_job(
-        &self,
-        upgrade: &Upgrade,
-        request: &v1::UpgradeBranchRequest,
-    ) -> Result<v1::UpgradeJob, Status> {
-        let endpoints = self.look(|state| {
-            let own = state
-                .endpoints()
-                .filter(|found| found.timeline.0 == upgrade.source);
-            Ok(own.map(|found| self.0.describe(found)).collect())
-        });
-        Ok(v1::UpgradeJob {
-            endpoints: endpoints.await?,
-            source: Some(self.timeline_info(upgrade.tenant, upgrade.source).await?),
+    let timeout = match request.timeout_seconds {
+        0 => DEFAULT_TIMEOUT_SECONDS,
+        given => given,
+    };
+    let id = random::number().map_err(|error| Status::internal(error.to_string()))?;
+    let upgrade = Arc::new(Upgrade {
+        tenant,
+        source,
+        abort: Default::default(),
+        progress: Mutex::new(v1::BranchUpgrade {
+            id: format!("{id:016x}"),
+            running: true,
+            from_version,
             version: request.version,
-            pg_bin: request.pg_bin.clone(),
             ..Default::default()
-        })
-    }
-
-    /// An agent with both versions; if possible, one that has the branch's endpoints, and thus its extensions.
-    async fn upgrading_agent(
-        &self,
-        upgrade: &Upgrade,
-        job: &v1::UpgradeJob,
-    ) -> Result<v1::AgentInfo, Status> {
-        let mut agents = self.0.core().agents.list();
-        agents.retain(|agent| agent.alive);
-        agents.sort_by_key(|agent| {
-            (
-                !job.endpoints.iter().any(|own| own.agent == agent.name),
-                agent.running,
-            )
-        });
-        let requests: Vec<_> = agents
-            .iter()
-            .map(|agent| self.lacks_binaries(agent, job.clone()))
-            .collect();
-        let refusals = futures::future::join_all(requests).await;
-        let reasons = wire::bounded(&refusals.iter().flatten().cloned().collect::<Vec<_>>().join("; "));
-        let Some(index) = refusals.iter().position(Option::is_none) else {
-            return Err(Status::failed_precondition(match agents.is_empty() {
-                true => "an upgrade runs on an agent, and none is running".to_owned(),
-                false => format!("no agent can run this upgrade: {reasons}"),
-            }));
-        };
-        if !reasons.is_empty() {
-            upgrade.notice(&format!("not every agent has both versions: {reasons}"));
+        }),
+    });
+    let job = upgrade_job(controller, &upgrade, &request).await?;
+    let agent = upgrading_agent(controller, &upgrade, &job).await?;
+    if request.in_place {
+        for loss in losses(&controller.raft.state(), source, &job.endpoints) {
+            upgrade.notice(&loss);
         }
-        Ok(agents.swap_remove(index))
     }
+    let run = Run {
+        // A switch has two runs.
+        token: reader_token(
+            log,
+            &controller.signing,
+            tenant,
+            (source, request.branch.clone()),
+            2 * u64::from(timeout) + 600,
+        )
+        .await?,
+        controller: controller.clone(),
+        upgrade: upgrade.clone(),
+        timeout: Duration::from_secs(timeout.into()),
+        request,
+        agent,
+        term,
+    };
+    controller
+        .endpoints
+        .upgrades
+        .add(upgrade.clone(), &run.agent.name)?;
+    let begun = upgrade.view();
+    tokio::spawn(async move {
+        let error = run.all().await.err().map(|status| match status.message() {
+            "" => status.to_string(),
+            message => message.to_owned(),
+        });
+        tracing::info!(%tenant, timeline = %source, has_failed = error.is_some(), "upgrade ended");
+        let mut progress = lock(&upgrade.progress);
+        (progress.running, progress.error) = (false, error.unwrap_or_default());
+    });
+    Ok(begun)
+}
 
-    async fn lacks_binaries(&self, agent: &v1::AgentInfo, job: v1::UpgradeJob) -> Option<String> {
-        let find = |channel| async move { UpgradeStepsClient::new(channel).find_binaries(job).await };
-        let reason = match self
-            .0
-            .endpoints
-            .connections
-            .call(&agent.address, FIND_TIMEOUT, find)
-            .await
-            .err()?
-        {
-            error if error.code() == Some(tonic::Code::Unimplemented) => "upgrade Lakebed there".to_owned(),
-            NodeError::Answered { status, .. } => status.message().to_owned(),
-            error => error.to_string(),
-        };
-        Some(format!("agent {}: {reason}", agent.name))
-    }
+/// A job for the branch as it is now, without an LSN.
+pub async fn upgrade_job(
+    controller: &Controller,
+    upgrade: &Upgrade,
+    request: &v1::UpgradeBranchRequest,
+) -> Result<v1::UpgradeJob> {
+    let endpoints = Log::of(controller).look(|state| {
+        let own = state
+            .endpoints()
+            .filter(|found| found.timeline.0 == upgrade.source);
+        Ok(own.map(|found| controller.describe(found)).collect())
+    });
+    Ok(v1::UpgradeJob {
+        endpoints: endpoints.await?,
+        source: Some(
+            Views::of(controller)
+                .timeline_info(upgrade.tenant, upgrade.source)
+                .await?,
+        ),
+        version: request.version,
+        pg_bin: request.pg_bin.clone(),
+        ..Default::default()
+    })
+}
 
-    async fn find_upgrade(&self, request: &v1::BranchUpgradeRef) -> Result<Arc<Upgrade>, Status> {
-        let tenant = self
-            .look(|state| Ok(wire::tenant(state, &request.tenant)?.0))
-            .await?;
-        self.0.endpoints.upgrades.find(tenant, &request.id).ok_or_else(|| {
-            Status::not_found(
-                "the leading controller does not know this upgrade; a restart or change of leader ends an upgrade, and \
-                 `lakebed branch list` shows whether it had completed",
-            )
-        })
+/// An agent with both versions; if possible, one that has the branch's endpoints, and thus its extensions.
+async fn upgrading_agent(
+    controller: &Controller,
+    upgrade: &Upgrade,
+    job: &v1::UpgradeJob,
+) -> Result<v1::AgentInfo> {
+    let mut agents = controller.core().agents.list();
+    agents.retain(|agent| agent.alive);
+    agents.sort_by_key(|agent| {
+        (
+            !job.endpoints.iter().any(|own| own.agent == agent.name),
+            agent.running,
+        )
+    });
+    let requests: Vec<_> = agents
+        .iter()
+        .map(|agent| lacks_binaries(controller, agent, job.clone()))
+        .collect();
+    let refusals = futures::future::join_all(requests).await;
+    let reasons = wire::bounded(&refusals.iter().flatten().cloned().collect::<Vec<_>>().join("; "));
+    let Some(index) = refusals.iter().position(Option::is_none) else {
+        return Err(Status::failed_precondition(match agents.is_empty() {
+            true => "an upgrade runs on an agent, and none is running".to_owned(),
+            false => format!("no agent can run this upgrade: {reasons}"),
+        }));
+    };
+    if !reasons.is_empty() {
+        upgrade.notice(&format!("not every agent has both versions: {reasons}"));
     }
+    Ok(agents.swap_remove(index))
+}
 
-    pub(super) async fn get_branch_upgrade(
-        &self,
-        request: v1::BranchUpgradeRef,
-    ) -> Result<v1::BranchUpgrade, Status> {
-        Ok(self.find_upgrade(&request).await?.view())
-    }
+async fn lacks_binaries(
+    controller: &Controller,
+    agent: &v1::AgentInfo,
+    job: v1::UpgradeJob,
+) -> Option<String> {
+    let find = |channel| async move { UpgradeStepsClient::new(channel).find_binaries(job).await };
+    let reason = match controller
+        .endpoints
+        .connections
+        .call(&agent.address, FIND_TIMEOUT, find)
+        .await
+        .err()?
+    {
+        error if error.code() == Some(tonic::Code::Unimplemented) => "upgrade Lakebed there".to_owned(),
+        NodeError::Answered { status, .. } => status.message().to_owned(),
+        error => error.to_string(),
+    };
+    Some(format!("agent {}: {reason}", agent.name))
+}
 
-    pub(super) async fn abort_branch_upgrade(
-        &self,
-        request: v1::BranchUpgradeRef,
-    ) -> Result<v1::BranchUpgrade, Status> {
-        let upgrade = self.find_upgrade(&request).await?;
-        upgrade.abort.cancel();
-        Ok(upgrade.view())
-    }
+async fn find_upgrade(controller: &Controller, request: &v1::BranchUpgradeRef) -> Result<Arc<Upgrade>> {
+    let tenant = Log::of(controller).tenant_id(&request.tenant).await?;
+    controller.endpoints.upgrades.find(tenant, &request.id).ok_or_else(|| {
+        Status::not_found(
+            "the leading controller does not know this upgrade; a restart or change of leader ends an upgrade, and \
+             `lakebed branch list` shows whether it had completed",
+        )
+    })
+}
+
+pub async fn get_branch_upgrade(
+    controller: &Controller,
+    request: v1::BranchUpgradeRef,
+) -> Result<v1::BranchUpgrade> {
+    Ok(find_upgrade(controller, &request).await?.view())
+}
+
+pub async fn abort_branch_upgrade(
+    controller: &Controller,
+    request: v1::BranchUpgradeRef,
+) -> Result<v1::BranchUpgrade> {
+    let upgrade = find_upgrade(controller, &request).await?;
+    upgrade.abort.cancel();
+    Ok(upgrade.view())
 }

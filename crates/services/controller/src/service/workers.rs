@@ -11,24 +11,26 @@ use lakebed_transport::Caller;
 use lakebed_types::{Epoch, Generation, TenantId};
 use tonic::{Code, Status};
 
-use super::Service;
 use super::lake::USE_POLICY;
+use super::tenants::{create_tenant_as, finish_import_as};
+use super::{BranchPoints, Log, Result};
 use crate::audit::Entry;
 use crate::branch_point::At;
+use crate::controller::Controller;
 use crate::raft_node::unix_micros;
-use crate::random;
-use crate::wire::{self, endpoints, lake};
+use crate::wire::{endpoints, lake};
+use crate::{random, wire};
 
 const MAX_VERSION_BYTES: usize = 100;
 /// The error of a failed copy as JSON. It must fit in a command.
 const MAX_REASON_BYTES: usize = 250 << 10;
 
-fn claimed(state: &State, claim: Claim) -> Result<(&Name, &Job), Status> {
+fn claimed(state: &State, claim: Claim) -> Result<(&Name, &Job)> {
     state.claimed_job(claim).map_err(lake::refused)
 }
 
 /// Keeps a worker that knows no epochs from the compute of a recovered job: its export would keep the discarded commits.
-pub(super) fn check_epoch(request: &tonic::Request<v1::ResolveLakeEndpointRequest>) -> Result<(), Status> {
+pub fn check_epoch(request: &tonic::Request<v1::ResolveLakeEndpointRequest>) -> Result<()> {
     let generation = request.get_ref().claim.map_or(0, |claim| claim.generation);
     if lakebed_proto::epoch::of(request)? < Epoch::of(Generation(generation)) {
         return Err(Status::failed_precondition(
@@ -52,172 +54,173 @@ fn storable(reason: String) -> String {
     reason
 }
 
-impl Service {
-    pub(super) async fn register_worker(
-        &self,
-        mut request: v1::RegisterLakeWorkerRequest,
-    ) -> Result<v1::RegisterLakeWorkerResponse, Status> {
-        let (vitals, received) = (request.vitals.take(), unix_micros());
-        let info = request.worker.clone().unwrap_or_default();
-        let name = wire::name(&info.name)?;
-        wire::zone(&info.zone)?;
-        if info.max_jobs == 0 || info.version.len() > MAX_VERSION_BYTES {
-            return Err(Status::invalid_argument(format!(
-                "max_jobs must be at least 1, and version have at most {MAX_VERSION_BYTES} bytes"
-            )));
-        }
-        let mut reports = Vec::new();
-        for report in &request.reports {
-            let status =
-                (!report.status.is_empty()).then(|| serde_json::from_str::<JobStatus>(&report.status));
-            let status = status
-                .transpose()
-                .map_err(|_| Status::invalid_argument("a report's status is not valid"))?;
-            reports.push((lake::claim(report.claim.as_ref())?, status, report.removed));
-        }
-        // An answer from a deposed leader would stop jobs.
-        let changes = self.look(|state| {
-            let workers = &mut self.0.core().workers;
-            if !workers.is_alive(&name) && !request.stopping {
-                tracing::info!(worker = %name, "lake worker registered");
-            }
-            workers.heartbeat(&name, &request)?;
-            let mut changes = Vec::new();
-            for (claim, status, removed) in reports {
-                let own = state.claimed_job(claim).ok();
-                let Some((_, job)) = own.filter(|(_, job)| job.worker.as_ref() == Some(&name)) else {
-                    continue;
-                };
-                changes.extend(workers.report(job, status, removed));
-            }
-            Ok(changes)
-        });
-        let changes = changes.await?;
-        self.0
-            .core()
-            .roster
-            .record(roster::name("lake", &name), vitals, received);
-        for change in changes {
-            match self.propose(change).await {
-                // The claim has just become outdated.
-                Err(status) if status.code() == Code::FailedPrecondition => {}
-                other => drop(other?),
-            }
-        }
-        let state = self.0.raft.state();
-        let own = state.jobs().filter(|(_, job)| {
-            !request.stopping && job.worker.as_ref() == Some(&name) && state.halt(job).is_none()
-        });
-        let jobs = own
-            .filter_map(|found| self.assignment(&state, found, &request.reports))
-            .collect();
-        let cluster = state
-            .version()
-            .map(|version| version.cluster.clone())
-            .unwrap_or_default();
-        Ok(v1::RegisterLakeWorkerResponse { jobs, cluster })
+pub async fn register_worker(
+    controller: &Controller,
+    mut request: v1::RegisterLakeWorkerRequest,
+) -> Result<v1::RegisterLakeWorkerResponse> {
+    let log = Log::of(controller);
+    let (vitals, received) = (request.vitals.take(), unix_micros());
+    let info = request.worker.clone().unwrap_or_default();
+    let name = wire::name(&info.name)?;
+    wire::zone(&info.zone)?;
+    if info.max_jobs == 0 || info.version.len() > MAX_VERSION_BYTES {
+        return Err(Status::invalid_argument(format!(
+            "max_jobs must be at least 1, and version have at most {MAX_VERSION_BYTES} bytes"
+        )));
     }
-
-    /// None if the worker would start the job without its mask key. A job that it reports has the key already.
-    fn assignment(
-        &self,
-        state: &State,
-        (name, job): (&Name, &Job),
-        reports: &[v1::LakeReport],
-    ) -> Option<v1::LakeAssignment> {
-        let claim = Some(v1::LakeClaim {
-            job: job.id,
-            generation: job.generation,
-        });
-        let key = self.0.mask_keys.of_job(state, job).and_then(Result::ok);
-        let lacks_key = key.is_none() && job.spec.policy().is_some() && !job.deleting;
-        if lacks_key && reports.iter().all(|report| report.claim != claim) {
-            return None;
-        }
-        Some(v1::LakeAssignment {
-            claim,
-            name: name.to_string(),
-            spec: match job.deleting {
-                // A worker of any release can clean up.
-                true => lake::json(&job.spec),
-                false => state.job_definition(job).encode(),
-            },
-            refreshes: job.refreshes,
-            refreshed: job.refreshed,
-            deleting: job.deleting,
-            mask_key: key.map(|key| key.0.to_vec()).unwrap_or_default().into(),
-            endpoint: state.job_endpoint(job).map(|found| self.0.describe(found)),
-            target: state.copy_endpoint(job).map(|found| self.0.describe(found)),
-        })
+    let mut reports = Vec::new();
+    for report in &request.reports {
+        let status = (!report.status.is_empty()).then(|| serde_json::from_str::<JobStatus>(&report.status));
+        let status = status
+            .transpose()
+            .map_err(|_| Status::invalid_argument("a report's status is not valid"))?;
+        reports.push((lake::claim(report.claim.as_ref())?, status, report.removed));
     }
-
-    pub(super) async fn resolve_job_endpoint(
-        &self,
-        request: v1::ResolveLakeEndpointRequest,
-    ) -> Result<v1::EndpointInfo, Status> {
-        let claim = lake::claim(request.claim.as_ref())?;
-        let name = self.look(|state| {
-            let (name, job) = claimed(state, claim)?;
-            let found = match request.target {
-                true => state.copy_endpoint(job),
-                false => state.job_endpoint(job),
+    // An answer from a deposed leader would stop jobs.
+    let changes = log.look(|state| {
+        let workers = &mut controller.core().workers;
+        if !workers.is_alive(&name) && !request.stopping {
+            tracing::info!(worker = %name, "lake worker registered");
+        }
+        workers.heartbeat(&name, &request)?;
+        let mut changes = Vec::new();
+        for (claim, status, removed) in reports {
+            let own = state.claimed_job(claim).ok();
+            let Some((_, job)) = own.filter(|(_, job)| job.worker.as_ref() == Some(&name)) else {
+                continue;
             };
-            match found.filter(|_| state.halt(job).is_none()) {
-                Some(found) => Ok(found.name.to_string()),
-                None => Err(Status::not_found(format!(
-                    "lake job '{name}' has no such endpoint at present"
-                ))),
-            }
-        });
-        let name = name.await?;
-        self.0.place_endpoint(&name).await
-    }
-
-    pub(super) async fn advance_copy(
-        &self,
-        caller: &Caller,
-        request: v1::AdvanceLakeCopyRequest,
-    ) -> Result<v1::AdvanceLakeCopyResponse, Status> {
-        let claim = lake::claim(request.claim.as_ref())?;
-        let mut created = None;
-        match request.step {
-            None => return Err(Status::invalid_argument("the request has no step")),
-            Some(Step::Begin(_)) => {
-                let step = self.first_step(claim).await?;
-                self.audited_step(caller, claim, step, "copy started").await?;
-            }
-            Some(Step::CreateTenant(_)) => created = Some(self.create_copy_tenant(claim).await?),
-            Some(Step::Imported(imported)) => self.finish_copy_import(claim, imported).await?,
-            Some(Step::Publish(_)) => {
-                let step = self.last_step(claim).await?;
-                self.audited_step(caller, claim, step, "copy completed").await?;
-            }
-            Some(Step::Fail(reason)) => {
-                let step = CopyStep::Fail(storable(reason));
-                self.commit(LakeChange::Copy(claim, step)).await?;
-            }
+            changes.extend(workers.report(job, status, removed));
         }
-        Ok(v1::AdvanceLakeCopyResponse { created })
+        Ok(changes)
+    });
+    let changes = changes.await?;
+    controller
+        .core()
+        .roster
+        .record(roster::name("lake", &name), vitals, received);
+    for change in changes {
+        match log.propose(change).await {
+            // The claim has just become outdated.
+            Err(status) if status.code() == Code::FailedPrecondition => {}
+            other => drop(other?),
+        }
     }
+    let state = controller.raft.state();
+    let own = state.jobs().filter(|(_, job)| {
+        !request.stopping && job.worker.as_ref() == Some(&name) && state.halt(job).is_none()
+    });
+    let jobs = own
+        .filter_map(|found| assignment(controller, &state, found, &request.reports))
+        .collect();
+    let cluster = state
+        .version()
+        .map(|version| version.cluster.clone())
+        .unwrap_or_default();
+    Ok(v1::RegisterLakeWorkerResponse { jobs, cluster })
+}
 
-    async fn first_step(&self, claim: Claim) -> Result<CopyStep, Status> {
-        let found = self.look(|state| {
-            let (_, job) = claimed(state, claim)?;
-            Ok((state.lineage(job.tenant, job.timeline), job.tenant, job.timeline))
-        });
-        let (lineage, tenant, timeline) = found.await?;
-        Ok(CopyStep::Begin {
-            lsn: self.branch_point(&lineage, tenant, timeline, At::Head).await?.lsn,
-            endpoint_id: random::number().map_err(|error| Status::internal(error.to_string()))?,
-        })
+/// None if the worker would start the job without its mask key. A job that it reports has the key already.
+fn assignment(
+    controller: &Controller,
+    state: &State,
+    (name, job): (&Name, &Job),
+    reports: &[v1::LakeReport],
+) -> Option<v1::LakeAssignment> {
+    let claim = Some(v1::LakeClaim {
+        job: job.id,
+        generation: job.generation,
+    });
+    let key = controller.mask_keys.of_job(state, job).and_then(Result::ok);
+    let lacks_key = key.is_none() && job.spec.policy().is_some() && !job.deleting;
+    if lacks_key && reports.iter().all(|report| report.claim != claim) {
+        return None;
     }
+    Some(v1::LakeAssignment {
+        claim,
+        name: name.to_string(),
+        spec: match job.deleting {
+            // A worker of any release can clean up.
+            true => lake::json(&job.spec),
+            false => state.job_definition(job).encode(),
+        },
+        refreshes: job.refreshes,
+        refreshed: job.refreshed,
+        deleting: job.deleting,
+        mask_key: key.map(|key| key.0.to_vec()).unwrap_or_default().into(),
+        endpoint: state.job_endpoint(job).map(|found| controller.describe(found)),
+        target: state.copy_endpoint(job).map(|found| controller.describe(found)),
+    })
+}
 
-    /// The worker repeats its request until its last report has reached this leader, so no notice is lost.
-    async fn last_step(&self, claim: Claim) -> Result<CopyStep, Status> {
-        self.look(|state| {
+pub async fn resolve_job_endpoint(
+    controller: &Controller,
+    request: v1::ResolveLakeEndpointRequest,
+) -> Result<v1::EndpointInfo> {
+    let claim = lake::claim(request.claim.as_ref())?;
+    let name = Log::of(controller).look(|state| {
+        let (name, job) = claimed(state, claim)?;
+        let found = match request.target {
+            true => state.copy_endpoint(job),
+            false => state.job_endpoint(job),
+        };
+        match found.filter(|_| state.halt(job).is_none()) {
+            Some(found) => Ok(found.name.to_string()),
+            None => Err(Status::not_found(format!(
+                "lake job '{name}' has no such endpoint at present"
+            ))),
+        }
+    });
+    let name = name.await?;
+    controller.place_endpoint(&name).await
+}
+
+pub async fn advance_copy(
+    controller: &Controller,
+    caller: &Caller,
+    request: v1::AdvanceLakeCopyRequest,
+) -> Result<v1::AdvanceLakeCopyResponse> {
+    let log = Log::of(controller);
+    let claim = lake::claim(request.claim.as_ref())?;
+    let mut created = None;
+    match request.step {
+        None => return Err(Status::invalid_argument("the request has no step")),
+        Some(Step::Begin(_)) => {
+            let step = first_step(log, BranchPoints::of(controller), claim).await?;
+            audited_step(controller, caller, claim, step, "copy started").await?;
+        }
+        Some(Step::CreateTenant(_)) => created = Some(create_copy_tenant(controller, claim).await?),
+        Some(Step::Imported(imported)) => finish_copy_import(controller, claim, imported).await?,
+        Some(Step::Publish(_)) => {
+            let step = last_step(controller, claim).await?;
+            audited_step(controller, caller, claim, step, "copy completed").await?;
+        }
+        Some(Step::Fail(reason)) => {
+            let step = CopyStep::Fail(storable(reason));
+            log.commit(LakeChange::Copy(claim, step)).await?;
+        }
+    }
+    Ok(v1::AdvanceLakeCopyResponse { created })
+}
+
+async fn first_step(log: Log<'_>, points: BranchPoints<'_>, claim: Claim) -> Result<CopyStep> {
+    let found = log.look(|state| {
+        let (_, job) = claimed(state, claim)?;
+        Ok((state.lineage(job.tenant, job.timeline), job.tenant, job.timeline))
+    });
+    let (lineage, tenant, timeline) = found.await?;
+    Ok(CopyStep::Begin {
+        lsn: points.find(&lineage, tenant, timeline, At::Head).await?.lsn,
+        endpoint_id: random::number().map_err(|error| Status::internal(error.to_string()))?,
+    })
+}
+
+/// The worker repeats its request until its last report has reached this leader, so no notice is lost.
+async fn last_step(controller: &Controller, claim: Claim) -> Result<CopyStep> {
+    Log::of(controller)
+        .look(|state| {
             let (_, job) = claimed(state, claim)?;
             let summary = match job.copy {
-                CopyState::Running(Some(_)) => progress::summary(&self.0.core().workers, job),
+                CopyState::Running(Some(_)) => progress::summary(&controller.core().workers, job),
                 // The step is repeated or out of order.
                 _ => Some(Vec::new()),
             };
@@ -225,117 +228,119 @@ impl Service {
             summary.map(CopyStep::Publish).ok_or_else(unreported)
         })
         .await
-    }
+}
 
-    /// Takes a step only once the audit log has it.
-    async fn audited_step(
-        &self,
-        caller: &Caller,
-        claim: Claim,
-        step: CopyStep,
-        result: &str,
-    ) -> Result<(), Status> {
-        let entry = self.look(|state| {
-            let (name, job) = claimed(state, claim)?;
-            let (tenant, branch) = lake::branch_of(state, job);
-            let details = lake::audit_details(name, &job.spec, &format!("{tenant}/{branch}"));
-            Ok(Entry::new(caller, USE_POLICY, &details, Some(job.tenant)))
-        });
-        let entry = entry.await?;
-        let result = match &step {
-            CopyStep::Begin { lsn, .. } => format!("{result} at {lsn}"),
-            _ => result.to_owned(),
+/// Takes a step only once the audit log has it.
+async fn audited_step(
+    controller: &Controller,
+    caller: &Caller,
+    claim: Claim,
+    step: CopyStep,
+    result: &str,
+) -> Result<()> {
+    let log = Log::of(controller);
+    let entry = log.look(|state| {
+        let (name, job) = claimed(state, claim)?;
+        let (tenant, branch) = lake::branch_of(state, job);
+        let details = lake::audit_details(name, &job.spec, &format!("{tenant}/{branch}"));
+        Ok(Entry::new(caller, USE_POLICY, &details, Some(job.tenant)))
+    });
+    let entry = entry.await?;
+    let result = match &step {
+        CopyStep::Begin { lsn, .. } => format!("{result} at {lsn}"),
+        _ => result.to_owned(),
+    };
+    controller.audit_begin(&entry).await?;
+    let begins = matches!(step, CopyStep::Begin { .. });
+    let mut outcome = log.commit(LakeChange::Copy(claim, step)).await;
+    // A second beginning ends the claim.
+    if begins && outcome.is_ok() && controller.raft.state().claimed_job(claim).is_err() {
+        outcome = Err(lake::refused(LakeRejection::Superseded));
+    }
+    let status = match &outcome {
+        Ok(Outcome::Applied) => Status::ok(result),
+        Ok(Outcome::Unchanged) => Status::ok("repeated"),
+        Err(status) => status.clone(),
+    };
+    controller.audit_end(entry, &status).await;
+    outcome.map(drop)
+}
+
+/// The tenant that a running copy has created, if any.
+fn copy_tenant(state: &State, claim: Claim) -> Result<Option<TenantId>> {
+    match claimed(state, claim)?.1.copy {
+        CopyState::Running(tenant) => Ok(tenant),
+        _ => Err(lake::refused(LakeRejection::OutOfOrder)),
+    }
+}
+
+async fn create_copy_tenant(controller: &Controller, claim: Claim) -> Result<v1::CreateTenantResponse> {
+    controller.read_barrier().await?;
+    let request = controller.wait_until("the deletion of an earlier tenant of that name", |state, _| {
+        let (job, own) = (claimed(state, claim)?.1, copy_tenant(state, claim)?);
+        let (Spec::Copy(copy), Some(source)) = (&job.spec, state.tenants.get(&job.tenant)) else {
+            return Err(lake::refused(LakeRejection::OutOfOrder));
         };
-        self.0.audit_begin(&entry).await?;
-        let begins = matches!(step, CopyStep::Begin { .. });
-        let mut outcome = self.commit(LakeChange::Copy(claim, step)).await;
-        // A second beginning ends the claim.
-        if begins && outcome.is_ok() && self.0.raft.state().claimed_job(claim).is_err() {
-            outcome = Err(lake::refused(LakeRejection::Superseded));
+        match state.find_tenant(&copy.tenant).filter(|(id, _)| Some(*id) != own) {
+            Some((_, other)) if other.state == TenantState::Deleting => return Ok(None),
+            Some((_, other)) => {
+                return Err(lake::refused(LakeRejection::TenantExists(other.name.clone())));
+            }
+            None => {}
         }
-        let status = match &outcome {
-            Ok(Outcome::Applied) => Status::ok(result),
-            Ok(Outcome::Unchanged) => Status::ok("repeated"),
-            Err(status) => status.clone(),
-        };
-        self.0.audit_end(entry, &status).await;
-        outcome.map(drop)
+        let safekeepers = source
+            .timelines
+            .get(&job.timeline)
+            .map(|found| found.safekeepers.to_stay().len());
+        Ok(Some(v1::CreateTenantRequest {
+            name: copy.tenant.clone(),
+            branch: COPY_BRANCH.to_owned(),
+            shards: source.shards.len() as u32,
+            safekeepers: safekeepers.unwrap_or_default() as u32,
+            retention: None,
+            encryption_key: source
+                .encryption
+                .iter()
+                .map(|known| known.key.uri.as_str())
+                .collect(),
+        }))
+    });
+    let request = request.await?;
+    let name = wire::name(&request.name)?;
+    let owned = |create| Command::from(LakeChange::Copy(claim, CopyStep::CreateTenant(Box::new(create))));
+    let created = create_tenant_as(controller, request, owned).await?;
+    // Another request may have taken the name meanwhile.
+    let own = Log::of(controller)
+        .look(|state| copy_tenant(state, claim))
+        .await?;
+    match own.zip(created.tenant.as_ref()) {
+        Some((own, tenant)) if tenant.tenant == own.0[..] => Ok(created),
+        _ => Err(lake::refused(LakeRejection::TenantExists(name))),
     }
+}
 
-    /// The tenant that a running copy has created, if any.
-    fn copy_tenant(state: &State, claim: Claim) -> Result<Option<TenantId>, Status> {
-        match claimed(state, claim)?.1.copy {
-            CopyState::Running(tenant) => Ok(tenant),
-            _ => Err(lake::refused(LakeRejection::OutOfOrder)),
-        }
-    }
-
-    async fn create_copy_tenant(&self, claim: Claim) -> Result<v1::CreateTenantResponse, Status> {
-        self.0.read_barrier().await?;
-        let request = self
-            .0
-            .wait_until("the deletion of an earlier tenant of that name", |state, _| {
-                let (job, own) = (claimed(state, claim)?.1, Service::copy_tenant(state, claim)?);
-                let (Spec::Copy(copy), Some(source)) = (&job.spec, state.tenants.get(&job.tenant)) else {
-                    return Err(lake::refused(LakeRejection::OutOfOrder));
-                };
-                match state.find_tenant(&copy.tenant).filter(|(id, _)| Some(*id) != own) {
-                    Some((_, other)) if other.state == TenantState::Deleting => return Ok(None),
-                    Some((_, other)) => {
-                        return Err(lake::refused(LakeRejection::TenantExists(other.name.clone())));
-                    }
-                    None => {}
-                }
-                let safekeepers = source
-                    .timelines
-                    .get(&job.timeline)
-                    .map(|found| found.safekeepers.to_stay().len());
-                Ok(Some(v1::CreateTenantRequest {
-                    name: copy.tenant.clone(),
-                    branch: COPY_BRANCH.to_owned(),
-                    shards: source.shards.len() as u32,
-                    safekeepers: safekeepers.unwrap_or_default() as u32,
-                    retention: None,
-                    encryption_key: source
-                        .encryption
-                        .iter()
-                        .map(|known| known.key.uri.as_str())
-                        .collect(),
-                }))
-            });
-        let request = request.await?;
-        let name = wire::name(&request.name)?;
-        let owned = |create| Command::from(LakeChange::Copy(claim, CopyStep::CreateTenant(Box::new(create))));
-        let created = self.create_tenant_as(request, owned).await?;
-        // Another request may have taken the name meanwhile.
-        let own = self.look(|state| Service::copy_tenant(state, claim)).await?;
-        match own.zip(created.tenant.as_ref()) {
-            Some((own, tenant)) if tenant.tenant == own.0[..] => Ok(created),
-            _ => Err(lake::refused(LakeRejection::TenantExists(name))),
-        }
-    }
-
-    async fn finish_copy_import(&self, claim: Claim, imported: Imported) -> Result<(), Status> {
-        let tenant = self.look(|state| Service::copy_tenant(state, claim)).await?;
-        let tenant = tenant.ok_or_else(|| lake::refused(LakeRejection::OutOfOrder))?;
-        let change = v1::EndpointChange {
-            admin_role: Some(imported.admin_role).filter(|role| !role.is_empty()),
-            ..Default::default()
-        };
-        let admin_role = endpoints::changed(Options::default(), change)?.admin_role;
-        let request = v1::FinishImportRequest {
-            tenant: tenant.to_string(),
-            start_lsn: imported.start_lsn,
-            last_record_start: imported.last_record_start,
-            cluster: imported.cluster,
-            consistent_lsn: 0,
-        };
-        let owned = |finish| {
-            let finish = Box::new(finish);
-            Command::from(LakeChange::Copy(claim, CopyStep::Import { finish, admin_role }))
-        };
-        self.finish_import_as(request, owned).await.map(drop)
-    }
+async fn finish_copy_import(controller: &Controller, claim: Claim, imported: Imported) -> Result<()> {
+    let tenant = Log::of(controller)
+        .look(|state| copy_tenant(state, claim))
+        .await?;
+    let tenant = tenant.ok_or_else(|| lake::refused(LakeRejection::OutOfOrder))?;
+    let change = v1::EndpointChange {
+        admin_role: Some(imported.admin_role).filter(|role| !role.is_empty()),
+        ..Default::default()
+    };
+    let admin_role = endpoints::changed(Options::default(), change)?.admin_role;
+    let request = v1::FinishImportRequest {
+        tenant: tenant.to_string(),
+        start_lsn: imported.start_lsn,
+        last_record_start: imported.last_record_start,
+        cluster: imported.cluster,
+        consistent_lsn: 0,
+    };
+    let owned = |finish| {
+        let finish = Box::new(finish);
+        Command::from(LakeChange::Copy(claim, CopyStep::Import { finish, admin_role }))
+    };
+    finish_import_as(controller, request, owned).await.map(drop)
 }
 
 #[cfg(test)]

@@ -7,10 +7,10 @@ use futures::StreamExt;
 use lakebed_proto::v1;
 use lakebed_proto::v1::compute_logs_client::ComputeLogsClient;
 use prost::Message;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use crate::nodes::NodeError;
-use crate::service::Service;
+use crate::service::{AgentCalls, Result, Views};
 
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_AGENTS: usize = 32;
@@ -19,86 +19,83 @@ const PAGE_BYTES: usize = 1 << 20;
 const GAP: &str = "lines may be missing: no running agent has a log from before one of the endpoint's moves or \
                    restores; that agent is stopped or has lost its files, or the endpoint did not run then";
 
-impl Service {
-    pub(in crate::service) async fn read_endpoint_log(
-        &self,
-        request: v1::EndpointLogRequest,
-    ) -> Result<v1::LogPage, Status> {
-        let endpoint = self.endpoint_info(&request.endpoint).await?;
-        let listed = self.list_agents(v1::ListAgentsRequest {}).await?.agents;
-        let mut agents: Vec<_> = listed.into_iter().filter_map(|load| load.agent).collect();
-        if !endpoint.agent.is_empty() && agents.iter().all(|agent| agent.name != endpoint.agent) {
-            agents.push(v1::AgentInfo {
-                name: endpoint.agent.clone(),
-                ..Default::default()
-            });
-        }
-        agents.retain(|agent| {
-            !request.following || agent.name == endpoint.agent || request.positions.contains_key(&agent.name)
+pub async fn read_endpoint_log(
+    views: Views<'_>,
+    calls: AgentCalls<'_>,
+    request: v1::EndpointLogRequest,
+) -> Result<v1::LogPage> {
+    let endpoint = views.endpoint_info(&request.endpoint).await?;
+    let listed = views.list_agents(v1::ListAgentsRequest {}).await?.agents;
+    let mut agents: Vec<_> = listed.into_iter().filter_map(|load| load.agent).collect();
+    if !endpoint.agent.is_empty() && agents.iter().all(|agent| agent.name != endpoint.agent) {
+        agents.push(v1::AgentInfo {
+            name: endpoint.agent.clone(),
+            ..Default::default()
         });
-        let mut parts = futures::stream::iter(agents)
-            .map(|agent| self.read_part(agent, &endpoint, &request))
-            .buffer_unordered(CONCURRENT_AGENTS);
-        let mut page = v1::LogPage::default();
-        let (mut generations, mut first) = (BTreeSet::new(), 1);
-        while let Some(part) = parts.next().await {
-            match part {
-                Ok(part) => {
-                    generations.extend(part.generations);
-                    first = first.max(part.expired_before);
-                    merge(&mut page, part.page.unwrap_or_default(), request.backward);
-                }
-                Err(warning) => page.warnings.push(warning),
-            }
-        }
-        // The leader forgets an agent that has stopped, so only this shows that one is absent.
-        if !request.following && (first..endpoint.generation).any(|earlier| !generations.contains(&earlier)) {
-            page.warnings.push(GAP.to_owned());
-        }
-        Ok(page)
     }
-
-    async fn read_part(
-        &self,
-        agent: v1::AgentInfo,
-        endpoint: &v1::EndpointInfo,
-        wanted: &v1::EndpointLogRequest,
-    ) -> Result<v1::ComputeLog, String> {
-        let missing = |reason| {
-            format!(
-                "lines written on agent {} are missing, if there are any: {reason}",
-                agent.name
-            )
-        };
-        if !agent.alive {
-            return Err(missing("it is down"));
+    agents.retain(|agent| {
+        !request.following || agent.name == endpoint.agent || request.positions.contains_key(&agent.name)
+    });
+    let mut parts = futures::stream::iter(agents)
+        .map(|agent| read_part(calls, agent, &endpoint, &request))
+        .buffer_unordered(CONCURRENT_AGENTS);
+    let mut page = v1::LogPage::default();
+    let (mut generations, mut first) = (BTreeSet::new(), 1);
+    while let Some(part) = parts.next().await {
+        match part {
+            Ok(part) => {
+                generations.extend(part.generations);
+                first = first.max(part.expired_before);
+                merge(&mut page, part.page.unwrap_or_default(), request.backward);
+            }
+            Err(warning) => page.warnings.push(warning),
         }
-        let mut request = v1::ComputeLogRequest::default();
-        request.endpoint = Some(endpoint.clone());
-        request.backward = wanted.backward;
-        request.from_unix_micros = *wanted
-            .positions
-            .get(&agent.name)
-            .unwrap_or(&wanted.from_unix_micros);
-        let call = async |channel| ComputeLogsClient::new(channel).read_compute_log(request).await;
-        match self
-            .0
-            .endpoints
-            .connections
-            .call(&agent.address, AGENT_TIMEOUT, call)
-            .await
+    }
+    // The leader forgets an agent that has stopped, so only this shows that one is absent.
+    if !request.following && (first..endpoint.generation).any(|earlier| !generations.contains(&earlier)) {
+        page.warnings.push(GAP.to_owned());
+    }
+    Ok(page)
+}
+
+async fn read_part(
+    calls: AgentCalls<'_>,
+    agent: v1::AgentInfo,
+    endpoint: &v1::EndpointInfo,
+    wanted: &v1::EndpointLogRequest,
+) -> Result<v1::ComputeLog, String> {
+    let missing = |reason| {
+        format!(
+            "lines written on agent {} are missing, if there are any: {reason}",
+            agent.name
+        )
+    };
+    if !agent.alive {
+        return Err(missing("it is down"));
+    }
+    let mut request = v1::ComputeLogRequest::default();
+    request.endpoint = Some(endpoint.clone());
+    request.backward = wanted.backward;
+    request.from_unix_micros = *wanted
+        .positions
+        .get(&agent.name)
+        .unwrap_or(&wanted.from_unix_micros);
+    let call = async |channel| ComputeLogsClient::new(channel).read_compute_log(request).await;
+    match calls
+        .connections()
+        .call(&agent.address, AGENT_TIMEOUT, call)
+        .await
+    {
+        Ok(part) => Ok(part),
+        // With TLS, an agent refuses a method for which it has no rule.
+        Err(NodeError::Answered { status, .. })
+            if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
         {
-            Ok(part) => Ok(part),
-            // With TLS, an agent refuses a method for which it has no rule.
-            Err(NodeError::Answered { status, .. })
-                if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
-            {
-                Err(missing("it runs an older release"))
-            }
-            Err(error) => {
-                tracing::warn!(agent = agent.name, endpoint = endpoint.name, %error, "cannot read a server log");
-                Err(missing("the request failed; see the controller's log"))
-            }
+            Err(missing("it runs an older release"))
+        }
+        Err(error) => {
+            tracing::warn!(agent = agent.name, endpoint = endpoint.name, %error, "cannot read a server log");
+            Err(missing("the request failed; see the controller's log"))
         }
     }
 }

@@ -1,36 +1,41 @@
 //! Removes [temporary endpoints](lakebed_controller_core::look_back).
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lakebed_controller_core::look_back::{Ages, is_temporary};
 use lakebed_proto::v1::EndpointState;
 
-use super::Service;
+use super::delete_endpoint;
 use crate::controller::Controller;
+use crate::service::{AgentCalls, Log, Views};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-impl Service {
-    /// Runs while this member manages the cluster.
-    pub(crate) async fn remove_temporary_endpoints(controller: Arc<Controller>) {
-        let (service, began, mut ages) = (Service::new(controller), Instant::now(), Ages::default());
-        loop {
-            tokio::time::sleep(INTERVAL).await;
-            let all = service.0.decide(|core, state| {
-                let all = state.endpoints().filter(is_temporary).map(|found| {
-                    let status = core
-                        .agents
-                        .status(found.endpoint.agent.as_ref(), found.name.as_str());
-                    let is_awake = matches!(status.state(), EndpointState::Starting | EndpointState::Running);
-                    (found.name.clone(), found.endpoint.id, is_awake)
-                });
-                all.collect()
+/// Runs while this member manages the cluster.
+pub async fn remove_temporary_endpoints(controller: &Controller) {
+    let (began, mut ages) = (Instant::now(), Ages::default());
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let all = controller.decide(|core, state| {
+            let all = state.endpoints().filter(is_temporary).map(|found| {
+                let status = core
+                    .agents
+                    .status(found.endpoint.agent.as_ref(), found.name.as_str());
+                let is_awake = matches!(status.state(), EndpointState::Starting | EndpointState::Running);
+                (found.name.clone(), found.endpoint.id, is_awake)
             });
-            for name in ages.expired(all, began.elapsed()) {
-                if let Err(status) = service.delete_endpoint(name.as_str()).await {
-                    tracing::warn!(endpoint = %name, error = status.message(), "cannot remove a temporary endpoint; retrying");
-                }
+            all.collect()
+        });
+        for name in ages.expired(all, began.elapsed()) {
+            if let Err(status) = delete_endpoint(
+                Log::of(controller),
+                Views::of(controller),
+                AgentCalls::of(controller),
+                name.as_str(),
+            )
+            .await
+            {
+                tracing::warn!(endpoint = %name, error = status.message(), "cannot remove a temporary endpoint; retrying");
             }
         }
     }

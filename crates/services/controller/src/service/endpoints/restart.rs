@@ -2,6 +2,7 @@
 //!
 //! Nothing of this is stored. If the leader fails midway, the parked sessions wake the endpoint wherever it is assigned.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lakebed_control_client::endpoint::control;
@@ -13,8 +14,11 @@ use lakebed_proto::v1::compute_restarts_client::ComputeRestartsClient;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
 use tonic::{Code, Status};
 
-use super::{Service, has_agent};
+use super::{await_reservations, control_endpoint, get_endpoint, update_endpoint};
+use crate::controller::Controller;
 use crate::handover::is_reserved;
+use crate::service::agent_calls::has_agent;
+use crate::service::{AgentCalls, Log, Result, Views};
 use crate::wire::{self, endpoints};
 
 /// An agent's time for the checkpoint, the last attempt, the stop and the start.
@@ -23,36 +27,34 @@ const REPLACE_TIME: Duration = Duration::from_secs(300);
 const START_TIME: Duration = Duration::from_secs(20);
 const START_RETRY: Duration = Duration::from_millis(200);
 
-impl Service {
-    /// Runs to its end even if the caller disconnects, because sessions are waiting.
-    pub(crate) async fn hand_over_endpoint(
-        &self,
-        request: v1::HandOverRequest,
-    ) -> Result<v1::HandOverResponse, Status> {
-        let service = Service::new(self.0.clone());
-        let task = tokio::spawn(async move { hand_over(&service, request).await });
-        task.await.map_err(|error| Status::internal(error.to_string()))?
-    }
+/// Runs to its end even if the caller disconnects, because sessions are waiting.
+pub async fn hand_over_endpoint(
+    controller: &Arc<Controller>,
+    request: v1::HandOverRequest,
+) -> Result<v1::HandOverResponse> {
+    let shared = controller.clone();
+    let task = tokio::spawn(async move { hand_over(&shared, request).await });
+    task.await.map_err(|error| Status::internal(error.to_string()))?
 }
 
-async fn hand_over(service: &Service, request: v1::HandOverRequest) -> Result<v1::HandOverResponse, Status> {
-    let before = service.endpoint_info(&request.endpoint).await?;
+async fn hand_over(controller: &Controller, request: v1::HandOverRequest) -> Result<v1::HandOverResponse> {
+    let before = Views::of(controller).endpoint_info(&request.endpoint).await?;
     let target = request.to_agent.clone();
     if !target.is_empty() && target != before.agent {
         let agent = wire::name(&target)?;
-        service
-            .await_reservations(Resources::minimum(|name| {
-                before.options.as_ref()?.settings.get(name)
-            }))
-            .await;
-        service.0.decide(|core, state| {
+        await_reservations(
+            controller,
+            Resources::minimum(|name| before.options.as_ref()?.settings.get(name)),
+        )
+        .await;
+        controller.decide(|core, state| {
             reserve_move(&mut core.agents, core.index.find(state, &before.name)?, &agent)
         })?;
     }
-    let replacement = replace(service, &before, request).await?;
+    let replacement = replace(controller, &before, request).await?;
     let started = match (&replacement.previous, replacement.failure) {
-        (None, _) => service.get_endpoint(&before.name).await,
-        (Some(_), None) => start(service, &before.name).await,
+        (None, _) => get_endpoint(Views::of(controller), AgentCalls::of(controller), &before.name).await,
+        (Some(_), None) => start(controller, &before.name).await,
         (Some(_), Some(failure)) => Err(Status::aborted(failure)),
     };
     let failure = match (started, replacement.previous) {
@@ -68,7 +70,7 @@ async fn hand_over(service: &Service, request: v1::HandOverRequest) -> Result<v1
             });
         }
         (Err(failure), Some(previous)) if failure.code() == Code::Aborted => {
-            let outcome = roll_back(service, &before, previous).await;
+            let outcome = roll_back(controller, &before, previous).await;
             let outcome = outcome.unwrap_or_else(|status| match status.code() {
                 Code::Aborted => "it fails with the previous options too".to_owned(),
                 _ => format!("the rollback failed too ({})", status.message()),
@@ -96,10 +98,10 @@ fn with_ended(failure: Status, ended: &[String]) -> Status {
 
 /// Has the agent park the sessions and stop the compute, and reassigns the endpoint if it is to move.
 async fn replace(
-    service: &Service,
+    controller: &Controller,
     info: &v1::EndpointInfo,
     mut request: v1::HandOverRequest,
-) -> Result<v1::ComputeReplacement, Status> {
+) -> Result<v1::ComputeReplacement> {
     let restart =
         Restart::new(request.force, request.wait_ms, request.timeout_ms).map_err(Status::invalid_argument)?;
     if request.to_agent == info.agent {
@@ -109,7 +111,7 @@ async fn replace(
         .then(|| wire::name(&request.to_agent))
         .transpose()?;
     if let Some(target) = &target
-        && service.0.core().agents.address(target).is_none()
+        && controller.core().agents.address(target).is_none()
     {
         return Err(Status::failed_precondition(format!(
             "agent {target} is not running; see `lakebed status`"
@@ -118,8 +120,8 @@ async fn replace(
     let replacement = match info.status.clone().unwrap_or_default() {
         _ if has_agent(info) => {
             let call = async |channel| ComputeRestartsClient::new(channel).replace_compute(request).await;
-            let replaced = service
-                .call_agent(info, restart.timeout() + REPLACE_TIME, call)
+            let replaced = AgentCalls::of(controller)
+                .call(info, restart.timeout() + REPLACE_TIME, call)
                 .await;
             replaced.map_err(|status| match status.code() {
                 Code::Unimplemented => Status::failed_precondition(format!(
@@ -140,7 +142,7 @@ async fn replace(
             agent,
             take_over: false,
         };
-        service
+        Log::of(controller)
             .propose(assign)
             .await
             .map_err(|status| with_ended(status, &replacement.ended))?;
@@ -148,13 +150,10 @@ async fn replace(
     Ok(replacement)
 }
 
-async fn start(service: &Service, name: &str) -> Result<v1::EndpointInfo, Status> {
+async fn start(controller: &Controller, name: &str) -> Result<v1::EndpointInfo> {
     let began = Instant::now();
     loop {
-        match service
-            .control_endpoint(control(name, EndpointAction::Start))
-            .await
-        {
+        match control_endpoint(controller, control(name, EndpointAction::Start)).await {
             Err(status) if matches!(status.code(), Code::Unavailable | Code::FailedPrecondition) => {
                 if began.elapsed() > START_TIME {
                     return Err(Status::unavailable(status.message()));
@@ -168,11 +167,14 @@ async fn start(service: &Service, name: &str) -> Result<v1::EndpointInfo, Status
 
 /// Returns the endpoint to the agent and the options with which it ran, and describes the result.
 async fn roll_back(
-    service: &Service,
+    controller: &Controller,
     before: &v1::EndpointInfo,
     previous: v1::EndpointOptions,
-) -> Result<String, Status> {
-    let (name, current) = (&before.name, service.endpoint_info(&before.name).await?);
+) -> Result<String> {
+    let (name, current) = (
+        &before.name,
+        Views::of(controller).endpoint_info(&before.name).await?,
+    );
     if current.id != before.id {
         return Err(Status::not_found("the endpoint was deleted meanwhile"));
     }
@@ -183,13 +185,13 @@ async fn roll_back(
             ..Default::default()
         };
         // The previous options may work on the new agent too.
-        if let Err(status) = replace(service, &current, back).await {
+        if let Err(status) = replace(controller, &current, back).await {
             tracing::warn!(
                 endpoint = name,
                 error = status.message(),
                 "cannot move the endpoint back"
             );
-        } else if let Ok(endpoint) = start(service, name).await {
+        } else if let Ok(endpoint) = start(controller, name).await {
             // The other host was at fault, so the user's changes stay.
             return Ok(format!("it runs again on agent {}", endpoint.agent));
         }
@@ -201,12 +203,14 @@ async fn roll_back(
     let mut options = String::new();
     if !reverted.is_empty() {
         options = format!(" with the previous {}", reverted.join(", "));
-        service
-            .update_endpoint(v1::UpdateEndpointRequest {
+        update_endpoint(
+            controller,
+            v1::UpdateEndpointRequest {
                 name: name.clone(),
                 change: Some(change),
-            })
-            .await?;
+            },
+        )
+        .await?;
         tracing::warn!(
             endpoint = name,
             ?reverted,
@@ -215,7 +219,7 @@ async fn roll_back(
     }
     Ok(format!(
         "it runs again on agent {}{options}",
-        start(service, name).await?.agent
+        start(controller, name).await?.agent
     ))
 }
 

@@ -17,16 +17,24 @@ use lakebed_control_client::branch_import::NOT_STARTED;
 use lakebed_control_client::controller::Client;
 use lakebed_page_client::configuration::Stored;
 use lakebed_placement::TimelineState;
+use lakebed_proto::v1;
+use lakebed_proto::v1::upgrade_event::Event;
 use lakebed_proto::v1::upgrade_steps_client::UpgradeStepsClient;
-use lakebed_proto::v1::{self, upgrade_event::Event};
 use lakebed_types::TimelineId;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::upgrade_job;
 use crate::branch_point::At;
+use crate::controller::Controller;
 use crate::controller::upgrades::Upgrade;
-use crate::service::Service;
-use crate::service::endpoints::pause::Paused;
+use crate::service::activation::settle_activation;
+use crate::service::branch_import::{seal_and_fence, switch_sealed};
+use crate::service::deletion::delete_branch;
+use crate::service::endpoints::control_endpoint;
+use crate::service::endpoints::pause::{Paused, pause_primary};
+use crate::service::restore::vacate;
+use crate::service::{AgentCalls, BranchPoints, Log, Result, Views};
 use crate::{lock, wire};
 
 /// If the leader dies between the import and the switch, the imported branch expires after this long.
@@ -37,8 +45,8 @@ fn default_outage(rehearsal: Duration) -> Duration {
     Duration::from_secs(300 + 5 * rehearsal.as_secs())
 }
 
-pub(super) struct Run {
-    pub service: Service,
+pub(crate) struct Run {
+    pub controller: Arc<Controller>,
     pub upgrade: Arc<Upgrade>,
     pub request: v1::UpgradeBranchRequest,
     pub agent: v1::AgentInfo,
@@ -48,7 +56,7 @@ pub(super) struct Run {
     pub term: u64,
 }
 
-async fn connect(address: &str) -> Result<Channel, Status> {
+async fn connect(address: &str) -> Result<Channel> {
     let channel = lakebed_transport::connect(address).await;
     channel.map_err(|error| {
         Status::unavailable(format!(
@@ -59,7 +67,7 @@ async fn connect(address: &str) -> Result<Channel, Status> {
 }
 
 impl Run {
-    pub async fn all(&self) -> Result<(), Status> {
+    pub async fn all(&self) -> Result<()> {
         let (request, upgrade, began) = (&self.request, &self.upgrade, Instant::now());
         if request.check || request.in_place {
             // `pg_upgrade --check` does not find a schema that the new version rejects.
@@ -106,7 +114,7 @@ impl Run {
 
     /// From the local state, so that a completed upgrade is reported even without a quorum.
     fn info_of(&self, timeline: Option<TimelineId>) -> Option<v1::BranchInfo> {
-        let (state, id, timeline) = (self.service.0.raft.state(), self.upgrade.tenant, timeline?);
+        let (state, id, timeline) = (self.controller.raft.state(), self.upgrade.tenant, timeline?);
         let tenant = state.tenants.get(&id)?;
         Some(wire::branch_info(
             &state,
@@ -116,7 +124,7 @@ impl Run {
     }
 
     /// Reports the upgraded branch, starts it, and collects its statistics.
-    async fn conclude(&self, timeline: TimelineId, obstacle: Option<String>) -> Result<(), Status> {
+    async fn conclude(&self, timeline: TimelineId, obstacle: Option<String>) -> Result<()> {
         let (request, upgrade) = (&self.request, &self.upgrade);
         let branch = self
             .info_of(Some(timeline))
@@ -124,7 +132,7 @@ impl Run {
         let before = self.info_of(request.in_place.then_some(upgrade.source));
         lock(&upgrade.progress).before = before;
         lock(&upgrade.progress).upgraded = Some(branch.clone());
-        self.service.0.backed_up().await;
+        self.controller.backed_up().await;
         if let Some(obstacle) = obstacle {
             upgrade.notice(&obstacle);
             return Ok(());
@@ -138,7 +146,9 @@ impl Run {
             name => {
                 // This tries other agents if the endpoint's own lacks the new version.
                 let start = lakebed_control_client::endpoint::control(name, v1::EndpointAction::Start);
-                let started = self.interruptible(self.service.control_endpoint(start)).await;
+                let started = self
+                    .interruptible(control_endpoint(&self.controller, start))
+                    .await;
                 let endpoint = started.map_err(|status| {
                     Status::aborted(format!(
                         "branch {} has Postgres {}, but its endpoint {name} has not started: {}",
@@ -159,42 +169,36 @@ impl Run {
         Ok(())
     }
 
-    async fn interruptible<T>(&self, step: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    async fn interruptible<T>(&self, step: impl Future<Output = Result<T, Status>>) -> Result<T> {
         self.within(self.timeout, step).await
     }
 
-    async fn within<T>(
-        &self,
-        timeout: Duration,
-        step: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
+    async fn within<T>(&self, timeout: Duration, step: impl Future<Output = Result<T>>) -> Result<T> {
         let reason = tokio::select! {
             biased;
             () = self.upgrade.abort.cancelled() => "the upgrade was aborted".to_owned(),
-            () = self.service.deposed(self.term) => "the controllers' leader has changed; try again".to_owned(),
+            () = Log::of(&self.controller).deposed(self.term) => "the controllers' leader has changed; try again".to_owned(),
             result = Box::pin(step) => return result,
             () = tokio::time::sleep(timeout) => format!("the upgrade took longer than its timeout of {timeout:?}; set a longer one"),
         };
         Err(Status::aborted(reason))
     }
 
-    fn timeline_of(&self, branch: &str) -> Result<TimelineId, Status> {
-        let state = self.service.0.raft.state();
+    fn timeline_of(&self, branch: &str) -> Result<TimelineId> {
+        let state = self.controller.raft.state();
         let (_, tenant) = wire::tenant(&state, &self.upgrade.tenant.to_string())?;
         Ok(wire::branch(tenant, &wire::name(branch)?)?.0)
     }
 
     /// Upgrades the source's head, and imports the result unless `import_as` is empty. Returns why it must not be started
     /// while it is isolated.
-    async fn pg_upgrade(&self, import_as: &str) -> Result<Option<String>, Status> {
+    async fn pg_upgrade(&self, import_as: &str) -> Result<Option<String>> {
         let Upgrade { tenant, source, .. } = *self.upgrade;
-        let lineage = self
-            .service
+        let lineage = Log::of(&self.controller)
             .look(|state| Ok(state.lineage(tenant, source)))
             .await?;
-        let head = self
-            .service
-            .branch_point(&lineage, tenant, source, At::Head)
+        let head = BranchPoints::of(&self.controller)
+            .find(&lineage, tenant, source, At::Head)
             .await?;
         let job = v1::UpgradeJob {
             lsn: head.lsn.0,
@@ -207,7 +211,7 @@ impl Run {
                 0
             },
             stops_later: self.request.in_place && import_as.is_empty(),
-            ..self.service.upgrade_job(&self.upgrade, &self.request).await?
+            ..upgrade_job(&self.controller, &self.upgrade, &self.request).await?
         };
         let lost = |cause: &str| {
             Status::unavailable(format!(
@@ -237,16 +241,11 @@ impl Run {
     }
 
     /// Returns the branch's new timeline, which has the name `pending` until then, and why it must not be started.
-    async fn switch(
-        &self,
-        pending: &str,
-        rehearsal: Duration,
-    ) -> Result<(TimelineId, Option<String>), Status> {
+    async fn switch(&self, pending: &str, rehearsal: Duration) -> Result<(TimelineId, Option<String>)> {
         let Upgrade { tenant, source, .. } = *self.upgrade;
-        let (controller, branch) = (&self.service.0, &self.request.branch);
+        let (controller, branch) = (&self.controller, &self.request.branch);
         // An obstacle may have appeared during the rehearsal.
-        if self
-            .service
+        if Log::of(&self.controller)
             .look(|state| super::source_of(state, &self.request))
             .await?
             .1
@@ -260,7 +259,7 @@ impl Run {
         let (began, _hold) = (Instant::now(), controller.endpoints.hold(source));
         let _paused = self.interruptible(self.stop_computes()).await?;
         let seal = self
-            .interruptible(self.service.seal_and_fence(tenant, source))
+            .interruptible(seal_and_fence(&self.controller, tenant, source))
             .await?;
         let prepare = async {
             let obstacle = self.pg_upgrade(pending).await?;
@@ -282,31 +281,29 @@ impl Run {
             to: pending.to_owned(),
             keep_as: self.request.keep_as.clone(),
         };
-        let timeline = self.service.switch_sealed(self.term, &seal, request).await?;
+        let timeline = switch_sealed(&self.controller, self.term, &seal, request).await?;
         lock(&self.upgrade.progress).downtime_ms = began.elapsed().as_millis() as u64;
         Ok((timeline, obstacle))
     }
 
     /// A compute that was started by hand under `lakebed up` starts again when the result is dropped.
-    async fn stop_computes(&self) -> Result<Paused, Status> {
-        let paused = self
-            .service
-            .pause_primary(self.upgrade.tenant, self.upgrade.source)
-            .await?;
+    async fn stop_computes(&self) -> Result<Paused> {
+        let paused = pause_primary(&self.controller, self.upgrade.tenant, self.upgrade.source).await?;
         let name = wire::name(&self.request.branch)?;
-        self.service
-            .vacate((self.upgrade.tenant, &name), self.upgrade.source)
-            .await?;
+        vacate(
+            &self.controller,
+            (self.upgrade.tenant, &name),
+            self.upgrade.source,
+        )
+        .await?;
         Ok(paused)
     }
 
     /// Activation is tied to a name, so it moves with the switch itself. Returns whether the branch is isolated.
-    async fn carry_activation(&self, pending: &str) -> Result<bool, Status> {
-        let own = Client::new(connect(&self.service.0.own_address().to_string()).await?);
+    async fn carry_activation(&self, pending: &str) -> Result<bool> {
+        let own = Client::new(connect(&self.controller.own_address().to_string()).await?);
         let (tenant, branch) = (self.upgrade.tenant.to_string(), &self.request.branch);
-        self.service
-            .settle_activation(self.upgrade.tenant, self.upgrade.source)
-            .await?;
+        settle_activation(&self.controller, self.upgrade.tenant, self.upgrade.source).await?;
         let is_isolated = Stored::read(own.clone(), &tenant, branch).await?.is_isolated();
         let imported = Stored::read(own, &tenant, pending).await?;
         imported
@@ -318,7 +315,7 @@ impl Run {
     /// Deletes the import of a failed upgrade. One that stays expires.
     async fn discard(&self, name: &str) {
         let tenant = self.upgrade.tenant.to_string();
-        let found = self.service.look(|state| {
+        let found = Log::of(&self.controller).look(|state| {
             let (timeline, found) = wire::branch(wire::tenant(state, &tenant)?.1, &wire::name(name)?)?;
             // A complete branch under the user's name may be in use.
             let is_debris = self.request.in_place || found.state == TimelineState::Importing;
@@ -331,7 +328,15 @@ impl Run {
             purge: true,
             timeline: timeline.0.to_vec().into(),
         };
-        if let Err(status) = self.service.delete_branch(request).await {
+        if let Err(status) = delete_branch(
+            Log::of(&self.controller),
+            Views::of(&self.controller),
+            AgentCalls::of(&self.controller),
+            &self.controller.config,
+            request,
+        )
+        .await
+        {
             tracing::warn!(
                 branch = name,
                 error = status.message(),
@@ -341,7 +346,7 @@ impl Run {
     }
 }
 
-async fn analyze(endpoint: v1::EndpointInfo) -> Result<(), Status> {
+async fn analyze(endpoint: v1::EndpointInfo) -> Result<()> {
     let mut agent = UpgradeStepsClient::new(connect(&endpoint.agent_address).await?);
     agent
         .analyze_missing(v1::EndpointRef { name: endpoint.name })

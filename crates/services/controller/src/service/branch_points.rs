@@ -1,0 +1,72 @@
+//! Where a new timeline starts, and which safekeepers keep it.
+
+use std::collections::BTreeSet;
+
+use lakebed_placement::{Rejection, State, choose};
+use lakebed_types::{NodeId, TenantId, TimelineId};
+
+use super::{Log, Result};
+use crate::branch_point::{At, BranchPoint, BranchPointError};
+use crate::controller::Controller;
+use crate::leader::maintenance::recover_commits;
+use crate::raft_node::unix_micros;
+use crate::{branch_point, wire};
+
+#[derive(Clone, Copy)]
+pub(crate) struct BranchPoints<'a>(&'a Controller);
+
+impl<'a> BranchPoints<'a> {
+    pub fn of(controller: &'a Controller) -> Self {
+        BranchPoints(controller)
+    }
+
+    /// Where a branch of `timeline` starts. Commits that a crashed compute did not report are established first.
+    pub async fn find(
+        self,
+        lineage: &State,
+        id: TenantId,
+        timeline: TimelineId,
+        at: At,
+    ) -> Result<BranchPoint> {
+        let tenant = lineage
+            .tenants
+            .get(&id)
+            .ok_or_else(|| wire::rejected(&Rejection::NoTenant(id.to_string())))?;
+        // A snapshot ends where it starts, whatever its safekeepers hold.
+        if let (At::Head, Some(_), Some(found)) =
+            (at, lineage.snapshot(timeline), tenant.timelines.get(&timeline))
+        {
+            return Ok(BranchPoint {
+                parent: timeline,
+                lsn: found.start_lsn,
+                last_record: found.start_last_record,
+            });
+        }
+        let find = || branch_point::find(&self.0.nodes, lineage, (id, tenant), timeline, at, unix_micros());
+        let found = find().await;
+        if let Err(BranchPointError::CommitNotTold { timeline, .. }) = found {
+            match recover_commits(self.0, (id, timeline)).await {
+                Ok(()) => return Ok(find().await?),
+                Err(error) => {
+                    tracing::info!(%timeline, error = format!("{error:#}"), "could not establish the last commits")
+                }
+            }
+        }
+        Ok(found?)
+    }
+
+    /// Who is to keep a branch of a timeline, as things are now: finding where it begins may have taken long.
+    pub async fn safekeepers(self, tenant: TenantId, parent: TimelineId) -> Result<BTreeSet<NodeId>> {
+        let there = |node| self.0.is_up(node);
+        Log::of(self.0)
+            .look(|state| {
+                let found = state
+                    .tenants
+                    .get(&tenant)
+                    .and_then(|tenant| tenant.timelines.get(&parent));
+                let found = found.ok_or_else(|| wire::rejected(&Rejection::NoTimeline(parent)))?;
+                choose::branch_safekeepers(state, found, there).map_err(wire::cannot_place)
+            })
+            .await
+    }
+}

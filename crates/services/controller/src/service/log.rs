@@ -1,0 +1,162 @@
+//! Reads and changes the replicated state. A command of a newer format is proposed only when every controller reads it.
+
+use std::ops::Deref;
+
+use lakebed_auth::Authority;
+use lakebed_blobstore::BlobStore;
+use lakebed_placement::access::AuditRecord;
+use lakebed_placement::entry::UpgradeStep;
+use lakebed_placement::records::{RECORD_FORMAT, RecordChange};
+use lakebed_placement::versions::BRANCH_VERSION_FORMAT;
+use lakebed_placement::{Command, Outcome, Rejection, State};
+use lakebed_transport::version::BRANCH_VERSION_PROTOCOL;
+use lakebed_types::{TenantId, TimelineId};
+use tonic::{Code, Status};
+
+use super::Result;
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
+use crate::wire;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Log<'a>(&'a Controller);
+
+impl<'a> Log<'a> {
+    pub fn of(controller: &'a Controller) -> Self {
+        Log(controller)
+    }
+
+    /// The applied state, which may be stale.
+    pub fn state(self) -> impl Deref<Target = State> + 'a {
+        self.0.raft.state()
+    }
+
+    pub async fn audit(self, record: AuditRecord) -> Result<()> {
+        self.0.record(record).await
+    }
+
+    /// Opens the store that has the state's backup and the archived audit log.
+    pub fn open_store(self, address: &str) -> anyhow::Result<BlobStore> {
+        self.0.open_store(address)
+    }
+
+    pub fn publish_trust(self, authority: &Authority) {
+        self.0.publish_trust(authority);
+    }
+
+    pub async fn propose(self, command: impl Into<Command>) -> Result<Outcome> {
+        self.0.active().await?;
+        let proposed = self.0.raft.propose(command.into(), PROPOSE_TIMEOUT).await;
+        proposed.map_err(wire::not_proposed)
+    }
+
+    /// As [`propose`](Self::propose), and waits for the backup, so that what a user is told survives the controllers.
+    pub async fn commit(self, command: impl Into<Command>) -> Result<Outcome> {
+        let outcome = self.propose(command).await?;
+        self.0.backed_up().await;
+        Ok(outcome)
+    }
+
+    /// Looks at a state that is as new as any answer given before.
+    pub async fn look<T>(self, look: impl FnOnce(&State) -> Result<T, Status>) -> Result<T> {
+        self.0.read_barrier().await?;
+        look(&self.0.raft.state())
+    }
+
+    /// Refuses unless every controller and storage node can handle a branch with its own version.
+    pub fn check_branch_versions(self) -> Result<()> {
+        let controllers = self.controllers_before(BRANCH_VERSION_FORMAT).into_iter();
+        let nodes = self
+            .0
+            .decide(|core, state| core.nodes.older_than(state, BRANCH_VERSION_PROTOCOL));
+        let old: Vec<String> = controllers
+            .chain(nodes.iter().map(|id| format!("node {id}")))
+            .collect();
+        if old.is_empty() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "not known to support branches of another Postgres version: {}; upgrade, start or remove each, and try again",
+            old.join(", ")
+        )))
+    }
+
+    pub async fn propose_step(
+        self,
+        term: Option<u64>,
+        of: (TenantId, TimelineId),
+        step: UpgradeStep,
+    ) -> Result<()> {
+        self.0.active().await?;
+        let _members = self.0.changing_members.lock().await;
+        // Once the feature is in use, older controllers and pageservers are not admitted.
+        if !self.0.raft.state().has_branch_versions() {
+            self.check_branch_versions()?;
+        }
+        let proposed = self.0.raft.upgrade_step(term, of, step, PROPOSE_TIMEOUT).await;
+        proposed.map(drop).map_err(wire::not_proposed)
+    }
+
+    /// Waits until this controller is not the leader of `term`.
+    pub async fn deposed(self, term: u64) {
+        let (mut status, own) = (self.0.raft.status(), (self.0.config.node_id, term));
+        let _ = status
+            .wait_for(|status| (status.leader, status.term) != own)
+            .await;
+    }
+
+    /// The other controllers that are not known to read a format, as a message names them.
+    pub fn controllers_before(self, format: u32) -> Vec<String> {
+        let raft = self.0.raft_status();
+        let members = raft.voters.iter().chain(&raft.learners);
+        members
+            .filter(|id| **id != self.0.config.node_id && self.0.peers.format(**id) < Some(format))
+            .map(|id| format!("controller {id}"))
+            .collect()
+    }
+
+    /// Raises the state to format 8, after which no older controller is admitted.
+    pub async fn begin_records(self) -> Result<()> {
+        self.0.active().await?;
+        if self.0.raft.state().records_since().is_some() {
+            return Ok(());
+        }
+        let _members = self.0.changing_members.lock().await;
+        if self.0.raft.state().cluster.is_none() {
+            return Err(wire::rejected(&Rejection::UpgradeIncomplete));
+        }
+        let old = self.controllers_before(RECORD_FORMAT);
+        if !old.is_empty() {
+            return Err(Status::failed_precondition(format!(
+                "not known to support this operation: {}; upgrade, start or remove each, and try again",
+                old.join(", ")
+            )));
+        }
+        let proposed = self
+            .0
+            .raft
+            .change_records(RecordChange::Begin, PROPOSE_TIMEOUT)
+            .await;
+        proposed.map(drop).map_err(wire::not_proposed)
+    }
+
+    /// For a released operation, which must also work during a rolling upgrade. A reset that lacks its record asks for the source.
+    pub async fn begin_records_if_possible(self) -> Result<()> {
+        match self.begin_records().await {
+            Err(status) if status.code() == Code::FailedPrecondition => Ok(()),
+            result => result,
+        }
+    }
+
+    /// As [`commit`](Self::commit).
+    pub async fn commit_record(self, change: RecordChange) -> Result<Outcome> {
+        self.begin_records().await?;
+        let proposed = self.0.raft.change_records(change, PROPOSE_TIMEOUT).await;
+        let outcome = proposed.map_err(wire::not_proposed)?;
+        self.0.backed_up().await;
+        Ok(outcome)
+    }
+
+    pub async fn tenant_id(self, name_or_id: &str) -> Result<TenantId> {
+        self.look(|state| Ok(wire::tenant(state, name_or_id)?.0)).await
+    }
+}
