@@ -1,5 +1,8 @@
 //! The folder of a crate says what it may depend on. Tests may use anything.
 
+#[path = "layering/messages.rs"]
+mod messages;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;

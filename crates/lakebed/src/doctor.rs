@@ -15,9 +15,10 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use lakebed_blobstore::{BlobStore, Limits, file_address};
-use lakebed_control_client::backups;
 use lakebed_control_client::controller::connect_any;
+use lakebed_control_client::{backups, operations};
 use lakebed_placement::State;
+use lakebed_proto::reason::{self, LabelledStatus, Reason};
 use lakebed_proto::v1;
 
 use self::checks::{Facts, LayerSearch, StoreProbe};
@@ -41,13 +42,26 @@ pub async fn run(args: DoctorArgs, as_json: bool) -> anyhow::Result<()> {
     let status = settled_status(&controllers)
         .await
         .map_err(|error| format!("{error:#}"));
+    let advice = [reason::Topic::Reason(Reason::PlainMaskKey)];
     let mut facts = Facts {
-        status,
+        lake_advice: status
+            .iter()
+            .flat_map(|status| status.lake_problems(&advice))
+            .collect(),
+        status: status.map(|labelled| labelled.status),
         own_version: env!("LAKEBED_VERSION").to_owned(),
         own_clock_micros: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as i64),
         probe: None,
         layers: None,
+        operations: Ok(Vec::new()),
     };
+    if let Ok(status) = &facts.status
+        && status.inventory.is_some()
+    {
+        facts.operations = list_operations(&controllers, status)
+            .await
+            .map_err(|error| format!("{error:#}"));
+    }
     if let Some(address) = &args.store {
         progress.set("testing the object store");
         let state = facts
@@ -80,7 +94,7 @@ pub async fn run(args: DoctorArgs, as_json: bool) -> anyhow::Result<()> {
     }
 }
 
-async fn settled_status(controllers: &[String]) -> anyhow::Result<v1::ControllerStatus> {
+async fn settled_status(controllers: &[String]) -> anyhow::Result<LabelledStatus> {
     let mut client = connect_any(controllers)
         .await?
         .1
@@ -91,11 +105,16 @@ async fn settled_status(controllers: &[String]) -> anyhow::Result<v1::Controller
             inventory: true,
             ..Default::default()
         };
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, client.get_status(request)).await;
-        let status = response
+        let response = tokio::time::timeout(
+            REQUEST_TIMEOUT,
+            client.get_status(LabelledStatus::request(request)),
+        )
+        .await;
+        let labelled = response
             .context("the controller does not respond")?
-            .map_err(told)?
-            .into_inner();
+            .map(LabelledStatus::decode)
+            .map_err(told)?;
+        let status = &labelled.status;
         let is_settled = status.inventory.as_ref().is_some_and(|inventory| {
             let has_reported =
                 |process: &v1::ProcessInfo| process.up == Some(false) || process.vitals.is_some();
@@ -103,10 +122,23 @@ async fn settled_status(controllers: &[String]) -> anyhow::Result<v1::Controller
             inventory.complete && knows_backup && inventory.processes.iter().all(has_reported)
         });
         if is_settled || status.limited || began.elapsed() >= SETTLE {
-            return Ok(status);
+            return Ok(labelled);
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// The first few operations. Blocked ones come first.
+async fn list_operations(
+    controllers: &[String],
+    status: &v1::ControllerStatus,
+) -> anyhow::Result<Vec<v1::OperationInfo>> {
+    let channel = lakebed_transport::connect_lazy(&connect_any(controllers).await?.0)?;
+    let listed = tokio::time::timeout(REQUEST_TIMEOUT, operations::summary(channel, status)).await;
+    Ok(listed
+        .context("the controller does not respond")?
+        .map_err(told)?
+        .operations)
 }
 
 async fn probe(address: &str, cluster: Option<&str>) -> StoreProbe {

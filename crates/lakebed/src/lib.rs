@@ -150,7 +150,6 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
             Some(command) => client::compute::run(command, cli.json).await,
             None => {
                 tie(args.run.stop_with_parent)?;
-                lakebed_agent::cgroup::enter_inherited()?;
                 roles::compute::run(args.run).await
             }
         },
@@ -174,6 +173,7 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
         Command::Lake(args) => client::lake::run(args.command, cli.json).await,
         Command::Key(args) => client::encryption::run(args.command, cli.json).await,
         Command::Restore(args) => client::restore::run(args, cli.json).await,
+        Command::Operation(command) => client::operation::run(command, cli.json).await,
         Command::Config(args) => client::config::run(args.command, cli.json).await,
         Command::Configure(args) => configure::run(&args, cli.json),
         Command::Certs(args) => certs::run(&args, cli.json),

@@ -17,9 +17,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "keys",
         "lake",
         "logs",
+        "operations",
         "passwords",
         "controller",
         "raft",
+        "reason",
         "restart",
         "settings",
         "supervisor",
@@ -47,11 +49,21 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     tonic_prost_build::configure()
         .bytes(".")
+        .btree_map(".lakebed.v1.StatusLabels")
+        .type_attribute(".lakebed.v1.Reason", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ReportReasons", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.StatusLabel", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.StatusLabels", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.ComputeLog", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.ComputeLogRequest", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.EndpointLogRequest", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.LogBlock", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.LogPage", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ListOperationsRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.OperationInfo", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.OperationList", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.OperationRef", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.OperationState", "#[non_exhaustive]")
         .extern_path(".lakebed.v1.StreamEnd", "::lakebed_transport::frame::StreamEnd")
         .compile_fds(fds)?;
     Ok(())

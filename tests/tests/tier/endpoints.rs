@@ -3,6 +3,8 @@
 mod api;
 mod continuity;
 mod drain;
+mod failed_starts;
+mod leader_loss;
 mod lifecycle;
 mod logs;
 mod options;

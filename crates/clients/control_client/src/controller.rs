@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use crate::controllers::Controllers;
 
 /// Metadata of a `NOT_FOUND` status whose tenant or branch existed and was deleted.
-pub const DELETED: &str = "lakebed-deleted";
+pub const DELETED: &str = lakebed_proto::metadata::DELETED;
 
 /// A client of one controller; cheap to clone.
 pub type Client = ControllerClient<Channel>;

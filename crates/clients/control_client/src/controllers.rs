@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use lakebed_proto::reason::{Reason, relayed};
 use lakebed_proto::v1;
 use lakebed_transport::{connect, with_causes};
 use tokio::sync::OnceCell;
@@ -21,7 +22,7 @@ use crate::controller::{Client, told};
 use crate::hedge::first_success;
 
 /// Metadata of a `GetMember` request: a controller that knows a leader responds only once a majority has confirmed one.
-pub const CONFIRM_LEADER: &str = "lakebed-confirm-leader";
+pub const CONFIRM_LEADER: &str = lakebed_proto::metadata::CONFIRM_LEADER;
 
 /// How long a controller may take to report its leader.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -106,8 +107,10 @@ impl Controllers {
         };
         let failure = match tokio::time::timeout(timeout, attempt).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
-            Ok(Err(status)) if is_outage(&status) => Status::unavailable(told(status).to_string()),
-            Ok(Err(status)) => status,
+            Ok(Err(status)) if is_outage(&status) => {
+                Reason::received(&status).status(Code::Unavailable, told(status).to_string())
+            }
+            Ok(Err(status)) => relayed(status),
             Err(_) => Status::unavailable(format!("no controller answered within {timeout:?}")),
         };
         if needs_reconnect(&failure) {

@@ -10,16 +10,15 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::random;
+pub use lakebed_proto::settings::PASSWORDS_FROM;
 
 /// Response metadata with a warning about a request that has succeeded.
-pub const NOTICE_HEADER: &str = "lakebed-notice-bin";
-/// An endpoint's setting, `TIMELINE/ENDPOINT`, that tells its agent whose passwords to carry over. Not for Postgres.
-pub const PASSWORDS_FROM: &str = "lakebed.passwords_from";
+pub const NOTICE_HEADER: &str = lakebed_proto::metadata::NOTICE;
 /// A compute's option that isolates it even if its branch is active.
 pub const FORCE_ISOLATION: &str = "lakebed.force_isolation";
 /// A compute's option. Postgres shows it with the first transaction ID after the branch point, if that is still retained.
 pub const FIRST_XID: &str = "lakebed.first_xid";
-/// How the controllers' temporary refusal of a claim ends. Released controllers use the same words.
+/// How the controllers' temporary refusal of a claim ends. Older agents look for these words.
 pub const BRANCH_NOT_READY: &str = "is being created or restored";
 
 /// Restarts or moves an endpoint's compute, keeping its connections.
@@ -30,8 +29,20 @@ pub async fn hand_over(
     channel: Channel,
     request: v1::HandOverRequest,
 ) -> Result<v1::HandOverResponse, Status> {
+    hand_over_once(channel, request, "").await
+}
+
+/// As [`hand_over`], with a request ID.
+///
+/// # Errors
+/// As [`hand_over`].
+pub async fn hand_over_once(
+    channel: Channel,
+    request: v1::HandOverRequest,
+    request_id: &str,
+) -> Result<v1::HandOverResponse, Status> {
     match EndpointRestartsClient::new(channel)
-        .hand_over_endpoint(request)
+        .hand_over_endpoint(crate::operations::with_request_id(request, request_id)?)
         .await
     {
         Err(status) if status.code() == Code::Unimplemented => Err(Status::failed_precondition(

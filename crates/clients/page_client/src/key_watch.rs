@@ -16,7 +16,7 @@ use crate::pages::Placement;
 const INTERVAL: Duration = Duration::from_secs(4);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Begins the message of [`KeyRevoked`], by which an agent knows why a compute has exited.
+/// Begins the message of [`KeyRevoked`]. Older agents look for these words.
 pub const KEY_REVOKED: &str = "the tenant's encryption key is revoked";
 
 /// The tenant's nodes are refused its key, for this reason.

@@ -8,6 +8,7 @@ use lakebed_control_client::listing;
 use lakebed_controller::http::Branch;
 use lakebed_input::Seconds;
 use lakebed_input::rfc3339;
+use lakebed_proto::reason::Topic;
 use lakebed_proto::v1::{self, create_branch_request::At};
 use lakebed_types::{Lsn, TimelineId};
 use serde_json::{Value, json};
@@ -226,13 +227,10 @@ async fn look(tier: &mut Tier, known: &v1::BranchInfo) -> anyhow::Result<Option<
         .map_err(told)?
         .into_iter()
         .find(|branch| branch.timeline == known.timeline);
-    let status = controller
-        .get_status(v1::GetControllerStatusRequest::default())
-        .await;
-    let lines = status.map_err(told)?.into_inner().waiting_for;
-    let timeline = timeline_of(known).map(|timeline| timeline.to_string());
-    let concerns = |line: &String| timeline.as_ref().is_some_and(|timeline| line.contains(timeline));
-    let lines: Vec<String> = lines.into_iter().filter(concerns).collect();
+    let status = super::status::labelled(controller).await?;
+    let lines = timeline_of(known)
+        .map(|id| status.waiting_for(&[Topic::Timeline(&id.to_string())]))
+        .unwrap_or_default();
     Ok(found.map(|branch| (branch, lines.join("\n"))))
 }
 

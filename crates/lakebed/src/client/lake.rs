@@ -12,6 +12,7 @@ use lakebed_control_client::endpoint::control;
 use lakebed_controller::http::{CreatedLakeJob, LakeJob};
 use lakebed_lake_spec::{CopySpec, Definition, Options, Spec};
 use lakebed_placement::records::lake::WRAPPING_KEY_VARIABLE;
+use lakebed_proto::reason::Reason;
 use lakebed_proto::v1::lake_erasure_client::LakeErasureClient;
 use lakebed_proto::v1::{self, EndpointAction, LakeAction};
 use serde_json::json;
@@ -143,12 +144,12 @@ async fn create(
     let response = controller
         .create_lake_job(request)
         .await
-        .map_err(
-            |status| match status.message().starts_with("`spec` is not the JSON") {
-                true => anyhow::anyhow!("the controllers do not support an option of this job; upgrade them"),
-                false => told(status),
-            },
-        )?
+        .map_err(|status| match Reason::received(&status) {
+            Reason::UnsupportedSpec => {
+                anyhow::anyhow!("the controllers do not support an option of this job; upgrade them")
+            }
+            _ => told(status),
+        })?
         .into_inner();
     let info = response.job.clone().unwrap_or_default();
     let mut created = CreatedLakeJob::try_from(response)?;

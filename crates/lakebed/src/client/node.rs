@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{bail, ensure};
 use lakebed_control_client::controller::Client;
 use lakebed_controller::http::shapes;
+use lakebed_proto::reason::{Reason, Topic};
 use lakebed_proto::v1;
 use serde_json::json;
 
@@ -132,7 +133,7 @@ fn shape(node: &v1::RegisteredNode) -> serde_json::Value {
     output::shape(shapes::node(node.clone()), node_json(node))
 }
 
-fn id(node: &v1::RegisteredNode) -> u64 {
+pub(super) fn id(node: &v1::RegisteredNode) -> u64 {
     node.node.as_ref().map_or(0, |node| node.node_id)
 }
 
@@ -181,17 +182,20 @@ pub async fn wait_until_empty(
     }
     let (wanted, is_pageserver) = (id(&node), node.role() == v1::NodeRole::Pageserver);
     poll(args, seconds, async |mut client| {
-        let status = status::get(&mut client).await?;
-        let Some(now) = status.nodes.into_iter().find(|known| id(known) == wanted) else {
+        let labelled = status::labelled(&mut client).await?;
+        let stuck = labelled.problems(&[Topic::Node(wanted), Topic::Reason(Reason::DrainBlocked)]);
+        let Some(now) = labelled
+            .status
+            .nodes
+            .into_iter()
+            .find(|known| id(known) == wanted)
+        else {
             node.load = 0;
             return Ok(None);
         };
         node = now;
-        let stuck = status
-            .problems
-            .iter()
-            .find(|problem| problem.what.contains(&format!(" {wanted} cannot")));
         let stuck = stuck
+            .first()
             .map(|problem| format!("; {}: {}", problem.what, problem.action))
             .unwrap_or_default();
         let left = node.load - node.leftovers;

@@ -4,7 +4,9 @@ use indicatif::HumanBytes;
 use lakebed_agent::layout;
 use lakebed_control_client::controller::Client;
 use lakebed_control_client::endpoint::{Login, connection_string};
-use lakebed_control_client::listing;
+use lakebed_control_client::{listing, operations};
+use lakebed_controller::http::shapes;
+use lakebed_proto::reason::LabelledStatus;
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1::{self, ComputeState, Liveness, NodeRole};
 use serde_json::{Value, json};
@@ -17,11 +19,15 @@ const MAX_TENANTS_SHOWN: usize = 50;
 
 /// Asks the leader, or without one the controller itself.
 pub async fn get(client: &mut Client) -> anyhow::Result<v1::ControllerStatus> {
-    Ok(client
-        .get_status(v1::GetControllerStatusRequest::default())
-        .await
-        .map_err(told)?
-        .into_inner())
+    Ok(labelled(client).await?.status)
+}
+
+/// As [`get`], for a caller that selects lines.
+pub async fn labelled(client: &mut Client) -> anyhow::Result<LabelledStatus> {
+    let response = client
+        .get_status(LabelledStatus::request(Default::default()))
+        .await;
+    response.map(LabelledStatus::decode).map_err(told)
 }
 
 /// Prints it.
@@ -45,6 +51,10 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
             }
         }
     }
+    let operations = operations::summary(lakebed_transport::connect_lazy(&address)?, &status).await;
+    let operations = operations
+        .map_err(|error| eprintln!("warning: cannot list the operations: {}", told(error)))
+        .ok();
     let (mut computes, mut api) = (Vec::new(), None);
     if args.connect.is_none() {
         computes = compute::list(&args).await?;
@@ -58,6 +68,8 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
             |problem: &v1::Problem| json!({ "what": problem.what, "action": text(&problem.action) });
         let gateway = |gateway: &v1::GatewayInfo| json!({ "address": gateway.address, "public_address": gateway.public_address, "zone": text(&gateway.zone), "tls": gateway.tls });
         let worker = |worker: &v1::LakeWorkerInfo| json!({ "name": worker.name, "zone": text(&worker.zone), "liveness": if worker.alive { "up" } else { "down" }, "jobs": worker.jobs, "max_jobs": worker.max_jobs, "version": worker.version });
+        let operations: Option<Vec<_>> =
+            operations.map(|list| list.operations.into_iter().map(shapes::operation).collect());
         let out = json!({
             "tenant": named,
             "cluster": status.state.as_ref().map(|state| &state.cluster),
@@ -74,11 +86,14 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
             "lake_problems": status.lake_problems.iter().map(problem).collect::<Vec<_>>(),
             "problems": status.problems.iter().map(problem).collect::<Vec<_>>(),
             "waiting_for": status.waiting_for,
+            "operations": operations,
             "tenants": tenants.iter().map(tenant::json_of).collect::<Vec<_>>(),
             "branches": branches.iter().map(branch::json_of).collect::<Vec<_>>(),
             "computes": computes.iter().map(compute::json_of).collect::<Vec<_>>(),
         });
-        crate::output::one(lakebed_controller::http::shapes::cluster(status), out);
+        let mut cluster = shapes::cluster(status);
+        cluster["operations"] = json!(operations);
+        crate::output::one(cluster, out);
         return Ok(());
     }
     if !status.limited {
@@ -143,6 +158,13 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
             .map_err(told)?;
         if !endpoints.is_empty() {
             println!("{}\n", endpoint_table(&endpoints));
+        }
+    }
+    if let Some(list) = operations.filter(|list| !list.operations.is_empty()) {
+        super::operation::print_table(&list.operations);
+        match list.omitted_running + list.omitted_ended {
+            0 => println!(),
+            more => println!("`lakebed operation list` shows {more} more\n"),
         }
     }
     if let Some(api) = api {

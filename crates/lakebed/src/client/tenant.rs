@@ -9,6 +9,7 @@ use lakebed_controller::http::Tenant;
 use lakebed_fs::owner::owner_of;
 use lakebed_input::{self as input, Bound, Bytes, Seconds};
 use lakebed_pghost::initdb::Initial;
+use lakebed_proto::reason::Topic;
 use lakebed_proto::v1::{self, controller_client::ControllerClient};
 use lakebed_types::TenantId;
 use serde_json::{Value, json};
@@ -240,9 +241,9 @@ async fn look(client: &mut ControllerClient<Channel>, id: &str) -> anyhow::Resul
         tenant: id.to_owned(),
     };
     let info = client.get_tenant(request).await.map_err(told)?.into_inner();
-    let status = client.get_status(v1::GetControllerStatusRequest::default()).await;
-    let lines = status.map_err(told)?.into_inner().waiting_for.into_iter();
-    let lines: Vec<String> = lines.filter(|line| line.contains(id)).collect();
+    let lines = super::status::labelled(client)
+        .await?
+        .waiting_for(&[Topic::Tenant(id)]);
     Ok((info, lines.join("\n")))
 }
 

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
-use lakebed_placement::records::lake::WRAPPING_KEY_VARIABLE;
-use lakebed_proto::v1::{ControllerStatus, Inventory, ProcessInfo, Vitals};
+use lakebed_proto::v1::{ControllerStatus, Inventory, OperationInfo, Problem, ProcessInfo, Vitals};
 
 use super::report::Status::{self, Failed, Skipped, Unknown, Warning};
 use super::report::{Check, Findings, Topic};
@@ -17,12 +16,15 @@ const MAX_VITALS_AGE_MS: u64 = 30_000;
 pub struct Facts {
     /// The controllers' response, or why there is none.
     pub status: Result<ControllerStatus, String>,
+    /// The lake problems that stop no job.
+    pub lake_advice: Vec<Problem>,
     pub own_version: String,
     /// This host's time when the response arrived.
     pub own_clock_micros: i64,
     pub probe: Option<StoreProbe>,
     /// `None` if this host does not read the store.
     pub layers: Option<LayerSearch>,
+    pub operations: Result<Vec<OperationInfo>, String>,
 }
 
 /// The result of the search for lost layers. Each shard of a branch counts once.
@@ -115,7 +117,10 @@ fn judge(topic: Topic, facts: &Facts, out: &mut Findings) -> Clean {
         }
     };
     match topic {
-        Topic::Cluster => cluster(inventory, out),
+        Topic::Cluster => {
+            blocked_operations(facts, out);
+            cluster(inventory, out)
+        }
         Topic::Store => storage::store(inventory, facts.layers.as_ref(), out),
         Topic::Clocks => hosts::clocks(inventory, facts.own_clock_micros, out),
         Topic::Disks => hosts::disks(inventory, out),
@@ -124,7 +129,7 @@ fn judge(topic: Topic, facts: &Facts, out: &mut Findings) -> Clean {
         Topic::Certificates => hosts::certificates(inventory, out),
         Topic::Zones => zones::check(inventory, out),
         Topic::Backups => storage::backups(inventory, out),
-        Topic::Lake => lake(status, out),
+        Topic::Lake => lake(status, &facts.lake_advice, out),
     }
 }
 
@@ -208,12 +213,32 @@ fn cluster(inventory: &Inventory, out: &mut Findings) -> Clean {
     )
 }
 
-fn lake(status: &ControllerStatus, out: &mut Findings) -> Clean {
-    for problem in &status.lake_problems {
-        // Jobs work with a plain mask key.
-        let is_advice = problem.action.contains(WRAPPING_KEY_VARIABLE);
+fn blocked_operations(facts: &Facts, out: &mut Findings) {
+    if let Err(error) = &facts.operations {
         out.add(
-            if is_advice { Warning } else { Failed },
+            Unknown,
+            format!("operations were not checked: {error}"),
+            "run this command again",
+        );
+    }
+    for OperationInfo {
+        id, title, obstacle, ..
+    } in facts.operations.iter().flatten()
+    {
+        if !obstacle.is_empty() {
+            out.add(
+                Failed,
+                format!("operation {id} ({title}) is blocked: {obstacle}"),
+                format!("remove the cause, and it continues; see `lakebed operation show {id}`"),
+            );
+        }
+    }
+}
+
+fn lake(status: &ControllerStatus, advice: &[Problem], out: &mut Findings) -> Clean {
+    for problem in &status.lake_problems {
+        out.add(
+            if advice.contains(problem) { Warning } else { Failed },
             &problem.what,
             &problem.action,
         );

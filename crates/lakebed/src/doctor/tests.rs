@@ -68,6 +68,7 @@ fn healthy() -> Facts {
         ..Default::default()
     };
     Facts {
+        operations: Ok(vec![v1::OperationInfo::default()]),
         own_clock_micros: inventory.clock_unix_micros,
         status: Ok(v1::ControllerStatus {
             inventory: Some(inventory),
@@ -77,6 +78,7 @@ fn healthy() -> Facts {
         own_version: "1.0".to_owned(),
         probe: None,
         layers: None,
+        lake_advice: Vec::new(),
     }
 }
 
@@ -116,6 +118,8 @@ type Fault = fn(&mut Facts);
 const FAULTS: &[(Topic, Status, &str, Fault)] = &[
     (Cluster, Failed, "agent-2 is unhealthy: no contact", |f| f.vitals("agent-2").problem = "no\ncontact".to_owned()),
     (Cluster, Failed, "no pageserver", |f| f.inventory().processes.retain(|process| process.role != "pageserver")),
+    (Cluster, Failed, "is blocked: no quorum", |f| f.operations.as_mut().unwrap()[0].obstacle = "no quorum".to_owned()),
+    (Cluster, Unknown, "operations were not checked", |f| f.operations = Err("refused".to_owned())),
     (Cluster, Unknown, "the leader is new", |f| f.inventory().complete = false),
     (Store, Failed, "pageserver-1: refused", |f| f.vitals("pageserver-1").store.as_mut().unwrap().problem = "refused".to_owned()),
     (Store, Failed, "s3://other on safekeeper-2", |f| f.vitals("safekeeper-2").store.as_mut().unwrap().address = "s3://other".to_owned()),

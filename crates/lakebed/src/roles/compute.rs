@@ -61,6 +61,17 @@ pub(super) async fn unless_revoked<T>(
 
 /// Runs until a signal, or until the compute ends by itself.
 pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
+    let mut peers = Vec::new();
+    let result = serve(args, &mut peers).await;
+    if let Err(error) = &result {
+        super::compute_exit::report(error, &peers).await;
+    }
+    result
+}
+
+/// Adds the addresses that the compute needs to `peers`.
+async fn serve(args: ComputeRunArgs, peers: &mut Vec<String>) -> anyhow::Result<()> {
+    lakebed_agent::cgroup::enter_inherited()?;
     // A parent gives its computes their credentials, and its own environment may be meant for another cluster.
     let variable = |name| std::env::var_os(name).filter(|_| !args.stop_with_parent);
     let (inherited, token) = (variable("LAKEBED_CREDENTIALS"), variable("LAKEBED_TOKEN"));
@@ -99,6 +110,7 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
         tenant: part(connection.tenant, "tenant")?,
         name: part(connection.branch, "branch")?,
     };
+    peers.clone_from(&named.controllers);
     if only_check {
         config.own_connection()?;
         config.shim.metadata().context("`shim`")?;
@@ -119,12 +131,13 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
         permissions::make_private(&log);
     }
     if let Some(target) = target {
-        return compute_replica::run(config, pg_bin_given, (named, target), shutdown).await;
+        return compute_replica::run(config, pg_bin_given, (named, target), shutdown, peers).await;
     }
     let branch = tokio::select! {
         branch = named.first_answer() => branch?,
         () = shutdown.cancelled() => return Ok(()),
     };
+    peers.extend(branch.safekeepers.values().cloned());
     if let Some(found) = installed::for_compute(pg_bin_given.then(|| config.pg_bin.clone()), branch.version) {
         config.pg_bin = found;
     }
@@ -195,9 +208,9 @@ pub async fn run(args: ComputeRunArgs) -> anyhow::Result<()> {
     };
     let error = match ended {
         Ended::Stopped => return Ok(()),
-        Ended::Revoked(revoked) => anyhow!("Postgres was stopped: {revoked}"),
+        Ended::Revoked(revoked) => anyhow!(revoked).context("Postgres was stopped"),
         Ended::Fenced(term) => bail!("fenced: another compute took over this branch in term {term}"),
-        Ended::Postgres(status) if status.ends_with("status: 0") => {
+        Ended::Postgres(_) if inspect.has_shut_down() => {
             let error = anyhow!(
                 "Postgres was shut down directly, for example by pg_ctl, which cannot restart it; start the compute again"
             );

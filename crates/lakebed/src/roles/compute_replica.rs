@@ -37,12 +37,13 @@ pub fn target(config: &ComputeConfig) -> anyhow::Result<Option<Target>> {
     }))
 }
 
-/// Runs until a signal, or until the replica cannot continue.
+/// Runs until a signal, or until the replica cannot continue. Adds the addresses of its safekeepers to `peers`.
 pub async fn run(
     mut config: ComputeConfig,
     pg_bin_given: bool,
     (named, target): (Named, Target),
     shutdown: CancellationToken,
+    peers: &mut Vec<String>,
 ) -> anyhow::Result<()> {
     let (admin, name, process) = (
         AdminAddress::of(&config),
@@ -50,7 +51,11 @@ pub async fn run(
         compute_process(&config),
     );
     let address = format!("{}:{}", config.pg_listen, config.pg_port);
-    let key = async { anyhow::Ok(KeyWatch::of(&named.first_answer_as(true).await?.0)) };
+    let key = async {
+        let (branch, _) = named.first_answer_as(true).await?;
+        peers.extend(branch.safekeepers.values().cloned());
+        anyhow::Ok(KeyWatch::of(&branch))
+    };
     let Some(key) = shutdown.run_until_cancelled(key).await.transpose()? else {
         return Ok(());
     };
@@ -90,6 +95,7 @@ pub async fn run(
         }
         Ended::Renamed => anyhow!("branch {name} was restored, re-created or deleted"),
         Ended::History(reason) => anyhow!("its history lease expired ({reason})"),
+        Ended::Revoked(revoked) => revoked.into(),
         other => anyhow!("{other}"),
     };
     Err(error.context(RestartReplica))

@@ -7,6 +7,7 @@ mod compaction;
 pub mod compute;
 mod compute_admin;
 pub mod compute_config;
+mod compute_exit;
 pub mod compute_replica;
 pub mod controller;
 mod controller_probe;

@@ -5,14 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 use lakebed_agent::computes::Wanted;
-use lakebed_agent::endpoints::{Agent, PASSWORDS_HINT};
+use lakebed_agent::endpoints::Agent;
 use lakebed_agent::layout::{Layout, PASSWORD_VARIABLE};
 use lakebed_agent::progress::Step;
 use lakebed_agent::tenant::{BRANCH, first_branch};
 use lakebed_control_client::controller::{connect_any, told};
 use lakebed_control_client::endpoint::{self, Login};
+use lakebed_proto::reason::Reason;
 use lakebed_proto::v1::{self, EndpointAction};
 use tonic::Code;
 
@@ -81,17 +82,14 @@ pub async fn start_direct(agent: &Arc<Agent>, port: u16) -> anyhow::Result<Strin
         ..Default::default()
     };
     let compute = agent.start_by_hand(first_branch(), wanted).await;
-    let compute = compute.map_err(|status| anyhow!("{}", status.message()))?;
+    let compute = compute.map_err(|status| Reason::of(&status).error(status.message()))?;
     crate::client::compute::print_notices(&compute);
     Ok(compute.connection)
 }
 
 /// Whether the remedy for a failed start needs a running tier.
 pub fn is_repairable(error: &anyhow::Error) -> bool {
-    let message = format!("{error:#}");
-    [lakebed_pghost::REPAIR_HINT, PASSWORDS_HINT]
-        .iter()
-        .any(|hint| message.contains(hint))
+    lakebed_agent::exit_report::reason_of(error).may_be_branch()
 }
 
 async fn control(layout: &Layout, request: v1::ControlRequest) -> anyhow::Result<v1::EndpointInfo> {
@@ -100,7 +98,8 @@ async fn control(layout: &Layout, request: v1::ControlRequest) -> anyhow::Result
         let (_, mut client) = connect_any(&layout.controllers()).await?;
         match client.control_endpoint(request.clone()).await {
             Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {}
-            result => return Ok(result.map_err(told)?.into_inner()),
+            Err(status) => bail!(Reason::received(&status).error(told(status).to_string())),
+            Ok(response) => return Ok(response.into_inner()),
         }
         // Each attempt is in the audit log.
         tokio::time::sleep(10 * POLL).await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lakebed_placement::Name;
 use lakebed_placement::liveness::{Heartbeat, Timeouts};
+use lakebed_proto::reason::Reason;
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1::{self, EndpointState};
 use tonic::Status;
@@ -25,6 +26,8 @@ pub(crate) struct Agent {
     process: u64,
     /// By endpoint; suspended ones are absent.
     reports: BTreeMap<String, v1::EndpointStatus>,
+    /// The reported endpoints whose failure may be due to the host.
+    failed_on_host: BTreeSet<String>,
     /// The endpoints whose computes run or are about to, with their minimums.
     active: BTreeMap<String, Resources>,
     claims: BTreeMap<String, (Duration, Resources)>,
@@ -56,10 +59,6 @@ impl Agent {
     fn can_take(&self, endpoint: &str, minimum: Resources) -> bool {
         (self.has_room() || self.active.contains_key(endpoint)) && self.can_reserve(endpoint, minimum)
     }
-}
-
-fn is_host_failure(status: &v1::EndpointStatus) -> bool {
-    status.state() == EndpointState::Failed && lakebed_proto::health::is_host_failure(&status.message)
 }
 
 /// The agents by name.
@@ -110,7 +109,7 @@ impl Agents {
         if let Some(agent) = self.peers.get_mut(name) {
             self.orphans
                 .extend(agent.active.keys().map(|name| (name.clone(), now)));
-            (agent.reports, agent.active, agent.claims) = Default::default();
+            (agent.reports, agent.failed_on_host, agent.active, agent.claims) = Default::default();
         }
     }
 
@@ -119,6 +118,7 @@ impl Agents {
         &mut self,
         name: &Name,
         request: v1::RegisterAgentRequest,
+        reasons: &BTreeMap<String, Reason>,
         minimums: &BTreeMap<&str, Resources>,
     ) -> Result<(), Status> {
         self.peers.check_room(name, MAX_AGENTS, "agents")?;
@@ -138,6 +138,7 @@ impl Agents {
             info,
             process: request.process,
             reports: BTreeMap::new(),
+            failed_on_host: BTreeSet::new(),
             active: claims
                 .iter()
                 .map(|(name, (_, minimum))| (name.clone(), *minimum))
@@ -151,10 +152,12 @@ impl Agents {
         let own = name;
         for v1::EndpointReport { name, status } in request.endpoints {
             let status = status.unwrap_or_default();
+            let is_host_failure = reasons.get(&name).is_some_and(|reason| reason.may_be_host());
             self.orphans.remove(&name);
             if status.state() == EndpointState::Running {
                 self.host_failures.remove(&name);
-            } else if is_host_failure(&status) {
+            } else if is_host_failure {
+                agent.failed_on_host.insert(name.clone());
                 self.host_failures
                     .entry(name.clone())
                     .or_default()
@@ -164,7 +167,7 @@ impl Agents {
                 .map(|minimum| minimum.copied().unwrap_or_default());
             match status.state() {
                 // An agent reports the last failure until its next attempt has begun.
-                EndpointState::Failed if claimed != Resources::NONE && !is_host_failure(&status) => None,
+                EndpointState::Failed if claimed != Resources::NONE && !is_host_failure => None,
                 EndpointState::Failed => agent.active.remove(&name),
                 _ => agent
                     .active
@@ -251,9 +254,7 @@ impl Agents {
             .peers
             .get(agent)
             .filter(|agent| !agent.active.contains_key(endpoint));
-        agent
-            .and_then(|agent| agent.reports.get(endpoint))
-            .is_some_and(is_host_failure)
+        agent.is_some_and(|agent| agent.failed_on_host.contains(endpoint))
     }
 
     /// An operator asks for a start, perhaps after repairing a host that had failed it.
@@ -423,7 +424,7 @@ mod tests {
             endpoints: endpoints.iter().map(report).collect(),
             ..Default::default()
         };
-        agents.record(&name(agent), request, &BTreeMap::new())
+        agents.record(&name(agent), request, &BTreeMap::new(), &BTreeMap::new())
     }
 
     #[test]

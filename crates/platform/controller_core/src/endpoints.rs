@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
 use lakebed_placement::{Name, State, TimelineState};
+use lakebed_proto::reason::Heartbeat;
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
 use tonic::Status;
@@ -278,12 +279,29 @@ pub struct Orders<'a> {
     pub start: Vec<String>,
 }
 
-/// Takes an agent's heartbeat. The leader must have confirmed that `state` is current, or its answer would stop computes.
+/// [`take_heartbeat`] for an agent that sends no reasons.
 pub fn heartbeat<'a>(
+    leader: &mut Leader,
+    state: &'a State,
+    agent: &Name,
+    request: v1::RegisterAgentRequest,
+) -> Result<Orders<'a>, Status> {
+    take_heartbeat(
+        leader,
+        state,
+        agent,
+        Heartbeat::decode(tonic::Request::new(request)),
+    )
+}
+
+/// Takes an agent's heartbeat. The leader must have confirmed that `state` is current, or its answer would stop computes.
+pub fn take_heartbeat<'a>(
     Leader { agents, index, .. }: &mut Leader,
     state: &'a State,
     agent: &Name,
-    mut request: v1::RegisterAgentRequest,
+    Heartbeat {
+        mut request, reasons, ..
+    }: Heartbeat,
 ) -> Result<Orders<'a>, Status> {
     let mut keep: Vec<Located<'a>> = Vec::new();
     request.endpoints.retain(|report| {
@@ -296,7 +314,7 @@ pub fn heartbeat<'a>(
         own.is_some()
     });
     let minimums = keep.iter().map(|found| (found.name.as_str(), minimum(*found)));
-    agents.record(agent, request, &minimums.collect())?;
+    agents.record(agent, request, &reasons, &minimums.collect())?;
     // A new leader must not know an agent without knowing that it is draining.
     agents.drains.read(state);
     let start = agents.due.get(agent).cloned().unwrap_or_default();
@@ -338,6 +356,7 @@ pub fn claim(
              controllers, or reset or restore the branch and set its passwords again"
         )));
     }
+    crate::hidden_settings::check(found)?;
     check_room(agents, found, agent, minimum(found))?;
     agents.claimed(agent, name.as_str(), minimum(found));
     Ok(match endpoint.taken_over_unix_micros {

@@ -151,6 +151,7 @@ pub fn protect(routes: Routes, limit: usize) -> Routes {
     routes
         .into_axum_router()
         .layer(middleware::from_fn_with_state(limit, guard))
+        .layer(middleware::map_response(crate::reason::announce))
         .into()
 }
 

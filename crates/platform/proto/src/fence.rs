@@ -7,7 +7,7 @@ use lakebed_types::fence::{Fence, FencingToken};
 use tonic::metadata::MetadataMap;
 use tonic::{IntoRequest, Request, Status};
 
-const KEY: &str = "lakebed-fencing-token";
+use crate::metadata::FENCING_TOKEN;
 
 /// A request with a token.
 pub fn request<T>(message: impl IntoRequest<T>, token: FencingToken) -> Request<T> {
@@ -22,17 +22,20 @@ pub fn issued(status: &Status) -> Option<FencingToken> {
 }
 
 fn write(metadata: &mut MetadataMap, token: FencingToken) {
-    metadata.insert(KEY, token.to_string().parse().expect("digits and a hyphen"));
+    metadata.insert(
+        FENCING_TOKEN,
+        token.to_string().parse().expect("digits and a hyphen"),
+    );
 }
 
 fn read(metadata: &MetadataMap) -> Result<Option<FencingToken>, Status> {
-    let Some(value) = metadata.get(KEY) else {
+    let Some(value) = metadata.get(FENCING_TOKEN) else {
         return Ok(None);
     };
     let token = value.to_str().ok().and_then(|text| text.parse().ok());
     token
         .map(Some)
-        .ok_or_else(|| Status::invalid_argument(format!("{KEY} is malformed")))
+        .ok_or_else(|| Status::invalid_argument(format!("{FENCING_TOKEN} is malformed")))
 }
 
 /// The fence of a service. Clones share it.

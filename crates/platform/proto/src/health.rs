@@ -6,6 +6,8 @@ use std::time::Duration;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request};
 
+use crate::reason::{Reason, Topic};
+
 /// The interval between reports, and the time that a check may take.
 pub const ROUND: Duration = Duration::from_secs(2);
 /// The most peers that a process probes in one round.
@@ -34,7 +36,7 @@ pub async fn probe(address: &str) -> Result<(), String> {
     client.ready().await.map_err(|error| cause(&error))?;
     let mut request = Request::new(());
     let padding = "X".repeat(PADDING_BYTES).parse().expect("ASCII");
-    request.metadata_mut().insert("lakebed-padding", padding);
+    request.metadata_mut().insert(crate::metadata::PADDING, padding);
     // No node has this method, so those of every release respond alike.
     let path = PathAndQuery::from_static("/lakebed.v1.NodeHealth/Probe");
     match client
@@ -46,24 +48,7 @@ pub async fn probe(address: &str) -> Result<(), String> {
     }
 }
 
-/// Whether a compute's error blames its host, so that another agent may succeed. A compute is a program with a log, and
-/// much of that is from Postgres, so there is only the text to go by.
+/// Whether the error of a compute that reported no reason blames its host. Otherwise use [`Reason::may_be_host`].
 pub fn is_host_failure(message: &str) -> bool {
-    const CAUSES: [&str; 12] = [
-        "No space left on device",
-        "Disk quota exceeded",
-        "Read-only file system",
-        "Too many open files",
-        "error while loading shared libraries",
-        "failed to lookup address information",
-        // The binaries are missing, or of another version.
-        "(--pg-bin)",
-        "incomplete PostgreSQL installation",
-        // Only in Lakebed's own wording. From Postgres, these can mean a bad setting or an unavailable page.
-        "Input/output error (os error",
-        "Permission denied (os error",
-        "Cannot allocate memory (os error",
-        "Resource temporarily unavailable (os error",
-    ];
-    CAUSES.iter().any(|cause| message.contains(cause))
+    crate::compat::mentions(message, Topic::Reason(Reason::HostFailure))
 }

@@ -8,16 +8,20 @@
 pub mod access;
 pub mod branch_import;
 pub mod canned;
+mod compat;
 pub mod convert;
 pub mod differences;
 pub mod epoch;
 pub mod fed;
 pub mod fence;
 pub mod health;
+pub mod metadata;
 pub mod outbound;
 pub mod quorum;
+pub mod reason;
 pub mod resources;
 pub mod round;
+pub mod settings;
 pub mod stream;
 
 pub use lakebed_transport::{connect, connect_lazy, frame};

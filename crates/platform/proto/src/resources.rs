@@ -9,7 +9,7 @@ pub const MIN_CPU_MILLIS: &str = "lakebed.min_cpu_millis";
 /// The endpoint setting that holds its minimum of memory. Not for Postgres.
 pub const MIN_MEMORY_BYTES: &str = "lakebed.min_memory_bytes";
 /// Metadata of an agent's heartbeat.
-const CAPACITY_HEADERS: [&str; 2] = ["lakebed-cpu-millis", "lakebed-memory-bytes"];
+const CAPACITY_HEADERS: [&str; 2] = [crate::metadata::CPU_MILLIS, crate::metadata::MEMORY_BYTES];
 
 /// Whether a setting holds a minimum.
 pub fn is_minimum(setting: &str) -> bool {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Request metadata of a gateway that takes part in handovers.
-pub const HANDOVER_HEADER: &str = "lakebed-handover";
+pub const HANDOVER_HEADER: &str = crate::metadata::HANDOVER;
 /// The time that a gateway has to examine its sessions, in addition to [`Handover::wait`].
 pub const EXAMINE_TIME: Duration = Duration::from_secs(15);
 /// The least time for which a gateway holds its clients after its answer was due.

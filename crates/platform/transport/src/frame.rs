@@ -29,6 +29,8 @@ const READ_BYTES: usize = 64 << 10;
 const LEAST_READ_BYTES: usize = 4 << 10;
 /// A reason that is longer is cut.
 const MAX_REASON_BYTES: usize = 4 << 10;
+/// Longer details are dropped, so that the end of a stream stays below 8 KiB.
+const MAX_DETAILS_BYTES: usize = 3 << 10;
 
 const MESSAGE: u8 = 1;
 const END: u8 = 2;
@@ -42,6 +44,17 @@ pub struct StreamEnd {
     /// The status message.
     #[prost(string, tag = "2")]
     pub reason: String,
+}
+
+/// [`StreamEnd`] as it is sent, with a field that the released type lacks.
+#[derive(Message)]
+struct DetailedEnd {
+    #[prost(uint32, tag = "1")]
+    code: u32,
+    #[prost(string, tag = "2")]
+    reason: String,
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    details: Option<Bytes>,
 }
 
 /// A frame that arrived.
@@ -96,7 +109,9 @@ pub fn put(message: &impl Message, out: &mut BytesMut) -> Result<(), FrameError>
 pub fn put_end(status: &Status, out: &mut BytesMut) {
     let reason = status.message();
     let cut = reason.floor_char_boundary(MAX_REASON_BYTES.min(reason.len()));
-    let end = StreamEnd {
+    let details = Some(status.details()).filter(|details| details.len() <= MAX_DETAILS_BYTES);
+    let end = DetailedEnd {
+        details: Some(Bytes::copy_from_slice(details.unwrap_or_default())),
         code: status.code() as u32,
         reason: reason.get(..cut).unwrap_or_default().to_owned(),
     };
@@ -167,6 +182,7 @@ impl Header {
 pub struct Inbound {
     bytes: BytesMut,
     most: usize,
+    end_details: Option<Bytes>,
 }
 
 impl Default for Inbound {
@@ -181,7 +197,13 @@ impl Inbound {
         Inbound {
             bytes: BytesMut::new(),
             most: most.min(MAX_BODY_BYTES),
+            end_details: None,
         }
+    }
+
+    /// The status details of the stream's end, once that was returned. `None` if an older release sent it.
+    pub fn end_details(&self) -> Option<&[u8]> {
+        self.end_details.as_deref()
     }
 
     /// Reads what has arrived at a socket, at least a byte; 0 at its end. Nothing is lost when this is given up.
@@ -243,7 +265,15 @@ impl Inbound {
         }
         match kind {
             MESSAGE => Ok(Some(Frame::Message(M::decode(body)?))),
-            END => Ok(Some(Frame::End(StreamEnd::decode(body)?))),
+            END => {
+                let DetailedEnd {
+                    code,
+                    reason,
+                    details,
+                } = DetailedEnd::decode(body)?;
+                self.end_details = details;
+                Ok(Some(Frame::End(StreamEnd { code, reason })))
+            }
             other => Err(FrameError::Kind(other)),
         }
     }

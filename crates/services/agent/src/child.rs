@@ -8,13 +8,16 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lakebed_input::rfc3339;
+use lakebed_proto::health::is_host_failure;
+use lakebed_proto::reason::{Failure, Reason};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
-use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
-use tokio::process::{Child, Command};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader, Lines, Take};
+use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::error::Elapsed;
 use tokio_util::sync::CancellationToken;
 
+use crate::exit_report;
 use crate::spawner::spawn;
 
 /// How long a daemon may take until it serves.
@@ -25,6 +28,9 @@ const END: Duration = Duration::from_secs(45);
 pub const COMPUTE_END: Duration = Duration::from_secs(600);
 /// Pause before one that died is started again.
 const AGAIN: Duration = Duration::from_secs(1);
+/// Limits the wait for an exit report, in case a descendant of a killed child keeps the pipe open.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_OUTPUT_BYTES: u64 = 64 << 20;
 
 /// What a role says when it serves.
 #[derive(Clone, Debug, Deserialize)]
@@ -53,6 +59,7 @@ pub struct Recipe {
 #[derive(Debug)]
 pub struct Running {
     child: Child,
+    output: Lines<BufReader<Take<ChildStdout>>>,
     name: String,
     log: PathBuf,
     /// What it said.
@@ -94,7 +101,8 @@ impl Recipe {
             .await
             .with_context(|| format!("starting {}", self.name))?;
         let out = child.stdout.take().context("its standard output")?;
-        let ready = ready_line(out, READY);
+        let mut output = BufReader::new(out.take(MAX_OUTPUT_BYTES)).lines();
+        let ready = ready_line(&mut output, READY);
         let Some(line) = cancel.run_until_cancelled(ready).await else {
             let _ = child.kill().await;
             bail!(
@@ -114,18 +122,23 @@ impl Recipe {
                 );
             }
         };
-        let Some(line) = line else {
+        let reported = line.as_deref().and_then(exit_report::parse);
+        let (Some(line), None) = (line, reported) else {
             let status = child.wait().await?;
-            bail!(
-                "{} failed to start ({status}): {}",
-                self.name,
-                last_message(&self.log)
-            );
+            let message = last_message(&self.log);
+            let reason = match reported {
+                Some(reason) => reason,
+                // An older release, or a failure before `main`. After a signal, the log ends with an unrelated line.
+                None if status.code().is_some() && is_host_failure(&message) => Reason::HostFailure,
+                None => Reason::Unspecified,
+            };
+            bail!(reason.error(format!("{} failed to start ({status}): {message}", self.name)));
         };
         let ready = serde_json::from_str(&line)
             .with_context(|| format!("unexpected output from {}: `{line}`", self.name))?;
         Ok(Running {
             child,
+            output,
             name: self.name.clone(),
             log: self.log.clone(),
             ready,
@@ -172,6 +185,16 @@ impl Running {
         }
     }
 
+    /// As [`Running::ended`], with the reason from its exit report.
+    pub(crate) async fn failed(&mut self) -> Failure {
+        let message = self.ended().await;
+        let reported = match tokio::time::timeout(REPORT_TIMEOUT, self.output.next_line()).await {
+            Ok(Ok(Some(line))) => exit_report::parse(&line),
+            _ => None,
+        };
+        reported.unwrap_or_default().error(message)
+    }
+
     /// Stops it in order; kills it when that takes too long.
     pub async fn stop(mut self, timeout: Duration) {
         let pid = self
@@ -190,10 +213,9 @@ impl Running {
 
 /// A compute prints an empty line if it must wait for a rebooting safekeeper, to stop cleanly. It then has time for both.
 async fn ready_line(
-    out: impl AsyncRead + Unpin,
+    lines: &mut Lines<BufReader<impl AsyncRead + Unpin>>,
     limit: Duration,
 ) -> Result<std::io::Result<Option<String>>, Elapsed> {
-    let mut lines = BufReader::new(out).lines();
     match tokio::time::timeout(limit, lines.next_line()).await? {
         Ok(Some(line)) if line.is_empty() => tokio::time::timeout(2 * COMPUTE_END, lines.next_line()).await,
         line => Ok(line),
@@ -236,8 +258,9 @@ mod tests {
     async fn only_a_compute_that_announces_its_stop_outlasts_the_limit() {
         let ((_hung, silent), (mut stopping, announced)) = (tokio::io::duplex(1), tokio::io::duplex(1));
         stopping.write_all(b"\n").await.unwrap();
-        let (ended, ()) = tokio::join!(ready_line(announced, Duration::ZERO), async {
-            assert!(ready_line(silent, Duration::from_millis(20)).await.is_err());
+        let [mut silent, mut announced] = [silent, announced].map(|out| BufReader::new(out).lines());
+        let (ended, ()) = tokio::join!(ready_line(&mut announced, Duration::ZERO), async {
+            assert!(ready_line(&mut silent, Duration::from_millis(20)).await.is_err());
             drop(stopping);
         });
         assert!(matches!(ended, Ok(Ok(None))), "{ended:?}");

@@ -17,16 +17,18 @@ use lakebed_fs::owner::{Owner, owner_of};
 use lakebed_pghost::own_user::CLIENT_SOCKETS;
 use lakebed_pghost::programs::version_of;
 use lakebed_pghost::{ADMIN_ROLE_VARIABLE, installed};
+use lakebed_proto::reason::{Failure, Reason};
 use lakebed_proto::resources::is_minimum;
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
 use lakebed_types::Lsn;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::cgroup::{self, Cgroup, Limits};
 use crate::child::{COMPUTE_END, Recipe};
 use crate::config::IsolationConfig;
 use crate::endpoints::credentials;
+use crate::exit_report;
 use crate::lock;
 use crate::ports::{Reservation, usual_port};
 use crate::server_logs::ServerLogs;
@@ -123,6 +125,7 @@ pub(crate) struct Process {
     /// The request named `pg_bin`, so the binaries of no other version may stand in.
     is_pg_bin_wanted: bool,
     info: Mutex<v1::ComputeInfo>,
+    reason: Mutex<Reason>,
     pinned: AtomicBool,
     stop: CancellationToken,
 }
@@ -130,6 +133,11 @@ pub(crate) struct Process {
 impl Process {
     pub fn info(&self) -> v1::ComputeInfo {
         lock(&self.info).clone()
+    }
+
+    /// Why it has failed.
+    pub fn reason(&self) -> Reason {
+        *lock(&self.reason)
     }
 
     /// The status and body of a response of its admin service.
@@ -209,14 +217,16 @@ impl Process {
         )))
     }
 
-    fn finish(&self, failure: Option<String>) {
+    fn finish(&self, failure: Option<Failure>) {
         let mut info = lock(&self.info);
         info.set_state(if failure.is_some() {
             ComputeState::Failed
         } else {
             ComputeState::Stopped
         });
-        info.message = failure.unwrap_or_default();
+        (*lock(&self.reason), info.message) = failure
+            .map(|failure| (failure.reason, failure.message))
+            .unwrap_or_default();
         (info.connection, info.admin, info.notices) = Default::default();
         self.cgroup.remove();
         self.ended.cancel();
@@ -282,7 +292,8 @@ impl Computes {
         lease
             .await
             .map(Some)
-            .map_err(|error| Status::unavailable(format!("cannot give the compute a user ID: {error:#}")))
+            .context("cannot give the compute a user ID")
+            .map_err(|error| exit_report::status(Code::Unavailable, error))
     }
 
     fn directory(&self, key: &Key) -> PathBuf {
@@ -390,13 +401,13 @@ impl Computes {
             0 => Reservation::preferring(preferred.unwrap_or(0)),
             port => Reservation::exactly(port, "--port"),
         });
-        let reserved = reserved.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
+        let reserved = reserved.map_err(|error| exit_report::status(Code::FailedPrecondition, error))?;
         let directory = self.directory(&key);
         if let Some(endpoint) = endpoint {
             // Before the lease, which may empty the directory.
-            tokio::task::block_in_place(|| self.server_logs.assign(&directory, endpoint)).map_err(
-                |error| Status::unavailable(format!("cannot prepare the log of Postgres: {error}")),
-            )?;
+            tokio::task::block_in_place(|| self.server_logs.assign(&directory, endpoint))
+                .context("cannot prepare the log of Postgres")
+                .map_err(|error| exit_report::status(Code::Unavailable, error))?;
         }
         let holder = endpoint.map(|endpoint| format!("endpoint {} {}", endpoint.id, endpoint.name));
         let lease = self.lease(&directory, &holder.unwrap_or_default()).await?;
@@ -437,6 +448,7 @@ impl Computes {
             is_pg_bin_wanted: wanted.pg_bin.is_some(),
             pg_bin: wanted.pg_bin.or(had).or_else(|| self.common.pg_bin.clone()),
             info: Mutex::new(info),
+            reason: Mutex::default(),
             pinned: pinned.into(),
             stop: CancellationToken::new(),
         });
@@ -454,9 +466,10 @@ impl Computes {
                 if let Some(lease) = lease {
                     lease.release_unless_in_use().await;
                 }
-                process.finish(Some(format!("{error:#}")));
+                let status = exit_report::status(Code::Unavailable, error);
+                process.finish(Some(Reason::of(&status).error(status.message())));
                 files::discard_after_exit(&process.directory).await;
-                return Err(Status::unavailable(format!("{error:#}")));
+                return Err(status);
             }
         };
         {
@@ -473,7 +486,7 @@ impl Computes {
                     running.stop(COMPUTE_END).await;
                     None
                 }
-                ended = running.ended() => Some(ended),
+                failure = running.failed() => Some(failure),
             };
             if let Some(failure) = &failure {
                 eprintln!("{} exited: {failure}", watched.key.describe());
@@ -559,6 +572,7 @@ impl Computes {
                 (cgroup::VARIABLE, process.cgroup.variable()),
                 crate::binaries::variable(common, process.is_pg_bin_wanted),
                 (GIVE_UP_ROOT, "1".to_owned()),
+                (exit_report::VARIABLE, "1".to_owned()),
                 (ADMIN_ROLE_VARIABLE, process.options.admin_role.clone()),
             ],
             name: process.key.describe(),

@@ -29,8 +29,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use lakebed_page_client::key_watch::KEY_REVOKED;
-use lakebed_proto::health::is_host_failure;
+use lakebed_proto::reason::Reason;
 use lakebed_proto::v1::{self, ComputeState, EndpointState};
 use lakebed_transport::Backoff;
 use prometheus_client::metrics::counter::Counter;
@@ -67,6 +66,8 @@ const SLOT_MEMORY: Duration = Duration::from_secs(7 * 86_400);
 struct Slot {
     /// Held to start, suspend or attach to the compute.
     changing: tokio::sync::Mutex<()>,
+    /// The request ID and the result of the last handover. Held during one, and taken before `changing`.
+    replaced: tokio::sync::Mutex<Option<(Vec<u8>, v1::ComputeReplacement)>>,
     state: Mutex<SlotState>,
 }
 
@@ -111,6 +112,11 @@ impl Slot {
     }
 
     fn status(&self) -> v1::EndpointStatus {
+        self.report().0
+    }
+
+    /// Its status, with the reason if that is a failure.
+    fn report(&self) -> (v1::EndpointStatus, Option<Reason>) {
         let (run, state) = (self.run(), lock(&self.state));
         let of = |state: EndpointState| v1::EndpointStatus {
             state: state.into(),
@@ -126,10 +132,12 @@ impl Slot {
             (None, None) => of(EndpointState::Suspended),
         };
         status.notices.extend(state.passwords.notice.clone());
-        v1::EndpointStatus {
-            starts: state.starts,
-            ..status
-        }
+        status.starts = state.starts;
+        let failure = state
+            .failure
+            .as_ref()
+            .filter(|_| status.state() == EndpointState::Failed);
+        (status, failure.map(|(_, failure)| Reason::of(failure)))
     }
 }
 
@@ -316,7 +324,7 @@ impl Agent {
             let start = async {
                 let wanted = lock(&slot.state).succession.to_start(endpoint.clone());
                 let process = self.computes.start(&target, Some(&wanted), by_hand).await;
-                process.map_err(|status| Status::aborted(status.message()))
+                process.map_err(|status| Reason::of(&status).status(Code::Aborted, status.message()))
             };
             let process = self.start_with_passwords(slot, &endpoint, start).await?;
             Ok::<_, Status>(self.watch(slot, endpoint, process).await)
@@ -340,11 +348,11 @@ impl Agent {
         match started {
             Err(status)
                 if status.code() == Code::Aborted
-                    && is_host_failure(status.message())
+                    && Reason::of(&status).may_be_host()
                     && may_move
                     && slot.is_moved().await =>
             {
-                Err(Status::failed_precondition(status.message()))
+                Err(Reason::of(&status).status(Code::FailedPrecondition, status.message()))
             }
             started => started,
         }
@@ -427,12 +435,15 @@ impl Agent {
             "the endpoint's compute exited"
         );
         self.metrics.failures.inc();
-        if run.process.is_pinned() && info.message.contains(KEY_REVOKED) {
+        if run.process.is_pinned() && run.process.reason() == Reason::KeyRevoked {
             self.restart_with_key(slot.clone(), run.clone());
         }
         let quick_failures = {
             let mut state = lock(&slot.state);
-            state.failure = Some((run.started, Status::aborted(info.message)));
+            state.failure = Some((
+                run.started,
+                run.process.reason().status(Code::Aborted, info.message),
+            ));
             state.quick_failures = if run.started.elapsed() < STEADY {
                 state.quick_failures + 1
             } else {
@@ -469,7 +480,8 @@ impl Agent {
                     .await
                 {
                     Err(status)
-                        if status.message().contains(KEY_REVOKED) || status.code() == Code::Unavailable => {}
+                        if Reason::of(&status) == Reason::KeyRevoked
+                            || status.code() == Code::Unavailable => {}
                     _ => return,
                 }
             }

@@ -17,6 +17,7 @@ pub mod computes;
 pub mod config;
 pub mod daemons;
 pub mod endpoints;
+pub mod exit_report;
 pub mod layout;
 pub mod misplaced_objects;
 pub mod ports;

@@ -12,4 +12,5 @@ pub mod postgres;
 pub mod programs;
 pub(crate) mod running;
 pub(crate) mod server_log;
+mod start_log;
 pub mod unused;

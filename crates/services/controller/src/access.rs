@@ -19,6 +19,7 @@ use lakebed_auth::token::Trust;
 use lakebed_auth::{Authority, Target};
 use lakebed_placement::access::Tokens;
 use lakebed_proto::access::{Audit, Call, Rule, Subject, method, peer, rule};
+use lakebed_proto::metadata::{CALLER, MADE};
 use lakebed_transport::Caller;
 use lakebed_types::TenantId;
 use tonic::service::Routes;
@@ -26,10 +27,7 @@ use tonic::{Code, Status};
 
 use crate::audit::Entry;
 use crate::controller::{Controller, MAX_REQUEST_BYTES};
-use crate::forward::{self, CALLER};
-
-/// On a response: what the call has made, for the audit log.
-const MADE: &str = "lakebed-made";
+use crate::forward;
 
 /// A response whose audit record describes what the call has `made`.
 pub(crate) fn with_audit_result<T>(message: T, made: &str) -> tonic::Response<T> {
@@ -51,7 +49,8 @@ pub(crate) fn protect(routes: Routes, controller: &Arc<Controller>) -> Routes {
     let routes = routes
         .into_axum_router()
         .layer(middleware::from_fn(forward::note_start))
-        .layer(middleware::from_fn_with_state(controller.clone(), authorize));
+        .layer(middleware::from_fn_with_state(controller.clone(), authorize))
+        .layer(middleware::map_response(lakebed_proto::reason::announce));
     let routes = forward::to_leader(routes.into(), controller.clone());
     routes
         .into_axum_router()
@@ -66,6 +65,19 @@ pub(crate) fn caller<T>(request: &tonic::Request<T>) -> Result<Caller, Status> {
         .get()
         .cloned()
         .ok_or_else(|| Status::internal("the request was not authenticated"))
+}
+
+/// The ID by which a repeat of a request is recognised, if the client has sent one.
+pub(crate) fn request_id<T>(request: &tonic::Request<T>) -> Result<Option<String>, Status> {
+    let Some(id) = request.metadata().get(lakebed_proto::metadata::REQUEST_ID) else {
+        return Ok(None);
+    };
+    match id.to_str() {
+        Ok(id) if (1..=255).contains(&id.len()) => Ok(Some(id.to_owned())),
+        _ => Err(Status::invalid_argument(
+            "a request ID must have 1 to 255 ASCII characters",
+        )),
+    }
 }
 
 async fn authenticate(

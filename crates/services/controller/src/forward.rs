@@ -18,6 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use lakebed_control_client::controllers::CONFIRM_LEADER;
 use lakebed_proto::access::{Forwarding, Rpc};
+use lakebed_proto::metadata::{CALLER, FORWARDED};
 use lakebed_transport::{Caller, with_causes};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
@@ -27,10 +28,6 @@ use tower::Service;
 use crate::controller::{Controller, LEADER_TIMEOUT, MAX_REQUEST_BYTES};
 
 const SERVICE: &str = "/lakebed.v1.Controller/";
-/// On a forwarded request: the original [`Caller`], as JSON in base64.
-pub(crate) const CALLER: &str = "lakebed-caller";
-/// Marks a request that is not to be passed on again.
-const FORWARDED: &str = "lakebed-forwarded";
 /// A leader that has handed over gets this long to finish a request.
 const SUCCESSION_GRACE: Duration = Duration::from_millis(300);
 /// Long enough for an election, and shorter than a client waits for its probe.

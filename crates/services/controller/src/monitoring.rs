@@ -23,7 +23,7 @@ use crate::service::status::cluster_status;
 
 /// The metrics of the whole cluster. Only the leader has them, so that no series is reported twice.
 pub fn sample(controller: &Arc<Controller>, samples: &mut Samples) {
-    let status = cluster_status(controller, false);
+    let (status, _) = cluster_status(controller, false);
     let Some(inventory) = inventory(controller, &status) else {
         return;
     };

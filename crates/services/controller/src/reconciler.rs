@@ -8,16 +8,20 @@
 
 mod call;
 pub(crate) mod keys;
+mod label;
 mod uploaded;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lakebed_controller_core::steps::{self, Effects};
 use lakebed_placement::plan::Action;
 use lakebed_placement::reconcile::{Completion, Scheduler, Step, due};
-use lakebed_placement::{Call, Command, Intent, NodeRole, State};
+use lakebed_placement::{Call, Command, Intent, NodeRole, Observed, State};
 use lakebed_proto::v1;
+use lakebed_types::TimelineId;
+use lakebed_types::fence::FencingToken;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
@@ -77,7 +81,7 @@ impl Reconciler {
         for step in self.scheduler.start(planned, now).into_iter().rev() {
             let controller = self.controller.clone();
             self.running.spawn(async move {
-                let completion = complete(&controller, &step).await;
+                let completion = steps::complete(&StepEffects(&controller), &step).await;
                 (step, completion)
             });
         }
@@ -172,6 +176,7 @@ impl Reconciler {
             });
         *lock(&self.controller.waiting) = Waiting {
             lines: lines.take(MAX_WAITING_SHOWN).collect(),
+            labels: retries.keys().take(MAX_WAITING_SHOWN).map(label::of).collect(),
             progress: progress.take(MAX_PROGRESS_SHOWN).collect(),
         };
     }
@@ -202,66 +207,54 @@ fn step_progress(call: &Call, progress: &Progress) -> v1::StepProgress {
     }
 }
 
-async fn complete(controller: &Controller, step: &Step) -> Completion<CallError> {
-    let Err(error) = take_step(controller, step).await else {
-        return Completion::Done;
-    };
-    if let Some(token) = error.issued_token()
-        && controller.raft.read_barrier(PROPOSE_TIMEOUT).await.is_ok()
-        && controller.raft_status().in_charge
-    {
-        return Completion::Fenced(token);
-    }
-    match &error {
-        CallError::Node(cause) if cause.may_still_arrive() => Completion::Unanswered(error),
-        _ => Completion::Incomplete(error),
-    }
-}
+struct StepEffects<'a>(&'a Controller);
 
-/// One step: a call and the command that remembers it, or a command alone.
-async fn take_step(controller: &Controller, step: &Step) -> Result<(), CallError> {
-    let intent = &step.intent;
-    match intent {
-        Intent::Propose(Command::TimelineReady { tenant, timeline, .. }) => {
-            controller.inherit_from_parent(*tenant, *timeline).await?
-        }
-        Intent::Propose(Command::BranchDetached { tenant, timeline }) => {
-            uploaded::wait(controller, *tenant, Some(*timeline)).await
-        }
-        Intent::Call(Call {
-            tenant,
-            action: Action::RetireShard { .. },
-            ..
-        }) => uploaded::wait(controller, *tenant, None).await,
-        _ => {}
+impl Effects for StepEffects<'_> {
+    type Error = CallError;
+
+    async fn await_backup(&self) -> Result<(), CallError> {
+        let is_stored = self.0.is_irrevocable().await;
+        is_stored.then_some(()).ok_or(CallError::NotBackedUp)
     }
-    let command = match intent {
-        Intent::Propose(command) => Some(command.clone()),
-        Intent::Call(call) => {
-            // A recovery from an older backup would look for what this deletes.
-            if call.action.is_destructive() && !controller.is_irrevocable().await {
-                return Err(CallError::NotBackedUp);
+
+    async fn prepare(&self, intent: &Intent) -> Result<(), CallError> {
+        match intent {
+            Intent::Propose(Command::TimelineReady { tenant, timeline, .. }) => {
+                self.0.inherit_from_parent(*tenant, *timeline).await?
             }
-            keys::precede(controller, call).await?;
-            let executed = call::execute(controller, call, step.token()).await;
-            let not_opened = executed
-                .inspect_err(|_| controller.observed.send_modify(|observed| observed.failed(call)))?;
-            tracing::info!(step = call::describe(intent), "done");
-            confirm(controller, &call.clone().without(&not_opened))
+            Intent::Propose(Command::BranchDetached { tenant, timeline }) => {
+                uploaded::wait(self.0, *tenant, Some(*timeline)).await
+            }
+            Intent::Call(Call {
+                tenant,
+                action: Action::RetireShard { .. },
+                ..
+            }) => uploaded::wait(self.0, *tenant, None).await,
+            _ => {}
         }
-    };
-    if let Some(command) = command {
-        controller.raft.propose(command, PROPOSE_TIMEOUT).await?;
-    }
-    Ok(())
-}
 
-fn confirm(controller: &Controller, call: &Call) -> Option<Command> {
-    let mut command = None;
-    controller
-        .observed
-        .send_modify(|observed| command = observed.done(call));
-    command
+        match intent {
+            Intent::Call(call) => keys::precede(self.0, call).await,
+            Intent::Propose(_) => Ok(()),
+        }
+    }
+
+    async fn call(&self, call: &Call, token: FencingToken) -> Result<Vec<TimelineId>, CallError> {
+        let executed = call::execute(self.0, call, token).await;
+        executed.inspect(|_| tracing::info!(step = call::describe(&Intent::Call(call.clone())), "done"))
+    }
+
+    async fn propose(&self, command: Command) -> Result<(), CallError> {
+        Ok(self.0.raft.propose(command, PROPOSE_TIMEOUT).await.map(drop)?)
+    }
+
+    async fn leads(&self) -> bool {
+        self.0.raft.read_barrier(PROPOSE_TIMEOUT).await.is_ok() && self.0.raft_status().in_charge
+    }
+
+    fn observe(&self, change: impl FnOnce(&mut Observed)) {
+        self.0.observed.send_modify(change);
+    }
 }
 
 /// What a node is called in texts for people.

@@ -16,6 +16,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use lakebed_proto::metadata::{LAST_CRASH, PINNING};
 use lakebed_proto::round::{EXAMINE_TIME, HANDOVER_HEADER, HOLD_TIME, Handover, Kind};
 use lakebed_proto::v1;
 use lakebed_proto::v1::agent_client::AgentClient;
@@ -42,9 +43,6 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for sessions to close or park, and for the agent to end the stream afterwards.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_BLOCKERS: usize = 16;
-/// Tells the agent that this gateway can serve pinned backends.
-const PINNING_HEADER: &str = "lakebed-pinning";
-const LAST_CRASH_HEADER: &str = "lakebed-last-crash";
 
 #[derive(Clone, Debug)]
 pub enum Phase {
@@ -148,7 +146,7 @@ impl Link {
         let (requests, receiver) = mpsc::channel(16);
         send(&requests, ToAgent::Open(route.name.clone()));
         let mut request = Request::new(ReceiverStream::new(receiver));
-        for header in [PINNING_HEADER, HANDOVER_HEADER] {
+        for header in [PINNING, HANDOVER_HEADER] {
             request
                 .metadata_mut()
                 .insert(header, MetadataValue::from_static("1"));
@@ -165,7 +163,7 @@ impl Link {
             surveys: Arc::new(tokio::sync::Semaphore::new(MAX_SURVEYS)),
             handed_over: OnceLock::new(),
             last_crash: metadata
-                .get(LAST_CRASH_HEADER)
+                .get(LAST_CRASH)
                 .and_then(|value| value.to_str().ok()?.parse().ok()),
             changed: Notify::new(),
         });

@@ -18,6 +18,7 @@ use futures::future::BoxFuture;
 use lakebed_crypto::Keyring;
 use lakebed_proto::access::protect;
 use lakebed_proto::fence::Admission;
+use lakebed_proto::reason::Reason;
 use lakebed_proto::stream::{self, door::Door};
 use lakebed_proto::v1;
 use lakebed_proto::v1::safekeeper_server::SafekeeperServer;
@@ -378,8 +379,11 @@ impl Safekeeper {
     }
 
     pub(crate) fn unavailable() -> Status {
-        // Proposers recognise a planned stop by the code and the words "shutting down".
-        Status::unavailable("this safekeeper is shutting down: try again later")
+        // Older proposers recognise a planned stop by the code and the words "shutting down".
+        Reason::ShuttingDown.status(
+            tonic::Code::Unavailable,
+            "this safekeeper is shutting down: try again later",
+        )
     }
 
     fn read(&self) -> std::sync::RwLockReadGuard<'_, BTreeMap<Name, Arc<Timeline>>> {

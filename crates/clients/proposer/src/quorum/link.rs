@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{anyhow, bail, ensure};
 use lakebed_proto::differences::Answers;
 use lakebed_proto::frame::{self, Frame, Inbound};
+use lakebed_proto::reason::Reason;
 use lakebed_proto::stream;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{connect_lazy, v1};
@@ -95,13 +96,12 @@ async fn read_stream(
             let message: v1::AcceptorMessage = match frame {
                 Frame::Message(message) => message,
                 Frame::End(end) => {
-                    let status = frame::status(end);
+                    let (reason, status) = (Reason::of_stream_end(&inbound, &end), frame::status(end));
                     if status.code() == tonic::Code::DataLoss {
                         // The safekeeper could not decompress a batch.
                         *wire = WireWal::Plain;
                     }
-                    if status.code() == tonic::Code::Unavailable && status.message().contains("shutting down")
-                    {
+                    if status.code() == tonic::Code::Unavailable && reason == Reason::ShuttingDown {
                         emit(LinkEventKind::ShuttingDown).await?;
                     }
                     bail!("{}", status.message());

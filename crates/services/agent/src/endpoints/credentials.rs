@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::Context;
 use lakebed_fs::atomic;
 use lakebed_proto::v1;
 use lakebed_transport::Security;
@@ -54,7 +55,8 @@ impl Agent {
         });
         written
             .map(drop)
-            .map_err(|error| Status::aborted(format!("cannot write to {}: {error}", directory.display())))
+            .with_context(|| format!("cannot write to {}", directory.display()))
+            .map_err(|error| crate::exit_report::status(tonic::Code::Aborted, error))
     }
 
     /// Replaces tokens that are old or revoked, and removes those of stopped computes. Never returns.

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lakebed_proto::reason::Heartbeat;
 use lakebed_proto::v1::{self, EndpointState};
 use tonic::Status;
 
@@ -18,36 +19,43 @@ const RETRY: Duration = Duration::from_millis(200);
 const SWEEP: Duration = Duration::from_secs(3600);
 
 impl Agent {
-    pub(super) fn reports(&self) -> Vec<v1::EndpointReport> {
-        let all = self.slots().into_iter().map(|(name, slot)| (name, slot.status()));
-        let active = all.filter(|(_, status)| status.state() != EndpointState::Suspended);
-        active
-            .map(|(name, status)| v1::EndpointReport {
-                name,
-                status: Some(status),
-            })
-            .collect()
+    pub(super) fn reports(&self) -> Heartbeat {
+        let mut heartbeat = Heartbeat::default();
+        for (name, slot) in self.slots() {
+            let (status, reason) = slot.report();
+            if status.state() != EndpointState::Suspended {
+                heartbeat
+                    .reasons
+                    .extend(reason.map(|reason| (name.clone(), reason)));
+                heartbeat.request.endpoints.push(v1::EndpointReport {
+                    name,
+                    status: Some(status),
+                });
+            }
+        }
+        heartbeat
     }
 
     async fn register(
         &self,
-        endpoints: Vec<v1::EndpointReport>,
+        mut heartbeat: Heartbeat,
         stopping: bool,
     ) -> Result<v1::RegisterAgentResponse, Status> {
-        let mut request = tonic::Request::new(v1::RegisterAgentRequest {
+        heartbeat.request = v1::RegisterAgentRequest {
             agent: Some(self.info.clone()),
             process: self.process,
-            endpoints,
+            endpoints: heartbeat.request.endpoints,
             stopping,
             vitals: lakebed_admin::vitals::current(),
-        });
+        };
+        let mut request = heartbeat.encode();
         cgroup::capacity().write_capacity(request.metadata_mut());
         self.controllers
             .call(async |mut client| client.register_agent(request).await)
             .await
     }
 
-    pub(super) async fn say_goodbye(&self, running: Vec<v1::EndpointReport>) {
+    pub(super) async fn say_goodbye(&self, running: Heartbeat) {
         // Without it, the controllers notice the silence.
         let released = self.register(running, true).await.unwrap_or_default().endpoints;
         if let Err(error) = tokio::task::block_in_place(|| self.computes.server_logs.release(&released)) {
@@ -66,7 +74,12 @@ impl Agent {
                 .map(|(name, slot)| (name, slot.run(), slot))
                 .collect();
             let reports = self.reports();
-            let reported: Vec<String> = reports.iter().map(|report| report.name.clone()).collect();
+            let reported: Vec<String> = reports
+                .request
+                .endpoints
+                .iter()
+                .map(|report| report.name.clone())
+                .collect();
             let answer = self.register(reports, false).await.and_then(|answer| {
                 match cluster.is_empty() || answer.cluster == cluster || before.iter().all(|(_, run, _)| run.is_none()) {
                     true => Ok(answer),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lakebed_control_client::endpoint::{FORCE_ISOLATION, NOTICE_HEADER, PASSWORDS_FROM};
+use lakebed_proto::reason::Reason;
 use lakebed_proto::v1::endpoint_passwords_server::EndpointPasswords;
 use lakebed_proto::{convert, v1};
 use tonic::metadata::MetadataValue;
@@ -47,6 +48,17 @@ fn source(endpoint: &v1::EndpointInfo) -> Option<(&str, &str)> {
 pub(super) fn timeline_of(endpoint: &v1::EndpointInfo) -> Result<String, Status> {
     let (_, timeline) = convert::timeline(endpoint.timeline.as_ref()).map_err(failed)?;
     Ok(timeline.to_string())
+}
+
+/// The error of a start whose passwords could not be carried over.
+fn explain(status: Status) -> Status {
+    let reason = match Reason::of(&status) {
+        _ if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) => return status,
+        Reason::KeyRevoked => Reason::KeyRevoked,
+        cause if cause.may_be_host() => Reason::HostOrBranch,
+        _ => Reason::BranchNeedsRepair,
+    };
+    reason.status(Code::Aborted, format!("{PASSWORDS_HINT}: {}", status.message()))
 }
 
 fn failed(error: impl std::fmt::Display) -> Status {
@@ -131,7 +143,9 @@ impl Agent {
         let mut start = std::pin::pin!(self.computes.start(&target, Some(&previous), None));
         let process = loop {
             match tokio::time::timeout(START_TIMEOUT, &mut start).await {
-                Ok(started) => break started.map_err(|status| failed(status.message()))?,
+                Ok(started) => {
+                    break started.map_err(|status| Reason::of(&status).attach(failed(status.message())))?;
+                }
                 Err(_) => self.computes.cancel_start(&Key::of(&previous)),
             }
         };
@@ -153,10 +167,6 @@ impl Agent {
         endpoint: &v1::EndpointInfo,
         start: impl Future<Output = Result<Arc<Process>, Status>>,
     ) -> Result<Arc<Process>, Status> {
-        let explain = |status: Status| match status.code() {
-            Code::Unavailable | Code::DeadlineExceeded => status,
-            _ => failed(format!("{PASSWORDS_HINT}: {}", status.message())),
-        };
         let before = self.previous_passwords(slot, endpoint).await.map_err(explain)?;
         let process = start.await?;
         if let Some(before) = before

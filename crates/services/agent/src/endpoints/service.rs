@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use lakebed_control_client::health::Checks;
 use lakebed_proto::access::protect;
+use lakebed_proto::metadata::{LAST_CRASH, PINNING};
 use lakebed_proto::round::HANDOVER_HEADER;
 use lakebed_proto::v1::agent_server::AgentServer;
 use lakebed_proto::v1::compute_logs_server::ComputeLogsServer;
@@ -36,9 +37,6 @@ use crate::lock;
 /// tonic's default.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 const NOTICES_TIMEOUT: Duration = Duration::from_millis(500);
-/// Sent by gateways that can serve the pool's pinned backends.
-const PINNING_HEADER: &str = "lakebed-pinning";
-const LAST_CRASH_HEADER: &str = "lakebed-last-crash";
 
 pub(super) struct Service(pub Arc<Agent>);
 
@@ -183,7 +181,7 @@ impl v1::agent_server::Agent for Service {
         &self,
         request: Request<Streaming<v1::GatewayMessage>>,
     ) -> Result<Response<Orders>, Status> {
-        let can_pin = request.metadata().contains_key(PINNING_HEADER);
+        let can_pin = request.metadata().contains_key(PINNING);
         let can_hand_over = request.metadata().contains_key(HANDOVER_HEADER);
         let mut inbound = request.into_inner();
         let first = tokio::time::timeout(PATIENCE, inbound.message())
@@ -203,7 +201,7 @@ impl v1::agent_server::Agent for Service {
         let (orders, run) = self.0.wake(&name, attach).await?;
         let mut response = Response::new(orders);
         if let Some(lsn) = super::restart::last_crash(&run).await {
-            response.metadata_mut().insert(LAST_CRASH_HEADER, lsn);
+            response.metadata_mut().insert(LAST_CRASH, lsn);
         }
         Ok(response)
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lakebed_control_client::endpoint::BRANCH_NOT_READY;
+use lakebed_proto::reason::Reason;
 use lakebed_proto::v1::supervisor_server::Supervisor;
 use lakebed_proto::v1::{self, ComputeState};
 use lakebed_transport::Backoff;
@@ -74,7 +74,7 @@ impl Agent {
                 Ok(endpoint) => return Ok(Some(endpoint)),
                 Err(status) => status,
             };
-            was_refused |= status.code() == Code::DataLoss || status.message().contains(BRANCH_NOT_READY);
+            was_refused |= status.code() == Code::DataLoss || Reason::of(&status) == Reason::BranchNotReady;
             if !was_refused {
                 return Ok(None);
             }

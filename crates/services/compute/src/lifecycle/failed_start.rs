@@ -10,6 +10,7 @@ use std::path::Path;
 
 use anyhow::Context;
 pub use lakebed_pghost::REPAIR_HINT;
+use lakebed_proto::reason::Reason;
 use lakebed_scratch::FAILED_START as RECORD;
 use lakebed_types::TimelineId;
 use lakebed_types::data_directory::is_inside;
@@ -19,6 +20,7 @@ use crate::config::ComputeConfig;
 use crate::configuration::config_files::{self, ConfigFiles, Snapshot};
 use crate::configuration::settings;
 use crate::lifecycle::data_dir::{Owner, configure, write_file};
+use crate::lifecycle::start_log;
 
 const MAX_LOG_BYTES: u64 = 64 << 10;
 const MAX_LOG_LINES: usize = 12;
@@ -129,8 +131,8 @@ impl FailedStart {
     }
 }
 
-/// What Postgres logged from `log_start` on, and what to do about it.
-pub(crate) fn explain(config: &ComputeConfig, log_start: u64) -> String {
+/// The reason of a failed start, and a text with what Postgres logged from `log_start` on and what to do about it.
+pub(crate) fn explain(config: &ComputeConfig, log_start: u64) -> (Reason, String) {
     let data = config.data_dir();
     let mut log = tail(&config.log_path(), log_start).unwrap_or_default();
     // With `logging_collector`, later errors are in the file named here.
@@ -141,19 +143,21 @@ pub(crate) fn explain(config: &ComputeConfig, log_start: u64) -> String {
     let lines: Vec<&str> = log.lines().collect();
     let log = lines[lines.len().saturating_sub(MAX_LOG_LINES)..].join("\n  ");
     let options = settings::options(&config.settings).unwrap_or_default();
-    let blames_option = options.keys().any(|name| log.contains(name)) && !log.contains("configuration file");
-    // Postgres names the library, not the setting.
-    let blames_library = options.get("shared_preload_libraries").is_some_and(|list| {
-        list.split(',')
-            .any(|name| log.contains(&format!("could not access file \"{}\"", name.trim())))
-    });
-    if blames_option || blames_library || log.contains("could not create any") {
-        return format!("  {log}\nCheck the compute's options.");
-    }
-    format!(
-        "  {log}\n{REPAIR_HINT} or edit the file in {}, then start the compute again.",
-        data.display()
-    )
+    let blames_options = start_log::blames_options(&log, &options);
+    let reason = match (start_log::blames_host(&log), blames_options) {
+        (true, true) => Reason::HostFailure,
+        (true, false) => Reason::HostOrBranch,
+        (false, true) => Reason::Unspecified,
+        (false, false) => Reason::BranchNeedsRepair,
+    };
+    let advice = match blames_options {
+        true => "Check the compute's options.".to_owned(),
+        false => format!(
+            "{REPAIR_HINT} or edit the file in {}, then start the compute again.",
+            data.display()
+        ),
+    };
+    (reason, format!("  {log}\n{advice}"))
 }
 
 fn tail(path: &Path, from: u64) -> io::Result<String> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 pub use lakebed_pghost::directory::wait_for_predecessor;
+use lakebed_proto::reason::Reason;
 use lakebed_shim_abi::{
     ENV_DATA, ENV_LOOPBACK, ENV_SHM, ENV_SOCKET, ENV_USER_HOME, ENV_USER_NAME, EXIT_REFUSED,
 };
@@ -100,11 +101,11 @@ pub(crate) fn install_shim(config: &ComputeConfig, owner: Owner) -> anyhow::Resu
     let probe = probe.with_context(|| format!("cannot execute postgres in {}", config.pg_bin.display()))?;
     ensure!(
         probe.status.code() == Some(EXIT_REFUSED),
-        "Postgres cannot preload {}: check that it is the Lakebed shim, that {} is not mounted noexec and that \
+        Reason::HostFailure.error(format!("Postgres cannot preload {}: check that it is the Lakebed shim, that {} is not mounted noexec and that \
          postgres is dynamically linked. {}",
         config.shim.display(),
         config.dir.display(),
-        String::from_utf8_lossy(&probe.stderr).trim()
+        String::from_utf8_lossy(&probe.stderr).trim()))
     );
     Ok(())
 }
@@ -245,7 +246,7 @@ impl Postgres {
             "Postgres crashed or took longer than {START:?}; see {}",
             config.log_path().display()
         );
-        Ok(matches!(&*postgres.exited.borrow(), Some(Ok(status)) if status.success()))
+        Ok(postgres.has_succeeded())
     }
 
     async fn execute(config: &ComputeConfig, mut command: Command) -> anyhow::Result<Postgres> {
@@ -303,11 +304,11 @@ impl Postgres {
             }
             if let Some(status) = self.has_exited() {
                 wait_for_log_writers(&log).await;
-                bail!(
-                    "Postgres exited during startup ({status}). From {}:\n{}",
-                    log.display(),
-                    crate::lifecycle::failed_start::explain(config, self.log_start)
-                );
+                let (reason, explanation) = super::failed_start::explain(config, self.log_start);
+                bail!(reason.error(format!(
+                    "Postgres exited during startup ({status}). From {}:\n{explanation}",
+                    log.display()
+                )));
             }
             if Instant::now() > deadline {
                 bail!(
@@ -322,6 +323,11 @@ impl Postgres {
     /// How it ended, if it has.
     pub fn has_exited(&self) -> Option<String> {
         self.exited.borrow().as_ref().map(describe)
+    }
+
+    /// Whether it has exited with status 0.
+    pub(crate) fn has_succeeded(&self) -> bool {
+        matches!(&*self.exited.borrow(), Some(Ok(status)) if status.success())
     }
 
     /// Waits for its end.

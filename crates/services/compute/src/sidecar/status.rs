@@ -33,6 +33,12 @@ impl Inspect {
         [self.start_notices.clone(), self.running.notices()].concat()
     }
 
+    /// Whether Postgres has exited normally, and not because the shim stopped it.
+    pub fn has_shut_down(&self) -> bool {
+        self.running.postgres.has_succeeded()
+            && self.running.storage.region.control().stop_reason.get().is_none()
+    }
+
     /// For switching full page writes.
     pub fn page_images(&self) -> &Switch {
         &self.page_images

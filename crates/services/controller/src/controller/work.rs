@@ -106,6 +106,8 @@ pub(crate) struct Claims(pub Mutex<BTreeMap<TimelineId, CancellationToken>>);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Waiting {
     pub lines: Vec<String>,
+    /// One for each line.
+    pub labels: Vec<v1::StatusLabel>,
     pub progress: Vec<v1::StepProgress>,
 }
 

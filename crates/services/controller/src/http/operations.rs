@@ -1,5 +1,7 @@
-//! Long operations. An operation's ID spells out its goal, and its state is read from the cluster each time. So nothing is
-//! stored for it, it survives a change of leader, and a retried request gets the same ID.
+//! Long operations, of two sorts. The controllers record each change of a branch. For the others nothing is stored: the ID
+//! spells out the goal, and the state is read from the cluster each time, so a retried request gets the same ID.
+
+mod view;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,15 +10,19 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderName, StatusCode, header};
 use axum::{Extension, Json};
 use futures::future::join_all;
-use lakebed_control_client::listing;
+use lakebed_control_client::{listing, operations};
+use lakebed_proto::access::Subject;
+use lakebed_proto::reason::{LabelledStatus, Reason, Topic};
 use lakebed_proto::v1::{self, EncryptionPhase};
 use lakebed_transport::Caller;
 use lakebed_types::TenantId;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+pub(super) use self::view::Operation;
+use self::view::{OperationState, Remaining};
 use super::problem::Problem;
-use super::{Answer, Api, cluster, values};
+use super::{Answer, Api, values};
 
 /// Each listed operation costs a few calls.
 const MAX_LISTED: usize = 50;
@@ -24,6 +30,7 @@ const MAX_LISTED: usize = 50;
 super::rules::routes! {
     list_operations: GetStatus,
     get_operation: GetStatus,
+    cancel_operation: CancelOperation,
 }
 
 /// The goal of an operation. Tenants and timelines are IDs.
@@ -77,15 +84,19 @@ impl fmt::Display for Target {
     }
 }
 
-/// The tenant of an operation; none for one of the cluster.
-pub(super) fn tenant_of(id: &str) -> Option<String> {
-    match Target::parse(id)? {
+/// What a request for an operation is about.
+pub(super) fn subject_of(id: &str) -> Subject {
+    // The leader knows the tenant of a recorded operation, and checks it.
+    let Some(target) = Target::parse(id) else {
+        return Subject::Visible;
+    };
+    match target {
         Target::Split { tenant, .. }
         | Target::Move { tenant, .. }
         | Target::Detach { tenant, .. }
         | Target::Encrypt { tenant }
-        | Target::Safekeepers { tenant, .. } => Some(tenant),
-        Target::Drain { .. } | Target::Rebalance => None,
+        | Target::Safekeepers { tenant, .. } => Subject::Named(tenant, String::new()),
+        Target::Drain { .. } | Target::Rebalance => Subject::Cluster,
     }
 }
 
@@ -124,38 +135,6 @@ impl Target {
     }
 }
 
-/// Work that continues in the background. Poll the URL in the `Location` header until it is no longer running.
-#[derive(Serialize, ToSchema)]
-pub(super) struct Operation {
-    id: String,
-    /// Its goal, for people.
-    title: String,
-    state: OperationState,
-    /// Null when it is not known.
-    remaining: Option<Remaining>,
-    /// Steps that failed and are being retried.
-    waiting_for: Vec<String>,
-}
-
-/// `aborted`: the cluster is no longer moving toward this goal, because it was aborted, timed out or superseded.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum OperationState {
-    Running,
-    Done,
-    Aborted,
-}
-
-/// The work that is left.
-#[derive(Serialize, ToSchema)]
-struct Remaining {
-    count: u64,
-    /// The work that is known so far, done or not; null if only the rest is known.
-    total: Option<u64>,
-    /// `pages`, `layers`, `bytes`, `files`, `shards` or `timelines`.
-    unit: String,
-}
-
 fn left(count: u64, unit: &str) -> Remaining {
     Remaining {
         count,
@@ -178,30 +157,53 @@ pub(super) async fn accepted(api: &Api, target: Target) -> Accepted {
 /// Show the state and progress of an operation.
 #[utoipa::path(get, path = "/v1/operations/{id}", tag = "cluster", params(("id" = String, Path, min_length = 1, example = "rebalance", description = "ID of the operation.")), responses((status = 200, description = "The operation", body = Operation)))]
 async fn get_operation(State(api): State<Api>, Path(id): Path<String>) -> Answer<Operation> {
-    let target =
-        Target::parse(&id).ok_or_else(|| Problem::not_found("this is not the ID of an operation"))?;
-    Ok(Json(observe(&api, &leader_status(&api).await?, &target).await?))
+    Ok(Json(match Target::parse(&id) {
+        Some(target) => observe(&api, &leader_status(&api).await?, &target).await?,
+        None => operations::get(api.channel().await?, &id).await?.into(),
+    }))
 }
 
-/// The operations that are running.
+/// Cancel a change of a branch, unless it has taken effect. Poll the operation for the outcome.
+#[utoipa::path(post, path = "/v1/operations/{id}/cancel", tag = "cluster", params(("id" = String, Path, min_length = 1, example = "5f0c2a9be1d34c77", description = "ID of the operation.")), responses((status = 200, description = "The operation", body = Operation)))]
+async fn cancel_operation(State(api): State<Api>, Path(id): Path<String>) -> Answer<Operation> {
+    if Target::parse(&id).is_some() {
+        return Err(Problem::new(
+            StatusCode::CONFLICT,
+            "only a change of a branch can be cancelled here; splits, drains and safekeeper changes have their own routes",
+        ));
+    }
+    Ok(Json(operations::cancel(api.channel().await?, &id).await?.into()))
+}
+
+/// The running and recent operations.
 #[derive(Serialize, ToSchema)]
 struct Operations {
-    /// At most 50; those of the whole cluster come first.
+    /// The running ones. At most 50; those of the whole cluster come first.
     items: Vec<Operation>,
-    /// The number of further ones.
+    /// The number of further running ones.
     omitted: usize,
+    /// Changes of branches that have ended, newest first. At most 50.
+    recent: Vec<Operation>,
 }
 
-/// List the running operations that the caller may see, including those that the controllers have started.
+/// List the operations that the caller may see, including those that the controllers have started.
 #[utoipa::path(get, path = "/v1/operations", tag = "cluster", responses((status = 200, description = "The operations", body = Operations)))]
 async fn list_operations(State(api): State<Api>, Extension(caller): Extension<Caller>) -> Answer<Operations> {
     let status = leader_status(&api).await?;
     let tenants = listing::tenants(&mut api.client().await?, false).await?;
-    let mut targets = cluster_targets(&status);
+    let mut targets = cluster_targets(&status.status);
     targets.extend(tenants.iter().flat_map(tenant_targets));
     targets.extend(branch_targets(&api, &caller));
-    let omitted = targets.len().saturating_sub(MAX_LISTED);
-    targets.truncate(MAX_LISTED);
+    let mut request = v1::ListOperationsRequest::default();
+    request.limit = MAX_LISTED as u32;
+    let recorded = operations::list(api.channel().await?, request)
+        .await?
+        .unwrap_or_default();
+    let changes = recorded.operations.into_iter().map(Operation::from);
+    let (running, recent): (Vec<_>, _) = changes.partition(|it| it.state == OperationState::Running);
+    let room = MAX_LISTED.saturating_sub(running.len());
+    let omitted = targets.len().saturating_sub(room) + recorded.omitted_running as usize;
+    targets.truncate(room);
     let observations: Vec<_> = targets
         .iter()
         .map(|target| observe(&api, &status, target))
@@ -216,7 +218,12 @@ async fn list_operations(State(api): State<Api>, Extension(caller): Extension<Ca
             Err(problem) => return Err(problem),
         }
     }
-    Ok(Json(Operations { items, omitted }))
+    items.extend(running);
+    Ok(Json(Operations {
+        items,
+        omitted,
+        recent,
+    }))
 }
 
 fn cluster_targets(status: &v1::ControllerStatus) -> Vec<Target> {
@@ -292,19 +299,20 @@ fn state(is_running: bool, is_reached: bool) -> OperationState {
     }
 }
 
-async fn leader_status(api: &Api) -> Result<v1::ControllerStatus, Problem> {
-    let status = cluster::status(api).await?;
-    if status.leader_id != status.node_id {
+async fn leader_status(api: &Api) -> Result<LabelledStatus, Problem> {
+    let request = LabelledStatus::request(Default::default());
+    let labelled = LabelledStatus::decode(api.client().await?.get_status(request).await?);
+    if labelled.status.leader_id != labelled.status.node_id {
         return Err(Problem::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "the controllers have no leader at the moment; retry",
         ));
     }
-    Ok(status)
+    Ok(labelled)
 }
 
-async fn observe(api: &Api, status: &v1::ControllerStatus, target: &Target) -> Result<Operation, Problem> {
-    let client = api.client().await?;
+async fn observe(api: &Api, labelled: &LabelledStatus, target: &Target) -> Result<Operation, Problem> {
+    let (client, status) = (api.client().await?, &labelled.status);
     let tenant_info = |tenant: &String| {
         let (mut client, request) = (
             client.clone(),
@@ -343,7 +351,7 @@ async fn observe(api: &Api, status: &v1::ControllerStatus, target: &Target) -> R
             unit: steps().next()?.unit.clone(),
         })
     };
-    let (title, state, remaining, subject) = match target {
+    let (title, state, remaining, topic) = match target {
         Target::Split { tenant, shards } => {
             let info = tenant_info(tenant).await?;
             (
@@ -353,7 +361,7 @@ async fn observe(api: &Api, status: &v1::ControllerStatus, target: &Target) -> R
                     info.shards.len() >= *shards as usize,
                 ),
                 on_pageservers(tenant, ""),
-                tenant.clone(),
+                Topic::Tenant(tenant),
             )
         }
         Target::Move { tenant, shard, node } => {
@@ -366,7 +374,7 @@ async fn observe(api: &Api, status: &v1::ControllerStatus, target: &Target) -> R
                 format!("Attach shard {shard} of {} to pageserver {node}", info.name),
                 state(placed.is_some_and(|placed| !placed.attached), placed.is_some()),
                 None,
-                tenant.clone(),
+                Topic::Tenant(tenant),
             )
         }
         Target::Detach { tenant, timeline } => {
@@ -375,7 +383,7 @@ async fn observe(api: &Api, status: &v1::ControllerStatus, target: &Target) -> R
                 format!("Detach {}/{} from its parent", info.tenant_name, info.name),
                 state(info.detaching, info.parent.is_empty()),
                 on_pageservers(tenant, timeline),
-                timeline.clone(),
+                Topic::Timeline(timeline),
             )
         }
         Target::Safekeepers {
@@ -414,7 +422,7 @@ async fn observe(api: &Api, status: &v1::ControllerStatus, target: &Target) -> R
                 ),
                 state(is_next || is_reached && !info.settled, is_reached),
                 behind.map(|bytes| left(bytes, "bytes")),
-                timeline.clone(),
+                Topic::Timeline(timeline),
             )
         }
         Target::Encrypt { tenant } => {
@@ -441,7 +449,7 @@ async fn observe(api: &Api, status: &v1::ControllerStatus, target: &Target) -> R
                 plaintext
                     .filter(|_| !is_rotating)
                     .map(|files| left(files, "files")),
-                tenant.clone(),
+                Topic::Tenant(tenant),
             )
         }
         Target::Drain { node } => match status
@@ -460,14 +468,14 @@ async fn observe(api: &Api, status: &v1::ControllerStatus, target: &Target) -> R
                     format!("Drain {} {node}", values::word(known.role().as_str_name())),
                     state(known.draining && load > 0, known.draining),
                     Some(left(load, unit)),
-                    format!(" {node} "),
+                    Topic::Node(*node),
                 )
             }
             None => (
                 format!("Drain node {node}"),
                 OperationState::Done,
                 None,
-                String::new(),
+                Topic::Node(*node),
             ),
         },
         Target::Rebalance => {
@@ -480,26 +488,26 @@ async fn observe(api: &Api, status: &v1::ControllerStatus, target: &Target) -> R
                 "Rebalance the shards".to_owned(),
                 state(status.rebalancing, true),
                 Some(left(plan.moves.len() as u64, "shards")),
-                "attach shard".to_owned(),
+                Topic::Reason(Reason::AttachingShard),
             )
         }
     };
     let is_running = state == OperationState::Running;
-    let problems = status
-        .problems
-        .iter()
+    let problems = labelled
+        .problems(&[topic])
+        .into_iter()
         .map(|problem| format!("{}; {}", problem.what, problem.action));
     Ok(Operation {
         id: target.to_string(),
         title,
         state,
+        change: None,
         remaining: remaining.filter(|_| is_running),
-        waiting_for: status
-            .waiting_for
-            .iter()
-            .cloned()
+        waiting_for: labelled
+            .waiting_for(&[topic])
+            .into_iter()
             .chain(problems)
-            .filter(|line| is_running && line.contains(&subject))
+            .filter(|_| is_running)
             .collect(),
     })
 }

@@ -11,12 +11,12 @@ use lakebed_crypto::TenantKey;
 use lakebed_keys::{KeyUri, Providers};
 use lakebed_placement::encryption::WrappedTenantKey;
 use lakebed_placement::records::lake::WRAPPING_KEY_VARIABLE;
+use lakebed_proto::metadata::WRAPPING_SAMPLE;
 use lakebed_types::TenantId;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 
 use crate::lock;
 
-const HEADER: &str = "lakebed-wrapping-sample-bin";
 const NO_TENANT: TenantId = TenantId([0; 16]);
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -44,12 +44,12 @@ impl Agreement {
 
     pub fn attach(&self, response: &mut MetadataMap) {
         if let Some(sample) = lock(&self.own).clone() {
-            response.insert_bin(HEADER, sample);
+            response.insert_bin(WRAPPING_SAMPLE, sample);
         }
     }
 
     pub fn observe(&self, peer: u64, response: &MetadataMap) {
-        lock(&self.peers).insert(peer, response.get_bin(HEADER).cloned());
+        lock(&self.peers).insert(peer, response.get_bin(WRAPPING_SAMPLE).cloned());
     }
 
     /// Succeeds if a majority has the key at `uri`, which is then as durable as the log, and no voter is known to lack it.

@@ -68,7 +68,7 @@ impl<'a> AgentCalls<'a> {
             .await
             .map_err(|error| match error {
                 NodeError::Answered { status, .. } if std::error::Error::source(&*status).is_none() => {
-                    *status
+                    lakebed_proto::reason::relayed(*status)
                 }
                 error => Status::unavailable(format!("agent {}: {error}", info.agent)),
             })

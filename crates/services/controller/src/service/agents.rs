@@ -5,6 +5,7 @@ use lakebed_controller_core::endpoints::{Claim, Step};
 use lakebed_controller_core::{endpoints, roster};
 use lakebed_placement::Name;
 use lakebed_placement::endpoint::EndpointChange;
+use lakebed_proto::reason::{Heartbeat, Reason};
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
 use tonic::Status;
@@ -23,8 +24,9 @@ const MAX_RELEASED: usize = 8192;
 
 pub async fn register_agent(
     controller: &Controller,
-    (mut request, capacity): (v1::RegisterAgentRequest, Resources),
+    (mut heartbeat, capacity): (Heartbeat, Resources),
 ) -> Result<v1::RegisterAgentResponse> {
+    let request = &mut heartbeat.request;
     let log = Log::of(controller);
     let (vitals, received) = (request.vitals.take(), unix_micros());
     let info = request.agent.clone().unwrap_or_default();
@@ -40,7 +42,7 @@ pub async fn register_agent(
         if core.agents.address(&name).is_none() && !stopping {
             tracing::info!(agent = %name, address = info.address, "agent registered");
         }
-        let orders = endpoints::heartbeat(&mut core, state, &name, request)?;
+        let orders = endpoints::take_heartbeat(&mut core, state, &name, heartbeat)?;
         core.agents.set_capacity(&name, capacity);
         core.roster.record(roster::name("agent", &name), vitals, received);
         drop(core);
@@ -110,10 +112,10 @@ pub async fn claim_endpoint(
             unix_micros(),
         )?;
         if claim == Claim::NotReady {
-            return Err(Status::unavailable(format!(
-                "the branch of endpoint {} {BRANCH_NOT_READY}",
-                found.name
-            )));
+            return Err(Reason::BranchNotReady.status(
+                tonic::Code::Unavailable,
+                format!("the branch of endpoint {} {BRANCH_NOT_READY}", found.name),
+            ));
         }
         let must_be_unused = claim == Claim::IfUnused && !request.running;
         let members = must_be_unused.then(|| Members::of(state, found.tenant.0, found.timeline));

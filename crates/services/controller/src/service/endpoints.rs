@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use lakebed_auth::Principal;
 use lakebed_controller_core::endpoints::resize;
-use lakebed_controller_core::look_back::MARK;
+use lakebed_controller_core::hidden_settings::LookBackMark;
 use lakebed_placement::endpoint::{EndpointChange, Mode};
 use lakebed_placement::{Rejection, TimelineState};
-use lakebed_proto::health::is_host_failure;
+use lakebed_proto::reason::Reason;
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::create_endpoint_request::At as WireAt;
@@ -82,7 +82,7 @@ pub async fn create_endpoint(
                 .find(&lineage, tenant, timeline, at)
                 .await?;
             // A query can look back beyond a restore or the branch point.
-            if options.settings.contains_key(MARK) {
+            if LookBackMark::decode(|name| options.settings.get(name)).is_some() {
                 timeline = point.parent;
             }
             if point.parent != timeline {
@@ -262,7 +262,7 @@ pub async fn control_endpoint(
     // The core limits how many hosts are tried. An agent that is draining or full refuses.
     while result
         .as_ref()
-        .is_err_and(|status| is_host_failure(status.message()) || status.code() == Code::FailedPrecondition)
+        .is_err_and(|status| Reason::of(status).may_be_host() || status.code() == Code::FailedPrecondition)
     {
         match views.endpoint_info(&request.endpoint).await {
             Ok(moved) if moved.agent != info.agent && has_agent(&moved) => info = moved,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use lakebed_proto::reason::Heartbeat;
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
 use lakebed_transport::Caller;
@@ -170,8 +171,11 @@ macro_rules! handle {
 macro_rules! unpack {
     (register_agent, $r:tt) => {{
         let capacity = Resources::read_capacity($r.metadata());
-        ($r.into_inner(), capacity)
+        (Heartbeat::decode($r), capacity)
     }};
+    (get_status, $r:tt) => {
+        $r
+    };
     (resolve_lake_endpoint, $r:tt) => {{
         workers::check_epoch(&$r)?;
         $r.into_inner()

@@ -7,6 +7,7 @@ use lakebed_placement::records::RecordChange;
 use lakebed_placement::records::lake::LakeRecordChange;
 use lakebed_placement::{Name, State};
 use lakebed_proto::access::MANAGERS;
+use lakebed_proto::reason::Reason;
 use lakebed_proto::{convert, v1};
 use lakebed_transport::Caller;
 use tonic::Status;
@@ -269,7 +270,7 @@ pub async fn delete_job(
 }
 
 /// What `lakebed doctor` reports about jobs.
-pub fn job_problems(views: Views<'_>, state: &State) -> Vec<v1::Problem> {
+pub fn job_problems(views: Views<'_>, state: &State) -> Vec<(v1::Problem, Reason)> {
     let problem = |(name, job): (&Name, &Job)| {
         let progress = views.job_progress(state, job);
         // A paused job is no problem, whatever the reason.
@@ -285,7 +286,8 @@ pub fn job_problems(views: Views<'_>, state: &State) -> Vec<v1::Problem> {
     state
         .jobs()
         .filter_map(problem)
-        .chain(mask_keys::plain_keys(state))
+        .map(|problem| (problem, Reason::Unspecified))
+        .chain(mask_keys::plain_keys(state).map(|problem| (problem, Reason::PlainMaskKey)))
         .take(MAX_PROBLEMS)
         .collect()
 }

@@ -5,18 +5,21 @@ use std::time::Duration;
 
 use lakebed_auth::Principal;
 use lakebed_control_client::controller::version_to_wire;
-use lakebed_controller_core::health::Finding;
+use lakebed_controller_core::health::Process;
 use lakebed_controller_core::nodes::protocol_in_use;
 use lakebed_controller_core::standing::Standing;
 use lakebed_placement::recovery::aftermath;
 use lakebed_placement::repair::is_suspended;
 use lakebed_placement::{Condition, Conditions, Evacuation, Node, NodeRole, State, TimelineState};
-use lakebed_proto::v1;
-use lakebed_types::NodeId;
+use lakebed_proto::metadata::STATUS_LABELS;
+use lakebed_proto::reason::{LabelledStatus, Reason};
+use lakebed_proto::v1::{self, StatusLabel, StatusLabels};
+use lakebed_types::{NodeId, TenantId};
+use tonic::{Request, Response};
 
+use super::Views;
 use super::inventory::{hear_controllers, inventory};
 use super::lake::job_problems;
-use super::{Log, Views};
 use crate::controller::Controller;
 use crate::{lock, wire};
 
@@ -61,39 +64,46 @@ fn after_recovery(state: &State) -> impl Iterator<Item = String> {
 }
 
 /// For a caller that is limited to tenants: the leader, and the work on those tenants.
-pub fn visible_status(
-    log: Log<'_>,
+fn visible_status(
     reader: &Principal,
     status: v1::ControllerStatus,
+    labels: &mut StatusLabels,
 ) -> v1::ControllerStatus {
-    let state = log.state();
-    let visible = || state.tenants.iter().filter(|(id, _)| reader.sees(Some(**id)));
-    let timelines = visible().flat_map(|(_, tenant)| tenant.timelines.keys());
-    let ids: Vec<String> = visible()
-        .map(|(id, _)| id.to_string())
-        .chain(timelines.map(ToString::to_string))
-        .collect();
+    let sees = |tenant: &[u8]| TenantId::from_slice(tenant).is_ok_and(|tenant| reader.sees(Some(tenant)));
+    let mut waiting_for = Vec::new();
+    for (index, label) in std::mem::take(labels).waiting_for {
+        if sees(&label.tenant) {
+            push(
+                &mut waiting_for,
+                &mut labels.waiting_for,
+                status.waiting_for[index as usize].clone(),
+                label,
+            );
+        }
+    }
     v1::ControllerStatus {
         node_id: status.node_id,
         leader_id: status.leader_id,
         term: status.term,
         limited: true,
-        waiting_for: status
-            .waiting_for
-            .into_iter()
-            .filter(|line| ids.iter().any(|id| line.contains(id)))
-            .collect(),
+        waiting_for,
         progress: status
             .progress
             .into_iter()
-            .filter(|step| visible().any(|(id, _)| id.0 == *step.tenant))
+            .filter(|step| sees(&step.tenant))
             .collect(),
         ..Default::default()
     }
 }
 
+fn push<T>(lines: &mut Vec<T>, labels: &mut BTreeMap<u32, StatusLabel>, line: T, label: StatusLabel) {
+    labels.insert(lines.len() as u32, label);
+    lines.push(line);
+}
+
 /// Also without a leader: this is what one looks at then.
-pub fn cluster_status(controller: &Controller, addresses_only: bool) -> v1::ControllerStatus {
+pub fn cluster_status(controller: &Controller, addresses_only: bool) -> (v1::ControllerStatus, StatusLabels) {
+    let mut labels = StatusLabels::default();
     let raft = controller.raft_status();
     let mut status = v1::ControllerStatus {
         node_id: controller.config.node_id,
@@ -109,7 +119,7 @@ pub fn cluster_status(controller: &Controller, addresses_only: bool) -> v1::Cont
             .iter()
             .map(|(id, node)| address_only(&state, *id, node))
             .collect();
-        return status;
+        return (status, labels);
     }
     let members = raft
         .voters
@@ -127,6 +137,7 @@ pub fn cluster_status(controller: &Controller, addresses_only: bool) -> v1::Cont
     let state = controller.raft.state();
     status.nodes = registered_nodes(controller, &state);
     (status.waiting_for, status.progress) = (waiting.lines, waiting.progress);
+    labels.waiting_for = (0..).zip(waiting.labels).collect();
     status.state = state.version().map(version_to_wire);
     status.store = backup.store.clone().unwrap_or_default();
     status.stored_revision = backup.stored.map_or(0, |stored| stored.revision);
@@ -170,12 +181,14 @@ pub fn cluster_status(controller: &Controller, addresses_only: bool) -> v1::Cont
                 .extend(loads.flat_map(|load| load.waiting_for).take(MAX_FAILED_ENDPOINTS));
             problems.extend(core.agents.shortages().take(MAX_FAILED_ENDPOINTS));
             (status.agents, status.gateways) = (core.agents.list(), core.gateways.list().cloned().collect());
-            problems.extend(
-                core.health
-                    .findings()
-                    .take(MAX_PROBLEMS / 2)
-                    .map(Finding::problem),
-            );
+            for finding in core.health.findings().take(MAX_PROBLEMS / 2) {
+                let node = match finding.process {
+                    Process::Safekeeper(id) | Process::Pageserver(id) => Some(id),
+                    _ => None,
+                };
+                let label = StatusLabel::new(Reason::Unspecified, node);
+                push(&mut problems, &mut labels.problems, finding.problem(), label);
+            }
             if core.gateways.are_lost() {
                 problems.push(problem(
                     "no gateway is running, so applications cannot connect to endpoints",
@@ -198,7 +211,10 @@ pub fn cluster_status(controller: &Controller, addresses_only: bool) -> v1::Cont
             drop(core);
             status.lake_workers = controller.core().workers.list(&state);
             status.lake_jobs = state.jobs().count() as u32;
-            status.lake_problems = job_problems(Views::of(controller), &state);
+            for (found, reason) in job_problems(Views::of(controller), &state) {
+                let label = StatusLabel::new(reason, None);
+                push(&mut status.lake_problems, &mut labels.lake_problems, found, label);
+            }
             problems.extend(
                 status
                     .lake_workers
@@ -243,15 +259,18 @@ pub fn cluster_status(controller: &Controller, addresses_only: bool) -> v1::Cont
                 )),
                 _ => {}
             }
-            problems.extend(cluster_problems(controller, &state, &status.nodes));
+            add_cluster_problems(controller, &state, &status.nodes, &mut problems, &mut labels);
             problems.extend(controller.key_problems(&state));
             problems.extend(controller.credential_problems.list());
         }
         _ => {}
     }
     problems.truncate(MAX_PROBLEMS);
+    labels
+        .problems
+        .retain(|index, _| (*index as usize) < MAX_PROBLEMS);
     status.problems = problems;
-    status
+    (status, labels)
 }
 
 fn controller_member(controller: &Controller, id: u64, voter: bool) -> v1::ControllerMember {
@@ -321,12 +340,14 @@ pub fn registered_nodes(controller: &Controller, state: &State) -> Vec<v1::Regis
     state.nodes.iter().map(describe).collect()
 }
 
-fn cluster_problems(
+fn add_cluster_problems(
     controller: &Controller,
     state: &State,
     nodes: &[v1::RegisteredNode],
-) -> Vec<v1::Problem> {
-    let (conditions, mut problems) = (controller.conditions(state), Vec::new());
+    problems: &mut Vec<v1::Problem>,
+    labels: &mut StatusLabels,
+) {
+    let conditions = controller.conditions(state);
     let old = controller.core().nodes.not_upgraded(state);
     if state.cluster.is_none() {
         let ids: Vec<String> = old.iter().map(NodeId::to_string).collect();
@@ -349,15 +370,22 @@ fn cluster_problems(
     }
     problems.extend(without_quorum(state, &conditions));
     for ((id, node), shown) in state.nodes.iter().zip(nodes) {
-        problems.extend(node_problem(
+        let found = node_problem(
             controller,
             (state, &conditions),
             (*id, node),
             shown,
             is_automatic && !is_suspended,
-        ));
+        );
+        if let Some((found, reason)) = found {
+            push(
+                problems,
+                &mut labels.problems,
+                found,
+                StatusLabel::new(reason, Some(*id)),
+            );
+        }
     }
-    problems
 }
 
 fn node_problem(
@@ -366,7 +394,8 @@ fn node_problem(
     (id, node): (NodeId, &Node),
     shown: &v1::RegisteredNode,
     is_automatic: bool,
-) -> Option<v1::Problem> {
+) -> Option<(v1::Problem, Reason)> {
+    let uncoded = |problem| Some((problem, Reason::Unspecified));
     let (role, items) = match node.role {
         NodeRole::Safekeeper => ("safekeeper", "branches"),
         NodeRole::Pageserver => ("pageserver", "shards"),
@@ -376,13 +405,13 @@ fn node_problem(
         return None;
     }
     if let Some(address) = controller.core().nodes.duplicate(id) {
-        return Some(problem(
+        return uncoded(problem(
             format!("a second pageserver, at {address}, has node_id {id} and is not admitted"),
             "give it its own node_id",
         ));
     }
     if !condition.is_down() && !shown.problem.is_empty() {
-        return Some(problem(format!("{role} {id}: {}", shown.problem), ""));
+        return uncoded(problem(format!("{role} {id}: {}", shown.problem), ""));
     }
     if !(condition.is_down() || node.evacuation.is_some() && load > 0) {
         return None;
@@ -413,12 +442,8 @@ fn node_problem(
     };
     if !condition.is_down() {
         let what = format!("{role} {id} cannot be drained: no other {role} can take its {items}");
-        return is_stuck.then(|| {
-            problem(
-                what,
-                format!("start another {role}, or run `lakebed node drain {id} --undo`"),
-            )
-        });
+        let action = format!("start another {role}, or run `lakebed node drain {id} --undo`");
+        return is_stuck.then(|| (problem(what, action), Reason::DrainBlocked));
     }
     let lost = if node.role == NodeRole::Safekeeper {
         " --lost"
@@ -443,7 +468,7 @@ fn node_problem(
         }
         _ => format!("its {items} are moving to other {role}s"),
     };
-    Some(problem(
+    uncoded(problem(
         format!("{role} {id} is down, silent for {} s", shown.silent_ms / 1000),
         action,
     ))
@@ -452,17 +477,20 @@ fn node_problem(
 pub async fn get_status(
     controller: &Controller,
     reader: &Principal,
-    request: v1::GetControllerStatusRequest,
-) -> v1::ControllerStatus {
-    let mut status = cluster_status(controller, request.addresses_only);
+    request: Request<v1::GetControllerStatusRequest>,
+) -> Response<v1::ControllerStatus> {
+    let (wants_labels, request) = (
+        request.metadata().contains_key(STATUS_LABELS),
+        request.into_inner(),
+    );
+    let (mut status, mut labels) = cluster_status(controller, request.addresses_only);
     if !reader.sees(None) {
-        return visible_status(Log::of(controller), reader, status);
-    }
-    if request.inventory && status.leader_id == status.node_id {
+        status = visible_status(reader, status, &mut labels);
+    } else if request.inventory && status.leader_id == status.node_id {
         hear_controllers(controller, &status.controllers).await;
         status.inventory = inventory(controller, &status);
     }
-    status
+    LabelledStatus::encode(status, wants_labels.then_some(labels))
 }
 
 fn without_quorum(state: &State, conditions: &Conditions) -> Option<v1::Problem> {

@@ -4,6 +4,7 @@ use lakebed_lake_spec::{Definition, Spec};
 use lakebed_placement::lake::{Claim, Job, LakeRejection};
 use lakebed_placement::{Name, State};
 use lakebed_policy::Policy;
+use lakebed_proto::reason::Reason;
 use lakebed_proto::v1;
 use sha2::{Digest, Sha256};
 use tonic::Status;
@@ -33,7 +34,10 @@ pub fn definition(json: &str) -> Result<Definition, Status> {
     let invalid = |error: &dyn std::fmt::Display| Status::invalid_argument(error.to_string());
     let definition = Definition::decode(json).map_err(|_| {
         // Serde's message may quote a value.
-        Status::invalid_argument("`spec` is not the JSON of a job, or has an option of a later release")
+        Reason::UnsupportedSpec.status(
+            tonic::Code::InvalidArgument,
+            "`spec` is not the JSON of a job, or has an option of a later release",
+        )
     })?;
     let spec = &definition.spec;
     definition.validate().map_err(|error| invalid(&error))?;
