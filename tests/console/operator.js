@@ -169,6 +169,10 @@ async function seesAFailover(page, main) {
   await page.getByText("2 shards left").waitFor();
   await api(page, "POST", `/nodes/${survivor}/undrain`);
   await page.getByRole("row", { name: `Drain pageserver ${survivor} aborted` }).waitFor();
+  const { id } = (await api(page, "GET", "/operations")).recent.find((it) => it.change.kind === "restore");
+  await region(page, "Recent changes")
+    .getByRole("row", { name: new RegExp(`Restore acme/main.* done ${id}`) })
+    .waitFor();
 
   await page.getByRole("link", { name: "Audit log" }).click();
   await page.getByRole("row", { name: /RestoreBranch.*keep_as="mistake" acme ok/ }).waitFor();

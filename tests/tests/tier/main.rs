@@ -58,6 +58,7 @@ mod monitoring;
 mod names;
 mod new_relations;
 mod object_storage;
+mod operations;
 mod operator_mistakes;
 mod package;
 mod pageserver_loss;

@@ -6,6 +6,7 @@
 //! * [`recoveries`]: which of a leader and a recovery takes effect.
 //! * [`named`], [`branch`]: a branch by name, and what its proposers and readers need to know about it.
 //! * [`endpoint`]: connection strings and passwords.
+//! * [`operations`]: the running and recent changes of branches, and request IDs.
 //! * [`tenant`]: atomic changes of a tenant's settings.
 //! * [`registration`]: how a safekeeper or pageserver announces itself. [`health`]: the checks that nodes report.
 //! * [`trust`]: how a node learns the keys that verify tokens.
@@ -23,6 +24,7 @@ pub mod health;
 pub mod hedge;
 pub mod listing;
 pub mod named;
+pub mod operations;
 pub mod random;
 pub mod recoveries;
 pub mod registration;

@@ -3,11 +3,12 @@
 use clap::Command;
 
 /// Further names of commands, at any depth.
-const ALIASES: [(&str, &str); 10] = [
+const ALIASES: [(&str, &str); 11] = [
     ("branch", "branches"),
     ("context", "contexts"),
     ("endpoint", "endpoints"),
     ("node", "nodes"),
+    ("operation", "operations"),
     ("snapshot", "snapshots"),
     ("tenant", "tenants"),
     ("token", "tokens"),

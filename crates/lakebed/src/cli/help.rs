@@ -28,7 +28,14 @@ const GROUPS: [(&str, &[&str]); 6] = [
     (
         "Databases",
         &[
-            "branch", "restore", "snapshot", "endpoint", "tenant", "config", "lake",
+            "branch",
+            "restore",
+            "snapshot",
+            "operation",
+            "endpoint",
+            "tenant",
+            "config",
+            "lake",
         ],
     ),
     ("Security", &["token", "certs", "key", "audit"]),

@@ -14,6 +14,7 @@ mod explain;
 mod help;
 mod key;
 mod lake;
+mod operation;
 mod parse;
 mod recovery;
 mod safekeeper;
@@ -43,6 +44,7 @@ pub use self::explain::*;
 pub use self::help::{command, examples, print_completions, write_man_pages};
 pub use self::key::*;
 pub use self::lake::*;
+pub use self::operation::*;
 pub use self::parse::{Given, parse};
 pub use self::recovery::*;
 pub use self::safekeeper::*;
@@ -187,6 +189,9 @@ pub enum Command {
         "restore main --at '2026-11-21 10:30:00+01' --keep-as main-old",
     ]))]
     Restore(RestoreArgs),
+    /// List, show and cancel restores, resets, renames, upgrades and handovers.
+    #[command(subcommand)]
+    Operation(OperationCommand),
     /// Show or change a branch's Postgres settings, even if it cannot start.
     Config(ConfigArgs),
     /// List, drain, decommission and rebalance safekeepers and pageservers.
@@ -209,7 +214,7 @@ pub enum Command {
         "drill --from s3://lakebed/replica --tenant acme --dir /mnt/scratch --json",
     ]))]
     Drill(DrillArgs),
-    /// Show controllers, nodes, placement and problems, and a tenant's branches.
+    /// Show controllers, nodes, placement, operations and problems, and a tenant's branches.
     #[command(after_help = examples(&[
         "status",
         "status --connect lakebed://controller:7000/acme --json",

@@ -95,7 +95,8 @@ pub enum SafekeeperCommand {
     },
     /// Move all branches off a safekeeper and place no new ones on it.
     ///
-    /// Branches move one at a time. If the command is interrupted, run it again to move the rest.
+    /// The controllers move a few branches at a time, and continue if this command is interrupted. Run it again to
+    /// follow them.
     #[command(after_help = examples(&[
         "safekeeper decommission 3",
         "safekeeper decommission 3 --lost",
@@ -103,13 +104,13 @@ pub enum SafekeeperCommand {
     Decommission {
         /// ID, name or address of the safekeeper. It does not have to be running.
         node: String,
-        /// Allow new branches on the safekeeper again. Moved branches are not moved back.
+        /// Stop moving branches, and allow new ones on the safekeeper again. Moved branches are not moved back.
         #[arg(long)]
         undo: bool,
         /// Declare the safekeeper permanently lost: do not wait for it, and never accept its node ID again.
         #[arg(long, conflicts_with = "undo")]
         lost: bool,
-        /// Timeout for moving one branch; a bare number is seconds.
+        /// Stop waiting if no branch has moved for this long; a bare number is seconds.
         #[arg(long, default_value_t = 300, value_name = "DURATION", value_parser = input::seconds)]
         wait: u64,
         #[command(flatten)]

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use lakebed_input as input;
 use lakebed_types::Lsn;
 
-use super::examples;
+use super::{ClientArgs, examples};
 
 #[derive(Debug, Args)]
 pub struct ScrubArgs {
@@ -18,12 +18,18 @@ pub struct ScrubArgs {
     /// Read and verify all layer and WAL data, not only sizes, manifests and WAL footers.
     #[arg(long)]
     pub deep: bool,
-    /// Delete layers that are provably unreferenced. Without this option nothing is modified.
+    /// Delete provably unreferenced layers, and the objects of purged branches. Without this option or --delete-unknown, nothing is modified.
     #[arg(long)]
     pub delete_orphans: bool,
+    /// Ask the controllers, and delete the branches and replaced shards that they do not know. With --tenant ID, also an
+    /// abandoned or purged tenant.
+    #[arg(long)]
+    pub delete_unknown: bool,
     /// Minimum age before an unreferenced object may be deleted; a bare number is seconds.
     #[arg(long, default_value = "1d", value_name = "DURATION", value_parser = input::seconds)]
     pub grace_s: u64,
+    #[command(flatten)]
+    pub client: ClientArgs,
 }
 
 #[derive(Debug, Args)]

@@ -1,19 +1,19 @@
 //! `lakebed branch rename` and `lakebed branch expire`.
 
+use lakebed_control_client::operations::with_request_id;
 use lakebed_controller::http::Branch;
 use lakebed_input::{Bound, Seconds, rfc3339};
 use lakebed_proto::v1::{self, branches_client::BranchesClient};
-use lakebed_transport::connect_lazy;
 use serde_json::json;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{controller, tier_of, told, within};
+use super::{channel, repeat, tier_of, told, within};
 use crate::cli::ClientArgs;
 
 /// A client of the service for renames and snapshots.
 pub async fn service(client: &ClientArgs) -> anyhow::Result<BranchesClient<Channel>> {
-    Ok(BranchesClient::new(connect_lazy(&controller(client).await?.0)?))
+    Ok(BranchesClient::new(channel(client).await?))
 }
 
 /// As [`told`], for that service.
@@ -44,7 +44,12 @@ pub async fn run(
         }),
         protected: None,
     };
-    let updated = service(client).await?.update_branch(request).await;
+    let updated = repeat::until_answered(client, async |channel, id| {
+        BranchesClient::new(channel)
+            .update_branch(with_request_id(request.clone(), id)?)
+            .await
+    })
+    .await?;
     let (updated, _) = super::restore::print_notices(updated.map_err(refused)?);
     match updated.expires_unix_micros {
         _ if as_json => println!("{}", json!(Branch::from(updated))),

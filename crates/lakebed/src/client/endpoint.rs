@@ -170,9 +170,11 @@ pub async fn run(mut command: EndpointCommand, as_json: bool) -> anyhow::Result<
 }
 
 async fn hand_over(client: &ClientArgs, request: v1::HandOverRequest, as_json: bool) -> anyhow::Result<()> {
-    let channel = lakebed_transport::connect_lazy(&controller(client).await?.0)?;
     let progress = Progress::begin(format!("handing over endpoint {}", request.endpoint));
-    let done = endpoints::hand_over(channel, request).await.map_err(told)?;
+    let done = super::repeat::until_answered(client, async |channel, id| {
+        endpoints::hand_over_once(channel, request.clone(), id).await
+    });
+    let done = done.await?.map_err(told)?;
     drop(progress);
     let endpoint = with_gateway(done.endpoint.unwrap_or_default(), client);
     if as_json {

@@ -19,9 +19,11 @@ pub mod lake;
 pub mod login;
 pub mod logs;
 pub mod node;
+pub mod operation;
 pub mod point;
 #[cfg(test)]
 mod released_json;
+mod repeat;
 pub mod restore;
 pub mod safekeepers;
 mod secret;
@@ -42,6 +44,7 @@ use lakebed_control_client::listing;
 use lakebed_placement::Name;
 use lakebed_proto::v1;
 use lakebed_transport::Security;
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::cli::{ClientArgs, ListArgs};
@@ -116,6 +119,11 @@ pub async fn controller(args: &ClientArgs) -> anyhow::Result<(String, Client)> {
     connect_any(&addresses(args)?.0)
         .await
         .map_err(|error| failure(Code::Unavailable, error))
+}
+
+/// A connection to a controller, for its other services.
+async fn channel(args: &ClientArgs) -> anyhow::Result<Channel> {
+    Ok(lakebed_transport::connect_lazy(&controller(args).await?.0)?)
 }
 
 /// Connects to the controller of a tenant.
@@ -248,7 +256,7 @@ pub async fn in_time<T>(request: impl Future<Output = T>) -> anyhow::Result<T> {
     };
     tokio::select! {
         answer = request => Ok(answer),
-        () = explain => Err(failure(Code::DeadlineExceeded, "the request timed out but may still complete; check `lakebed branch list`")),
+        () = explain => Err(failure(Code::DeadlineExceeded, "the request timed out but may still complete; check `lakebed branch list` and `lakebed operation list`")),
     }
 }
 

@@ -1,5 +1,7 @@
 //! `lakebed restore` and `lakebed branch reset`: a branch with other contents under the same name.
 
+use lakebed_control_client::controller::Client;
+use lakebed_control_client::operations::with_request_id;
 use lakebed_controller::http::Branch;
 use lakebed_controller::restored::{Target, effects};
 use lakebed_proto::v1::{self, restore_branch_request::At};
@@ -7,7 +9,7 @@ use lakebed_types::Lsn;
 use serde_json::json;
 
 use super::branch;
-use super::{Tier, in_time, point, tier_of, told, within};
+use super::{Tier, in_time, point, repeat, tier_of, told, within};
 use crate::cli::{ClientArgs, RestoreArgs};
 use crate::output;
 
@@ -59,7 +61,17 @@ pub async fn run(args: RestoreArgs, as_json: bool) -> anyhow::Result<()> {
         keep_as,
         request_id: String::new(),
     };
-    let restored = in_time(controller.restore_branch(request)).await?;
+    // A cluster with nodes of the first release refuses request IDs. It has no state version, and no limited credentials.
+    let status = super::status::get(&mut controller).await?;
+    let takes_id = status.state.is_some() || status.limited;
+    let restored = repeat::until_answered(&args.client, async |channel, id| {
+        let request = v1::RestoreBranchRequest {
+            request_id: if takes_id { id } else { "" }.to_owned(),
+            ..request.clone()
+        };
+        Client::new(channel).restore_branch(request).await
+    });
+    let restored = in_time(restored).await??;
     let (v1::RestoreBranchResponse { branch, before }, notices) = print_notices(restored.map_err(told)?);
     let (branch, before) = (branch.unwrap_or_default(), before.unwrap_or_default());
     report_side_effects(&args.client, &branch, &before).await;
@@ -102,13 +114,7 @@ pub async fn reset(
     keep_as: Option<String>,
     as_json: bool,
 ) -> anyhow::Result<()> {
-    let (
-        Tier {
-            mut controller,
-            tenant,
-        },
-        name,
-    ) = tier_of(client, name).await?;
+    let (Tier { tenant, .. }, name) = tier_of(client, name).await?;
     let from = within(&tenant, &from.unwrap_or_default())?;
     let keep_as = within(&tenant, &keep_as.unwrap_or_default())?;
     let request = v1::ResetBranchRequest {
@@ -117,7 +123,12 @@ pub async fn reset(
         from,
         keep_as,
     };
-    let reset = in_time(controller.reset_branch(request)).await?;
+    let reset = repeat::until_answered(client, async |channel, id| {
+        Client::new(channel)
+            .reset_branch(with_request_id(request.clone(), id)?)
+            .await
+    });
+    let reset = in_time(reset).await??;
     let (v1::RestoreBranchResponse { branch, before }, notices) = print_notices(reset.map_err(told)?);
     let branch = branch.unwrap_or_default();
     if output::is_api() {
@@ -145,9 +156,15 @@ pub async fn reset(
     eprintln!(
         "it is isolated: `lakebed branch activate` turns on subscriptions, synchronous standbys and job schedulers"
     );
-    let connection = super::endpoint::connection_of(&mut controller, &branch, client).await;
+    let connection = connection_after(client, &branch).await;
     branch::show_with_connection(&branch, connection, as_json);
     Ok(())
+}
+
+/// A branch's connection string after an operation, which may have outlived the first controller.
+pub(super) async fn connection_after(client: &ClientArgs, branch: &v1::BranchInfo) -> Option<String> {
+    let (_, mut controller) = super::controller(client).await.ok()?;
+    super::endpoint::connection_of(&mut controller, branch, client).await
 }
 
 /// Prints the notices of a response, and returns its parts.

@@ -1,15 +1,16 @@
 //! The subcommands of `lakebed safekeeper`.
 
+mod decommission;
+
 use std::time::Duration;
 
 use anyhow::bail;
 use lakebed_compute::caretaker::Caretaker;
 use lakebed_compute::control_plane::Named;
-use lakebed_control_client::listing;
 use lakebed_controller::http::shapes;
 use lakebed_input::rfc3339;
+use lakebed_proto::v1;
 use lakebed_proto::v1::controller_client::ControllerClient;
-use lakebed_proto::v1::{self, BranchState};
 use lakebed_types::{Lsn, TimelineId};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -91,7 +92,7 @@ pub async fn run(command: SafekeeperCommand, as_json: bool) -> anyhow::Result<()
             client,
         } => {
             let node = names::node(&client, &["safekeeper"], node).await?;
-            return decommission(&client, node, undo, lost, wait, as_json).await;
+            return decommission::run(&client, node, undo, lost, wait, as_json).await;
         }
         SafekeeperCommand::Finish { of, wait, fence } => finish(&Target::of(of).await?, wait, fence).await?,
         SafekeeperCommand::Abort { of, wait } => {
@@ -160,124 +161,6 @@ async fn finish(of: &Target, wait: u64, fence: bool) -> anyhow::Result<(v1::Safe
     let done = tokio::time::timeout(deadline, finished).await;
     let done = done.unwrap_or(Ok(false))?;
     Ok((info, done))
-}
-
-/// Moves every branch off a safekeeper, or with `undo` makes it eligible for new branches again.
-async fn decommission(
-    args: &ClientArgs,
-    node: u64,
-    undo: bool,
-    lost: bool,
-    wait: u64,
-    as_json: bool,
-) -> anyhow::Result<()> {
-    let (_, mut client) = controller(args).await?;
-    let request = v1::DrainSafekeeperRequest {
-        node_id: node,
-        draining: !undo,
-        lost,
-    };
-    client.drain_safekeeper(request).await.map_err(told)?;
-    if undo {
-        eprintln!("new branches may be placed on safekeeper {node} again");
-        return Ok(());
-    }
-    let mut moved = Vec::new();
-    // Until there is none: what was under way when it began to be emptied may bring it another one.
-    loop {
-        let kept = kept_by(&mut client, node).await?;
-        if kept.is_empty() {
-            break;
-        }
-        let count = kept.len();
-        for (number, (tenant, branch)) in (1..).zip(kept) {
-            eprintln!("{number} of {count}: {tenant}/{branch}");
-            let info = move_away(&mut client, (&tenant, &branch), node, wait).await?;
-            if output::is_api() {
-                moved.push(shapes::safekeepers(info));
-            } else if as_json {
-                println!("{}", json_of(&info));
-            } else {
-                eprintln!("    moved to safekeepers {}", numbers(&members(&info).current));
-            }
-        }
-    }
-    // Deleted branches that can still be restored are on it too.
-    let status = super::status::get(&mut client).await?;
-    let known = status
-        .nodes
-        .iter()
-        .find(|known| known.node.as_ref().is_some_and(|at| at.node_id == node));
-    if let Some(known) = known.filter(|known| known.load > known.leftovers) {
-        let begun = client
-            .drain_node(v1::DrainNodeRequest {
-                node_id: node,
-                draining: true,
-            })
-            .await;
-        if begun.is_ok() {
-            super::node::wait_until_empty(args, known.clone(), wait).await?;
-        }
-    }
-    output::list(moved);
-    eprintln!("safekeeper {node} is decommissioned and stores no branches");
-    Ok(())
-}
-
-/// Puts another safekeeper in the place of one, after whatever change of the branch's safekeepers is under way.
-async fn move_away(
-    client: &mut Client,
-    (tenant, branch): (&str, &str),
-    node: u64,
-    wait: u64,
-) -> anyhow::Result<v1::SafekeepersInfo> {
-    let mut info = look(client, tenant, branch).await?;
-    let mut finished = wait_until_finished(client, &mut info, wait).await?;
-    if finished && members(&info).current.contains(&node) {
-        let request = v1::ChangeSafekeepersRequest {
-            tenant: tenant.to_owned(),
-            branch: branch.to_owned(),
-            replace: node,
-            ..v1::ChangeSafekeepersRequest::default()
-        };
-        let begun = client.change_safekeepers(request).await;
-        info = begun.map_err(told)?.into_inner();
-        finished = wait_until_finished(client, &mut info, wait).await?;
-    }
-    if !finished {
-        let why = timed_out(&info).unwrap_or_else(|| unfinished(&info));
-        bail!("{tenant}/{branch}: {why}; repeat this command later");
-    }
-    Ok(info)
-}
-
-/// Tenant and name of every branch that a safekeeper keeps.
-async fn kept_by(client: &mut Client, node: u64) -> anyhow::Result<Vec<(String, String)>> {
-    let mut kept = Vec::new();
-    for tenant in listing::tenants(client, false).await.map_err(told)? {
-        let tenant = tenant.name;
-        for branch in listing::branches(client, &tenant, false).await.map_err(told)? {
-            let keeps = keeps(&branch, node);
-            if keeps && branch.state() != BranchState::Active {
-                bail!(
-                    "{tenant}/{} is not ready yet: repeat this command later",
-                    branch.name
-                );
-            }
-            if keeps {
-                kept.push((tenant.clone(), branch.name));
-            }
-        }
-    }
-    Ok(kept)
-}
-
-/// Whether a safekeeper counts for a branch, or is about to.
-fn keeps(branch: &v1::BranchInfo, node: u64) -> bool {
-    let members = branch.membership.iter();
-    let mut members = members.flat_map(|members| members.current.iter().chain(&members.next));
-    let mut joining = branch.joining.iter().flat_map(|joining| &joining.learners);
-    members.any(|member| *member == node) || joining.any(|learner| learner.node_id == node)
 }
 
 async fn look(client: &mut Client, tenant: &str, branch: &str) -> anyhow::Result<v1::SafekeepersInfo> {
@@ -562,27 +445,5 @@ mod tests {
             assert_eq!(is_finished(&info(true)), finished, "{safekeepers:?}");
             assert!(!is_finished(&info(false)));
         }
-    }
-
-    #[test]
-    fn a_safekeeper_that_is_to_join_a_branch_is_not_empty() {
-        let learner = v1::NodeLocation {
-            node_id: 5,
-            ..Default::default()
-        };
-        let branch = v1::BranchInfo {
-            membership: Some(v1::Membership {
-                generation: 2,
-                current: vec![1, 2, 3],
-                next: vec![2, 3, 4],
-            }),
-            joining: Some(v1::Joining {
-                learners: vec![learner],
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
-        let kept_by: Vec<u64> = (1..=6).filter(|node| keeps(&branch, *node)).collect();
-        assert_eq!(kept_by, [1, 2, 3, 4, 5]);
     }
 }

@@ -1,11 +1,12 @@
 //! `lakebed snapshot …`.
 
+use lakebed_control_client::operations::with_request_id;
 use lakebed_controller::http::{Snapshot, SnapshotRestored, SnapshotSchedule};
-use lakebed_proto::v1;
+use lakebed_proto::v1::{self, branches_client::BranchesClient};
 use serde_json::{Value, json};
 
 use super::branch_update::{refused, service};
-use super::{Tier, branch, confirm, deletion, in_time, restore, table, tier, tier_of, within};
+use super::{Tier, branch, confirm, deletion, in_time, repeat, restore, table, tier, tier_of, within};
 use crate::cli::{ClientArgs, SnapshotCommand, SnapshotTarget};
 
 /// Runs one of them.
@@ -128,9 +129,12 @@ async fn restore(target: &SnapshotTarget, keep_as: Option<String>, as_json: bool
         name,
         keep_as,
     };
-    let response = in_time(service(&target.client).await?.restore_snapshot(request))
-        .await?
-        .map_err(refused)?;
+    let response = repeat::until_answered(&target.client, async |channel, id| {
+        BranchesClient::new(channel)
+            .restore_snapshot(with_request_id(request.clone(), id)?)
+            .await
+    });
+    let response = in_time(response).await??.map_err(refused)?;
     if as_json {
         println!("{}", json!(SnapshotRestored::from(response)));
         return Ok(());

@@ -3,28 +3,21 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use lakebed_control_client::operations::with_request_id;
 use lakebed_controller::http::Upgrade;
 use lakebed_proto::v1;
 use lakebed_proto::v1::branch_upgrades_client::BranchUpgradesClient;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
-use tonic::transport::Channel;
 
-use super::{Tier, branch, tier_of, told};
+use super::{Tier, branch, repeat, tier_of, told};
 use crate::cli::{ClientArgs, UpgradeArgs};
 use crate::roles::shutdown_on_signals;
 
 const POLL: Duration = Duration::from_millis(100);
 /// How long the controllers may be unreachable.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
-
-async fn connect(args: &ClientArgs) -> anyhow::Result<BranchUpgradesClient<Channel>> {
-    let (address, _) = super::controller(args).await?;
-    Ok(BranchUpgradesClient::new(
-        lakebed_transport::connect(&address).await?,
-    ))
-}
 
 pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
     // Either name may carry the tenant.
@@ -33,13 +26,7 @@ pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
     } else {
         &args.from
     };
-    let (
-        Tier {
-            mut controller,
-            tenant,
-        },
-        _,
-    ) = tier_of(&args.client, qualified).await?;
+    let (Tier { tenant, .. }, _) = tier_of(&args.client, qualified).await?;
     let own = |given: &str| super::within(&tenant, given);
     let (source, name) = match args.switch {
         true => (own(&args.name)?, String::new()),
@@ -72,22 +59,24 @@ pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
         pg_bin: pg_bin.display().to_string(),
         timeout_seconds: timeout.unwrap_or(0).try_into().unwrap_or(u32::MAX),
     };
-    let (mut client, interrupted) = (connect(&args.client).await?, shutdown_on_signals()?);
-    let id = client
-        .upgrade_branch(request)
-        .await
-        .map_err(told)?
-        .into_inner()
-        .id;
+    let interrupted = shutdown_on_signals()?;
+    let begun = repeat::until_begun(&args.client, async |channel, id| {
+        let mut client = BranchUpgradesClient::new(channel);
+        let begun = client
+            .upgrade_branch(with_request_id(request.clone(), id)?)
+            .await?;
+        Ok(begun.into_inner().id)
+    });
+    let id = begun.await?.map_err(told)?;
     eprintln!("upgrade {id} has begun; Ctrl-C aborts it, but it continues if this command is killed");
     let reference = v1::BranchUpgradeRef {
         tenant: tenant.clone(),
         id,
     };
-    let done = follow(client, &args.client, reference, interrupted).await?;
+    let done = follow(&args.client, reference, interrupted).await?;
     let (old, new) = (done.from_version, done.version);
     let connection = match &done.upgraded {
-        Some(branch) => super::endpoint::connection_of(&mut controller, branch, &args.client).await,
+        Some(branch) => super::restore::connection_after(&args.client, branch).await,
         None => None,
     };
     if as_json {
@@ -121,11 +110,13 @@ pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
 
 /// Prints steps and notices until the upgrade ends. A signal aborts it.
 async fn follow(
-    mut client: BranchUpgradesClient<Channel>,
     args: &ClientArgs,
     reference: v1::BranchUpgradeRef,
     interrupted: CancellationToken,
 ) -> anyhow::Result<v1::BranchUpgrade> {
+    // If no controller responds, the loop connects again.
+    let first = lakebed_transport::connect_lazy(&super::addresses(args)?.0[0])?;
+    let mut client = BranchUpgradesClient::new(super::channel(args).await.unwrap_or(first));
     let (mut shown, mut heard, mut is_aborted) = (v1::BranchUpgrade::default(), Instant::now(), false);
     loop {
         let response = if interrupted.is_cancelled() && !is_aborted {
@@ -138,10 +129,16 @@ async fn follow(
         };
         match response.map(tonic::Response::into_inner) {
             Ok(now) => {
-                for notice in now.notices.iter().skip(shown.notices.len()) {
+                // A new leader may report fewer than its predecessor.
+                for notice in now.notices.iter().filter(|it| !shown.notices.contains(it)) {
                     eprintln!("notice: {notice}");
                 }
-                for step in now.steps.iter().skip(shown.steps.len()) {
+                let known = now
+                    .steps
+                    .iter()
+                    .zip(&shown.steps)
+                    .take_while(|(new, old)| new == old);
+                for step in &now.steps[known.count()..] {
                     eprintln!("{step}");
                 }
                 if !now.running {
@@ -152,9 +149,13 @@ async fn follow(
             Err(status) if status.code() == Code::NotFound => return Err(told(status)),
             Err(status) if heard.elapsed() > OUTAGE_TIMEOUT || interrupted.is_cancelled() => {
                 return Err(told(status))
-                    .context("the upgrade may still complete; check `lakebed branch list`");
+                    .context("the upgrade may still complete; check `lakebed operation list`");
             }
-            Err(_) => client = connect(args).await.unwrap_or(client),
+            Err(_) => {
+                client = super::channel(args)
+                    .await
+                    .map_or(client, BranchUpgradesClient::new)
+            }
         }
         tokio::time::sleep(POLL).await;
     }

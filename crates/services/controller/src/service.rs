@@ -4,7 +4,6 @@
 //! what it can reach: [`Log`], [`Views`], [`BranchPoints`], [`AgentCalls`] or single fields of the controller. Only one
 //! that needs more, such as the leader's core, gets the whole controller. Background tasks use the same parts.
 
-pub(crate) mod activation;
 pub(crate) mod agent_calls;
 pub(crate) mod agents;
 pub(crate) mod audit;

@@ -24,10 +24,10 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Their responses show only what the caller may see.
 const FILTERED: &str = "GetMember GetStatus ListTenants";
-const TENANT_READS: &str = "ListBranchTree ListSnapshots GetSnapshotSchedule \
+const TENANT_READS: &str = "ListBranchTree ListSnapshots GetSnapshotSchedule ListOperations GetOperation \
     GetTenant ListBranches GetSafekeepers ResolveBranch GetEndpoint ListEndpoints ListAudit GetLakeJob ListLakeJobs";
 const TENANT_CHANGES: &str = "SetRetention CreateBranch RestoreBranch ResetBranch DetachBranch DeleteBranch UndeleteBranch \
-    UpdateBranch CreateSnapshot DeleteSnapshot RestoreSnapshot SetSnapshotSchedule \
+    UpdateBranch CreateSnapshot DeleteSnapshot RestoreSnapshot SetSnapshotSchedule CancelOperation \
     ProtectBranch ChangeSettings CreateEndpoint UpdateEndpoint DeleteEndpoint ControlEndpoint ControlLakeJob DeleteLakeJob EraseLakeJob \
     UpdateTenant HandOverEndpoint UpgradeBranch GetBranchUpgrade AbortBranchUpgrade ReadEndpointLog";
 const BRANCH_READS: &str = "GetMember ResolveBranch GetTimelineStatus ReadWal FollowWal FindBoundary GetRelation ListRelations \
@@ -148,7 +148,7 @@ impl Victim {
             // One of them forwards to the leader.
             "AgentPlacement" | "BranchImports" | "BranchUpgrades" | "Controller" | "EndpointRestarts"
             | "NodeHealth" | "TenantSettings" => &["c1", "c2"],
-            "Branches" | "EndpointLogs" | "LakeErasure" => &["c1", "c2"],
+            "BranchOperations" | "Branches" | "EndpointLogs" | "LakeErasure" => &["c1", "c2"],
             "ComputeLogs" | "ComputeUsage" | "SettingChecks" | "UpgradeSteps" => &["a1"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],
@@ -313,6 +313,7 @@ fn nothing_opens_without_the_right_credential() {
     cluster.create_tenant("acme", 1);
     cluster.create_tenant("rival", 1);
     cluster.run(&["branch", "create", "acme/dev"]);
+    cluster.run(&["branch", "reset", "acme/dev"]);
     cluster.run(&["lake", "sync", "job", "--branch=acme/main", "--from=file:///lake"]);
     let scoped = |role: &str, scope: &str| token(&cluster, &format!("someone --role {role} --for {scope}"));
     let (manager, viewer, rival) = (
@@ -456,6 +457,19 @@ fn nothing_opens_without_the_right_credential() {
     });
 
     let cluster = &victim.cluster;
+    let reset = cluster.json(&["operation", "list"]).remove(0);
+    let path = format!("/v1/operations/{}", reset["id"].as_str().unwrap());
+    for (token, expected) in [
+        (&rival, [404, 404]),
+        (&viewer, [200, 403]),
+        (&manager, [200, 409]),
+    ] {
+        let requests = [("GET", path.clone()), ("POST", format!("{path}/cancel"))];
+        assert_eq!(
+            requests.map(|(method, path)| https(cluster, "c2", (method, &path), &token.curl(), None).0),
+            expected
+        );
+    }
     let document = https(cluster, "c1", ("GET", "/openapi.json"), &[], None).1;
     let mut routes: Vec<(&str, String, String)> = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {

@@ -197,6 +197,13 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
         AbortBranchUpgrade(BranchUpgradeRef) -> BranchUpgrade
             { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, id }
     }
+    BranchOperations {
+        ListOperations(ListOperationsRequest) -> OperationList
+            { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
+        GetOperation(OperationRef) -> OperationInfo { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
+        CancelOperation(OperationRef) -> OperationInfo
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, id }
+    }
     LakeErasure {
         EraseLakeJob(LakeJobRef) -> LakeJobInfo { Once, MANAGERS, Before, |r| job(&r.name), name }
         DeleteMaskKey(DeleteMaskKeyRequest) -> DeleteMaskKeyResponse

@@ -109,10 +109,11 @@ export function showRestored({ branch, before, effects, notices }) {
  * @param {Done} done
  */
 function resetBranch(branch, done) {
+  const keyOf = idempotencyKeys();
   const submit = async (/** @type {Values} */ { from, keep }) => {
     const body = { from: from || undefined, keep_as: keep || undefined };
     /** @type {Api.ResetResult} */
-    const result = await change("POST", `${branchRoute(branch)}/reset`, { body });
+    const result = await change("POST", `${branchRoute(branch)}/reset`, { body, idempotencyKey: keyOf(body) });
     done(result.branch);
     toast(`Reset ${branch.name} to the state of ${from || result.branch.parent}`);
     for (const text of result.notices) toast(text, { isError: true });
@@ -134,9 +135,10 @@ function resetBranch(branch, done) {
  * @param {Done} done
  */
 function renameBranch(branch, done) {
+  const keyOf = idempotencyKeys();
   const submit = async (/** @type {Values} */ { name }) => {
     if (name === branch.name) return;
-    done(await change("PATCH", branchRoute(branch), { body: { name } }));
+    done(await change("PATCH", branchRoute(branch), { body: { name }, idempotencyKey: keyOf({ name }) }));
     toast(`Renamed ${branch.name} to ${name}`);
   };
   openForm(

@@ -139,8 +139,11 @@ function createSnapshot(branch) {
  * @param {Api.Snapshot} snapshot
  */
 function restoreSnapshot(branch, { name }) {
+  const keyOf = idempotencyKeys();
   const submit = async () =>
-    showRestored(await change("POST", snapshotsRoute(branch) + path`/${name}/restore`, { body: {} }));
+    showRestored(
+      await change("POST", snapshotsRoute(branch) + path`/${name}/restore`, { body: {}, idempotencyKey: keyOf({}) }),
+    );
   openForm(
     { title: `Restore ${branch.tenant}/${branch.name} from ${name}`, verb: "Restore", isDangerous: true, submit },
     notice(

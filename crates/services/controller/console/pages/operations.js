@@ -1,11 +1,12 @@
 // Long operations with their progress.
 
-import { get, hasStatus, path } from "../lib/api.js";
+import { change, get, hasStatus, path } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { bytes, count, integer } from "../lib/format.js";
+import { identity } from "../lib/session.js";
 import { Watch } from "../lib/watch.js";
 import { live, mirror } from "../ui/live.js";
-import { card, empty, notice, pageHeader, prose, status, table, when } from "../ui/widgets.js";
+import { button, card, empty, mono, notice, pageHeader, prose, report, status, table, when } from "../ui/widgets.js";
 
 const MAX_ENDED = 20;
 
@@ -19,7 +20,7 @@ export function operationsPage({ signal }) {
   let ended = [];
   const watch = new Watch(signal, 1500, async () => {
     /** @type {Api.Operations} */
-    const { items, omitted } = await get("/operations", signal);
+    const { items, omitted, recent } = await get("/operations", signal);
     const before = running;
     // Where the API knows no total, the most that was seen to remain stands in for it.
     running = items.map((it) => ({
@@ -27,13 +28,14 @@ export function operationsPage({ signal }) {
       total:
         it.remaining?.total ?? Math.max(it.remaining?.count ?? 0, before.find(({ id }) => id === it.id)?.total ?? 0),
     }));
-    for (const { id, title } of before.filter((old) => !items.some((it) => it.id === old.id))) {
+    for (const { id, title } of before.filter((old) => !old.change && !items.some((it) => it.id === old.id))) {
       const state = await stateOf(id, signal);
       if (state !== "running") ended = [{ title, state, time: new Date().toISOString() }, ...ended].slice(0, MAX_ENDED);
     }
-    return { running, omitted, ended };
+    return { running, omitted, ended, recent };
   });
-  const hint = "Splits, shard moves, drains, detaches, safekeeper changes and encryption.";
+  const hint =
+    "Changes of branches, handovers, splits, shard moves, drains, detaches, safekeeper changes and encryption.";
   return [
     pageHeader("Operations"),
     card(
@@ -41,6 +43,7 @@ export function operationsPage({ signal }) {
       { hint },
       live(watch, (data) => runningList(data.running, data.omitted)),
     ),
+    mirror(watch, (data) => data.recent.length > 0 && card("Recent changes", {}, recentTable(data.recent))),
     mirror(
       watch,
       (data) => data.ended.length > 0 && card("Ended while this page was open", {}, endedTable(data.ended)),
@@ -67,7 +70,7 @@ async function stateOf(id, signal) {
 function runningList(operations, omitted) {
   if (operations.length === 0)
     return empty("check", "Nothing is running", "An operation appears here when you or the controllers start it.");
-  const item = (/** @type {Running} */ { id, title, remaining, total, waiting_for }) => {
+  const item = (/** @type {Running} */ { id, title, remaining, total, waiting_for, change: details }) => {
     const left =
       remaining &&
       (remaining.unit === "bytes" ? bytes(remaining.count) : count(remaining.count, remaining.unit.slice(0, -1)));
@@ -79,7 +82,10 @@ function runningList(operations, omitted) {
         "div",
         { class: "spread" },
         h("strong", {}, title),
-        h("span", { class: "hint" }, left ? `${left} left` : "In progress"),
+        h("span", { class: "hint" }, left ? `${left} left` : (details?.phase ?? "In progress")),
+        details?.cancellable &&
+          !identity.read_only_because &&
+          button("Cancel", () => change("POST", path`/operations/${id}/cancel`), { kind: "danger" }),
       ),
       h("progress", { "aria-label": title, ...progress }),
       waiting_for.slice(0, 3).map((reason) => notice("warn", prose(reason))),
@@ -96,9 +102,32 @@ function endedTable(operations) {
   return table(
     [
       { title: "Operation", class: "wrap", cell: (it) => it.title },
-      { title: "Result", cell: (it) => status(it.state, it.state === "done" ? "good" : "warn") },
+      { title: "Result", cell: result },
       { title: "Ended", class: "number", cell: (it) => when(it.time) },
     ],
     operations,
   );
+}
+
+/** @param {Api.Operation[]} operations */
+function recentTable(operations) {
+  const describe = (/** @type {Api.Operation} */ { title, state, change: details }) => [
+    title,
+    state === "failed" && details?.error && notice("bad", report(details.error)),
+    details?.notices.map((text) => h("p", { class: "hint" }, prose(text))),
+  ];
+  return table(
+    [
+      { title: "Operation", class: "wrap", cell: describe },
+      { title: "Result", cell: result },
+      { title: "ID", class: "optional", cell: (it) => mono(it.id) },
+      { title: "Ended", class: "number", cell: (it) => when(it.change?.ended) },
+    ],
+    operations,
+  );
+}
+
+/** @param {{ state: string }} operation */
+function result({ state }) {
+  return status(state, state === "done" ? "good" : state === "failed" ? "bad" : "warn");
 }

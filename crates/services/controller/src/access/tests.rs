@@ -73,6 +73,7 @@ async fn rpcs_keep_their_rules() {
         include_str!("../../../../../proto/branch_import.proto"),
         include_str!("../../../../../proto/upgrade.proto"),
         include_str!("../../../../../proto/branches.proto"),
+        include_str!("../../../../../proto/operations.proto"),
     ];
     for line in schemas.into_iter().flat_map(str::lines) {
         match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
@@ -110,4 +111,19 @@ fn a_change_of_settings_is_audited_under_the_released_names() {
         super::audited_actions("ProtectBranch", details),
         ["ProtectBranch"]
     );
+}
+
+#[test]
+fn a_request_id_is_short_and_ascii() {
+    let read = |id: &str| {
+        let request = lakebed_control_client::operations::with_request_id((), id);
+        request
+            .and_then(|request| request_id(&request))
+            .map_err(|status| status.code())
+    };
+    assert_eq!(read(""), Ok(None));
+    assert_eq!(read(&"a".repeat(255)), Ok(Some("a".repeat(255))));
+    for id in [&"a".repeat(256), "é", "a\nb"] {
+        assert_eq!(read(id), Err(Code::InvalidArgument), "{id}");
+    }
 }

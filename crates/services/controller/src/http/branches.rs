@@ -226,10 +226,11 @@ fn present<'de, D: serde::Deserializer<'de>>(field: D) -> Result<Option<v1::NewL
 }
 
 /// Rename a branch, or change its expiry or protection.
-#[utoipa::path(patch, path = "/v1/tenants/{tenant}/branches/{branch}", tag = "branches", params(BranchPath), responses((status = 200, description = "The branch", body = Branch)))]
+#[utoipa::path(patch, path = "/v1/tenants/{tenant}/branches/{branch}", tag = "branches", params(BranchPath, values::IdempotencyKey), responses((status = 200, description = "The branch", body = Branch)))]
 async fn update_branch(
     State(api): State<Api>,
     Path(path): Path<BranchPath>,
+    headers: HeaderMap,
     Json(changes): Json<BranchChanges>,
 ) -> Answer<Branch> {
     let (tenant, branch) = path.names()?;
@@ -258,7 +259,7 @@ async fn update_branch(
                 protected,
             };
             BranchesClient::new(api.channel().await?)
-                .update_branch(request)
+                .update_branch(values::idempotent(request, &headers)?)
                 .await?
         }
     };
@@ -422,10 +423,11 @@ struct ResetResult {
 /// Replace a branch by the current state of its parent.
 ///
 /// Its endpoints keep their connection strings, and its sessions end.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/reset", request_body = Option<Reset>, tag = "branches", params(BranchPath), responses((status = 200, description = "Reset", body = ResetResult)))]
+#[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/reset", request_body = Option<Reset>, tag = "branches", params(BranchPath, values::IdempotencyKey), responses((status = 200, description = "Reset", body = ResetResult)))]
 async fn reset_branch(
     State(api): State<Api>,
     Path(path): Path<BranchPath>,
+    headers: HeaderMap,
     body: Option<Json<Reset>>,
 ) -> Answer<ResetResult> {
     let ((tenant, branch), Json(reset)) = (path.names()?, body.unwrap_or_default());
@@ -435,7 +437,11 @@ async fn reset_branch(
         from: NewName::or_default(reset.from),
         keep_as: NewName::or_default(reset.keep_as),
     };
-    let done = api.client().await?.reset_branch(request).await?;
+    let done = api
+        .client()
+        .await?
+        .reset_branch(values::idempotent(request, &headers)?)
+        .await?;
     let (notices, done) = (crate::notices::of(&done), done.into_inner());
     Ok(Json(ResetResult {
         branch: done.branch.unwrap_or_default().into(),

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
+use lakebed_control_client::operations;
 use lakebed_proto::v1;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -49,6 +50,8 @@ pub(super) struct Cluster {
     problems: Vec<Finding>,
     /// Steps that failed or are in progress on the nodes.
     waiting_for: Vec<String>,
+    /// Up to 10 running and recent changes of branches; null if they cannot be read.
+    operations: Option<Vec<Operation>>,
 }
 
 /// A member of the controllers' Raft group.
@@ -93,7 +96,13 @@ fn liveness(liveness: v1::Liveness) -> &'static str {
 /// Show the controllers and what is wrong.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses((status = 200, description = "The cluster", body = Cluster)))]
 async fn get_cluster(State(api): State<Api>) -> Answer<Cluster> {
-    Ok(Json(cluster(status(&api).await?)))
+    let status = status(&api).await?;
+    // The status is needed most when other calls fail.
+    let listed = operations::summary(api.channel().await?, &status).await.ok();
+    Ok(Json(Cluster {
+        operations: listed.map(|list| list.operations.into_iter().map(Operation::from).collect()),
+        ..cluster(status)
+    }))
 }
 
 pub(super) fn cluster(status: v1::ControllerStatus) -> Cluster {
@@ -132,6 +141,7 @@ pub(super) fn cluster(status: v1::ControllerStatus) -> Cluster {
             })
             .collect(),
         waiting_for: status.waiting_for,
+        operations: None,
     }
 }
 

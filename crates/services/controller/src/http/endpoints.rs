@@ -2,9 +2,9 @@
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use lakebed_control_client::endpoint::{
-    Login, connection_string, control, hand_over, random_password, set_password,
+    Login, connection_string, control, hand_over_once, random_password, set_password,
 };
 use lakebed_placement::endpoint::EndpointName;
 use lakebed_proto::v1::create_endpoint_request::At;
@@ -340,10 +340,11 @@ struct HandedOver {
 /// Restart or move an endpoint's compute, keeping its connections.
 ///
 /// An error names the sessions that block it. If the new compute fails to start, the previous options are restored.
-#[utoipa::path(post, path = "/v1/endpoints/{endpoint}/handover", request_body = Option<Handover>, tag = "endpoints", params(EndpointPath), responses((status = 200, description = "Done", body = HandedOver)))]
+#[utoipa::path(post, path = "/v1/endpoints/{endpoint}/handover", request_body = Option<Handover>, tag = "endpoints", params(EndpointPath, values::IdempotencyKey), responses((status = 200, description = "Done", body = HandedOver)))]
 async fn hand_over_endpoint(
     State(api): State<Api>,
     Path(path): Path<EndpointPath>,
+    headers: HeaderMap,
     body: Option<Json<Handover>>,
 ) -> Answer<HandedOver> {
     let Json(body) = body.unwrap_or_default();
@@ -354,7 +355,7 @@ async fn hand_over_endpoint(
         wait_ms: body.wait_ms.unwrap_or_default(),
         timeout_ms: body.timeout_ms.unwrap_or_default(),
     };
-    let done = hand_over(api.channel().await?, request).await?;
+    let done = hand_over_once(api.channel().await?, request, &values::request_id(&headers)?).await?;
     Ok(Json(HandedOver {
         endpoint: done.endpoint.unwrap_or_default().into(),
         ended: done.ended,

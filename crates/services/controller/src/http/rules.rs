@@ -65,7 +65,7 @@ fn subject(route: &str, parameters: &RawPathParams) -> Subject {
         ("/tenants" | "/endpoints" | "/lake/jobs" | "/audit" | "/operations" | "/whoami", _) => {
             Subject::Visible
         }
-        ("/operations/{id}", Some((_, id))) => operations::tenant_of(id).map_or(Subject::Cluster, named),
+        ("/operations/{id}" | "/operations/{id}/cancel", Some((_, id))) => operations::subject_of(id),
         (_, Some(("tenant", tenant))) => named(tenant.to_owned()),
         (_, Some(("endpoint", name))) => Subject::Endpoint(name.to_owned()),
         (_, Some(("job", name))) => Subject::Job(name.to_owned()),

@@ -28,6 +28,11 @@ pub fn cluster(status: v1::ControllerStatus) -> Value {
     json!(super::cluster::cluster(status))
 }
 
+/// A change of a branch.
+pub fn operation(info: v1::OperationInfo) -> Value {
+    json!(super::operations::Operation::from(info))
+}
+
 /// A safekeeper or pageserver.
 pub fn node(node: v1::RegisteredNode) -> Value {
     json!(Node::from(node))

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use lakebed_proto::v1::{self, branches_client::BranchesClient};
 use lakebed_types::Lsn;
 use serde::{Deserialize, Serialize};
@@ -172,10 +172,11 @@ impl From<tonic::Response<v1::RestoreBranchResponse>> for SnapshotRestored {
 /// Restore a snapshot's branch to it.
 ///
 /// The branch keeps its connection strings, and its sessions end.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/snapshots/{snapshot}/restore", request_body = Option<SnapshotRestore>, tag = "snapshots", params(SnapshotPath), responses((status = 200, description = "Restored", body = SnapshotRestored)))]
+#[utoipa::path(post, path = "/v1/tenants/{tenant}/snapshots/{snapshot}/restore", request_body = Option<SnapshotRestore>, tag = "snapshots", params(SnapshotPath, values::IdempotencyKey), responses((status = 200, description = "Restored", body = SnapshotRestored)))]
 async fn restore_snapshot(
     State(api): State<Api>,
     Path(path): Path<SnapshotPath>,
+    headers: HeaderMap,
     body: Option<Json<SnapshotRestore>>,
 ) -> Answer<SnapshotRestored> {
     let request = v1::RestoreSnapshotRequest {
@@ -184,7 +185,12 @@ async fn restore_snapshot(
         keep_as: NewName::or_default(body.and_then(|Json(body)| body.keep_as)),
     };
     let mut client = BranchesClient::new(api.channel().await?);
-    Ok(Json(client.restore_snapshot(request).await?.into()))
+    Ok(Json(
+        client
+            .restore_snapshot(values::idempotent(request, &headers)?)
+            .await?
+            .into(),
+    ))
 }
 
 /// How many snapshots of each period are kept. With 0, none is taken and the existing ones stay.

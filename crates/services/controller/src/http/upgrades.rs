@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::{HeaderName, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use lakebed_proto::v1;
 use lakebed_proto::v1::branch_upgrades_client::BranchUpgradesClient;
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,7 @@ struct NewUpgrade {
     timeout_seconds: Option<u32>,
 }
 
-/// A major-version upgrade. Only the leading controller knows it.
+/// A major-version upgrade.
 #[derive(Serialize, ToSchema)]
 pub struct Upgrade {
     id: String,
@@ -110,10 +110,11 @@ impl UpgradePath {
 /// Upgrade a branch to a later major version of Postgres.
 ///
 /// Poll the URL in the `Location` header until the upgrade is no longer running.
-#[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/upgrade", request_body = NewUpgrade, tag = "branches", params(BranchPath), responses((status = 202, description = "Started", body = Upgrade)))]
+#[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/upgrade", request_body = NewUpgrade, tag = "branches", params(BranchPath, values::IdempotencyKey), responses((status = 202, description = "Started", body = Upgrade)))]
 async fn upgrade_branch(
     State(api): State<Api>,
     Path(path): Path<BranchPath>,
+    headers: HeaderMap,
     Json(new): Json<NewUpgrade>,
 ) -> Result<(StatusCode, [(HeaderName, String); 1], Json<Upgrade>), Problem> {
     let (tenant, branch) = path.names()?;
@@ -129,7 +130,10 @@ async fn upgrade_branch(
         timeout_seconds: new.timeout_seconds.unwrap_or(0),
     };
     let mut client = BranchUpgradesClient::new(api.channel().await?);
-    let begun = client.upgrade_branch(request).await?.into_inner();
+    let begun = client
+        .upgrade_branch(values::idempotent(request, &headers)?)
+        .await?
+        .into_inner();
     let location = format!("/v1/tenants/{tenant}/upgrades/{}", begun.id);
     Ok((
         StatusCode::ACCEPTED,

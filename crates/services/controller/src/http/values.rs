@@ -1,6 +1,7 @@
 //! Parameters and values that several routes share.
 
 use axum::http::HeaderMap;
+use lakebed_control_client::operations::with_request_id;
 use lakebed_placement::Name;
 use lakebed_types::{Lsn, TenantId};
 use serde::{Deserialize, Serialize};
@@ -180,6 +181,25 @@ pub(super) fn check_login(role: Option<&str>, database: Option<&str>) -> Result<
         }
     }
     Ok(())
+}
+
+/// Documents the header that [`request_id`] reads.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(super) struct IdempotencyKey {
+    /// A retry with the same key returns the result of the first request, while its operation is listed.
+    #[param(
+        rename = "Idempotency-Key",
+        nullable = false,
+        min_length = 1,
+        max_length = 255
+    )]
+    _key: Option<String>,
+}
+
+/// A gRPC request whose ID is the `Idempotency-Key` header.
+pub(super) fn idempotent<T>(message: T, headers: &HeaderMap) -> Result<tonic::Request<T>, Problem> {
+    Ok(with_request_id(message, &request_id(headers)?)?)
 }
 
 /// The `Idempotency-Key` header; empty without one.

@@ -167,8 +167,20 @@ macro_rules! handle {
     (resolve_lake_endpoint, $c:tt, $r:tt) => { workers::resolve_job_endpoint($c.controller, $r).await? };
 }
 
+fn with_id<T>(request: Request<T>) -> Result<(T, Option<String>)> {
+    let id = crate::access::request_id(&request)?;
+    Ok((request.into_inner(), id))
+}
+
 /// What the handler gets of the request `$r`: by default its message, without the metadata.
+#[rustfmt::skip]
 macro_rules! unpack {
+    (hand_over_endpoint, $r:tt) => { with_id($r)? };
+    (reset_branch, $r:tt) => { with_id($r)? };
+    (restore_snapshot, $r:tt) => { with_id($r)? };
+    (switch_branch, $r:tt) => { with_id($r)? };
+    (update_branch, $r:tt) => { with_id($r)? };
+    (upgrade_branch, $r:tt) => { with_id($r)? };
     (register_agent, $r:tt) => {{
         let capacity = Resources::read_capacity($r.metadata());
         (Heartbeat::decode($r), capacity)
