@@ -5,19 +5,19 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use lakebed_pgtest::{free_port, run, temp_dir};
+use lakebed_pgtest::{Installation, free_port, run, temp_dir};
 use lakebed_tests::lakebed;
 use serde_json::Value;
 
-use crate::up::{Up, sql};
+use crate::up::{Up, sql, up_command};
 
 const DIGEST: &str = "select count(*), md5(string_agg(orders::text, ',' order by id)) from orders";
 const MAIN: &str = "5000|2c5458923421d9683d58a8873d215d06";
 const CHILD: &str = "2500|c44fb8c74359d8adccefcffb88a78e2e";
 
-fn unpack(directory: &Path) {
+fn unpack(release: &str, directory: &Path) {
     fs::create_dir_all(directory).unwrap();
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/data-42762df.tar.xz");
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/data-{release}.tar.xz"));
     run(Command::new("tar").arg("-xf").arg(archive).current_dir(directory));
     replace_ports(directory);
 }
@@ -67,7 +67,7 @@ fn the_data_directory_of_42762df_is_served() {
     let home = temp_dir();
     fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let (directory, port) = (home.path().join("up"), free_port());
-    unpack(&directory);
+    unpack("42762df", &directory);
     lakebed(&[
         "scrub",
         "--deep",
@@ -103,10 +103,7 @@ fn the_data_directory_of_42762df_is_served() {
 
     // The upgrade has added a backup of the state, so its objects alone bring both branches back.
     let store = format!("--from=file://{}/objects", directory.display());
-    let pg_bin = format!(
-        "--pg-bin={}",
-        lakebed_pgtest::Installation::default_15().bin_dir.display()
-    );
+    let pg_bin = format!("--pg-bin={}", Installation::default_15().bin_dir.display());
     let report: Value = serde_json::from_str(&lakebed(&["drill", "--json", &store, &pg_bin])).unwrap();
     let rows = [0, 1].map(|at| report["checks"][at]["rows"].as_u64().unwrap());
     assert!(rows[0] >= 2500 && rows[1] >= 5000, "{report}");
@@ -117,11 +114,53 @@ fn objects_that_42762df_stored_outside_the_directory_are_found() {
     let home = temp_dir();
     fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let directory = home.path().join("C#/up");
-    unpack(&directory);
+    unpack("42762df", &directory);
     fs::rename(directory.join("objects"), home.path().join("C")).unwrap();
     for _ in 0..2 {
         let up = Up::start(&directory, free_port());
         assert_eq!(sql(&up.connection, DIGEST), MAIN);
         up.interrupt();
     }
+}
+
+/// `main` was restored and `mistake` is its backup, `child` was renamed from `fix`, and `newer` is an upgrade to Postgres 18.
+#[test]
+fn the_data_directory_of_4170961_is_served_with_its_records() {
+    const MAIN: &str = "5000|b236c3f2aa29a3362d4d512c0d3470f9";
+    let home = temp_dir();
+    fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let directory = home.path().join("up");
+    unpack("4170961", &directory);
+    let start = || {
+        let mut command = up_command(&directory, free_port());
+        command.env(
+            "PATH",
+            format!("{}:/usr/bin:/bin", Installation::newest().bin_dir.display()),
+        );
+        Up::run(command, &directory)
+    };
+    let dir = format!("--dir={}", directory.display());
+    let query = |branch: &str, statement: &str| {
+        let started: Value =
+            serde_json::from_str(&lakebed(&["--json", "compute", "start", branch, &dir])).unwrap();
+        sql(started["connection"].as_str().unwrap(), statement)
+    };
+
+    let up = start();
+    assert_eq!(sql(&up.connection, DIGEST), MAIN);
+    assert_eq!(query("child", DIGEST), "2500|6918de5954ca8db574b66d0bc75616ce");
+    assert_eq!(query("child", "show work_mem"), "7MB");
+    assert_eq!(query("mistake", DIGEST), "10|7030caf6aafce81e785a141b2417b089");
+    // This writes format 9. Only a record says that the source of `child` is `main`: its parent is `mistake`.
+    lakebed(&["branch", "reset", "child", &dir]);
+    up.interrupt();
+
+    let up = start();
+    assert_eq!(query("child", DIGEST), MAIN);
+    assert_eq!(query("newer", DIGEST), MAIN);
+    assert!(query("newer", "show server_version").starts_with("18"));
+    assert!(lakebed(&["endpoint", "show", "fix", &dir]).contains("child"));
+    assert!(lakebed(&["snapshot", "list", "main", &dir]).contains("launch"));
+    assert!(lakebed(&["snapshot", "schedule", "main", &dir]).contains("12"));
+    up.interrupt();
 }

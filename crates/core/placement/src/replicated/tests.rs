@@ -1,16 +1,19 @@
+mod golden;
+
+use lakebed_types::{Lsn, NodeId};
+
 use super::*;
 use crate::fixture::{active, create_tenant, initialized, tenant_id, timeline_id};
 use crate::operation::{Effect, Kind, Operation, OperationId, Phase, Replacement};
 use crate::records::BranchRef;
 use crate::recovery::aftermath::leave_out;
 use crate::{Name, Stamped};
-use lakebed_types::{Lsn, NodeId};
 
-pub(super) fn name(text: &str) -> Name {
+fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-pub(super) fn main_of(tenant: u8) -> BranchRef {
+fn main_of(tenant: u8) -> BranchRef {
     BranchRef {
         tenant: tenant_id(tenant),
         name: name("main"),
@@ -18,7 +21,7 @@ pub(super) fn main_of(tenant: u8) -> BranchRef {
     }
 }
 
-pub(super) fn replacement(timeline: u8) -> Replacement {
+fn replacement(timeline: u8) -> Replacement {
     let point = (timeline_id(1), Lsn(2000), Lsn(1950));
     Replacement::new(
         timeline_id(timeline),
@@ -28,14 +31,14 @@ pub(super) fn replacement(timeline: u8) -> Replacement {
     )
 }
 
-pub(super) fn entry(change: TableChange) -> LogEntry {
+fn entry(change: TableChange) -> LogEntry {
     LogEntry::Tables {
         at_unix_micros: 100,
         change,
     }
 }
 
-pub(super) fn store(operation: Operation, effect: Option<Effect>) -> LogEntry {
+fn store(operation: Operation, effect: Option<Effect>) -> LogEntry {
     entry(TableChange::Operation(Box::new(OperationChange::new(
         operation, effect,
     ))))
@@ -51,7 +54,7 @@ fn restore(tenant: u8, phase: Phase) -> Operation {
     }
 }
 
-pub(super) fn restore_effect() -> Effect {
+fn restore_effect() -> Effect {
     let Replacement {
         timeline,
         parent,
@@ -79,7 +82,7 @@ pub(super) fn restore_effect() -> Effect {
     })
 }
 
-pub(super) fn logged(change: Result<Change, serde_json::Error>) -> LogEntry {
+fn logged(change: Result<Change, serde_json::Error>) -> LogEntry {
     let stamped = Stamped {
         at_unix_micros: 100,
         command: change.unwrap().into(),
@@ -87,7 +90,7 @@ pub(super) fn logged(change: Result<Change, serde_json::Error>) -> LogEntry {
     LogEntry::decode(&stamped.encode().unwrap()).unwrap()
 }
 
-pub(super) fn cluster() -> Replicated {
+fn cluster() -> Replicated {
     initialized(active()).into()
 }
 

@@ -1,5 +1,9 @@
 //! Surveys of particular stores.
 
+use lakebed_placement::entry::LogEntry;
+use lakebed_placement::operation::{Kind, Operation, OperationChange, OperationId};
+use lakebed_placement::records::BranchRef;
+use lakebed_placement::replicated::{Replicated, TableChange};
 use lakebed_storage_format::wal_objects::{self, WalObject};
 
 use super::*;
@@ -120,6 +124,35 @@ async fn wal_that_was_deleted_while_its_tenant_was_left_out_needs_consent() {
         .await
         .unwrap();
     assert!(survey(&store).await.failures(false)[0].contains("has been deleted since"));
+}
+
+#[tokio::test]
+async fn tables_pass_through_a_recovery_even_if_their_tenant_is_left_out() {
+    for without in [&[][..], &[TENANT]] {
+        let World { store, sites, .. } = world().await;
+        let mut whole = Replicated::from(sites[0].state.clone());
+        let branch = BranchRef {
+            tenant: TENANT,
+            name: "main".parse().unwrap(),
+            timeline: MAIN,
+        };
+        let operation = Operation::new(OperationId(1), branch, Kind::Activation, 1);
+        let change = TableChange::Operation(Box::new(OperationChange::new(operation, None)));
+        whole
+            .apply(&LogEntry::Tables {
+                at_unix_micros: 1,
+                change,
+            })
+            .unwrap();
+        backups::write(&store, whole.state().version().unwrap(), &whole.encode().unwrap())
+            .await
+            .unwrap();
+
+        recover_without(&store, without).await.unwrap();
+        let backup = Backup::find(&store, "the store", None).await.unwrap();
+        let backup = backup.left_out(&BTreeSet::new()).unwrap().unwrap_or(backup);
+        assert_eq!((backup.version.epoch, &backup.tables), (1, whole.tables()));
+    }
 }
 
 /// As a release without epochs left it: the old and the new site share the directories of a branch. Each has committed more.

@@ -1,0 +1,168 @@
+//! The fixtures of format 9. `LAKEBED_UPDATE_UNRELEASED=1` rewrites them, which is allowed only until the format is released.
+#![allow(clippy::disallowed_methods)]
+
+use std::{env, fs};
+
+use super::*;
+use crate::RequestTag;
+use crate::entry::UpgradeStep;
+use crate::operation::handover::{Handover, Previous};
+use crate::operation::{Failure, Primary, Upgrade};
+use crate::records::RecordChange;
+use crate::records::names::BranchUpdate;
+
+/// Reads a fixture, which must equal what the current code writes.
+fn golden(name: &str, lines: impl Iterator<Item = Vec<u8>>) -> String {
+    let path = format!("{}/../../../tests/fixtures/{name}", env!("CARGO_MANIFEST_DIR"));
+    let written: String = lines
+        .map(|line| String::from_utf8(line).unwrap() + "\n")
+        .collect();
+    if env::var_os("LAKEBED_UPDATE_UNRELEASED").is_some() {
+        fs::write(&path, &written).unwrap();
+    }
+    let stored = fs::read_to_string(path).unwrap();
+    assert!(stored == written, "{name} changed: add a format version");
+    stored
+}
+
+/// Every kind of operation with all optional fields, and every kind of effect.
+fn kinds() -> Vec<(Kind, Option<Effect>)> {
+    let handover = Handover {
+        from: Some(name("a1")),
+        previous: Some(Previous {
+            settings: [("work_mem".to_owned(), "7MB".to_owned())].into(),
+            memory_bytes: 1 << 30,
+        }),
+        ended: vec!["a session".to_owned()],
+        cause: Some(Failure::new(10, "a cause")),
+        reverted: vec!["work_mem".to_owned()],
+        ..Handover::new(cluster().state.endpoints().next().unwrap(), Some(name("a2")))
+    };
+    let upgrade = Upgrade {
+        from_version: 15,
+        version: 18,
+        name: Some(name("newer")),
+        keep_as: Some(name("older")),
+        steps: vec!["a step".to_owned()],
+        stays_stopped: Some("a reason".to_owned()),
+        ..Upgrade::default()
+    };
+    let Replacement {
+        timeline,
+        parent,
+        lsn,
+        last_record,
+        safekeepers,
+        keep_as,
+        ..
+    } = replacement(12);
+    let begin = UpgradeStep::Begin {
+        name: name("newer"),
+        parent,
+        lsn,
+        last_record,
+        safekeepers,
+    };
+    let update = BranchUpdate {
+        name: Some(name("kept")),
+        ttl_seconds: Some(60),
+        protected: Some(true),
+    };
+    let rename = RecordChange::UpdateBranch(
+        BranchRef {
+            name: name("old"),
+            ..main_of(1)
+        },
+        update.clone(),
+    );
+    vec![
+        (Kind::Handover(handover), None),
+        (Kind::Restore(replacement(11)), Some(restore_effect())),
+        (Kind::Reset(replacement(13)), None),
+        (Kind::Rename(update), Some(Effect::Records(Box::new(rename)))),
+        (
+            Kind::Upgrade(upgrade),
+            Some(Effect::Upgrade(tenant_id(1), timeline, begin)),
+        ),
+        (
+            Kind::Switch {
+                to: timeline,
+                keep_as,
+            },
+            None,
+        ),
+    ]
+}
+
+/// One ended operation of each kind, and a running one that passes through every phase, because their order is stored behaviour.
+fn entries() -> Vec<LogEntry> {
+    let mut entries = vec![entry(TableChange::Begin)];
+    for (id, (kind, effect)) in (1..).zip(kinds()) {
+        let operation = Operation {
+            phase: Phase::Ended,
+            request: Some(RequestTag {
+                id: format!("request-{id}"),
+                arguments: 7,
+                replaced: Some(timeline_id(1)),
+            }),
+            supersedes: Some(OperationId(99)),
+            head: Some(Lsn(2000)),
+            is_changed: true,
+            primary: if id == 1 {
+                Primary::Pinned
+            } else {
+                Primary::Running
+            },
+            activate_as: Some(name("main")),
+            notices: vec!["a notice".to_owned()],
+            obstacle: Some(Failure::new(14, "an obstacle")),
+            failure: Some(Failure::new(9, "a failure")),
+            ..Operation::new(OperationId(id), main_of(1), kind, 3)
+        };
+        entries.push(store(operation, effect));
+    }
+    let phases = "rehearsing pausing stopping fencing upgrading preparing changing inheriting creating activating \
+                  copying_passwords discarding replacing moving resuming recalling returning retrying reverting restarting \
+                  undoing starting analyzing";
+    for (revision, phase) in (0..).zip(phases.split(' ')) {
+        let mut operation = Operation::new(OperationId(u64::MAX), main_of(1), Kind::Activation, 4);
+        (operation.revision, operation.phase) = (revision, serde_json::from_value(phase.into()).unwrap());
+        entries.push(store(operation, None));
+    }
+    entries
+}
+
+fn replay(entries: &[LogEntry]) -> Replicated {
+    let mut whole = cluster();
+    for entry in entries {
+        assert_eq!(whole.apply(entry), Ok(Outcome::Applied), "{entry:?}");
+    }
+    whole
+}
+
+#[test]
+fn format_9_keeps_its_bytes_and_its_effect() {
+    let mut entries = entries();
+    let whole = replay(&entries);
+    let stored = golden("controller-state-9.json", whole.encode().into_iter());
+    assert_eq!(Replicated::decode(stored.as_bytes()).unwrap(), whole);
+
+    let mut backup = replay(&entries[..2]);
+    backup.state.cluster.as_mut().unwrap().version.epoch += 1;
+    let part = Replicated::new(
+        leave_out(&mut backup.state, &[tenant_id(1)].into()),
+        backup.tables.clone(),
+    );
+    entries.extend([Change::install_recovered(backup), Change::add_recovered(part)].map(logged));
+    replay(&entries);
+    let stored = golden(
+        "controller-commands-9.jsonl",
+        entries.iter().map(|entry| entry.encode().unwrap()),
+    );
+    assert!(
+        stored
+            .lines()
+            .map(|line| LogEntry::decode(line.as_bytes()).unwrap())
+            .eq(entries)
+    );
+}
