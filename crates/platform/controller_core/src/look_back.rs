@@ -9,8 +9,10 @@ use std::time::Duration;
 use lakebed_placement::endpoint::{EndpointName, Located, Mode};
 use lakebed_types::TenantId;
 
+use crate::hidden_settings::{LOOK_BACK, LookBackMark};
+
 /// The setting that marks one. Its value identifies the requested branch and point.
-pub const MARK: &str = "lakebed.query_at";
+pub const MARK: &str = LOOK_BACK;
 /// The most that a tenant has.
 pub const MAX_PER_TENANT: usize = 4;
 /// One is removed after it has not run for this long.
@@ -26,7 +28,7 @@ pub fn names(tenant: TenantId) -> impl Iterator<Item = String> {
 /// Whether this is one.
 pub fn is_temporary(found: &Located<'_>) -> bool {
     matches!(found.endpoint.mode, Mode::Fixed(_))
-        && found.endpoint.options().settings.contains_key(MARK)
+        && LookBackMark::decode(|name| found.endpoint.options.as_ref()?.settings.get(name)).is_some()
         && names(found.tenant.0).any(|name| name == found.name.as_str())
 }
 

@@ -31,11 +31,10 @@ use std::sync::{Arc, RwLockReadGuard, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use lakebed_placement::entry::{LogEntry, TenantUpdate, UpgradeStep};
+use lakebed_placement::entry::LogEntry;
 use lakebed_placement::records::RecordChange;
 use lakebed_placement::replicated::Tables;
 use lakebed_placement::{Change, Command, Outcome, Rejection, Stamped, State};
-use lakebed_types::{TenantId, TimelineId};
 use raft::eraftpb::Message;
 use tokio::sync::{oneshot, watch};
 
@@ -246,52 +245,6 @@ impl RaftNode {
                 at_unix_micros,
                 command,
             }))
-        };
-        self.propose_entry(term, entry, timeout).await
-    }
-
-    /// As [`propose_in`](Self::propose_in). Every member must read the format of the update.
-    pub(crate) async fn update_tenant(
-        &self,
-        term: u64,
-        tenant: TenantId,
-        update: TenantUpdate,
-        timeout: Duration,
-    ) -> Result<Outcome, ProposeError> {
-        let entry = |at_unix_micros| LogEntry::UpdateTenant {
-            at_unix_micros,
-            tenant,
-            update,
-        };
-        self.propose_entry(Some(term), entry, timeout).await
-    }
-
-    /// As [`propose`](Self::propose). Every member must read the format of the change.
-    pub(crate) async fn change_records(
-        &self,
-        change: RecordChange,
-        timeout: Duration,
-    ) -> Result<Outcome, ProposeError> {
-        let entry = |at_unix_micros| LogEntry::Records {
-            at_unix_micros,
-            change,
-        };
-        self.propose_entry(None, entry, timeout).await
-    }
-
-    /// As [`propose_in`](Self::propose_in). Every member must read the format of the step.
-    pub(crate) async fn upgrade_step(
-        &self,
-        term: Option<u64>,
-        (tenant, timeline): (TenantId, TimelineId),
-        step: UpgradeStep,
-        timeout: Duration,
-    ) -> Result<Outcome, ProposeError> {
-        let entry = |at_unix_micros| LogEntry::Upgrade {
-            at_unix_micros,
-            tenant,
-            timeline,
-            step,
         };
         self.propose_entry(term, entry, timeout).await
     }

@@ -2,11 +2,11 @@
 
 use lakebed_control_client::controller::Client;
 use lakebed_control_client::endpoint::control;
-use lakebed_controller_core::look_back::{MARK, MAX_PER_TENANT, names};
+use lakebed_controller_core::hidden_settings::LookBackMark;
+use lakebed_controller_core::look_back::{MAX_PER_TENANT, names};
 use lakebed_proto::v1::create_endpoint_request::At;
 use lakebed_proto::v1::endpoint_change::List;
 use lakebed_proto::v1::{self, EndpointAction, EndpointMode, EndpointState};
-use lakebed_types::Lsn;
 use tonic::{Code, Status};
 
 use crate::lock;
@@ -27,10 +27,7 @@ pub(super) async fn start(
     at: At,
 ) -> Result<v1::EndpointInfo, Status> {
     let (tenant, timeline) = ticket.name.branch;
-    let mark = match at {
-        At::AtLsn(lsn) => format!("{timeline} {}", Lsn(lsn)),
-        At::AtUnixMicros(micros) => format!("{timeline} {micros}"),
-    };
+    let mark = LookBackMark::new(timeline, at);
     let options = present.options.clone().unwrap_or_default();
     let request = v1::CreateEndpointRequest {
         tenant: tenant.to_string(),
@@ -39,7 +36,7 @@ pub(super) async fn start(
         mode: EndpointMode::Fixed.into(),
         at: Some(at),
         options: Some(v1::EndpointChange {
-            set: [(MARK.to_owned(), mark.clone())].into(),
+            set: [mark.encode()].into(),
             allowed_networks: Some(List {
                 items: vec![NO_NETWORK.to_owned()],
             }),
@@ -81,7 +78,7 @@ async fn choose(
     client: &mut Client,
     running: &Running,
     names: Vec<String>,
-    mark: &str,
+    mark: &LookBackMark,
     request: v1::CreateEndpointRequest,
 ) -> Result<v1::EndpointInfo, Status> {
     // A lookup of a free name would be audited as a refusal of a tenant's admin.
@@ -99,12 +96,9 @@ async fn choose(
             free.get_or_insert(name);
             continue;
         };
-        let its = found
-            .options
-            .as_ref()
-            .and_then(|options| options.settings.get(MARK));
+        let its = LookBackMark::decode(|name| found.options.as_ref()?.settings.get(name));
         match its.filter(|_| found.mode() == EndpointMode::Fixed) {
-            Some(its) if its == mark => return Ok(found.clone()),
+            Some(its) if its == *mark => return Ok(found.clone()),
             Some(_)
                 if running
                     .find(|ticket| *lock(&ticket.temporary) == Some(found.id))

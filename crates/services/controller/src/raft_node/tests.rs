@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Sender, channel};
 
 use lakebed_placement::NodeRole;
+use lakebed_placement::replicated::TableChange;
 use lakebed_types::NodeId;
 
 use super::*;
@@ -81,6 +82,33 @@ async fn what_was_applied_is_there_after_every_restart() {
         bytes < 4000,
         "the log was replaced by snapshots, yet has {bytes} bytes"
     );
+}
+
+#[tokio::test]
+async fn tables_survive_a_restart_from_the_log_and_from_a_snapshot() {
+    for snapshot_every_entries in [1000, 1] {
+        let dir = tempfile::tempdir().unwrap();
+        let config = RaftConfig {
+            snapshot_every_entries,
+            ..config(dir.path(), 1, &[1])
+        };
+        let node = RaftNode::start(config, Box::new(|_| ())).unwrap();
+        in_charge(&node).await;
+        let cluster = "c".to_owned();
+        node.propose(Command::Initialize { cluster }, WAIT).await.unwrap();
+        // A reader that keeps the tables does not block the driver.
+        let before = node.tables();
+        let begin = |at_unix_micros| LogEntry::Tables {
+            at_unix_micros,
+            change: TableChange::Begin,
+        };
+        assert_eq!(node.propose_entry(None, begin, WAIT).await, Ok(Outcome::Applied));
+        assert!(!before.is_enabled() && node.tables().is_enabled());
+        drop(node);
+        let node = alone(dir.path()).unwrap();
+        in_charge(&node).await;
+        assert!(node.tables().is_enabled());
+    }
 }
 
 #[tokio::test]

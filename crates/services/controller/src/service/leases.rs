@@ -1,6 +1,6 @@
 //! Named leases.
 
-use lakebed_placement::Command;
+use lakebed_placement::{Command, compat};
 use lakebed_proto::v1;
 use tonic::Status;
 
@@ -15,9 +15,7 @@ pub async fn acquire_lease(
     request: v1::AcquireLeaseRequest,
 ) -> Result<v1::AcquireLeaseResponse> {
     let name = wire::name(&request.name)?;
-    if lakebed_placement::recovery::aftermath::is_reserved(&name)
-        || lakebed_placement::drains::is_reserved(&name)
-    {
+    if compat::is_reserved(&name) {
         return Err(Status::invalid_argument(format!("the name {name} is reserved")));
     }
     if !(1..=MAX_LEASE_MS).contains(&request.duration_ms) {
@@ -40,10 +38,7 @@ pub async fn release_lease(
     request: v1::ReleaseLeaseRequest,
 ) -> Result<v1::ReleaseLeaseResponse> {
     let name = wire::name(&request.name)?;
-    if lakebed_placement::versions::is_origin(&name)
-        || lakebed_placement::records::is_record(&name)
-        || lakebed_placement::drains::is_reserved(&name)
-    {
+    if !compat::is_releasable(&name) {
         return Err(Status::invalid_argument(format!("the name {name} is reserved")));
     }
     log.propose(Command::ReleaseLease {

@@ -8,7 +8,8 @@ use lakebed_blobstore::BlobStore;
 use lakebed_control_client::controller::{Client, version_from_wire};
 use lakebed_control_client::{backups, recoveries};
 use lakebed_controller_core::standing::Standing;
-use lakebed_placement::{Change, Member, Rejection, State};
+use lakebed_placement::replicated::Replicated;
+use lakebed_placement::{Change, Member, Rejection};
 use lakebed_proto::v1;
 use lakebed_storage_format::recovery::Scope;
 use lakebed_types::Epoch;
@@ -50,7 +51,7 @@ pub async fn add_controller(
     let _alone = controller.changing_members.lock().await;
     let (format, is_initialized) = {
         let state = controller.raft.state();
-        (state.format(), state.cluster.is_some())
+        (controller.raft.tables().format(&state), state.cluster.is_some())
     };
     if !is_initialized {
         return Err(wire::rejected(&Rejection::UpgradeIncomplete));
@@ -171,9 +172,9 @@ pub async fn recover(controller: &Controller, request: v1::RecoverRequest) -> Re
     let read = async {
         let store = BlobStore::open(&address)?;
         match recoveries::record(&store, &version.cluster, Epoch::new(version.epoch)).await? {
-            Some(record) => Ok((record.scope, State::decode(record.state.as_bytes())?)),
+            Some(record) => Ok((record.scope, Replicated::decode(record.state.as_bytes())?)),
             // The command of an earlier release stores only a backup.
-            None => anyhow::Ok((Scope::Cluster, backups::read(&store, &version).await?)),
+            None => anyhow::Ok((Scope::Cluster, backups::read_whole(&store, &version).await?)),
         }
     };
     let (scope, recovered) = read.await.map_err(|error| {
@@ -181,20 +182,28 @@ pub async fn recover(controller: &Controller, request: v1::RecoverRequest) -> Re
             "the controller cannot read the recovered state from {address}; check that address and its credentials: {error:#}"
         ))
     })?;
+    // A member that is down must not block a recovery. If it is older, it stops at the entry until it is upgraded.
+    let (format, status) = (recovered.format(), controller.raft_status());
+    let is_older = |id: &&u64| {
+        controller.peers.is_reachable(**id) && controller.peers.format(**id).is_some_and(|own| own < format)
+    };
+    if let Some(id) = status.voters.iter().chain(&status.learners).find(is_older) {
+        return Err(Status::failed_precondition(format!(
+            "controller {id} cannot read state format {format}; upgrade it, and run this command again"
+        )));
+    }
     if scope == Scope::Tenants {
-        let add = Change::recover_tenants(recovered).map_err(|error| Status::internal(error.to_string()))?;
+        let add = Change::add_recovered(recovered).map_err(|error| Status::internal(error.to_string()))?;
         Log::of(controller).propose(add).await?;
         controller.backed_up().await;
         return Ok(v1::RecoverResponse {});
     }
-    let state = recovered
-        .encode()
-        .map_err(|error| Status::internal(error.to_string()))?;
-    let state = String::from_utf8(state).map_err(|error| Status::internal(error.to_string()))?;
+    let install =
+        Change::install_recovered(recovered).map_err(|error| Status::internal(error.to_string()))?;
     controller.initialize().await?;
     controller
         .raft
-        .propose(Change::Recover { state }.into(), RECOVERY_TIMEOUT)
+        .propose(install.into(), RECOVERY_TIMEOUT)
         .await
         .map_err(wire::not_proposed)?;
     tracing::info!(cluster = version.cluster, %version, "the controllers' state was recovered from object storage");

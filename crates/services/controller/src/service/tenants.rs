@@ -2,7 +2,7 @@
 
 use lakebed_control_client::tenant::{merge_images, merge_retention};
 use lakebed_placement::encryption::EncryptionChange;
-use lakebed_placement::entry::{TENANT_UPDATE_FORMAT, TenantUpdate};
+use lakebed_placement::entry::{LogEntry, TENANT_UPDATE_FORMAT, TenantUpdate};
 use lakebed_placement::{
     Change, Command, Rejection, Retention, State, Tenant, TenantState, TimelineState, choose,
 };
@@ -123,7 +123,12 @@ pub async fn update_tenant(
     // A controller that joins later starts from a snapshot, so it never reads this entry.
     let membership = controller.changing_members.lock().await;
     if commands.len() > 1 && may_log_updates(controller)? {
-        let updated = raft.update_tenant(term, tenant, update, PROPOSE_TIMEOUT).await;
+        let entry = |at_unix_micros| LogEntry::UpdateTenant {
+            at_unix_micros,
+            tenant,
+            update,
+        };
+        let updated = raft.propose_entry(Some(term), entry, PROPOSE_TIMEOUT).await;
         updated.map_err(wire::not_proposed)?;
     } else {
         // Older releases read these, so a rollback stays possible.

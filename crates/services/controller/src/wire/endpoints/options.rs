@@ -14,16 +14,17 @@ use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
 use indicatif::HumanBytes;
+use lakebed_controller_core::hidden_settings::Minimum;
+use lakebed_controller_core::operations::compat::is_reserved;
 use lakebed_input::{Bound, Bytes, Seconds, retention_text};
 use lakebed_pgconf::{canonical, managed};
 use lakebed_placement::endpoint::{self as stored, Options};
-use lakebed_proto::resources::{MIN_CPU_MILLIS, MIN_MEMORY_BYTES, Resources, is_minimum};
+use lakebed_proto::resources::{Resources, is_minimum};
 use lakebed_proto::v1::{self, endpoint_change::List};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 use utoipa::ToSchema;
 
-use crate::handover;
 use crate::wire::fields::{positive, present};
 
 const MAX_ITEMS: usize = 100;
@@ -148,14 +149,11 @@ impl EndpointOptions {
         let min_millis = self
             .min_cpus
             .map(|limit| limit.map(|cpus| (cpus * 1000.0).round() as u64));
-        for (name, change) in [
-            (MIN_CPU_MILLIS, min_millis),
-            (MIN_MEMORY_BYTES, self.min_memory_bytes),
+        for (part, change) in [
+            (Minimum::CpuMillis, min_millis),
+            (Minimum::MemoryBytes, self.min_memory_bytes),
         ] {
-            if let Some(minimum) = change {
-                self.settings
-                    .insert(name.to_owned(), minimum.map(|number| number.to_string()));
-            }
+            self.settings.extend(change.map(|amount| part.encode(amount)));
         }
         let seconds = self
             .idle_timeout_seconds
@@ -304,7 +302,7 @@ pub fn changed(mut options: Options, change: v1::EndpointChange) -> Result<Optio
         .set
         .keys()
         .chain(&change.unset)
-        .any(|name| handover::is_reserved(&canonical(name)))
+        .any(|name| is_reserved(&canonical(name)))
     {
         return Err(Status::invalid_argument(
             "lakebed.handover_*, lakebed.previous_* and lakebed.passwords_from are reserved for resets and restores",
@@ -340,20 +338,14 @@ pub fn changed(mut options: Options, change: v1::EndpointChange) -> Result<Optio
 
 fn check(options: &Options) -> Result<(), String> {
     let lists = [
-        options
-            .settings
-            .keys()
-            .filter(|name| !handover::is_reserved(name))
-            .count(),
+        options.settings.keys().filter(|name| !is_reserved(name)).count(),
         options.allowed_networks.len(),
         options.custom_settings.len(),
     ];
-    let is_within = |name: &str, lowest: u64, limit: u64, highest: u64| {
+    let is_within = |part: Minimum, lowest: u64, limit: u64, highest: u64| {
         let range = lowest..=if limit == 0 { highest } else { limit };
-        options
-            .settings
-            .get(name)
-            .is_none_or(|text| text.parse().is_ok_and(|number: u64| range.contains(&number)))
+        part.decode(|name| options.settings.get(name))
+            .is_ok_and(|amount| amount.is_none_or(|amount| range.contains(&amount)))
     };
     let rules = [
         (
@@ -369,11 +361,11 @@ fn check(options: &Options) -> Result<(), String> {
             "the processor limit must be between 0.01 and 4096, or none",
         ),
         (
-            is_within(MIN_MEMORY_BYTES, 1 << 20, options.memory_bytes, 1 << 50),
+            is_within(Minimum::MemoryBytes, 1 << 20, options.memory_bytes, 1 << 50),
             "the memory minimum must be between 1 MiB and the memory limit, or none",
         ),
         (
-            is_within(MIN_CPU_MILLIS, 10, options.cpu_millis.into(), 4_096_000),
+            is_within(Minimum::CpuMillis, 10, options.cpu_millis.into(), 4_096_000),
             "the processor minimum must be between 0.01 and the processor limit, or none",
         ),
         (options.pool_size <= 10_000, "the pool size must be at most 10000"),
@@ -564,7 +556,7 @@ mod tests {
             from_flags("--memory 1GiB --min-memory 2GiB").unwrap(),
             from_flags("--min-cpus NaN").unwrap(),
             from_flags("--min-cpus 0").unwrap(),
-            set(MIN_MEMORY_BYTES, "much"),
+            set("lakebed.min_memory_bytes", "much"),
         ] {
             assert!(changed(second.clone(), refused.clone()).is_err(), "{refused:?}");
         }
