@@ -17,6 +17,12 @@ pub struct LayerId {
 }
 
 impl LayerId {
+    /// The ID of a renamed copy. Its number begins with the bits 01, which no number of a new layer does.
+    pub fn renamed(self, generation: Generation) -> LayerId {
+        let number = 1 << 62 | twox_hash::XxHash3_64::oneshot(&self.encode()) >> 2;
+        LayerId { generation, number }
+    }
+
     /// The 16 bytes in files: both numbers, little-endian.
     pub fn encode(&self) -> [u8; 16] {
         let mut out = [0; 16];

@@ -45,6 +45,7 @@ mod index;
 mod index_cache;
 mod piece;
 mod reader;
+mod rename;
 mod scratch;
 mod sought;
 mod verify;
@@ -56,6 +57,7 @@ pub use damage::{Damage, ReadError};
 pub use index_cache::IndexCache;
 pub use piece::Piece;
 pub use reader::{LayerReader, ReadAt, ReadCount};
+pub use rename::write_renamed;
 pub use sought::Sought;
 pub use writer::{BLOCK_BYTES, LayerWriter, WriteError};
 

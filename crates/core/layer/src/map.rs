@@ -336,6 +336,39 @@ impl LayerMap {
         self
     }
 
+    /// The same map with other IDs for its layers.
+    ///
+    /// # Errors
+    /// Two layers would get the same ID.
+    pub fn renamed(mut self, rename: impl Fn(LayerId) -> LayerId) -> Result<LayerMap, MapError> {
+        let LayerMap {
+            layers,
+            level0,
+            partitions,
+            catalogue,
+            copied: _,
+            superseded,
+        } = &mut self;
+        for (old, desc) in std::mem::take(layers) {
+            let id = rename(old);
+            if layers.insert(id, LayerDesc { id, ..desc }).is_some() {
+                return Err(MapError::Twice(id));
+            }
+        }
+        let merged = partitions
+            .iter_mut()
+            .flat_map(|partition| partition.history.iter_mut().chain(&mut partition.current));
+        merged
+            .chain(level0)
+            .chain(catalogue)
+            .for_each(|id| *id = rename(*id));
+        *superseded = std::mem::take(superseded)
+            .into_iter()
+            .map(|(id, until)| (rename(id), until))
+            .collect();
+        self.check().map(|()| self)
+    }
+
     /// Whether it began as that of a shard that was split off.
     pub fn is_of_split(&self) -> bool {
         self.copied.is_some()

@@ -3,3 +3,4 @@
 pub(crate) mod deleting;
 pub mod fill;
 pub mod former_files;
+pub(crate) mod rename;

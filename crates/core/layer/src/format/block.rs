@@ -278,6 +278,21 @@ impl Sum {
     }
 }
 
+/// The length of the block with this header, if a block can be that long.
+pub(super) fn length(header: &[u8]) -> Option<usize> {
+    let stored = u32::from_le_bytes(header.get(4..8)?.try_into().ok()?) as usize;
+    (stored <= MAX_DECODED_BYTES).then(|| HEADER_BYTES + stored)
+}
+
+/// Replaces a block's checksum by the one for the layer `to`. Fails unless it was right for `from`.
+pub(super) fn rename(block: &mut [u8], offset: u64, from: LayerId, to: LayerId) -> Option<()> {
+    let (header, rest) = block.split_first_chunk_mut::<CHECKSUM_AT>()?;
+    let (checksum, stored) = rest.split_first_chunk_mut()?;
+    let sum = Sum::from_number(header[2])?;
+    let of = |layer| sum.of(header, stored, (layer, offset)).to_le_bytes();
+    (*checksum == of(from)).then(|| *checksum = of(to))
+}
+
 /// What is in a block.
 #[derive(Debug)]
 pub(super) enum Decoded<'a> {

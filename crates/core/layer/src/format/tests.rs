@@ -461,3 +461,22 @@ fn level_0_compresses_deltas_only_where_that_takes_more_than_half_away() {
     assert!(plain > 400 * 200 && random < 400 * 160, "{plain} {random}");
     assert!(packed < 400 * 100 && alike < 400 * 100, "{packed} {alike}");
 }
+
+#[test]
+fn a_renamed_layer_is_valid_under_its_new_id_and_hides_no_corruption() {
+    let other = ID.renamed(Generation(7));
+    let rename = |layer: &LayerReader<Bytes>, id| {
+        let mut copy = Vec::new();
+        write_renamed(layer, id, &mut copy).map(|()| Bytes::from(copy))
+    };
+    let file = write(Codec::Zstd, &sample(), &[Bytes::from_static(b"one")]);
+    let copy = rename(&open(&file).unwrap(), other).unwrap();
+    let copy = LayerReader::open(copy, other, file.len() as u64).unwrap();
+    copy.verify().unwrap();
+    assert_eq!(rename(&copy, ID).unwrap(), file);
+    for at in 32..100 {
+        let mut corrupt = file.to_vec();
+        corrupt[at] ^= 0x40;
+        assert!(rename(&open(&corrupt.into()).unwrap(), other).is_err(), "{at}");
+    }
+}

@@ -25,6 +25,7 @@ use super::table::Running;
 use super::{Node, NodeError, ShardKey, wait_for};
 use crate::split::fill::{self, FillError, Progress};
 use crate::split::former_files::{FormerFiles, Stored};
+use crate::split::rename::Renamer;
 use crate::storage::manifest::Place;
 
 /// How long a new shard may take to catch up, before the controllers ask again.
@@ -114,13 +115,18 @@ impl Node {
         });
         let stop = self.shutdown.child_token();
         let (store, counts, ended) = (self.storage.store(generation), progress.clone(), stop.clone());
+        let renamer = Renamer {
+            directory: self.storage.shard_directory(key),
+            disk: self.storage.disk().clone(),
+        };
         self.tasks.spawn(async move {
             let fill = async {
                 for timeline in timelines {
                     let from = Place::new(&store, from.0, from.1, timeline);
                     let to = Place::new(&store, key.0, key.1, timeline);
                     let begin = Instant::now();
-                    let found = fill::fill(&store, (&from, &to), generation, &counts, &ended).await?;
+                    let found =
+                        fill::fill_with(&store, (&from, &to), generation, &counts, &ended, Some(&renamer)).await?;
                     let seconds = begin.elapsed().as_secs_f64();
                     tracing::info!(tenant = %key.0, shard = %key.1, %timeline, found, seconds, "copied a timeline to a new shard");
                 }

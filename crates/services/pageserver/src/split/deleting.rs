@@ -1,7 +1,10 @@
 //! Keeps a late deletion away from the copies of a repeated split, which have the names that the aborted one used.
 //!
 //! A node stores a marker, checks for a newer owner, deletes, and removes the marker. A fill stores its fence, checks for
-//! markers, and copies. So however long either is frozen, one of them sees the other.
+//! markers, and copies. So however long either is frozen, one of them sees the other. A fill that sees a marker
+//! [renames](super::rename) its copies.
+//!
+//! The marker of an interrupted deletion stays, because nothing can prove that its requests will never arrive.
 
 use bytes::Bytes;
 use lakebed_blobstore::{BlobError, BlobStore, paths};
@@ -23,6 +26,7 @@ fn prefix(shard: &str) -> String {
 pub(crate) struct Marker<'a> {
     store: &'a BlobStore,
     path: String,
+    is_inherited: bool,
 }
 
 impl<'a> Marker<'a> {
@@ -38,46 +42,35 @@ impl<'a> Marker<'a> {
             "{}pageserver-{node}-{timeline}",
             prefix(&paths::shard(tenant, shard))
         );
+        let is_inherited = store.size(&path).await?.is_some();
         store.put(&path, Bytes::new()).await?;
-        Ok(Marker { store, path })
+        Ok(Marker {
+            store,
+            path,
+            is_inherited,
+        })
     }
 
-    /// The marker for all timelines takes with it those that this node has left for single ones.
+    /// Deletes the object, unless an earlier attempt has left it.
     pub async fn remove(self) -> Result<(), BlobError> {
-        match self.path.strip_suffix(DROP) {
-            Some(prefix) => self.store.delete_all(list(self.store, prefix).await?).await,
-            None => self.store.delete(&self.path).await,
+        match self.is_inherited {
+            true => Ok(()),
+            false => self.store.delete(&self.path).await,
         }
     }
 }
 
-async fn list(store: &BlobStore, prefix: &str) -> Result<Vec<String>, BlobError> {
-    let mut paths = store.list(DIRECTORY).await?;
-    paths.retain(|path| path.starts_with(prefix));
-    Ok(paths)
-}
-
-/// Fails while any node may be deleting layers of the shard that has this timeline directory. Markers for
-/// single timelines count only for `timeline`.
-pub(super) async fn check(
+/// Whether any node may be deleting layers of the shard that has this timeline directory. Markers for single timelines count only
+/// for `timeline`.
+pub(super) async fn is_marked(
     store: &BlobStore,
     directory: &str,
     timeline: Option<TimelineId>,
-) -> Result<(), BlobError> {
-    let Some(marker) = list(store, &prefix(directory))
-        .await?
-        .into_iter()
-        .find(|path| path.ends_with(DROP) || timeline.is_some_and(|id| path.ends_with(&id.to_string())))
-    else {
-        return Ok(());
-    };
-    let reason = "the pageserver in this name may still be deleting the copies of an earlier split; \
-                  if this lasts, stop or restart that pageserver, then delete this object";
-    Err(BlobError::Store {
-        path: store.full_path(&marker),
-        source: object_store::Error::Generic {
-            store: "split",
-            source: reason.into(),
-        },
-    })
+) -> Result<bool, BlobError> {
+    let (prefix, paths) = (prefix(directory), store.list(DIRECTORY).await?);
+    let mut markers = paths.iter().filter(|path| path.starts_with(&prefix));
+    Ok(
+        markers
+            .any(|path| path.ends_with(DROP) || timeline.is_some_and(|id| path.ends_with(&id.to_string()))),
+    )
 }

@@ -13,7 +13,8 @@
 //! other. Whatever interrupts it, what is copied already counts when it begins again.
 //!
 //! A copy keeps its name, and names must not be used twice: so the new shard's generation is above those of all copies,
-//! which the controllers see to and which is checked here.
+//! which the controllers see to and which is checked here. If the deletion of an aborted split may still arrive, the copies get new
+//! names instead, which depend on that generation.
 //!
 //! A manifest of an earlier generation may be from this split, or a late write from an aborted one whose objects were deleted.
 //! Its owner is fenced, and the manifest is replaced unless it is complete and can continue the source.
@@ -33,10 +34,14 @@ use prometheus_client::metrics::counter::Counter;
 use tokio_util::sync::CancellationToken;
 
 use super::deleting;
+use super::rename::Renamer;
+use crate::storage::layer_store::LayerStoreError;
 use crate::storage::manifest::{FORMAT, Gone, Manifest, ManifestError, Place, Version};
 
 /// Copies under way at a time.
 const AT_ONCE: usize = 16;
+/// The same for renamed copies, which need memory and disk space.
+const RENAMED_AT_ONCE: usize = 2;
 /// So many layers are copied without looking again whether there are others by then.
 const FEW: usize = 16;
 
@@ -111,13 +116,26 @@ fn is_copied(have: &BTreeMap<LayerId, u64>, desc: &LayerDesc) -> bool {
 /// ended by `stop`, and not by dropping it: a copy that is under way takes effect, whoever waits for it.
 ///
 /// # Errors
-/// See [`FillError`]. What was copied stays, and counts when it is repeated.
+/// See [`FillError`]. What was copied stays, and counts when it is repeated. After an interrupted deletion of `to`, only
+/// [`Node::fill_shard`](crate::node::Node::fill_shard) can fill it.
 pub async fn fill(
     store: &BlobStore,
     (from, to): (&Place, &Place),
     own: Generation,
     progress: &Progress,
     stop: &CancellationToken,
+) -> Result<bool, FillError> {
+    fill_with(store, (from, to), own, progress, stop, None).await
+}
+
+/// As [`fill`], and renames the copies if necessary.
+pub(crate) async fn fill_with(
+    store: &BlobStore,
+    (from, to): (&Place, &Place),
+    own: Generation,
+    progress: &Progress,
+    stop: &CancellationToken,
+    mut renamer: Option<&Renamer>,
 ) -> Result<bool, FillError> {
     let timeline = from.timeline();
     let earlier = to.current(own).await?;
@@ -133,7 +151,7 @@ pub async fn fill(
     let mut is_fenced = false;
     let mut looked_for: Option<LayerId> = None;
     loop {
-        let Some(manifest) = from.latest(Generation(u64::MAX)).await? else {
+        let Some(mut manifest) = from.latest(Generation(u64::MAX)).await? else {
             return Ok(false);
         };
         let named: Vec<LayerDesc> = manifest.map.layers().copied().collect();
@@ -146,11 +164,30 @@ pub async fn fill(
         }
         if !std::mem::replace(&mut is_fenced, true) {
             to.fence(own).await?;
-            deleting::check(store, to.directory(), Some(timeline)).await?;
+            renamer = match deleting::is_marked(store, to.directory(), Some(timeline)).await? {
+                true => Some(renamer.ok_or_else(|| {
+                    failed(
+                        to,
+                        "a pageserver may still be deleting the copies of an earlier split",
+                    )
+                })?),
+                false => None,
+            };
         }
+        let name = |id: LayerId| renamer.map_or(id, |_| id.renamed(last_of_copies(own)));
+        let map = Arc::unwrap_or_clone(manifest.map).renamed(name);
+        manifest.map = Arc::new(map.map_err(|error| failed(to, error))?);
+        let lacks = |have: &_, desc: &LayerDesc| {
+            !is_copied(
+                have,
+                &LayerDesc {
+                    id: name(desc.id),
+                    ..*desc
+                },
+            )
+        };
         let have = copied(store, to).await?;
-        let is_there = |desc: &&LayerDesc| is_copied(&have, desc);
-        let missing: Vec<LayerDesc> = named.iter().filter(|desc| !is_there(desc)).copied().collect();
+        let missing: Vec<LayerDesc> = named.iter().filter(|desc| lacks(&have, desc)).copied().collect();
         let there = (named.len() - missing.len()) as u64;
         progress
             .known
@@ -158,11 +195,20 @@ pub async fn fill(
         progress.done.store(before.0 + there, Ordering::Relaxed);
         let copies: Vec<_> = missing
             .iter()
-            .map(|desc| copy(store, (from, to), desc.id, progress))
+            .map(|desc| {
+                copy(
+                    store,
+                    (from, to),
+                    desc,
+                    renamer.zip(Some(name(desc.id))),
+                    progress,
+                )
+            })
             .collect();
         let copies = futures::stream::iter(copies).take_until(stop.cancelled());
+        let at_once = renamer.map_or(AT_ONCE, |_| RENAMED_AT_ONCE);
         // Each to its end, also when one fails.
-        let copies: Vec<_> = copies.buffer_unordered(AT_ONCE).collect().await;
+        let copies: Vec<_> = copies.buffer_unordered(at_once).collect().await;
         if stop.is_cancelled() {
             return Err(FillError::Stopped);
         }
@@ -179,7 +225,7 @@ pub async fn fill(
             continue;
         }
         let have = copied(store, to).await?;
-        if let Some(desc) = named.iter().find(|desc| !is_copied(&have, desc)) {
+        if let Some(desc) = named.iter().find(|desc| lacks(&have, desc)) {
             let layer = desc.id;
             return Err(FillError::Lost { timeline, layer });
         }
@@ -203,7 +249,9 @@ pub async fn fill(
 async fn adopt(store: &BlobStore, (from, to): (&Place, &Place), own: Generation) -> Result<bool, FillError> {
     to.fence(own).await?;
     // A sweep spares what the last manifest names.
-    deleting::check(store, to.directory(), None).await?;
+    if deleting::is_marked(store, to.directory(), None).await? {
+        return Ok(false);
+    }
     let earlier = match to.latest(own).await {
         Ok(Some(earlier)) => earlier,
         Ok(None) | Err(ManifestError::BaseLost { .. }) => return Ok(false),
@@ -229,15 +277,38 @@ fn is_outdated(copy: &Manifest, source: &Manifest) -> bool {
 async fn copy(
     store: &BlobStore,
     (from, to): (&Place, &Place),
-    id: LayerId,
+    desc: &LayerDesc,
+    renamed: Option<(&Renamer, LayerId)>,
     progress: &Progress,
 ) -> Result<(), (LayerId, BlobError)> {
+    let id = desc.id;
     let object = |place| format!("{}/{id}", layers(place));
-    let copied = store.copy(&object(from), &object(to)).await;
+    let copied = match renamed {
+        None => store.copy(&object(from), &object(to)).await,
+        Some((renamer, new)) => match renamer.copy(store, (from, to), desc, new).await {
+            Err(LayerStoreError::Blob(error)) => Err(error),
+            other => other.map_err(|error| failed(to, error)),
+        },
+    };
     copied.map_err(|error| (id, error))?;
     progress.done.fetch_add(1, Ordering::Relaxed);
     progress.copied.inc();
     Ok(())
+}
+
+fn failed(to: &Place, reason: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> BlobError {
+    BlobError::Store {
+        path: to.directory().to_owned(),
+        source: object_store::Error::Generic {
+            store: "split",
+            source: reason.into(),
+        },
+    }
+}
+
+/// The highest generation whose layers are copies in a shard that was filled at `own`.
+fn last_of_copies(own: Generation) -> Generation {
+    Generation(own.0.saturating_sub(1))
 }
 
 /// The first manifest of a new shard's timeline, which has these layers; those that are not named are gone.
@@ -250,8 +321,7 @@ fn first_manifest(source: Manifest, have: impl Iterator<Item = LayerId>, version
     Manifest {
         format: source.format.max(FORMAT),
         gone: gone.collect(),
-        // Below its own generation are copies only.
-        map: Arc::new(Arc::unwrap_or_clone(source.map).of_split(Generation(version.0.0.saturating_sub(1)))),
+        map: Arc::new(Arc::unwrap_or_clone(source.map).of_split(last_of_copies(version.0))),
         ..source
     }
 }

@@ -222,7 +222,18 @@ impl Tenant {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_file_has_the_marker_through_compaction_split_and_detach() {
+    split_and_detach(World::new()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_renamed_copies_of_a_split_are_encrypted() {
     let world = World::new();
+    let interrupted = format!("scrub/deleting-tenants-{TENANT}-shards-0-2-pageserver-9-all");
+    world.store.put(&interrupted, Bytes::new()).await.unwrap();
+    split_and_detach(world).await;
+}
+
+async fn split_and_detach(world: World) {
     world.encrypt(true);
     let tenant = world.tenant().await;
     let secondary = world.secondary(&tenant).await;

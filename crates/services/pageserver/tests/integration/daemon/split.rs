@@ -8,7 +8,7 @@ use lakebed_pageserver::import::Circumstances;
 use lakebed_pageserver::manifest::{Parent, Place};
 use lakebed_pageserver::node::{Attachment, Node, NodeError, TimelineSpec};
 use lakebed_pageserver::timeline::Changes;
-use lakebed_types::{Generation, Lsn, ShardCount, ShardIdentity, TimelineId};
+use lakebed_types::{Generation, Lsn, PageKey, ShardCount, ShardIdentity, SlruKind, TimelineId};
 
 use crate::daemon::deletion::{Family, node, spec};
 use crate::daemon::node::{TENANT, TIMELINE as MAIN, shard};
@@ -34,7 +34,7 @@ async fn fill(node: &Arc<Node>, generation: u64, timelines: &[TimelineId]) {
     let (new, old) = ((TENANT, half()), (TENANT, shard()));
     let fill = || node.fill_shard(new, Generation(generation), old, timelines.to_vec());
     while !fill().await.unwrap().done {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
     }
 }
 
@@ -194,9 +194,10 @@ async fn late_manifests_of_an_aborted_split_are_replaced() {
 
 /// To other nodes, a pageserver whose requests have stopped may be frozen in any of them.
 #[tokio::test]
-async fn no_split_is_repeated_while_the_drop_of_the_last_may_still_delete() {
+async fn a_split_is_repeated_safely_wherever_the_drop_of_the_last_was_interrupted() {
     let family = Family::new().await;
-    let mut refusals = 0;
+    family.node.stop().await;
+    let mut marked = 0;
     for requests in 1.. {
         let objects = Arc::default();
         let frozen = Faulty::new(&objects, 0, None);
@@ -208,12 +209,10 @@ async fn no_split_is_repeated_while_the_drop_of_the_last_may_still_delete() {
                 .unwrap();
         }
         let start = |name, store| node(&family.home.path().join(format!("{name}-{requests}")), store);
-        let [from, to] = [shard(), half()].map(|shard| Place::new(&store, TENANT, shard, MAIN));
-        let (progress, stop) = Default::default();
-        let fill = |generation| {
-            lakebed_pageserver::fill::fill(&store, (&from, &to), Generation(generation), &progress, &stop)
-        };
-        fill(2).await.unwrap();
+        let (new, to) = (start("new", &store), Place::new(&store, TENANT, half(), MAIN));
+        new.turns.pause(true);
+        fill(&new, 2, &[MAIN]).await;
+        let aborted = store.list(to.directory()).await.unwrap();
         frozen.faults.lock().unwrap().dies_in = Some(requests);
         let (key, frozen) = ((TENANT, half()), frozen.store());
         let is_dropped = start("frozen", &frozen)
@@ -221,25 +220,52 @@ async fn no_split_is_repeated_while_the_drop_of_the_last_may_still_delete() {
             .await
             .is_ok();
         let is_empty = store.list(to.directory()).await.unwrap().is_empty();
-        match fill(4).await {
-            Ok(_) => assert!(is_empty || refusals == 0, "after {requests} requests"),
-            Err(error) => {
-                assert!(
-                    !is_dropped && error.to_string().contains("may still be deleting"),
-                    "{error}"
-                );
-                refusals += 1;
-                // It continues, finds the new owner and gives way.
-                start("thawed", &store)
-                    .drop_shard(key, Generation(3))
-                    .await
-                    .unwrap_err();
-                assert!(fill(4).await.unwrap());
-            }
+        let may_delete = !store.list("scrub").await.unwrap().is_empty();
+        assert!(!(is_dropped && may_delete));
+        assert!(may_delete || is_empty || marked == 0, "after {requests} requests");
+        marked += u32::from(may_delete);
+        // Renaming is slow, and most of the requests change nothing.
+        if may_delete && requests % 3 != 0 {
+            continue;
         }
+        if requests % 2 == 0 {
+            start("restarted", &store)
+                .drop_shard(key, Generation(3))
+                .await
+                .unwrap();
+        }
+
+        fill(&new, 4, &[MAIN]).await;
+        let manifest = to.latest(Generation(4)).await.unwrap().unwrap();
+        for desc in manifest.map.layers() {
+            assert!(manifest.map.is_copy(desc.id));
+            assert_eq!(
+                desc.id.generation > Generation(1),
+                may_delete,
+                "after {requests} requests"
+            );
+        }
+        if may_delete {
+            store.delete_all(aborted).await.unwrap();
+        }
+        // A drop that begins now finds the new owner.
+        start("thawed", &store)
+            .drop_shard(key, Generation(3))
+            .await
+            .unwrap_err();
+        new.attach(attachment(half(), 4, &family.timelines[..1]))
+            .await
+            .unwrap();
+        let timeline = new.timeline(TENANT, half(), MAIN).unwrap();
+        let (kind, page) = (SlruKind::Clog, 0);
+        timeline
+            .obtaining(|| timeline.page(&PageKey::Slru { kind, page }, manifest.start))
+            .await
+            .unwrap();
+        new.stop().await;
         if is_dropped {
             break;
         }
     }
-    assert!(refusals > 5, "{refusals}");
+    assert!(marked > 5, "{marked}");
 }
