@@ -136,7 +136,8 @@ async fn sweep(node: &Node, timeline: &Timeline) -> Result<Option<Duration>, Tim
             .await?,
         );
     }
-    let swept = timeline.sweep().await;
+    // A compaction may have replaced a copy since that check.
+    let swept = timeline.sweep_with(marker.is_some()).await;
     if let Some(marker) = marker.filter(|_| !matches!(swept, Err(TimelineError::Blob(_)))) {
         marker.remove().await?;
     }

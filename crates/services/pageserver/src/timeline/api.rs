@@ -306,7 +306,12 @@ impl Timeline {
 
     /// Deletes expired manifests, then the layers that only they named. Returns the number of those layers.
     pub async fn sweep(&self) -> Result<usize, TimelineError> {
-        self.layers.sweep().await
+        self.sweep_with(true).await
+    }
+
+    /// As [`Timeline::sweep`], but the layers that a split has copied stay unless `copies` is set.
+    pub(crate) async fn sweep_with(&self, copies: bool) -> Result<usize, TimelineError> {
+        self.layers.sweep(copies).await
     }
 
     /// Returns when a manifest has superseded another since the last call, so that a sweep may find work.

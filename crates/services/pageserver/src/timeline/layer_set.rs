@@ -489,7 +489,7 @@ impl LayerSet {
         manifests.has_obsolete_layers().then_some(left)
     }
 
-    pub async fn sweep(&self) -> Result<usize, TimelineError> {
+    pub async fn sweep(&self, copies: bool) -> Result<usize, TimelineError> {
         let mut manifests = self.lock().await;
         let (mut listed, map) = (manifests.list().await?, self.map());
         let Some((_, newest)) = listed.last() else {
@@ -506,7 +506,10 @@ impl LayerSet {
             self.store(&mut manifests, header, &map, &[]).await?;
             listed = manifests.place().list_with_fences().await?;
         }
-        let deleted = manifests.delete_expired(&listed, keep, &map, &self.files).await?;
+        let may_delete = |id| map.get(id).is_none() && (copies || !map.is_copy(id));
+        let deleted = manifests
+            .delete_expired(&listed, keep, may_delete, &self.files)
+            .await?;
         if deleted > 0 && (is_idle || !manifests.has_committed()) && !manifests.has_obsolete_layers() {
             // Otherwise every later owner would claim the timeline to delete the same layers.
             let header = manifests.header().clone();

@@ -425,7 +425,7 @@ impl ManifestWriter {
         &mut self,
         listed: &[(Version, Listed)],
         keep: i64,
-        map: &LayerMap,
+        may_delete: impl Fn(LayerId) -> bool,
         files: &LayerStore,
     ) -> Result<usize, TimelineError> {
         let now = listed.last().map_or(0, |(_, newest)| newest.written_unix_s);
@@ -454,8 +454,7 @@ impl ManifestWriter {
                 && !self.staged.contains_key(&gone.layer)
                 && self.first_stored.is_some_and(|first| first <= oldest_kept)
         };
-        let old =
-            |gone: &&Gone| (gone.since <= oldest_kept || is_abandoned(gone)) && map.get(gone.layer).is_none();
+        let old = |gone: &&Gone| (gone.since <= oldest_kept || is_abandoned(gone)) && may_delete(gone.layer);
         let (gone, kept): (Vec<Gone>, Vec<Gone>) = self.gone.iter().partition(old);
         let layers: Vec<LayerId> = gone.iter().map(|gone| gone.layer).collect();
         files.remove_objects(&layers).await?;

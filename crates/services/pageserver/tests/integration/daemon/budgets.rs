@@ -10,7 +10,7 @@ use lakebed_crypto::Keyring;
 use lakebed_layer::ValueKind;
 use lakebed_pageserver::catalogue::Entry;
 use lakebed_pageserver::config::{PageserverConfig, PageserverLimits};
-use lakebed_pageserver::manifest::Parent;
+use lakebed_pageserver::manifest::{Parent, Place};
 use lakebed_pageserver::metrics::Metrics;
 use lakebed_pageserver::node::{Attachment, Node, Taken};
 use lakebed_pageserver::service::PageService;
@@ -242,4 +242,37 @@ async fn a_secondary_rarely_lists_an_idle_shard() {
     // Three are the node's listings of epochs.
     let requests = puts_and_lists(&store) - before;
     assert!((4..=6).contains(&requests), "{requests}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeline_is_swept_while_its_compaction_never_ends() {
+    let (home, store) = (tempfile::tempdir().unwrap(), BlobStore::open("memory:").unwrap());
+    let config = PageserverConfig {
+        rewind_s: 0,
+        ..config(home.path())
+    };
+    let metrics = Metrics::register(&mut Registry::default());
+    let node = Node::new(
+        config,
+        Managers::default(),
+        store.clone(),
+        metrics,
+        CancellationToken::new(),
+    );
+    node.turns.pause(true);
+    let taken = import(&node, &lakebed_pgtest::Cluster::init().data_dir()).await;
+    attach_to(&node, taken.cluster, Vec::new()).await;
+    let timeline = node.timeline(TENANT, shard(), TIMELINE).unwrap();
+    let place = Place::new(&store, TENANT, shard(), TIMELINE);
+    // The second time, a compaction has been waiting for its turn all along.
+    for _ in 0..2 {
+        let oldest = place.list().await.unwrap()[0].0;
+        for _ in 0..80 {
+            commit(&timeline);
+            timeline.flush().await.unwrap();
+        }
+        sleep(3 * MINUTE).await;
+        assert!(place.list().await.unwrap()[0].0 > oldest);
+    }
+    assert_eq!(node.metrics.merges.get(), 0);
 }
