@@ -10,11 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lakebed_control_client::branch::{Branch, ShardAddress};
+use lakebed_proto::metadata::FENCING_TOKEN;
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{connect, convert, v1};
 use lakebed_transport::Backoff;
 use lakebed_types::{ForkNumber, Lsn, RelTag, Term};
 use tokio::sync::{Mutex, Notify, OnceCell, RwLock, watch};
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -96,6 +98,8 @@ pub struct CatalogueClient {
     /// Set by [`CatalogueClient::load_all`]. Requests hold the lock, so none is in flight afterwards.
     all: Arc<RwLock<Option<Databases>>>,
     relation_requests: Arc<AtomicU64>,
+    /// Of the configuration that was read last. It keeps a late change of the activation from undoing a later one.
+    activation_token: Arc<Mutex<Option<AsciiMetadataValue>>>,
 }
 
 impl CatalogueClient {
@@ -113,6 +117,7 @@ impl CatalogueClient {
             empty: Arc::default(),
             all: Arc::default(),
             relation_requests: Arc::default(),
+            activation_token: Arc::default(),
         }
     }
 
@@ -423,8 +428,11 @@ impl CatalogueClient {
             };
             async move { client.get_configuration(request).await }
         });
+        let answer = answer.await;
+        if let Ok(response) = &answer {
+            *self.activation_token.lock().await = response.metadata().get(FENCING_TOKEN).cloned();
+        }
         answer
-            .await
             .map(tonic::Response::into_inner)
             .map_err(|status| match status.code() {
                 Code::Unimplemented => {
@@ -437,7 +445,7 @@ impl CatalogueClient {
     /// Changes the configuration that was `read`; returns when that is durable.
     ///
     /// # Errors
-    /// A compute has started or an edited file has changed since.
+    /// A compute has started, or an edited file or the activation has changed since.
     pub async fn change_configuration(
         &self,
         read: &v1::BranchConfiguration,
@@ -450,11 +458,18 @@ impl CatalogueClient {
             edits,
             activated_as,
         };
+        let token = self.activation_token.lock().await.clone();
         let changed = self.ask("ChangeConfiguration", NOT_TAKEN, |mut client| {
-            let request = request.clone();
+            let mut request = tonic::Request::new(request.clone());
+            if let Some(token) = &token {
+                request.metadata_mut().insert(FENCING_TOKEN, token.clone());
+            }
             async move { client.change_configuration(request).await }
         });
-        changed.await.map(drop)
+        if let Some(token) = changed.await?.metadata().get(FENCING_TOKEN) {
+            *self.activation_token.lock().await = Some(token.clone());
+        }
+        Ok(())
     }
 
     /// Passes the [base backup](Self::basebackup) to `receive`. If the stream breaks or the shard moves, `receive` is

@@ -9,6 +9,7 @@ use lakebed_auth::{Role, Target};
 use lakebed_crypto::Access;
 use lakebed_proto::convert::{self, InvalidMessage};
 use lakebed_proto::fence::{Admission, SharedFence};
+use lakebed_proto::metadata::{BLOCKING_BRANCH, FENCING_TOKEN};
 use lakebed_proto::v1::pageserver_server::Pageserver;
 use lakebed_proto::v1::{self, import_message};
 use lakebed_transport::Peer;
@@ -27,6 +28,7 @@ use crate::write::receive::{Spool, outside, receive_directory};
 use crate::write::spool_cipher::SpoolCipher;
 
 mod chunks;
+mod configuration;
 mod explain;
 mod horizon;
 mod inspect;
@@ -112,7 +114,13 @@ fn status(error: NodeError) -> Status {
         NodeError::ParentBehind { .. } | NodeError::Opening(_) | NodeError::NotTaken(_) => {
             Status::unavailable(text)
         }
-        NodeError::HasBranch { .. } | NodeError::StillHangs { .. } => Status::failed_precondition(text),
+        NodeError::HasBranch { child, .. } => {
+            let mut status = Status::failed_precondition(text);
+            let child = child.to_string().parse().expect("an ID is ASCII");
+            status.metadata_mut().insert(BLOCKING_BRANCH, child);
+            status
+        }
+        NodeError::StillHangs { .. } => Status::failed_precondition(text),
         NodeError::Timeline(TimelineError::BeforeHistory { .. } | TimelineError::NotKept { .. }) => {
             Status::out_of_range(text)
         }
@@ -601,28 +609,20 @@ impl Pageserver for PageService {
     ) -> Result<Response<v1::BranchConfiguration>, Status> {
         let request = request.into_inner();
         let timeline = self.catalogue_of(request.timeline.as_ref()).await?;
-        Ok(Response::new(
-            timeline.auxiliary_files().configuration(request.with_files),
-        ))
+        Ok(configuration::get(&timeline, request.with_files))
     }
 
     async fn change_configuration(
         &self,
         request: Request<v1::ChangeConfigurationRequest>,
     ) -> Result<Response<v1::ChangeConfigurationResponse>, Status> {
-        let request = request.into_inner();
+        let (metadata, _, request) = request.into_parts();
+        let token = metadata.get(FENCING_TOKEN).map(|token| token.as_bytes());
         if let Some(edit) = request.edits.iter().find(|edit| !is_inside(&edit.path)) {
             return Err(outside(&edit.path));
         }
         let timeline = self.catalogue_of(request.timeline.as_ref()).await?;
-        let changed = timeline.auxiliary_files().change_configuration(request);
-        if !changed.map_err(|error| status(error.into()))? {
-            return Err(Status::aborted(
-                "nothing was changed: a compute started or the configuration was edited meanwhile; retry",
-            ));
-        }
-        timeline.flush().await.map_err(|error| status(error.into()))?;
-        Ok(Response::new(v1::ChangeConfigurationResponse {}))
+        configuration::change(&timeline, request, token).await
     }
 }
 

@@ -5,6 +5,7 @@
 //! .lakebed/term/TIMELINE          term of the latest compute
 //! .lakebed/first-start/TIMELINE   the inherited replication slots that the first compute dropped, one a line
 //! .lakebed/activation/TIMELINE    the branch name under which it was activated; empty if it was isolated again
+//! .lakebed/activations/TIMELINE   GENERATION-COUNT of the last write of that file
 //! ```
 //!
 //! A branch inherits these files like any others, so each is named after the timeline that it describes.
@@ -240,24 +241,50 @@ impl AuxiliaryFiles {
         paths.iter().filter_map(|path| file(path.to_str()?)).collect()
     }
 
-    /// Applies the whole change, or returns false if a compute has started or a file has changed since it was read.
-    /// Durable after the next flush.
-    pub fn change_configuration(&self, change: v1::ChangeConfigurationRequest) -> Result<bool, NotTaken> {
+    /// Changes with every write of the activation, and never repeats.
+    pub fn activation_token(&self) -> String {
+        let stored = self.latest_file(&self.own_path("activations"));
+        stored.map_or("0-0".to_owned(), |token| token.escape_ascii().to_string())
+    }
+
+    /// Applies the whole change and returns the next token, or `None` if a compute has started or a file has changed since it was read.
+    /// The activation counts as changed unless `token` is current or absent. Durable after the next flush.
+    pub fn change_configuration(
+        &self,
+        change: v1::ChangeConfigurationRequest,
+        token: Option<&[u8]>,
+    ) -> Result<Option<String>, NotTaken> {
         self.common.write(|state| {
             // The new content is accepted too, so that a request can be retried.
             let is_current = |edit: &v1::ConfigurationEdit| {
                 [&edit.before, &edit.after].contains(&&self.latest_file(&edit.path).unwrap_or_default())
             };
-            if change.term != self.latest_term() || !change.edits.iter().all(is_current) {
-                return Ok(false);
+            let (current, stored) = (
+                self.activation_token(),
+                self.latest_file(&self.own_path("activation")),
+            );
+            let is_late = token.is_some_and(|token| token != current.as_bytes())
+                && change
+                    .activated_as
+                    .as_ref()
+                    .is_some_and(|name| stored.as_deref() != Some(name.as_bytes()));
+            if is_late || change.term != self.latest_term() || !change.edits.iter().all(is_current) {
+                return Ok(None);
             }
             for edit in change.edits {
                 self.put_latest_file(state, edit.path, Some(edit.after))?;
             }
             if let Some(name) = change.activated_as {
                 self.append(state, self.own_path("activation"), Some(name.into()))?;
+                // A crash may lose a count, but the generation rises with it.
+                let count: u64 = current
+                    .split_once('-')
+                    .and_then(|(_, count)| count.parse().ok())
+                    .unwrap_or(0);
+                let next = format!("{}-{}", self.common.identity.generation.0, count.wrapping_add(1));
+                self.append(state, self.own_path("activations"), Some(next.into()))?;
             }
-            Ok(true)
+            Ok(Some(self.activation_token()))
         })
     }
 }

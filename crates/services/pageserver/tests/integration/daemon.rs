@@ -1,5 +1,6 @@
 //! The pageserver among others: whom it gets WAL from, who reads pages, and what is given up.
 
+mod activation;
 mod budgets;
 mod claims;
 mod deletion;
