@@ -251,8 +251,10 @@ async fn settle(args: &RecoverArgs, as_json: bool) -> anyhow::Result<()> {
         let found = aftermath::left_out(&backup.state).find(|(id, _)| Some(*id) == backup.tenant(wanted));
         let (id, name) =
             found.with_context(|| format!("--abandon: no recovery has left out a tenant '{wanted}'"))?;
-        let done =
-            format!("tenant {name} is abandoned; its objects stay in the directories named tenants/{id}");
+        let done = format!(
+            "tenant {name} is abandoned; its objects stay in the directories named tenants/{id} until you run \
+             `lakebed scrub STORE --delete-unknown --tenant {id}`"
+        );
         leases.push((aftermath::left_out_lease(id).to_string(), name, done));
     }
     if args.end_hold {

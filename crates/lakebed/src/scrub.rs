@@ -3,12 +3,16 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context, bail, ensure};
 use lakebed_blobstore::BlobStore;
+use lakebed_control_client::controller::version_from_wire;
 use lakebed_keys::BucketKeys;
-use lakebed_scrub::{Kind, Options, Report, State, scrub_with_progress};
+use lakebed_placement::StateVersion;
+use lakebed_proto::v1;
+use lakebed_scrub::{Kind, Options, Report, State, delete_unknown, scrub_with_progress};
 
-use crate::cli::ScrubArgs;
+use crate::cli::{ClientArgs, ScrubArgs};
+use crate::client::{controller, status, told};
 use crate::names::Stored;
 use crate::progress::Progress;
 
@@ -22,9 +26,13 @@ pub async fn run(args: ScrubArgs, as_json: bool) -> anyhow::Result<()> {
     let options = Options {
         tenant,
         deep: args.deep,
-        delete_orphans: args.delete_orphans,
+        delete_orphans: args.delete_orphans || args.delete_unknown,
         grace: Duration::from_secs(args.grace_s),
     };
+    if args.delete_unknown {
+        // Fails before the scrub, which can take hours.
+        current_version(&args.client).await?;
+    }
     let keyring = match BucketKeys::load(&store).await {
         Ok(keys) => keys.keyring(tenant).await,
         // The report names what could not be checked without them.
@@ -35,7 +43,17 @@ pub async fn run(args: ScrubArgs, as_json: bool) -> anyhow::Result<()> {
     };
     let progress = Progress::reading("listing objects", &store);
     let on_progress = |done, total| progress.set(format!("checked {done} of {total} timeline directories"));
-    let report = scrub_with_progress(&store, &options, &keyring, &on_progress).await?;
+    let mut report = scrub_with_progress(&store, &options, &keyring, &on_progress).await?;
+    if args.delete_unknown {
+        progress.set("deleting unknown directories");
+        delete_unknown(
+            &store,
+            &options,
+            &current_version(&args.client).await?,
+            &mut report,
+        )
+        .await?;
+    }
     drop(progress);
     match as_json {
         true => println!("{}", serde_json::to_string(&report)?),
@@ -50,6 +68,39 @@ pub async fn run(args: ScrubArgs, as_json: bool) -> anyhow::Result<()> {
         }
         _ => bail!("found {wrong} problems in object storage; see the report"),
     }
+}
+
+/// A version that includes every change before this call. It waits a few seconds for that version's backup.
+async fn current_version(args: &ClientArgs) -> anyhow::Result<StateVersion> {
+    let (_, mut client) = controller(args).await?;
+    let before = status::get(&mut client).await?;
+    // Unlike the status, a list is confirmed by a quorum.
+    client
+        .list_tenants(v1::ListTenantsRequest {
+            page_size: 1,
+            ..Default::default()
+        })
+        .await
+        .map_err(told)?;
+    let after = status::get(&mut client).await?;
+    ensure!(
+        !after.limited,
+        "permission denied: --delete-unknown needs a credential for the whole cluster"
+    );
+    ensure!(
+        after.node_id == after.leader_id && after.term == before.term,
+        "the controllers' leader has changed; try again"
+    );
+    let version = after
+        .state
+        .context("these controllers store no backups yet; finish their upgrade")?;
+    for _ in 0..25 {
+        if status::get(&mut client).await?.stored_revision >= version.revision {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    Ok(version_from_wire(&version))
 }
 
 fn print(report: &Report, deep: bool) {

@@ -12,6 +12,7 @@
 
 mod intent;
 mod observed;
+mod purge;
 
 use std::collections::BTreeMap;
 
@@ -22,6 +23,7 @@ use crate::state::*;
 pub use intent::{Action, Call, Intent, Kept, PlacedShard, TimelineSpec};
 pub use observed::Observed;
 use observed::{Place, SplitStep};
+pub use purge::Purge;
 
 /// What is to be done now, in an order in which it may be done. Empty when everything is as it should be.
 pub fn plan(state: &State, observed: &Observed) -> Vec<Intent> {

@@ -136,7 +136,10 @@ fn try_parse(
         .iter()
         .try_fold(&root, |command, name| command.find_subcommand(name));
     let mut entered = None;
-    if definition.is_some_and(|command| command.get_arguments().any(|arg| arg.get_id() == "context")) {
+    let is_offline = path == ["scrub"] && !given.has("delete_unknown");
+    if !is_offline
+        && definition.is_some_and(|command| command.get_arguments().any(|arg| arg.get_id() == "context"))
+    {
         let mut typed = ClientArgs::from_arg_matches(leaf)?;
         typed.connect.take_if(|_| !given.has("connect"));
         typed.credentials.take_if(|_| !given.has("credentials"));

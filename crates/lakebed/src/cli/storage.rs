@@ -22,7 +22,7 @@ pub struct ScrubArgs {
     #[arg(long)]
     pub delete_orphans: bool,
     /// Ask the controllers, and delete the branches and replaced shards that they do not know. With --tenant ID, also an
-    /// abandoned or purged tenant.
+    /// abandoned or purged tenant. Implies --delete-orphans.
     #[arg(long)]
     pub delete_unknown: bool,
     /// Minimum age before an unreferenced object may be deleted; a bare number is seconds.

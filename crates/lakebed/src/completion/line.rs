@@ -67,8 +67,8 @@ impl Request {
             };
             if words.peek().is_none() {
                 // Commands such as `scrub` read a store, which may be another cluster's.
-                let kind = Kind::of(arg)
-                    .filter(|kind| *kind == Kind::Context || option(command, "--context").is_some())?;
+                let is_client = option(command, "--context").is_some() && command.get_name() != "scrub";
+                let kind = Kind::of(arg).filter(|kind| *kind == Kind::Context || is_client)?;
                 return Some(Request {
                     kind,
                     prefix: value,

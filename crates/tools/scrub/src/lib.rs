@@ -27,6 +27,7 @@
 //! leftovers that are young, *unfinished* ones, names that are not known. Unfinished uploads in parts are in no listing.
 //!
 //! **Purged timelines.** All their objects are orphans after the grace time, if the controllers' backups prove the purge (`unowned`).
+//! Without that proof, [`delete_unknown`] needs the controllers.
 #![forbid(unsafe_code)]
 
 mod deep;
@@ -37,6 +38,7 @@ mod names;
 mod orphans;
 mod report;
 mod stored;
+mod unknown;
 mod unowned;
 mod wal;
 
@@ -51,6 +53,7 @@ use lakebed_types::{Epoch, TenantId};
 use names::{Directory, Name};
 pub use report::{Finding, Kind, Leftover, Report, State};
 use stored::Stored;
+pub use unknown::{UnknownError, delete_unknown};
 use unowned::Owners;
 
 const NOT_IN_BACKUPS: &str = "the controllers' newest backup has no such branch or shard: it is new, \

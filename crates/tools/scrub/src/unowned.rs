@@ -77,7 +77,7 @@ impl Owners {
 }
 
 /// `None` if the backup was deleted since the listing, is corrupt, or has a newer format.
-async fn read_state(store: &BlobStore, path: &str) -> Result<Option<State>, BlobError> {
+pub(crate) async fn read_state(store: &BlobStore, path: &str) -> Result<Option<State>, BlobError> {
     match store.get(path).await {
         Ok(object) => Ok(control::open(&object)
             .ok()
@@ -95,7 +95,7 @@ fn timelines(state: &State) -> impl Iterator<Item = TimelineId> {
 }
 
 /// The directory of the timeline that an object of a shard or of the WAL archive belongs to.
-fn directory_of(path: &str) -> Option<(&str, TimelineId)> {
+pub(crate) fn directory_of(path: &str) -> Option<(&str, TimelineId)> {
     paths::tenant_in(path)?;
     let (_, rest) = path
         .split_once("/timelines/")

@@ -541,3 +541,91 @@ async fn objects_of_unknown_branches_are_reported_and_deleted_only_after_a_prove
     assert_eq!(states(true).await, [State::Deleted]);
     assert!(!file.exists());
 }
+
+#[tokio::test]
+async fn unknown_directories_are_deleted_only_if_the_current_state_can_never_use_them() {
+    use lakebed_placement::recovery::aftermath;
+    use lakebed_scrub::{UnknownError, delete_unknown};
+    use lakebed_storage_format::{control, paths};
+
+    let store = BlobStore::open("memory:").unwrap();
+    let fixture = include_bytes!("../../../../tests/fixtures/controller-state-3.json");
+    let mut state = lakebed_placement::State::decode(fixture).unwrap();
+    let (&tenant, found) = state.tenants.iter_mut().next().unwrap();
+    (found.shards, found.split, found.former) = (vec![found.shards[0]; 2], Vec::new(), Vec::new());
+    let (&known, timeline) = found.timelines.iter().next().unwrap();
+    let (timeline, new, late) = (timeline.clone(), TimelineId([0x77; 16]), TimelineId([0x88; 16]));
+    let objects = [(2, known), (2, new), (4, known), (1, known), (2, late)].map(|(count, id)| {
+        let shard = ShardIdentity::new(0, ShardCount::new(count).unwrap()).unwrap();
+        format!("{}/recent", paths::timeline(tenant, shard, id))
+    });
+    for path in &objects {
+        store.put(path, Bytes::new()).await.unwrap();
+    }
+    let back_up = async |cluster, revision, state: &lakebed_placement::State| {
+        let object = control::seal(&state.encode().unwrap());
+        store
+            .put(&control::path(cluster, 1, revision), object.into())
+            .await
+            .unwrap();
+    };
+    let scan = async || scrub(&store, &options()).await.unwrap();
+    let delete = async |mut report, (epoch, revision), tenant| {
+        let options = Options {
+            tenant,
+            grace: Duration::ZERO,
+            ..options()
+        };
+        let current = lakebed_placement::StateVersion {
+            cluster: "c".to_owned(),
+            epoch,
+            revision,
+        };
+        delete_unknown(&store, &options, &current, &mut report).await?;
+        Ok(BTreeSet::from_iter(store.list("tenants").await.unwrap()))
+    };
+    let kept = BTreeSet::from_iter(objects[..3].to_vec());
+
+    back_up("c", 1, &state).await;
+    for other in [(1, 2), (0, 1)] {
+        assert!(matches!(
+            delete(scan().await, other, None).await,
+            Err(UnknownError::NoBackup)
+        ));
+    }
+    let before_the_branch = scan().await;
+    state
+        .tenants
+        .get_mut(&tenant)
+        .unwrap()
+        .timelines
+        .insert(new, timeline);
+    back_up("c", 2, &state).await;
+    assert_eq!(delete(before_the_branch, (1, 2), None).await.unwrap(), kept);
+
+    // A recovery begins an epoch, in which no older backup has the tenant.
+    store.delete_below("control").await.unwrap();
+    aftermath::leave_out(&mut state, &[tenant].into());
+    back_up("c", 3, &state).await;
+    assert_eq!(delete(scan().await, (1, 3), Some(tenant)).await.unwrap(), kept);
+    state.leases.clear();
+    aftermath::hold(&mut state, i64::MAX);
+    back_up("c", 4, &state).await;
+    assert!(matches!(
+        delete(scan().await, (1, 4), Some(tenant)).await,
+        Err(UnknownError::Held)
+    ));
+
+    state.leases.clear();
+    back_up("c", 5, &state).await;
+    assert_eq!(delete(scan().await, (1, 5), None).await.unwrap(), kept);
+    back_up("d", 1, &state).await;
+    assert_eq!(delete(scan().await, (1, 5), Some(tenant)).await.unwrap(), kept);
+    store.delete_below("control/d").await.unwrap();
+    assert!(
+        delete(scan().await, (1, 5), Some(tenant))
+            .await
+            .unwrap()
+            .is_empty()
+    );
+}

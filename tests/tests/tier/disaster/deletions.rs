@@ -4,7 +4,7 @@ use std::fs;
 
 use lakebed_pgtest::wait_until;
 
-use super::{files, lose_all, recover, small_cluster, start_all, tenant_directory};
+use super::{copy, files, forget_pulse, lose_all, recover, small_cluster, start_all, tenant_directory};
 
 #[test]
 fn nothing_expires_during_the_hold() {
@@ -69,4 +69,44 @@ fn a_purge_waits_until_a_backup_has_it() {
     fs::remove_file(&control).unwrap();
     wait_until("the purge", || files(&objects).is_empty());
     purge.wait().unwrap();
+}
+
+#[test]
+fn branches_that_a_backup_missed_are_deleted_with_their_parent_or_by_a_scrub() {
+    let mut cluster = small_cluster();
+    let (control, older) = (cluster.path("objects/control"), cluster.path("older"));
+    let shard = tenant_directory(&cluster, "acme").join("shards/0-1/timelines");
+    let stored = || {
+        let timelines = fs::read_dir(&shard).unwrap().flatten();
+        timelines
+            .filter(|timeline| !files(&timeline.path()).is_empty())
+            .count()
+    };
+    cluster.run(&["branch", "create", "acme/dev"]);
+    cluster.stop("c1");
+    copy(&control, &older);
+    cluster.up("c1");
+    for (name, parent) in [
+        ("acme/child", "dev"),
+        ("acme/grandchild", "child"),
+        ("acme/sibling", "main"),
+    ] {
+        cluster.run(&["branch", "create", name, "--from", parent]);
+    }
+    cluster.destroy("c1");
+    fs::remove_dir_all(&control).unwrap();
+    fs::rename(older, control).unwrap();
+    forget_pulse(&cluster);
+    cluster.up("c1");
+    recover(&cluster, &[]);
+    assert_eq!(stored(), 5);
+
+    cluster.run(&["branch", "delete", "acme/dev", "--purge"]);
+    wait_until("the purge", || stored() == 2);
+    let scrub = ["scrub", &cluster.store(), "--delete-unknown", "--grace-s=0"];
+    cluster.refuses(&scrub, "during a recovery's hold");
+    recover(&cluster, &["--end-hold"]);
+    cluster.run(&scrub);
+    assert_eq!(stored(), 1);
+    assert_eq!(cluster.compute("acme/main").sql(&["select 1"]), "1");
 }

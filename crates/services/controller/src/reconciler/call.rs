@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use lakebed_placement::plan::{Action, PlacedShard, TimelineSpec};
+use lakebed_controller_core::steps::Failure;
+use lakebed_placement::plan::{Action, PlacedShard, Purge, TimelineSpec};
 use lakebed_placement::recovery::relocation::wal_epoch;
 use lakebed_placement::{Call, Command, Intent, NodeRole};
+use lakebed_proto::metadata::BLOCKING_BRANCH;
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{convert, epoch, fence, v1};
@@ -48,9 +50,12 @@ pub(crate) enum CallError {
     UnderWay(Progress),
 }
 
-impl CallError {
-    /// The token that the node has issued instead of executing the call.
-    pub(super) fn issued_token(&self) -> Option<FencingToken> {
+impl Failure for CallError {
+    fn may_still_arrive(&self) -> bool {
+        matches!(self, CallError::Node(cause) if cause.may_still_arrive())
+    }
+
+    fn issued_token(&self) -> Option<FencingToken> {
         match self {
             CallError::Node(NodeError::Answered { status, .. }) => fence::issued(status),
             _ => None,
@@ -95,6 +100,56 @@ fn spec(timeline: &TimelineSpec) -> v1::PageserverTimeline {
             .collect(),
         images: Some(convert::image_bounds_to_wire(timeline.images)),
     }
+}
+
+/// Deletes a timeline on a shard, with the unknown branches that block it.
+async fn purge(
+    controller: &Controller,
+    call: &Call,
+    shard: PlacedShard,
+    timeline: TimelineId,
+    token: FencingToken,
+) -> Result<(), NodeError> {
+    let mut purge = Purge::new(call.tenant, timeline);
+    while let Some(target) = purge.target() {
+        let request = v1::DeletePageserverTimelineRequest {
+            shard: shard_ref(call.tenant, shard),
+            generation: shard.generation.0,
+            timeline: target.0.to_vec().into(),
+        };
+        let delete = async |channel| {
+            PageserverClient::new(channel)
+                .delete_timeline(fence::request(request, token))
+                .await
+        };
+        match controller
+            .nodes
+            .call(&call.address, PAGESERVER_PATIENCE, delete)
+            .await
+        {
+            Ok(_) => purge.deleted(),
+            Err(error) => {
+                let unknown =
+                    blocking_branch(&error).filter(|child| purge.descend(&controller.raft.state(), *child));
+                let child = unknown.ok_or(error)?;
+                tracing::warn!(parent = %target, %child, "deleting an unknown branch of a purged parent");
+            }
+        }
+    }
+    Ok(())
+}
+
+fn blocking_branch(error: &NodeError) -> Option<TimelineId> {
+    let NodeError::Answered { status, .. } = error else {
+        return None;
+    };
+    status
+        .metadata()
+        .get(BLOCKING_BRANCH)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
 }
 
 /// Makes a call and waits for its answer: timelines for which it could not be done.
@@ -145,18 +200,7 @@ pub(super) async fn execute(
                 .await?;
         }
         Action::DeleteOnShard { shard, timeline } => {
-            let request = v1::DeletePageserverTimelineRequest {
-                shard: shard_ref(tenant, *shard),
-                generation: shard.generation.0,
-                timeline: timeline.0.to_vec().into(),
-            };
-            nodes
-                .call(address, PAGESERVER_PATIENCE, async |channel| {
-                    PageserverClient::new(channel)
-                        .delete_timeline(fence::request(request, token))
-                        .await
-                })
-                .await?;
+            purge(controller, call, *shard, *timeline, token).await?
         }
         Action::DetachOnShard { shard, timeline } => {
             let request = v1::DetachTimelineRequest {

@@ -3,7 +3,7 @@
 //! That the timeline is given up is decided by the controllers, through raft, and is never taken back: its id is not used again.
 //! What is checked here:
 //! - no owner of a higher generation has stored a manifest: what this node believes is up to date;
-//! - the timeline's last manifest is whole, and of each branch that it names no manifest is left: nobody reads through it.
+//! - the timeline's last manifest is whole, and each branch that it names is deleted or detached.
 //!
 //! Layers go first, and manifests last: as long as there is a layer there is a manifest, and a repeat finds the branches. The last
 //! one is stored again before, whole, and goes behind all others: a manifest may build on others, and what a crash leaves must be
@@ -35,7 +35,13 @@ pub async fn delete(
     if let Some(manifest) = latest {
         for child in manifest.branches.keys() {
             let branch = Place::new(store, tenant, shard, *child);
-            if branch.current(own).await.map_err(TimelineError::from)?.is_some() {
+            let needs_parent = match branch.latest(own).await {
+                Err(ManifestError::BaseLost { .. }) => true,
+                latest => latest
+                    .map_err(TimelineError::from)?
+                    .is_some_and(|manifest| manifest.parent.is_some()),
+            };
+            if needs_parent {
                 return Err(NodeError::HasBranch {
                     timeline: place.timeline(),
                     child: *child,

@@ -320,3 +320,29 @@ async fn a_late_creation_does_not_bring_back_a_deleted_branch() {
     assert_eq!(objects(&family.store, CHILD).await, 0);
     assert_eq!(branches(&family.node, &family.store).await, []);
 }
+
+/// As when a split copies the parent before a detach, and the branch after it.
+#[tokio::test]
+async fn a_detached_branch_that_its_former_parent_still_names_does_not_block_it() {
+    let Family {
+        home,
+        store,
+        node: first,
+        mut timelines,
+    } = Family::new().await;
+    let root = Place::new(&store, TENANT, shard(), ROOT);
+    let before = root.latest(Generation(1)).await.unwrap().unwrap();
+    while !first.detach_timeline(key(), Generation(1), CHILD).unwrap().done {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    first.stop().await;
+    root.write((Generation(2), 1), &before).await.unwrap();
+
+    let next = node(&home.path().join("2"), &store);
+    timelines[1].parent = None;
+    attach(&next, 3, timelines.split_off(1)).await;
+    next.delete_timeline(key(), Generation(3), ROOT).await.unwrap();
+    assert_eq!(objects(&store, ROOT).await, 0);
+    let child = next.timeline(TENANT, shard(), CHILD).unwrap();
+    child.obtaining(|| child.control(before.start)).await.unwrap();
+}
