@@ -58,6 +58,7 @@ pub mod replicated;
 pub mod restart;
 pub mod retention;
 pub mod state;
+pub mod takeovers;
 pub mod versions;
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::entry::LogEntry;
 use crate::operation::{OperationChange, Operations};
 use crate::state::{DecodeError, stored_format};
+use crate::takeovers::{TakeoverChange, Takeovers};
 use crate::{Change, Command, Outcome, Rejection, State, compat};
 
 /// The format of a state that has tables, and of a [`TableChange`].
@@ -24,29 +25,47 @@ pub enum TableChange {
     Begin,
     /// Stores the next revision of an operation.
     Operation(Box<OperationChange>),
+    /// Records a takeover of an endpoint.
+    Takeover(TakeoverChange),
 }
 
 /// One field for each table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Rows {
     operations: Operations,
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    takeovers: Takeovers,
 }
 
 impl Rows {
     /// Removes the rows of tenants that `state` does not have.
     fn settle(&mut self, state: &State) {
-        let Rows { operations } = self;
+        let Rows {
+            operations,
+            takeovers,
+        } = self;
         operations.settle(state);
+        takeovers.settle(state);
     }
 
     /// Adapts rows that come from a backup.
     fn recovered(&mut self) {
-        let Rows { operations } = self;
+        let Rows {
+            operations,
+            takeovers: _,
+        } = self;
         operations.recovered();
     }
 
     /// Adds the rows of other tenants.
-    fn absorb(&mut self, Rows { operations }: Rows) {
+    fn absorb(
+        &mut self,
+        Rows {
+            operations,
+            takeovers,
+        }: Rows,
+    ) {
+        self.takeovers.absorb(takeovers);
         self.operations.absorb(operations);
     }
 }
@@ -74,6 +93,11 @@ impl Tables {
     /// The running and recent operations.
     pub fn operations(&self) -> &Operations {
         &self.rows.operations
+    }
+
+    /// The writers that endpoints may fence.
+    pub fn takeovers(&self) -> &Takeovers {
+        &self.rows.takeovers
     }
 
     /// [`Replicated::format`], for a caller that keeps the state separately.
@@ -129,6 +153,9 @@ impl Tables {
         })?;
         match change {
             TableChange::Begin => Ok(enabled),
+            TableChange::Takeover(change) => state.transition(at_unix_micros, true, |state| {
+                self.rows.takeovers.apply(state, change)
+            }),
             TableChange::Operation(change) => state.transition(at_unix_micros, true, |state| {
                 self.rows.operations.apply(state, *change)
             }),

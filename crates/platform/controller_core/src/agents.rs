@@ -32,6 +32,8 @@ pub(crate) struct Agent {
     active: BTreeMap<String, Resources>,
     claims: BTreeMap<String, (Duration, Resources)>,
     capacity: Resources,
+    /// The endpoints that were active when it fell silent.
+    stranded: BTreeSet<String>,
 }
 
 impl Agent {
@@ -109,6 +111,7 @@ impl Agents {
         if let Some(agent) = self.peers.get_mut(name) {
             self.orphans
                 .extend(agent.active.keys().map(|name| (name.clone(), now)));
+            agent.stranded.extend(agent.active.keys().cloned());
             (agent.reports, agent.failed_on_host, agent.active, agent.claims) = Default::default();
         }
     }
@@ -148,6 +151,7 @@ impl Agents {
                 .get(name)
                 .map_or(Resources::NONE, |known| known.capacity),
             claims,
+            stranded: BTreeSet::new(),
         };
         let own = name;
         for v1::EndpointReport { name, status } in request.endpoints {
@@ -316,6 +320,15 @@ impl Agents {
                 .is_none_or(|agent| agent.active.contains_key(endpoint))
     }
 
+    /// Whether the endpoint's next agent may meet this one's compute, however long this one has been silent.
+    pub(crate) fn needs_fencing(&self, agent: &Name, endpoint: &str) -> bool {
+        self.may_run(agent, endpoint)
+            || self
+                .peers
+                .get(agent)
+                .is_some_and(|agent| agent.stranded.contains(endpoint))
+    }
+
     /// Whether an agent is alive, and runs the endpoint or has room for it.
     pub(crate) fn can_serve(&self, agent: &Name, endpoint: &str, minimum: Resources) -> bool {
         self.peers.alive(agent).is_some_and(|known| {
@@ -442,6 +455,19 @@ mod tests {
         assert!(agents.may_run(&name("a"), "main") && !agents.may_run(&name("a"), "idle"));
         assert!(agents.may_run(&name("never-heard"), "idle"));
         assert_eq!(agents.choose(&[], "new", Resources::NONE, |_| ()), None);
+    }
+
+    #[test]
+    fn a_silent_agents_compute_needs_fencing_until_the_agent_reports_again() {
+        let mut agents = Agents::new(TIMEOUTS);
+        beat(&mut agents, "a", 1, &["main"]).unwrap();
+        for minute in 1..10 {
+            wait(&mut agents.peers, minute * 60);
+            agents.orphans();
+            assert!(agents.needs_fencing(&name("a"), "main") && !agents.needs_fencing(&name("a"), "idle"));
+        }
+        beat(&mut agents, "a", 1, &[]).unwrap();
+        assert!(!agents.needs_fencing(&name("a"), "main"));
     }
 
     #[test]

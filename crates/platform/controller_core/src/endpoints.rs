@@ -19,7 +19,7 @@ use crate::agents::Agents;
 use crate::handover::{self, Handover};
 use crate::health::{Fitness, Process};
 
-/// For this long after a takeover, a start fences any other writer of the branch.
+/// For this long after a takeover, a start fences any writer without asking the safekeepers.
 const FENCE_MICROS: i64 = 60_000_000;
 /// A start that has failed on this many hosts is tried on no other.
 const MAX_HOSTS: usize = 3;
@@ -60,7 +60,7 @@ pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
         }),
     };
     let agents = &mut core.agents;
-    let take_over = owner.is_some_and(|agent| agents.may_run(agent, name));
+    let take_over = owner.is_some_and(|agent| agents.needs_fencing(agent, name));
     match chosen {
         Some(agent) => Ok(assign(agents, found, agent, take_over)),
         None if agents.is_new() => Ok(Step::Wait),
@@ -327,7 +327,7 @@ pub fn take_heartbeat<'a>(
 pub enum Claim {
     /// Yes, and it may fence another writer.
     Granted,
-    /// Only if the safekeepers have no writer.
+    /// Only if the safekeepers have no writer, or one that a [takeover](lakebed_placement::takeovers) may fence.
     IfUnused,
     /// Not until the branch is created or restored.
     NotReady,

@@ -9,7 +9,7 @@ use futures::stream::FuturesUnordered;
 use lakebed_placement::{State, Timeline};
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{convert, v1};
-use lakebed_types::{NodeId, TenantId, TimelineId};
+use lakebed_types::{NodeId, TenantId, Term, TimelineId};
 
 use crate::nodes::Nodes;
 use crate::reconciler::PEER_PATIENCE;
@@ -43,6 +43,13 @@ impl Members {
 
     /// Whether a quorum has a proposer, as soon as a quorum agrees. None if none does.
     pub async fn have_writer(&self, nodes: &Nodes) -> Option<bool> {
+        self.writer_and_term(nodes)
+            .await
+            .map(|(has_writer, _)| has_writer)
+    }
+
+    /// As [`Members::have_writer`], with the highest term reported. No writer that was elected before has a higher one.
+    pub async fn writer_and_term(&self, nodes: &Nodes) -> Option<(bool, Term)> {
         let ask = |(node, address): &(NodeId, String)| {
             let (node, address, request) = (*node, address.clone(), self.name.clone());
             async move {
@@ -54,13 +61,16 @@ impl Members {
             self.addresses.iter().map(ask).collect::<FuturesUnordered<_>>(),
             BTreeMap::new(),
         );
+        let mut term = Term(0);
         while let Some((node, answer)) = asked.next().await {
-            said.extend(answer.map(|status| (node, status.proposers > 0)));
+            let Ok(status) = answer else { continue };
+            term = term.max(Term(status.term));
+            said.insert(node, status.proposers > 0);
             let agreed = [true, false]
                 .into_iter()
                 .find(|used| self.set.is_quorum(|node| said.get(&node) == Some(used)));
-            if agreed.is_some() {
-                return agreed;
+            if let Some(has_writer) = agreed {
+                return Some((has_writer, term));
             }
         }
         None

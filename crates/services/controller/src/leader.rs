@@ -15,6 +15,7 @@ mod members;
 mod repair;
 mod residents;
 mod set_aside;
+mod takeovers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +81,7 @@ async fn stop(controller: &Controller, work: &mut JoinSet<()>) {
 /// Keeps the standing and the conditions current, and the work running while the standing allows it.
 async fn lead(controller: &Arc<Controller>, task: Task, work: &mut JoinSet<()>) {
     let (mut applied, mut backup) = (controller.raft.status(), controller.backup.subscribe());
-    let (mut running, mut is_log_whole) = (None, false);
+    let mut is_log_whole = false;
     loop {
         if let Err(status) = prepare(controller, &mut is_log_whole).await {
             tracing::warn!(
@@ -93,16 +94,10 @@ async fn lead(controller: &Arc<Controller>, task: Task, work: &mut JoinSet<()>) 
         let conditions = controller.conditions(&controller.raft.state());
         publish(controller, conditions);
         let standing = controller.judge();
-        let wanted = match standing {
-            Standing::Active(epoch) => Some(epoch),
-            _ => None,
-        };
         // A task ends only by a panic.
-        if wanted != running || work.try_join_next().is_some() {
+        if controller.core().is_work_outdated(&standing) || work.try_join_next().is_some() {
             stop(controller, work).await;
-            running = wanted;
-            if wanted.is_some() {
-                controller.core().activate();
+            if controller.core().restart_work(&standing) {
                 work.spawn(reconciler::run(controller.clone()));
                 work.spawn(repair::run(controller.clone()));
                 work.spawn(health::probe(controller.clone()));
@@ -115,6 +110,7 @@ async fn lead(controller: &Arc<Controller>, task: Task, work: &mut JoinSet<()>) 
                 work.spawn(lake::run(controller.clone()));
                 work.spawn(history::run(controller.clone()));
                 work.spawn(set_aside::run(controller.clone()));
+                work.spawn(takeovers::run(controller.clone()));
                 work.spawn(archive::run(controller.clone()));
                 work.spawn(keys::run(controller.clone()));
             }
@@ -178,8 +174,7 @@ impl Controller {
     pub(crate) fn judge(&self) -> Standing {
         let backup = self.backup.borrow().clone();
         self.decide(|core, state| {
-            let objection = backup.objection.or_else(|| core.nodes.objection());
-            Standing::of(state, objection, backup.store.as_deref(), backup.checked)
+            core.judge(state, backup.objection, backup.store.as_deref(), backup.checked)
         })
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Barrier;
 
 use lakebed_pgtest::wait_until;
+use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::http_get;
 use postgres::{Client, NoTls};
 use rustix::process::{Pid, Signal, kill_process};
@@ -98,6 +99,43 @@ fn a_crashed_compute_is_restarted_and_one_started_by_hand_is_never_fenced() {
     by_hand.sql(&["update t set n = 2"]);
     by_hand.kill();
     assert_eq!(cluster.sql("acme-main", "table t"), "2");
+}
+
+#[test]
+fn a_late_start_after_a_takeover_fences_the_former_agents_compute_and_no_other() {
+    let settings = Settings {
+        controllers: 1,
+        controller: "default_safekeepers = 1".to_owned(),
+        faults: true,
+        ..Settings::default()
+    };
+    let mut cluster = Deployment::start(settings, &["s1", "p101"]);
+    cluster.settings.faults = false;
+    cluster.add(&["g1", "a1"]);
+    let mut cluster = Hosted::on(cluster);
+    cluster.update("acme-main", &["--idle-timeout=none"]);
+    cluster.sql("acme-main", "create table t as select 1 n");
+    cluster.0.add(&["a2"]);
+    // Without this directory, a2 starts no compute.
+    let (logs, aside) = (cluster.path("a2/log"), cluster.path("aside"));
+    std::fs::rename(&logs, &aside).unwrap();
+    std::fs::write(&logs, "").unwrap();
+    // Its compute keeps running.
+    cluster.process("a1").pause();
+    cluster.wait_for_endpoint("acme-main", "a failed start", |row| row["state"] == "failed");
+
+    cluster.faults("c1").set_clock_wrong(3600);
+    std::fs::remove_file(&logs).unwrap();
+    std::fs::rename(aside, logs).unwrap();
+    wait_until("the start", || cluster.try_client("acme-main").is_ok());
+    assert_eq!(cluster.sql("acme-main", "table t"), "1");
+
+    let by_hand = cluster.compute("acme/main");
+    cluster.wait_for_endpoint("acme-main", "the fence", |row| row["state"] == "failed");
+    let refused = cluster.try_client("acme-main").err().unwrap();
+    assert!(refused.contains("in use by a compute or wal-client"), "{refused}");
+    by_hand.sql(&["update t set n = 2"]);
+    cluster.process("a1").resume();
 }
 
 #[test]

@@ -14,7 +14,7 @@ fn stored(options: Options) -> Option<Box<Options>> {
 }
 
 impl State {
-    pub(super) fn change_endpoint(&mut self, change: EndpointChange) -> Applied {
+    pub(crate) fn change_endpoint(&mut self, change: EndpointChange) -> Applied {
         match change {
             EndpointChange::Create {
                 tenant,

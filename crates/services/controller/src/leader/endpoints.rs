@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use lakebed_controller_core::endpoints::{self, Step};
 use lakebed_controller_core::index::Index;
 use lakebed_placement::endpoint::{EndpointChange, Located};
-use lakebed_placement::{Change, Outcome, State};
+use lakebed_placement::{Outcome, State};
 use lakebed_proto::v1;
 use tonic::{Code, Status};
 
@@ -25,13 +25,14 @@ impl Controller {
 
     /// An endpoint with its agent's address, its last reported status and a gateway.
     pub(crate) fn describe(&self, found: Located<'_>) -> v1::EndpointInfo {
+        let passwords_from = self.operations(|view| view.passwords_from(found));
         let (core, agent) = (self.core(), found.endpoint.agent.as_ref());
         let address = agent.and_then(|agent| core.agents.address(agent));
         v1::EndpointInfo {
             agent_address: address.unwrap_or_default().to_owned(),
             status: Some(core.agents.status(agent, found.name.as_str())),
             gateway: core.gateway().cloned(),
-            ..wire::info(found, core.index.branch(found))
+            ..wire::info(found, core.index.branch(found), passwords_from)
         }
     }
 
@@ -56,7 +57,7 @@ impl Controller {
     }
 
     pub(crate) async fn assign_endpoint(&self, change: EndpointChange) -> Result<(), Status> {
-        let outcome = self.change(Change::Endpoint(change.clone())).await?;
+        let outcome = super::takeovers::assign(self, change.clone()).await?;
         if let (
             Outcome::Applied,
             EndpointChange::Assign {

@@ -10,8 +10,6 @@ use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
 use tonic::Status;
 
-use super::activation::settle_activation_of;
-use super::endpoints::handover::settle_settings;
 use super::{Log, Result, Views};
 use crate::controller::Controller;
 use crate::in_use::Members;
@@ -93,8 +91,6 @@ pub async fn claim_endpoint(
 ) -> Result<v1::EndpointInfo> {
     let log = Log::of(controller);
     let agent = wire::name(&request.agent)?;
-    settle_settings(controller, &request.name).await?;
-    settle_activation_of(controller, &request.name).await;
     if request.running {
         assign_to(log, Views::of(controller), &request.name, &agent).await?;
     } else {
@@ -102,8 +98,7 @@ pub async fn claim_endpoint(
     }
     let found = log.look(|state| {
         let found = controller.find_endpoint(state, &request.name)?;
-        let is_held = controller.endpoints.is_held(found.timeline.0)
-            || crate::activation::due(found.tenant.1, found.timeline.0).is_some();
+        let is_held = controller.operations(|view| view.is_held(found));
         let claim = endpoints::claim(
             &mut controller.core().agents,
             found,
@@ -125,9 +120,10 @@ pub async fn claim_endpoint(
     let Some(members) = members else { return Ok(info) };
     // Ends the leader's own maintenance, whose proposer would look like a compute.
     yield_to_compute(controller, timeline);
-    match members.have_writer(&controller.nodes).await {
-        Some(false) => Ok(info),
-        Some(true) => Err(Status::aborted(format!(
+    match members.writer_and_term(&controller.nodes).await {
+        Some((false, _)) => Ok(info),
+        Some((true, term)) if controller.raft.tables().takeovers().may_fence(timeline, term) => Ok(info),
+        Some((true, _)) => Err(Status::aborted(format!(
             "branch {} is in use by a compute or wal-client that no agent started; stop that, or connect to it directly",
             info.branch
         ))),
