@@ -132,7 +132,7 @@ impl FailedStart {
 }
 
 /// The reason of a failed start, and a text with what Postgres logged from `log_start` on and what to do about it.
-pub(crate) fn explain(config: &ComputeConfig, log_start: u64) -> (Reason, String) {
+pub(crate) fn explain(config: &ComputeConfig, log_start: u64, shim_refused: bool) -> (Reason, String) {
     let data = config.data_dir();
     let mut log = tail(&config.log_path(), log_start).unwrap_or_default();
     // With `logging_collector`, later errors are in the file named here.
@@ -144,7 +144,7 @@ pub(crate) fn explain(config: &ComputeConfig, log_start: u64) -> (Reason, String
     let log = lines[lines.len().saturating_sub(MAX_LOG_LINES)..].join("\n  ");
     let options = settings::options(&config.settings).unwrap_or_default();
     let blames_options = start_log::blames_options(&log, &options);
-    let reason = match (start_log::blames_host(&log), blames_options) {
+    let reason = match (shim_refused || start_log::blames_host(&log), blames_options) {
         (true, true) => Reason::HostFailure,
         (true, false) => Reason::HostOrBranch,
         (false, true) => Reason::Unspecified,

@@ -304,7 +304,9 @@ impl Postgres {
             }
             if let Some(status) = self.has_exited() {
                 wait_for_log_writers(&log).await;
-                let (reason, explanation) = super::failed_start::explain(config, self.log_start);
+                let shim_refused = self.exit_code() == Some(EXIT_REFUSED);
+                let (reason, explanation) =
+                    super::failed_start::explain(config, self.log_start, shim_refused);
                 bail!(reason.error(format!(
                     "Postgres exited during startup ({status}). From {}:\n{explanation}",
                     log.display()
@@ -327,7 +329,11 @@ impl Postgres {
 
     /// Whether it has exited with status 0.
     pub(crate) fn has_succeeded(&self) -> bool {
-        matches!(&*self.exited.borrow(), Some(Ok(status)) if status.success())
+        self.exit_code() == Some(0)
+    }
+
+    fn exit_code(&self) -> Option<i32> {
+        self.exited.borrow().as_ref()?.as_ref().ok()?.code()
     }
 
     /// Waits for its end.
