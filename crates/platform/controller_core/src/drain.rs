@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lakebed_placement::operation::{Kind, OperationId, Operations};
 use lakebed_placement::records::RecordChange;
 use lakebed_placement::{Name, State, drains};
 use lakebed_proto::v1::{self, EndpointState};
@@ -101,12 +102,36 @@ pub struct Move {
     pub endpoint: String,
     /// Sessions that block the move are ended.
     pub force: bool,
+    /// Its handover, if that is running already.
+    pub operation: Option<OperationId>,
 }
 
 fn has_successor(core: &Leader, state: &State, endpoint: &str) -> bool {
     core.index
         .find(state, endpoint)
         .is_ok_and(|found| successor(core, found).is_some())
+}
+
+/// Takes over the moves that an earlier leader began. Report the end of each to [`finished`].
+pub fn resume(core: &mut Leader, state: &State, operations: &Operations) -> Vec<Move> {
+    core.agents.drains.read(state);
+    let mut moves = Vec::new();
+    for operation in operations.running() {
+        if let Kind::Handover(own) = &operation.kind
+            && let Some((agent, to)) = own.from.as_ref().zip(own.destination())
+            && let Some(drain @ Drain { moving: None, .. }) = core.agents.drains.0.get_mut(agent)
+        {
+            drain.moving = Some(Move {
+                agent: agent.clone(),
+                to: to.clone(),
+                endpoint: own.endpoint.to_string(),
+                force: own.force,
+                operation: Some(operation.id),
+            });
+            moves.extend(drain.moving.clone());
+        }
+    }
+    moves
 }
 
 /// The moves to begin now. Report the end of each to [`finished`].
@@ -154,6 +179,7 @@ fn next_move(core: &Leader, state: &State, agent: &Name) -> Option<Move> {
                 to: successor(core, found)?,
                 endpoint: name.clone(),
                 force: drain.force,
+                operation: None,
             })
     })
 }

@@ -300,19 +300,69 @@ fn sessions_outlast_the_leader_but_not_a_crash() {
     let has = |cluster: &Hosted, sample: &str| cluster.process("g1").metrics().contains(sample);
     wait_until("the survey", || !has(&cluster, "gateway_probes_total 0\n"));
     cluster.0.take("c1").kill();
-    assert!(!command.wait().unwrap().success());
     cluster.0.up("c1");
     open.query("commit");
     wait_until("the stop", || has(&cluster, "gateway_parked_sessions 2\n"));
     assert_has(&kept.query("table t"), "(7)");
 
-    cluster.update(DIRECT, &["--unset=shared_preload_libraries"]);
+    assert!(!command.wait().unwrap().success());
+    wait_until("the rollback", || cluster.show(DIRECT)["settings"] == json!({}));
     kept.query("copy (select) to program 'kill -9 $PPID'");
     wait_until("the next compute", || {
         let client = cluster.try_client(DIRECT);
         client.is_ok_and(|mut client| client.query("table t", &[]).is_ok_and(|rows| rows.is_empty()))
     });
     assert_has(&open.query("table t"), "did not stop cleanly");
+}
+
+#[test]
+fn the_next_leader_rolls_back_a_move_whose_reply_was_lost() {
+    let mut cluster = hosted(&Installation::default_15());
+    let mut kept = session(&cluster, DIRECT, "set app.tenant = acme");
+    let mut open = session(&cluster, DIRECT, "begin");
+    cluster.0.add(&["a2"]);
+    wait_until("a2", || cluster.process("a2").health().0 == 200);
+    cluster.update(DIRECT, &["--set=shared_preload_libraries=/dev/null"]);
+    let mut command = cluster.command(&handover(&[PATIENT, &["--to-agent=a2"]]));
+    let mut client = command.spawn().unwrap();
+    let has = |cluster: &Hosted, sample: &str| cluster.process("g1").metrics().contains(sample);
+    wait_until("the survey", || !has(&cluster, "gateway_probes_total 0\n"));
+    client.kill().unwrap();
+    client.wait().unwrap();
+    cluster.0.take("c1").kill();
+    open.query("commit");
+    wait_until("the stop", || has(&cluster, "gateway_parked_sessions 2\n"));
+    cluster.0.up("c1");
+
+    let operation = || cluster.json(&["operation", "list"]).remove(0);
+    wait_until("the rollback", || operation()["state"] != "running");
+    let outcome = "with the previous shared_preload_libraries";
+    assert_has(&operation().to_string(), outcome);
+    assert_eq!(cluster.show(DIRECT)["settings"], json!({}));
+    assert_has(&kept.query("show app.tenant"), "(acme)");
+
+    let api = Api(cluster.process("c1").admin.clone());
+    let route = format!("POST /v1/endpoints/{DIRECT}/handover");
+    for _ in 0..2 {
+        let (status, body) = api.send(
+            &route,
+            &[("idempotency-key", "once")],
+            r#"{"timeout_ms": 120000}"#,
+        );
+        assert_eq!(status, 200, "{body}");
+    }
+    assert_eq!(cluster.json(&["operation", "list"]).len(), 2);
+
+    // The agent takes one request at a time, so the second is answered only if it has dropped the first.
+    kept.query("listen jobs");
+    let mut blocked = cluster
+        .command(&handover(&[&["--retry-for=10m"]]))
+        .spawn()
+        .unwrap();
+    wait_until("the handover", || operation()["state"] == "running");
+    cluster.run(&["operation", "cancel", operation()["id"].as_str().unwrap()]);
+    assert!(!blocked.wait().unwrap().success());
+    cluster.refuses(&handover(&[&["--wait=20s", "--retry-for=1ms"]]), "LISTEN");
 }
 
 #[test]

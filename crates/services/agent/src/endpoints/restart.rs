@@ -9,6 +9,7 @@ use futures::future::join_all;
 use lakebed_pghost::programs::version_of;
 use lakebed_pghost::settings;
 use lakebed_placement::restart::{Findings, Restart, Step};
+use lakebed_proto::metadata::REQUEST_ID;
 use lakebed_proto::resources::is_minimum;
 use lakebed_proto::round::{EXAMINE_TIME, HOLD_TIME, Handover, Kind};
 use lakebed_proto::v1;
@@ -16,6 +17,7 @@ use lakebed_proto::v1::agent_message::Message as Order;
 use lakebed_proto::v1::compute_restarts_server::ComputeRestarts;
 use lakebed_types::{Lsn, PgVersion};
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Response, Status};
 
@@ -282,6 +284,7 @@ async fn replace(
     agent: Arc<Agent>,
     slot: Arc<Slot>,
     request: v1::HandOverRequest,
+    abandoned: CancellationToken,
 ) -> Result<v1::ComputeReplacement, Status> {
     let (name, is_move) = (&request.endpoint, !request.to_agent.is_empty());
     let refuse = |why: &str| Status::failed_precondition(format!("cannot hand over endpoint {name}: {why}"));
@@ -297,6 +300,9 @@ async fn replace(
     let (began, mut replacement) = (Instant::now(), v1::ComputeReplacement::default());
     let _changing = loop {
         let changing = slot.changing.lock().await;
+        if abandoned.is_cancelled() {
+            return Err(refuse("its request has ended"));
+        }
         let Some(run) = slot.run() else { break changing };
         let by_hand = run.process.is_pinned().then(|| run.process.wanted());
         if is_move && by_hand.is_some() {
@@ -339,15 +345,38 @@ async fn replace(
     Ok(replacement)
 }
 
+/// A new leader repeats a request whose reply was lost, and needs the previous options for a rollback.
+async fn replace_once(
+    agent: Arc<Agent>,
+    request: Request<v1::HandOverRequest>,
+    abandoned: CancellationToken,
+) -> Result<v1::ComputeReplacement, Status> {
+    let (metadata, _, request) = request.into_parts();
+    let id = metadata.get(REQUEST_ID).map(|id| id.as_bytes().to_vec());
+    let slot = agent.slot(&request.endpoint);
+    let mut last = slot.replaced.lock().await;
+    let mut result = match last.clone().filter(|(known, _)| Some(known) == id.as_ref()) {
+        Some((_, earlier)) if request.to_agent.is_empty() => return Ok(earlier),
+        // A move stops the compute again, because its sessions may have woken it since.
+        earlier => earlier.unwrap_or_default().1,
+    };
+    let new = replace(agent, slot.clone(), request, abandoned).await?;
+    (result.previous, result.failure) = (result.previous.or(new.previous), new.failure);
+    result.ended.extend(new.ended);
+    *last = id.map(|id| (id, result.clone()));
+    Ok(result)
+}
+
 #[tonic::async_trait]
 impl ComputeRestarts for Service {
     async fn replace_compute(
         &self,
         request: Request<v1::HandOverRequest>,
     ) -> Result<Response<v1::ComputeReplacement>, Status> {
-        let request = request.into_inner();
-        let slot = self.0.slot(&request.endpoint);
-        detached(replace(self.0.clone(), slot, request))
+        // No attempt begins after a disconnect: the handover is cancelled, or the next leader asks again.
+        let abandoned = CancellationToken::new();
+        let _connected = abandoned.clone().drop_guard();
+        detached(replace_once(self.0.clone(), request, abandoned))
             .await
             .map(Response::new)
     }

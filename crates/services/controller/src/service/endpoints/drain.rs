@@ -1,6 +1,5 @@
 //! Carries out the [drains of agents](lakebed_controller_core::drain).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -8,10 +7,10 @@ use futures::stream::FuturesUnordered;
 use lakebed_controller_core::drain::{self, Move};
 use lakebed_proto::v1;
 
-use super::restart::hand_over_endpoint;
+use super::restart::hand_over;
 use crate::controller::Controller;
 use crate::service::{Log, Result, Views};
-use crate::wire;
+use crate::{operations, wire};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -39,7 +38,10 @@ pub async fn drain_agent(controller: &Controller, request: v1::DrainAgentRequest
     }))
 }
 
-async fn move_endpoint(controller: &Arc<Controller>, order: &Move) -> Result<()> {
+async fn move_endpoint(controller: &Controller, order: &Move) -> Result<()> {
+    if let Some(id) = order.operation {
+        return operations::finish(controller, id).await.map(drop);
+    }
     let info = Views::of(controller).endpoint_info(&order.endpoint).await?;
     if info.agent != order.agent.as_str() {
         return Ok(());
@@ -53,7 +55,7 @@ async fn move_endpoint(controller: &Arc<Controller>, order: &Move) -> Result<()>
         timeout_ms: u32::from(!order.force),
         ..Default::default()
     };
-    let ended = hand_over_endpoint(controller, request).await?.ended;
+    let ended = hand_over(controller, request, None).await?.ended;
     if !ended.is_empty() {
         tracing::warn!(endpoint = order.endpoint, agent = %order.agent, ?ended, "a drain ended sessions");
     }
@@ -61,11 +63,14 @@ async fn move_endpoint(controller: &Arc<Controller>, order: &Move) -> Result<()>
 }
 
 /// Runs while this member manages the cluster.
-pub async fn drain_agents(controller: &Arc<Controller>) {
-    let mut moves = FuturesUnordered::new();
+pub async fn drain_agents(controller: &Controller) {
+    let carry_out = |order| async move { (move_endpoint(controller, &order).await, order) };
+    let tables = controller.raft.tables();
+    let begun = controller.decide(move |core, state| drain::resume(core, state, tables.operations()));
+    let mut moves: FuturesUnordered<_> = begun.into_iter().map(carry_out).collect();
     loop {
         for order in controller.decide(drain::plan) {
-            moves.push(async move { (move_endpoint(controller, &order).await, order) });
+            moves.push(carry_out(order));
         }
         tokio::select! {
             Some((result, order)) = moves.next() => {
