@@ -26,6 +26,11 @@ fn a_snapshot_and_its_schedule_are_recovered() {
         cluster.json(&["snapshot", "schedule", "acme/main"])[0]["monthly"],
         2
     );
+    assert!(
+        cluster
+            .run(&["operation", "list", "--tenant=acme"])
+            .contains("rename")
+    );
     cluster.refuses(&["config", "set", "acme/first", "work_mem=1MB"], "read-only");
     cluster.run(&["snapshot", "restore", "acme/first"]);
     assert_eq!(digest(&cluster.compute("acme/main")), rows);
