@@ -1,7 +1,13 @@
 //! Which branches have expired, and which deletions have reached the end of their grace period.
 
+use std::time::Duration;
+
+use lakebed_placement::recovery::aftermath;
 use lakebed_placement::{Change, Command, State, Tenant, TenantState, Timeline, TimelineState};
 use lakebed_types::{TenantId, TimelineId};
+
+/// A new leader purges nothing for this long, so that every running node can object to an outdated state.
+const PURGE_DELAY: Duration = Duration::from_secs(3);
 
 /// A deletion that is due by the leader's clock. That of the tenant's shard 0 must agree.
 #[derive(Debug)]
@@ -15,6 +21,27 @@ pub struct Due {
     pub unix_micros: i64,
     /// A purge, or the expiry of a branch, which must also be unused.
     pub command: Command,
+}
+
+impl Due {
+    /// The timeline that must have no compute. No node runs one that is being imported.
+    pub fn must_be_unused(&self, state: &State) -> Option<TimelineId> {
+        let Command::ExpireBranch { tenant, timeline } = self.command else {
+            return None;
+        };
+        let found = state.tenants.get(&tenant)?.timelines.get(&timeline)?;
+        (found.state != TimelineState::Importing).then_some(timeline)
+    }
+}
+
+/// As [`due`], without the deletions that a recovery or a recent election postpones.
+pub fn permitted(state: &State, now_unix_micros: i64, active_for: Duration) -> (Vec<Due>, Option<i64>) {
+    let (mut due, first) = due(state, now_unix_micros);
+    due.retain(|due| {
+        (active_for >= PURGE_DELAY || matches!(due.command, Command::ExpireBranch { .. }))
+            && aftermath::held_until(state, now_unix_micros).is_none()
+    });
+    (due, first)
 }
 
 /// The deletions that are due, and the time of the first one, whether it is due or not.

@@ -13,16 +13,21 @@ pub mod fitness;
 pub mod gateways;
 pub mod handover;
 pub mod health;
+pub mod hidden_settings;
 pub mod horizons;
 pub mod index;
+pub mod inheritance;
 pub mod look_back;
 pub mod nodes;
+pub mod operations;
 mod peers;
 pub mod progress;
+pub mod repairs;
 pub mod residents;
 pub mod roster;
 pub mod snapshots;
 pub mod standing;
+pub mod steps;
 pub mod workers;
 pub mod writers;
 
@@ -34,6 +39,7 @@ use lakebed_proto::health::TCP_ONLY;
 use lakebed_proto::v1;
 
 use health::Process;
+use standing::Standing;
 
 /// What one leader knows beyond the replicated state. Each election starts a new one.
 #[non_exhaustive]
@@ -56,6 +62,10 @@ pub struct Leader {
     pub index: index::Index,
     /// Scheduled snapshots that fail.
     pub snapshots: snapshots::Attempts,
+    /// The operations that are [not replicated](operations::compat).
+    pub operations: lakebed_placement::operation::Operations,
+    /// The epoch of recovery for which the background work runs.
+    managed_epoch: Option<u64>,
 }
 
 impl Leader {
@@ -71,7 +81,32 @@ impl Leader {
             writers: Default::default(),
             index: Default::default(),
             snapshots: Default::default(),
+            operations: Default::default(),
+            managed_epoch: None,
         }
+    }
+
+    /// The standing by what the nodes have reported, and by any objection of the backups in `store`.
+    pub fn judge(
+        &mut self,
+        state: &State,
+        objection: Option<String>,
+        store: Option<&str>,
+        is_store_checked: bool,
+    ) -> Standing {
+        let objection = objection.or_else(|| self.nodes.objection());
+        Standing::of(state, objection, store, is_store_checked)
+    }
+
+    /// Whether the background work does not suit this standing. If so, stop it and call [`restart_work`](Self::restart_work).
+    pub fn is_work_outdated(&self, standing: &Standing) -> bool {
+        self.managed_epoch != standing.epoch()
+    }
+
+    /// Returns whether the background work is to run in this standing.
+    pub fn restart_work(&mut self, standing: &Standing) -> bool {
+        self.managed_epoch = standing.epoch();
+        self.managed_epoch.inspect(|_| self.activate()).is_some()
     }
 
     /// Call it when the standing becomes active. Until then, only nodes could be heard.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_placement::plan::PlacedShard;
 use lakebed_placement::recovery::site_of;
-use lakebed_placement::{NodeRole, Observed, State};
+use lakebed_placement::{Conditions, NodeRole, Observed, State};
 use lakebed_types::{NodeId, ShardIdentity, TenantId};
 
 /// What a pageserver is to hold.
@@ -85,5 +85,68 @@ pub fn verdict(state: &State, observed: &Observed, node: NodeId, id: TenantId, h
         Some((_, owner)) if owner.node == node => Verdict::Keep,
         Some((shard, owner)) if is_in_force && !observed.is_attached(id, shard, &owner) => Verdict::Wait,
         _ => Verdict::Release,
+    }
+}
+
+/// The assignments that pageservers have confirmed to this leader.
+#[derive(Default)]
+pub struct Residents(BTreeMap<NodeId, Assignment>);
+
+/// One update of a pageserver: send its secondaries, list its shards, and have it release some.
+#[non_exhaustive]
+pub struct Visit {
+    /// The pageserver.
+    pub node: NodeId,
+    /// What it is to hold.
+    pub assignment: Assignment,
+    was_absent: bool,
+    must_repeat: bool,
+}
+
+impl Residents {
+    /// The running pageservers that have not confirmed their assignments.
+    pub fn due(&mut self, state: &State, conditions: &Conditions) -> Vec<Visit> {
+        let mut wanted = assignments(state);
+        wanted.retain(|node, _| conditions.of(*node).is_up());
+        self.0.retain(|node, known| {
+            wanted
+                .get(node)
+                .is_some_and(|now| now.incarnation == known.incarnation)
+        });
+        wanted.retain(|node, assignment| self.0.get(node) != Some(assignment));
+        let visit = |(node, assignment)| Visit {
+            node,
+            assignment,
+            was_absent: !self.0.contains_key(&node),
+            must_repeat: false,
+        };
+        wanted.into_iter().map(visit).collect()
+    }
+
+    /// Records a visit whose calls have all succeeded.
+    pub fn visited(&mut self, visit: Visit) {
+        if !visit.must_repeat {
+            self.0.insert(visit.node, visit.assignment);
+        }
+    }
+}
+
+impl Visit {
+    /// The listed shards to release. A later leader may have attached them, so `leads` must be confirmed after the listing.
+    pub fn releases(
+        &mut self,
+        leads: bool,
+        state: &State,
+        observed: &Observed,
+        mut listed: Vec<(TenantId, PlacedShard)>,
+    ) -> Vec<(TenantId, PlacedShard)> {
+        self.must_repeat = !leads;
+        listed.retain(|&(tenant, held)| {
+            let verdict = verdict(state, observed, self.node, tenant, held);
+            self.must_repeat |= verdict == Verdict::Wait;
+            // Only a node that was absent can have missed a deletion.
+            leads && (verdict == Verdict::Release || verdict == Verdict::Unknown && self.was_absent)
+        });
+        listed
     }
 }

@@ -21,6 +21,13 @@ pub enum Standing {
 }
 
 impl Standing {
+    pub(crate) fn epoch(&self) -> Option<u64> {
+        match self {
+            Standing::Active(epoch) => Some(*epoch),
+            _ => None,
+        }
+    }
+
     /// That of a leader, given any objection from the nodes or from the backups in `store`.
     pub fn of(
         state: &State,

@@ -220,7 +220,7 @@ impl Effects for StepEffects<'_> {
     async fn prepare(&self, intent: &Intent) -> Result<(), CallError> {
         match intent {
             Intent::Propose(Command::TimelineReady { tenant, timeline, .. }) => {
-                self.0.inherit_from_parent(*tenant, *timeline).await?
+                crate::inheritance::inherit_from_parent(self.0, *tenant, *timeline).await?
             }
             Intent::Propose(Command::BranchDetached { tenant, timeline }) => {
                 uploaded::wait(self.0, *tenant, Some(*timeline)).await

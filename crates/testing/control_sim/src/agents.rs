@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_controller_core::endpoints::{self, Claim, Step};
 use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
+use lakebed_placement::replicated::TableChange;
+use lakebed_placement::takeovers::TakeoverChange;
 use lakebed_placement::{Name, State};
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
-use lakebed_types::{NodeId, TimelineId};
+use lakebed_types::{NodeId, Term, TimelineId};
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -16,6 +18,7 @@ use crate::Mutant;
 use crate::leader::{Leader, TIMEOUTS};
 use crate::log::Log;
 use crate::network::{Link, Message, Network};
+use crate::rules::{Checked, Rule};
 
 pub const AGENTS: [NodeId; 3] = [NodeId(21), NodeId(22), NodeId(23)];
 pub const CAPACITY: Resources = Resources::new(4000, 4 << 30);
@@ -59,6 +62,10 @@ pub enum Exchange {
 pub struct Agents {
     running: BTreeMap<Process, BTreeSet<Compute>>,
     starts: u64,
+    /// The term of each timeline's last writer.
+    terms: BTreeMap<TimelineId, u64>,
+    /// The compute by hand began before the leader read the term that limits a takeover.
+    precedes_limit: bool,
     /// What each agent reports. It has [`CAPACITY`].
     pub reported_capacity: Resources,
     /// A timeline with a compute that no agent started.
@@ -110,6 +117,8 @@ impl Agents {
         Agents {
             running: AGENTS.map(|agent| ((agent, 0), BTreeSet::new())).into(),
             starts: 0,
+            terms: BTreeMap::new(),
+            precedes_limit: false,
             reported_capacity: CAPACITY,
             by_hand: None,
             waking: None,
@@ -144,7 +153,11 @@ impl Agents {
             return;
         };
         match random.random_range(0..10) {
-            0 => self.by_hand = Some(compute.timeline).filter(|id| !self.has_writer(*id)),
+            0 => {
+                self.by_hand = Some(compute.timeline).filter(|id| !self.has_writer(*id));
+                *self.terms.entry(compute.timeline).or_default() += u64::from(self.by_hand.is_some());
+                self.precedes_limit = false;
+            }
             1..4 => self
                 .running
                 .values_mut()
@@ -156,7 +169,7 @@ impl Agents {
     }
 
     /// The minimums of the endpoints that an agent runs never exceed its capacity.
-    pub fn check_minimums(&self, state: &State) -> Result<(), String> {
+    pub fn check_minimums(&self, state: &State) -> Checked {
         for process in self.running.keys() {
             let own = state
                 .endpoints()
@@ -165,7 +178,8 @@ impl Agents {
                 .map(endpoints::minimum)
                 .fold(Resources::NONE, |sum, one| sum.combine(one, u64::saturating_add));
             if !sum.fits(CAPACITY) {
-                return Err(format!("agent {} is overcommitted with {sum}", process.0));
+                return Rule::MinimumsFitAgents
+                    .broken(format!("agent {} is overcommitted with {sum}", process.0));
             }
         }
         Ok(())
@@ -178,13 +192,17 @@ impl Agents {
             .for_each(|own| own.retain(|compute| compute.name != endpoint));
     }
 
+    fn term(&self, timeline: TimelineId) -> Term {
+        Term(self.terms.get(&timeline).copied().unwrap_or(0))
+    }
+
     fn has_writer(&self, timeline: TimelineId) -> bool {
         let mut computes = self.running.values().flatten();
         self.by_hand == Some(timeline) || computes.any(|other| other.writes && other.timeline == timeline)
     }
 
     /// Sends heartbeats, and acts as the waiting client's gateway.
-    pub fn second(&mut self, leader: &mut Leader, log: &Log, network: &mut Network) -> Result<(), String> {
+    pub fn second(&mut self, leader: &mut Leader, log: &Log, network: &mut Network) -> Checked {
         for (process, running) in self.running.clone() {
             ask(
                 process,
@@ -196,12 +214,27 @@ impl Agents {
                 network,
             );
         }
+        for pending in log
+            .state
+            .0
+            .tables()
+            .takeovers()
+            .pending()
+            .filter(|_| leader.is_active(log))
+        {
+            self.precedes_limit |= self.by_hand == Some(pending.timeline);
+            let limit = TakeoverChange::Limit(pending, self.term(pending.timeline));
+            network.deliver(
+                Message::Entry(log.tables(TableChange::Takeover(limit)).into()),
+                log.now,
+            );
+        }
         let Some(wanted) = self.waking.as_ref().filter(|_| leader.is_active(log)) else {
             return Ok(());
         };
         let found = leader.core.index.find(&log.state, wanted).ok();
         if found.map(Compute::of) != log.state.find_endpoint(wanted).map(Compute::of) {
-            return Err(format!("the index is wrong about endpoint {wanted}"));
+            return Rule::IndexMatchesState.broken(format!("the index is wrong about endpoint {wanted}"));
         }
         let Some(found) = found.filter(|found| !self.runs(*found)) else {
             self.waking = None;
@@ -209,7 +242,7 @@ impl Agents {
         };
         match (endpoints::place(&mut leader.core, found), self.owner(found)) {
             (Ok(Step::Assign(_)), Some(_)) if log.now < leader.active_since + TIMEOUTS.down => {
-                return Err(format!(
+                return Rule::AgentsGetTheirTimeout.broken(format!(
                     "endpoint {wanted} is taken from an agent that could not be heard yet"
                 ));
             }
@@ -238,7 +271,7 @@ impl Agents {
         leader: &mut Leader,
         log: &mut Log,
         network: &mut Network,
-    ) -> Result<(), String> {
+    ) -> Checked {
         let own = self.running.get_mut(&process);
         let lacks = |own: &BTreeSet<Compute>, name: &str| own.iter().all(|other| other.name != name);
         match (exchange, own) {
@@ -250,6 +283,7 @@ impl Agents {
             }
             (Exchange::Grant(compute), Some(own)) if lacks(own, &compute.name) => {
                 log.record(&compute, &process);
+                *self.terms.entry(compute.timeline).or_default() += u64::from(compute.writes);
                 let is_fenced =
                     |other: &Compute| compute.writes && other.writes && other.timeline == compute.timeline;
                 self.running
@@ -275,7 +309,7 @@ impl Agents {
         leader: &mut Leader,
         log: &Log,
         network: &mut Network,
-    ) -> Result<Option<Exchange>, String> {
+    ) -> Checked<Option<Exchange>> {
         let (core, state, agent) = (
             &mut leader.core,
             leader.deposed.as_ref().unwrap_or(&log.state),
@@ -289,8 +323,7 @@ impl Agents {
                 let mut request = heartbeat(process.1, running.iter().map(|compute| compute.name.clone()));
                 request.agent.get_or_insert_default().address = process.0.to_string();
                 request.stopping = stopping;
-                let orders = endpoints::heartbeat(core, state, &agent, request)
-                    .map_err(|refusal| refusal.to_string())?;
+                let orders = endpoints::heartbeat(core, state, &agent, request).expect("a valid heartbeat");
                 core.agents.set_capacity(&agent, self.reported_capacity);
                 for found in orders.keep {
                     running.remove(&Compute::of(found));
@@ -300,7 +333,8 @@ impl Agents {
                     .endpoints()
                     .filter(|found| found.endpoint.agent.as_ref() == Some(&agent));
                 if !running.is_empty() && own.any(|found| running.contains(&Compute::of(found))) {
-                    return Err(format!("agent {agent} is told to stop its own compute"));
+                    return Rule::AgentsKeepOwnComputes
+                        .broken(format!("agent {agent} is told to stop its own compute"));
                 }
                 if stopping {
                     network.deliver(
@@ -326,22 +360,29 @@ impl Agents {
                     }
                     _ => return Ok(None),
                 }
+                let takeovers = state.0.tables().takeovers();
                 let is_granted =
                     match endpoints::claim(&mut core.agents, found, &agent, false, log.unix_micros()) {
                         Ok(Claim::IfUnused) => {
+                            // The mutant's safekeepers report no writer.
                             !self.has_writer(compute.timeline)
+                                || takeovers.may_fence(compute.timeline, self.term(compute.timeline))
                                 || log.mutant == Some(Mutant::StartIgnoresWriter)
                         }
                         claim => matches!(claim, Ok(Claim::Granted)),
                     };
                 let fences = is_granted && compute.writes && self.by_hand == Some(compute.timeline);
                 if fences
+                    && !self.precedes_limit
+                    && takeovers
+                        .pending()
+                        .all(|pending| pending.timeline != compute.timeline)
                     && found
                         .endpoint
                         .taken_over_unix_micros
                         .is_none_or(|at| log.unix_micros() - at > 60_000_000)
                 {
-                    return Err(format!(
+                    return Rule::OnlyTakeoverFences.broken(format!(
                         "endpoint {name} fences a compute that was started by hand"
                     ));
                 }

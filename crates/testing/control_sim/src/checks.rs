@@ -9,12 +9,13 @@ use lakebed_types::{NodeId, ShardIdentity, TenantId, TimelineId};
 
 use crate::nodes::Nodes;
 use crate::proposers::Commits;
+use crate::rules::{Checked, Rule};
 
 /// The timelines that shards in force have had.
 pub type Stored = BTreeSet<(TimelineId, ShardIdentity)>;
 
 /// At all times: nothing in use is lost.
-pub fn safety(state: &State, nodes: &Nodes, commits: &Commits, stored: &mut Stored) -> Result<(), String> {
+pub fn safety(state: &State, nodes: &Nodes, commits: &Commits, stored: &mut Stored) -> Checked {
     for (&tenant, found) in &state.tenants {
         for (id, timeline) in found
             .timelines
@@ -27,13 +28,15 @@ pub fn safety(state: &State, nodes: &Nodes, commits: &Commits, stored: &mut Stor
                 .difference(&timeline.leaving)
                 .find(|node| replica(node).is_none())
             {
-                return Err(format!("a member has lost timeline {id}: safekeeper {node}"));
+                return Rule::MembersKeepTimelines
+                    .broken(format!("a member has lost timeline {id}: safekeeper {node}"));
             }
             let lacks_commit = |node| {
                 replica(&node).map_or(0, |replica| replica.commits) < commits.get(id).copied().unwrap_or(0)
             };
             if timeline.safekeepers.is_quorum(lacks_commit) {
-                return Err(format!("a quorum of timeline {id} lacks an acknowledged commit"));
+                return Rule::QuorumsHaveCommits
+                    .broken(format!("a quorum of timeline {id} lacks an acknowledged commit"));
             }
             for (shard, _) in found.shards_in_force() {
                 let manifest = nodes
@@ -52,7 +55,7 @@ pub fn safety(state: &State, nodes: &Nodes, commits: &Commits, stored: &mut Stor
                 if manifest
                     .is_none_or(|manifest| manifest.parent.is_some() && manifest.parent != timeline.parent)
                 {
-                    return Err(format!(
+                    return Rule::BranchesAreReadable.broken(format!(
                         "timeline {id} is unreadable on shard {shard}: {manifest:?}"
                     ));
                 }
@@ -63,16 +66,20 @@ pub fn safety(state: &State, nodes: &Nodes, commits: &Commits, stored: &mut Stor
 }
 
 /// A leader manages the cluster exactly if its state is current.
-pub fn standing(standing: &Standing, is_outdated: bool) -> Result<(), String> {
+pub fn standing(standing: &Standing, is_outdated: bool) -> Checked {
     match (standing, is_outdated) {
-        (Standing::Active(_), true) => Err("an outdated leader manages the cluster".to_owned()),
-        (Standing::NeedsRecovery(reason), false) => Err(format!("a needless recovery: {reason}")),
+        (Standing::Active(_), true) => {
+            Rule::OutdatedLeaderRests.broken("an outdated leader manages the cluster")
+        }
+        (Standing::NeedsRecovery(reason), false) => {
+            Rule::CurrentLeaderNeedsNoRecovery.broken(format!("a needless recovery: {reason}"))
+        }
         _ => Ok(()),
     }
 }
 
 /// A recovery fences every owner, including those that its backup missed.
-pub fn recovery(lost: &State, recovered: &State) -> Result<(), &'static str> {
+pub fn recovery(lost: &State, recovered: &State) -> Checked {
     let generations = |tenant: &Tenant| {
         tenant
             .all_shards()
@@ -84,16 +91,27 @@ pub fn recovery(lost: &State, recovered: &State) -> Result<(), &'static str> {
             .get(id)
             .is_none_or(|old| generations(old).last() < generations(new).first())
     };
-    recovered
+    Rule::RecoveryFencesOwners.require(recovered.tenants.iter().all(is_fenced), &recovered.tenants)
+}
+
+/// A recovery must not bring back a timeline whose data is deleted.
+pub fn deletion(backup: &State, call: &Call) -> Checked {
+    let (Action::DeleteOnShard { timeline, .. } | Action::DeleteOnSafekeeper { timeline }) = &call.action
+    else {
+        return Ok(());
+    };
+    let found = backup
         .tenants
-        .iter()
-        .all(is_fenced)
-        .then_some(())
-        .ok_or("a recovery raises every generation")
+        .get(&call.tenant)
+        .and_then(|tenant| tenant.timelines.get(timeline));
+    Rule::BackupPrecedesDeletion.require(
+        found.is_none_or(|found| found.state == TimelineState::Deleting),
+        call,
+    )
 }
 
 /// Only a former owner releases a shard.
-pub fn release(state: &State, node: NodeId, tenant: TenantId, held: PlacedShard) -> Result<(), String> {
+pub fn release(state: &State, node: NodeId, tenant: TenantId, held: PlacedShard) -> Checked {
     let mut shards = state
         .tenants
         .get(&tenant)
@@ -102,13 +120,13 @@ pub fn release(state: &State, node: NodeId, tenant: TenantId, held: PlacedShard)
     match shards
         .any(|(shard, owner)| (shard, owner.node, owner.generation) == (held.shard, node, held.generation))
     {
-        true => Err(format!("pageserver {node} releases its own {held:?}")),
+        true => Rule::OwnersKeepShards.broken(format!("pageserver {node} releases its own {held:?}")),
         false => Ok(()),
     }
 }
 
 /// Once nothing is planned: the nodes hold exactly what the state says.
-pub fn settled(state: &State, nodes: &Nodes, has_leftovers: bool) -> Result<(), String> {
+pub fn settled(state: &State, nodes: &Nodes, has_leftovers: bool) -> Checked {
     let timelines = || {
         state
             .tenants
@@ -119,7 +137,7 @@ pub fn settled(state: &State, nodes: &Nodes, has_leftovers: bool) -> Result<(), 
     if let Some(stuck) = timelines()
         .find(|(_, found)| found.state != TimelineState::Active || found.is_changing() || found.detaching)
     {
-        return Err(format!("an operation does not end: {stuck:?}"));
+        return Rule::ClusterSettles.broken(format!("an operation does not end: {stuck:?}"));
     }
     for (node, safekeeper) in &nodes.safekeepers {
         let expected: BTreeSet<_> = timelines()
@@ -131,7 +149,7 @@ pub fn settled(state: &State, nodes: &Nodes, has_leftovers: bool) -> Result<(), 
             .keys()
             .filter(|id| !has_leftovers || expected.contains(id));
         if !held.eq(expected.iter().copied()) {
-            return Err(format!(
+            return Rule::SafekeepersMatchState.broken(format!(
                 "safekeeper {node} does not hold what it should: {safekeeper:?}"
             ));
         }
@@ -145,7 +163,7 @@ pub fn settled(state: &State, nodes: &Nodes, has_leftovers: bool) -> Result<(), 
             ..
         }) = &intent
         else {
-            return Err(format!("an operation does not end: {intent:?}"));
+            return Rule::ClusterSettles.broken(format!("an operation does not end: {intent:?}"));
         };
         // After a detach, the manifest decides about the parent.
         let entry = |spec: &TimelineSpec| {
@@ -162,7 +180,7 @@ pub fn settled(state: &State, nodes: &Nodes, has_leftovers: bool) -> Result<(), 
         if !held.is_some_and(|held| {
             held.generation == shard.generation && held.running.values().map(entry).eq(expected)
         }) {
-            return Err(format!(
+            return Rule::PageserversMatchState.broken(format!(
                 "pageserver {node} does not hold {intent:?}, but {held:?}"
             ));
         }

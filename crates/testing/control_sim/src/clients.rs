@@ -1,10 +1,13 @@
 //! What users and operators ask for. Many requests are invalid by the time that they arrive.
 
+pub mod entries;
+
 use std::collections::BTreeSet;
 
 use lakebed_placement::endpoint::{EndpointChange, Mode, Options};
+use lakebed_placement::entry::LogEntry;
 use lakebed_placement::{
-    Change, ClusterIdentity, Command, Evacuation, Horizon, Name, Retention, Tenant, TenantState,
+    Change, ClusterIdentity, Command, Evacuation, Horizon, Name, RequestTag, Retention, Tenant, TenantState,
 };
 use lakebed_types::{ImageBounds, Lsn, NodeId, PgVersion, TenantId, TimelineId};
 use rand::Rng;
@@ -18,7 +21,12 @@ use crate::pageserver::{Manifest, Store};
 const MAX_TIMELINES: usize = 5;
 const MAX_SHARDS: usize = 4;
 
-type Area = fn(&mut Clients, TenantId, &Tenant, i64) -> Option<Command>;
+#[derive(Clone, Copy)]
+enum Area {
+    Commands(fn(&mut Clients, TenantId, &Tenant, i64) -> Option<Command>),
+    Entries(fn(&mut Clients, &Log, TenantId) -> Option<LogEntry>),
+    Upgrades,
+}
 
 pub struct Clients {
     random: StdRng,
@@ -29,13 +37,16 @@ pub struct Clients {
 
 impl Clients {
     pub fn new(mut random: StdRng) -> Clients {
-        let all: [Area; 6] = [
-            Clients::endpoints,
-            Clients::branch,
-            Clients::deletion,
-            Clients::shards,
-            Clients::membership,
-            Clients::settings,
+        let all = [
+            Area::Upgrades,
+            Area::Entries(entries::records),
+            Area::Entries(entries::administration),
+            Area::Commands(Clients::endpoints),
+            Area::Commands(Clients::branch),
+            Area::Commands(Clients::deletion),
+            Area::Commands(Clients::shards),
+            Area::Commands(Clients::membership),
+            Area::Commands(Clients::settings),
         ];
         let areas = (0..random.random_range(1..8))
             .map(|_| all[random.random_range(0..all.len())])
@@ -47,19 +58,21 @@ impl Clients {
         }
     }
 
-    pub fn request(&mut self, log: &Log, store: &mut Store) -> Option<Command> {
+    pub fn request(&mut self, log: &Log, store: &mut Store) -> Option<LogEntry> {
         let tenants = log
             .state
             .tenants
             .iter()
             .filter(|(_, tenant)| tenant.state != TenantState::Deleting);
-        match tenants.choose(&mut self.random) {
-            None => Some(self.tenant()),
-            Some((&id, tenant)) if tenant.cluster.is_none() => Some(import(id, tenant, store)),
-            Some((&id, tenant)) => {
-                (*self.areas.choose(&mut self.random)?)(self, id, tenant, log.unix_micros())
-            }
-        }
+        Some(log.stamp(match tenants.choose(&mut self.random) {
+            None => self.tenant(),
+            Some((&id, tenant)) if tenant.cluster.is_none() => import(id, tenant, store),
+            Some((&id, tenant)) => match *self.areas.choose(&mut self.random)? {
+                Area::Commands(area) => area(self, id, tenant, log.unix_micros())?,
+                Area::Entries(area) => return area(self, log, id),
+                Area::Upgrades => return entries::upgrade(self, log, id, store),
+            },
+        }))
     }
 
     fn fresh(&mut self) -> ([u8; 16], Name) {
@@ -117,7 +130,7 @@ impl Clients {
         Some(change.into())
     }
 
-    fn tenant(&mut self) -> Command {
+    pub fn tenant(&mut self) -> Command {
         let (id, name) = self.fresh();
         Command::CreateTenant {
             tenant: TenantId(id),
@@ -152,7 +165,16 @@ impl Clients {
             choice if choice == 2 || found.timelines.len() >= MAX_TIMELINES => {
                 Command::DeleteBranch { tenant, name }
             }
-            3 => restore,
+            3 if self.random.random() => restore,
+            3 => Change::Tagged {
+                tag: RequestTag {
+                    id: self.random.random_range(0..3).to_string(),
+                    arguments: 0,
+                    replaced: Some(of),
+                },
+                command: Box::new(restore),
+            }
+            .into(),
             4 => Change::ResetBranch {
                 restore: Box::new(restore),
                 discard: true,
@@ -174,7 +196,8 @@ impl Clients {
 
     fn deletion(&mut self, tenant: TenantId, found: &Tenant, now: i64) -> Option<Command> {
         let (&timeline, chosen) = found.timelines.iter().choose(&mut self.random)?;
-        let change = match self.random.random_range(1..12) {
+        let change = match self.random.random_range(0..12) {
+            0 if self.random.random_ratio(1, 4) => return Some(Command::DeleteTenant { tenant }),
             1 => Change::SoftDeleteTenant {
                 tenant,
                 purge_unix_micros: self.later(now),
@@ -261,7 +284,7 @@ impl Clients {
     fn settings(&mut self, tenant: TenantId, found: &Tenant, now: i64) -> Option<Command> {
         let timeline = *found.timelines.keys().choose(&mut self.random)?;
         let node = nodes::all().choose(&mut self.random)?;
-        Some(match self.random.random_range(0..5) {
+        Some(match self.random.random_range(0..6) {
             0 => Command::RaiseHorizon {
                 tenant,
                 timeline,
@@ -278,9 +301,12 @@ impl Clients {
                 },
             },
             2 => Change::SetRebalancing { rebalancing: true }.into(),
+            3 => Change::RemoveNode { node }.into(),
             _ => Change::Evacuate {
                 node,
-                evacuation: self.random.random_ratio(1, 4).then_some(Evacuation::Drain),
+                evacuation: [Evacuation::Drain, Evacuation::Decommission]
+                    .get(self.random.random_range(0..6))
+                    .copied(),
             }
             .into(),
         })

@@ -1,23 +1,29 @@
-//! The simulation's shell around one leader's core, in place of the controller's tasks.
+//! Connects one leader's core to the modelled network, as the controller's tasks connect it to the real one.
 
+mod task;
+
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use lakebed_controller_core::index::Index;
-use lakebed_controller_core::residents::{Verdict, verdict};
+use lakebed_controller_core::repairs::Repairs;
+use lakebed_controller_core::residents::{Residents, Visit};
 use lakebed_controller_core::standing::{Standing, foreign_backup, newer_backup};
-use lakebed_controller_core::{Leader as Core, endpoints, expiry};
+use lakebed_controller_core::{Leader as Core, endpoints, expiry, snapshots};
 use lakebed_placement::liveness::Timeouts;
 use lakebed_placement::plan::PlacedShard;
-use lakebed_placement::reconcile::{Completion, Scheduler, Step, due};
-use lakebed_placement::repair::repair;
-use lakebed_placement::{Change, Command, Conditions, Intent, Observed, State};
-use lakebed_types::{NodeId, TenantId};
+use lakebed_placement::reconcile::{Scheduler, due};
+use lakebed_placement::records::RecordChange;
+use lakebed_placement::{Conditions, Observed};
+use lakebed_types::TenantId;
 
 use crate::Mutant;
-use crate::log::Log;
+use crate::log::{Contents, Log};
 use crate::network::{Link, Message, Network};
-use crate::nodes::{self, Answer, Nodes, PAGESERVERS};
+use crate::nodes::{self, Answer, Nodes};
+use task::{Effect, Failure, Reply, Task};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,9 +36,8 @@ pub const TIMEOUTS: Timeouts = Timeouts {
 pub struct Leader {
     term: u64,
     /// Set once another has been elected: its last state, on which it keeps acting.
-    pub deposed: Option<State>,
+    pub deposed: Option<Contents>,
     pub frozen_until: Duration,
-    pub observed: Observed,
     pub core: Core,
     pub standing: Standing,
     elected: Duration,
@@ -40,10 +45,22 @@ pub struct Leader {
     /// Once the backup has been compared with the state: its objection.
     checked: Option<Option<String>>,
     conditions: Conditions,
-    scheduler: Scheduler<()>,
-    calling: BTreeMap<u64, Step>,
-    proposing: BTreeMap<u64, Step>,
+    pub work: Work,
     steps: u64,
+}
+
+/// What ends when the standing changes.
+#[derive(Default)]
+pub struct Work {
+    pub observed: Rc<RefCell<Observed>>,
+    scheduler: Scheduler<Failure>,
+    residents: Residents,
+    /// By the number of the call or proposal that each waits for.
+    waiting: BTreeMap<u64, Task>,
+}
+
+fn verdict(is_positive: bool) -> Reply {
+    is_positive.then(Vec::new).ok_or(Failure::Refused)
 }
 
 impl Leader {
@@ -52,16 +69,13 @@ impl Leader {
             term,
             deposed: None,
             frozen_until: now,
-            observed: Observed::default(),
             core: Core::new(TIMEOUTS),
             standing: Standing::Checking,
             elected: now,
             active_since: now,
             checked: None,
             conditions: Conditions::default(),
-            scheduler: Scheduler::default(),
-            calling: BTreeMap::new(),
-            proposing: BTreeMap::new(),
+            work: Work::default(),
             steps: 0,
         }
     }
@@ -79,24 +93,24 @@ impl Leader {
                 _ => foreign_backup(&log.state, Some(&log.backup)).map(str::to_owned),
             });
         }
-        let of_nodes = self
-            .core
-            .nodes
-            .objection()
-            .filter(|_| log.mutant != Some(Mutant::IgnoresObjections));
+        if log.mutant == Some(Mutant::IgnoresObjections) {
+            self.core.nodes.clear_objections();
+        }
         let is_checked = self.checked.is_some() || log.now >= self.elected + CHECK_TIMEOUT;
         let was_active = self.is_active(log);
-        self.standing = Standing::of(
-            &log.state,
-            self.checked.clone().flatten().or(of_nodes),
-            None,
-            is_checked,
-        );
+        self.standing = self
+            .core
+            .judge(&log.state, self.checked.clone().flatten(), None, is_checked);
         if self.is_active(log) && !was_active {
             self.active_since = log.now;
-            if log.mutant != Some(Mutant::RefusalIsSilence) {
-                self.core.activate();
-            }
+        }
+        let standing = match log.mutant {
+            Some(Mutant::RefusalIsSilence) => &Standing::Active(0),
+            _ => &self.standing,
+        };
+        if self.core.is_work_outdated(standing) {
+            self.work = Work::default();
+            self.core.restart_work(standing);
         }
     }
 
@@ -129,131 +143,109 @@ impl Leader {
         }
         self.core.assess_health(state, true);
         self.conditions = self.core.nodes.conditions(state);
-        commands.extend(repair(state, &self.observed, &self.conditions, true));
-        commands.extend(self.core.health.relieve(state, &self.conditions));
-        commands.retain(|command| {
-            !matches!(command, Command::Change(Change::MoveShards { .. }))
-                || network.is_up(Link::Store, log.now)
-                || !self.core.health.doubt_store()
-        });
-        commands.extend(endpoints::plan(&mut self.core, state).into_iter().map(Into::into));
-        commands.extend(
-            expiry::due(state, log.unix_micros())
-                .0
-                .into_iter()
-                .map(|due| due.command),
+        let repairs = Repairs::plan(
+            || &mut self.core,
+            state,
+            self.work.observed.borrow(),
+            &self.conditions,
+            true,
         );
+        commands.extend(repairs.commands(&mut self.core, !network.is_up(Link::Store, log.now)));
+        commands.extend(endpoints::plan(&mut self.core, state).into_iter().map(Into::into));
+        let (deletions, _) = expiry::permitted(state, log.unix_micros(), log.now - self.active_since);
+        commands.extend(deletions.into_iter().map(|due| due.command));
         for command in commands {
             network.deliver(Message::Request(command), log.now);
         }
+        for (tenant, timeline) in snapshots::surplus(state, log.unix_micros()) {
+            let prune = RecordChange::Prune {
+                tenant,
+                timeline,
+                purge_unix_micros: None,
+            };
+            network.deliver(Message::Entry(log.records(prune).into()), log.now);
+        }
     }
 
-    /// Asks one of the pageservers for its shards.
-    pub fn list_shards(&self, log: &Log, nodes: &Nodes, network: &mut Network) {
-        let node = PAGESERVERS[log.now.as_secs() as usize % PAGESERVERS.len()];
-        network.send(
-            Link::From(node),
-            Message::Listing(self.term, node, nodes.pageservers[&node].list()),
-            log.now,
-        );
+    pub fn visit_pageservers(&mut self, log: &Log, network: &mut Network) {
+        let state = self.deposed.as_ref().unwrap_or(&log.state);
+        for visit in self.work.residents.due(state, &self.conditions) {
+            network.send(Link::To(visit.node), Message::List(self.term, visit), log.now);
+        }
     }
 
     pub fn listed(
-        &self,
-        node: NodeId,
+        &mut self,
+        mut visit: Visit,
         shards: Vec<(TenantId, PlacedShard)>,
         log: &Log,
         network: &mut Network,
     ) {
-        let state = self.deposed.as_ref().unwrap_or(&log.state);
+        let (state, node) = (self.deposed.as_ref().unwrap_or(&log.state), visit.node);
         let leads = self.deposed.is_none() || log.mutant == Some(Mutant::UnconfirmedRelease);
-        for (tenant, held) in shards {
-            if leads
-                && matches!(
-                    verdict(state, &self.observed, node, tenant, held),
-                    Verdict::Release | Verdict::Unknown
-                )
-            {
-                network.send(Link::To(node), Message::Release(node, tenant, held), log.now);
-            }
+        let releases = visit.releases(leads, state, &self.work.observed.borrow(), shards);
+        // Releases get no reply here, so only the next listing confirms them.
+        if releases.is_empty() {
+            self.work.residents.visited(visit);
+        }
+        for (tenant, held) in releases {
+            network.send(Link::To(node), Message::Release(node, tenant, held), log.now);
         }
     }
 
     pub fn start_steps(&mut self, log: &Log, network: &mut Network) {
-        let state = self.deposed.as_ref().unwrap_or(&log.state);
-        let is_backed_up = log
-            .backup
-            .version()
-            .zip(state.version())
-            .is_some_and(|(stored, own)| stored.epoch == own.epoch && stored >= own)
-            || log.mutant == Some(Mutant::DeletesBeforeBackup);
-        self.observed.prune(state);
-        let (planned, _) = due(state, &self.observed, &self.conditions, log.unix_micros());
-        for step in self.scheduler.start(planned, log.now) {
-            self.steps += 1;
-            let id = (self.term, self.steps);
-            match step.intent.clone() {
-                Intent::Call(call) if call.action.is_destructive() && !is_backed_up => {
-                    self.scheduler.finish(step, Completion::Incomplete(()), log.now)
-                }
-                Intent::Call(call) => {
-                    network.send(
-                        Link::To(call.node),
-                        Message::Call(id, call, step.token()),
-                        log.now,
-                    );
-                    network.schedule(Message::Timeout(id), log.now + CALL_TIMEOUT);
-                    self.calling.insert(id.1, step);
-                }
-                Intent::Propose(command) => {
-                    network.deliver(Message::Proposal(id, command), log.now);
-                    self.proposing.insert(id.1, step);
-                }
-            }
-        }
-    }
-
-    /// Takes a call's answer; `None` is its timeout.
-    pub fn answered(&mut self, number: u64, mut answer: Option<Answer>, log: &Log, network: &mut Network) {
-        let Some(step) = self.calling.remove(&number) else {
-            return;
-        };
-        let Intent::Call(call) = &step.intent else {
-            unreachable!("only calls are answered");
-        };
-        if let (Some(Answer::InProgress), Some(Mutant::ProgressIsCompletion)) = (&answer, log.mutant) {
-            answer = Some(Answer::Done(Vec::new()));
-        }
-        if !matches!(answer, Some(Answer::Done(_))) {
-            self.observed.failed(call);
-        }
-        let leads = self.deposed.is_none() || log.mutant == Some(Mutant::UnconfirmedLeader);
-        let completion = match answer {
-            Some(Answer::Done(not_opened)) => {
-                if let Some(command) = self.observed.done(&call.clone().without(&not_opened)) {
-                    network.deliver(Message::Proposal((self.term, number), command), log.now);
-                    self.proposing.insert(number, step);
-                    return;
-                }
-                Completion::Done
-            }
-            Some(Answer::Fenced(token)) if leads => Completion::Fenced(token),
-            None if log.mutant != Some(Mutant::TokenOutlivesTimeout) => Completion::Unanswered(()),
-            _ => Completion::Incomplete(()),
-        };
-        self.scheduler.finish(step, completion, log.now);
-    }
-
-    pub fn proposed(&mut self, number: u64, is_accepted: bool, now: Duration) {
-        let step = self.proposing.remove(&number).expect("a proposal");
-        self.scheduler.finish(
-            step,
-            if is_accepted {
-                Completion::Done
-            } else {
-                Completion::Incomplete(())
-            },
-            now,
+        let (state, observed) = (
+            self.deposed.as_ref().unwrap_or(&log.state),
+            self.work.observed.clone(),
         );
+        observed.borrow_mut().prune(state);
+        let (planned, _) = due(state, &observed.borrow(), &self.conditions, log.unix_micros());
+        for step in self.work.scheduler.start(planned, log.now) {
+            self.run(Task::new(step, observed.clone()), None, log, network);
+        }
+    }
+
+    /// Runs a step until it ends or waits for the network.
+    fn run(&mut self, mut task: Task, mut reply: Option<Reply>, log: &Log, network: &mut Network) {
+        self.steps += 1;
+        let id = (self.term, self.steps);
+        loop {
+            reply = Some(verdict(match task.resume(reply) {
+                Effect::AwaitBackup => {
+                    let own = self.deposed.as_ref().unwrap_or(&log.state).version();
+                    log.backup
+                        .version()
+                        .zip(own)
+                        .is_some_and(|(stored, own)| stored.epoch == own.epoch && stored >= own)
+                        || log.mutant == Some(Mutant::DeletesBeforeBackup)
+                }
+                Effect::ConfirmLeadership => {
+                    self.deposed.is_none() || log.mutant == Some(Mutant::UnconfirmedLeader)
+                }
+                Effect::Call(call, token) => {
+                    network.send(Link::To(call.node), Message::Call(id, call, token), log.now);
+                    break network.schedule(Message::Timeout(id), log.now + CALL_TIMEOUT);
+                }
+                Effect::Propose(command) => break network.deliver(Message::Proposal(id, command), log.now),
+                Effect::Finish(step, completion) => {
+                    return self.work.scheduler.finish(step, completion, log.now);
+                }
+            }));
+        }
+        self.work.waiting.insert(id.1, task);
+    }
+
+    /// Takes the answer to a call or proposal; `None` is its timeout.
+    pub fn answered(&mut self, number: u64, answer: Option<Answer>, log: &Log, network: &mut Network) {
+        let reply = match (answer, log.mutant) {
+            (Some(Answer::Done(not_opened)), _) => Ok(not_opened),
+            (Some(Answer::InProgress), Some(Mutant::ProgressIsCompletion)) => Ok(Vec::new()),
+            (Some(Answer::Fenced(token)), _) => Err(Failure::Fenced(token)),
+            (Some(_), _) | (None, Some(Mutant::TokenOutlivesTimeout)) => Err(Failure::Refused),
+            (None, _) => Err(Failure::TimedOut),
+        };
+        if let Some(task) = self.work.waiting.remove(&number) {
+            self.run(task, Some(reply), log, network);
+        }
     }
 }

@@ -13,15 +13,17 @@ mod leader;
 mod log;
 mod network;
 mod nodes;
+mod operations;
 mod pageserver;
 mod proposers;
 mod recovery;
+mod rules;
 mod safekeeper;
 pub mod scale;
 mod sickness;
 mod world;
 
-/// A rule that is left out, to show that the simulation notices.
+/// A false input or an ignored output of the real code, to show that the simulation notices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Mutant {
@@ -53,6 +55,32 @@ pub enum Mutant {
     RecoveryTrustsBackup,
     /// Agents count as silent while the leader refuses their heartbeats.
     RefusalIsSilence,
+    /// A leader drives only the operations that it began.
+    LeaderForgetsOperations,
+    /// An operation is stored without its request ID.
+    RequestLosesItsId,
+    /// A request is admitted as if no operation ran.
+    AdmissionSeesNoOperations,
+    /// A branch expires as if no operation ran.
+    ExpirySeesNoOperations,
+    /// A switch leaves a frozen writer its term.
+    SwitchSkipsFence,
+    /// A writer starts on a sealed branch.
+    WriterIgnoresSeal,
+    /// An endpoint starts on a held branch.
+    ClaimIgnoresHold,
+    /// An agent is not told to copy passwords before a start.
+    StartSkipsPasswords,
+    /// A reset stores its progress without the inherited settings.
+    InheritanceIsDropped,
+    /// An activation that has failed is reported as done.
+    FailedActivationIsDone,
+    /// A running primary is reported as suspended.
+    PauseReportsSuspended,
+    /// A handover stores its progress without the previous options.
+    RollbackIsDropped,
+    /// A failed upgrade keeps its import.
+    UndoIsDropped,
 }
 
 /// Runs one seed, and returns the kinds of commands and calls that took effect, in order.
@@ -60,72 +88,20 @@ pub enum Mutant {
 /// # Errors
 /// The rule that was violated.
 pub fn run(seed: u64, mutant: Option<Mutant>, trace: bool) -> Result<Vec<String>, String> {
-    world::World::new(seed, mutant, trace).run()
+    world::World::new(seed, mutant, trace)
+        .run()
+        .map_err(|violation| violation.to_string())
+}
+
+/// As [`run`], in the scenario of operations on branches.
+///
+/// # Errors
+/// The rule that was violated.
+pub fn run_operations(seed: u64, mutant: Option<Mutant>, trace: bool) -> Result<Vec<String>, String> {
+    operations::Scenario::new(seed, mutant, trace)
+        .run()
+        .map_err(|violation| violation.to_string())
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    /// `LAKEBED_CONTROL_SEEDS=FIRST..END` selects other seeds. A single one prints its events.
-    #[test]
-    fn the_control_plane_is_safe_and_settles() {
-        let seeds = std::env::var("LAKEBED_CONTROL_SEEDS").unwrap_or("0..60".to_owned());
-        let (first, end) = seeds.split_once("..").expect("FIRST..END");
-        let (first, end): (u64, u64) = (first.parse().unwrap(), end.parse().unwrap());
-        let (mut seen, mut failures) = (BTreeSet::new(), Vec::new());
-        for seed in first..end {
-            match run(seed, None, end == first + 1) {
-                Ok(events) => seen.extend(events),
-                Err(violation) => failures.push(format!("seed {seed}: {violation}")),
-            }
-        }
-        assert!(failures.is_empty(), "{}", failures.join("\n"));
-        let expected = "SplitFinished AbortSplit ShardDropped BranchDetached RestoreBranch ResetBranch UndeleteBranch \
-                        TimelineDeleted TenantDeleted LeftSafekeeper JoinTimedOut ReplaceSafekeeper MoveShards \
-                        ExpireBranch Purge Recover Release Endpoint(Assign Endpoint(Unassign Compute";
-        for kind in expected.split(' ') {
-            assert!(end < first + 60 || seen.contains(kind), "no {kind} in {seen:?}");
-        }
-    }
-
-    #[test]
-    fn a_seed_replays_exactly() {
-        assert_eq!(run(1, None, false), run(1, None, false));
-        assert_ne!(run(1, None, false), run(2, None, false));
-    }
-
-    #[test]
-    fn every_mutant_is_caught() {
-        use Mutant::*;
-        for (mutant, rule) in [
-            (UnfencedSafekeepers, "a member has lost"),
-            (UnfencedPageservers, "does not hold"),
-            (UnconfirmedLeader, ""),
-            (TokenOutlivesTimeout, ""),
-            (MoveKeepsGeneration, "higher generation"),
-            (ProgressIsCompletion, "unreadable"),
-            (SettlesWithoutQuorum, "commit"),
-            (UnconfirmedRelease, "releases"),
-            (DeposedLeaderAnswers, "its own compute"),
-            (StartIgnoresWriter, "by hand"),
-            (DeletesBeforeBackup, "unreadable"),
-            (IgnoresObjections, "outdated"),
-            (RecoveryTrustsBackup, "commit"),
-            (RefusalIsSilence, "heard yet"),
-        ] {
-            let is_caught =
-                |seed: &u64| run(*seed, Some(mutant), false).is_err_and(|violation| violation.contains(rule));
-            let seed = (0..1000)
-                .find(is_caught)
-                .unwrap_or_else(|| panic!("{mutant:?} survives"));
-            println!("{mutant:?}: seed {seed}");
-            assert!(
-                run(seed, None, false).is_ok(),
-                "seed {seed} fails without {mutant:?}"
-            );
-        }
-    }
-}
+mod tests;

@@ -1,11 +1,16 @@
 //! The Raft group as one state, which only the current leader can change, and the record of a run.
 
+use std::borrow::Cow;
 use std::fmt::{self, Debug, Write};
 use std::time::Duration;
 
-use lakebed_placement::{Command, Outcome, Stamped, State, invariants};
+use lakebed_placement::entry::LogEntry;
+use lakebed_placement::records::RecordChange;
+use lakebed_placement::replicated::{Replicated, TableChange};
+use lakebed_placement::{Command, Outcome, Rejection, Stamped, State, invariants};
 
 use crate::Mutant;
+use crate::rules::{Checked, Rule};
 
 /// Stops the formatting at the first space.
 struct FirstWord(String);
@@ -19,17 +24,31 @@ impl Write for FirstWord {
     }
 }
 
+/// The replicated value. Most models read only its [`State`].
+#[derive(Clone, Default)]
+pub struct Contents(pub Replicated);
+
+impl std::ops::Deref for Contents {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        self.0.state()
+    }
+}
+
 #[derive(Default)]
 pub struct Log {
-    pub state: State,
+    pub state: Contents,
     /// The newest state in object storage.
-    pub backup: State,
+    pub backup: Contents,
     /// The last state of a log that was lost, until the recovery.
-    pub lost: Option<State>,
+    pub lost: Option<Contents>,
     /// Virtual time.
     pub now: Duration,
     pub mutant: Option<Mutant>,
     pub trace: bool,
+    /// Saves time by encoding nothing and not copying the tables.
+    pub is_quick: bool,
     pub events: Vec<String>,
 }
 
@@ -53,46 +72,96 @@ impl Log {
         self.events.push(name.0);
     }
 
-    /// Applies a command and checks its effect. Returns false if it was rejected.
-    pub fn apply(&mut self, command: Command) -> Result<bool, String> {
-        let stamped = Stamped {
+    pub fn stamp(&self, command: Command) -> LogEntry {
+        LogEntry::Command(Box::new(Stamped {
             at_unix_micros: self.unix_micros(),
             command,
+        }))
+    }
+
+    pub fn records(&self, change: RecordChange) -> LogEntry {
+        LogEntry::Records {
+            at_unix_micros: self.unix_micros(),
+            change,
+        }
+    }
+
+    pub fn tables(&self, change: TableChange) -> LogEntry {
+        LogEntry::Tables {
+            at_unix_micros: self.unix_micros(),
+            change,
+        }
+    }
+
+    pub fn apply(&mut self, command: Command) -> Checked<bool> {
+        self.append(self.stamp(command))
+    }
+
+    /// Returns false if the entry was rejected.
+    pub fn append(&mut self, entry: LogEntry) -> Checked<bool> {
+        Ok(self.commit(&entry)?.is_ok())
+    }
+
+    /// Applies an entry, and checks its stored form and its effect.
+    pub fn commit(&mut self, entry: &LogEntry) -> Checked<Result<Outcome, Rejection>> {
+        if !self.is_quick {
+            let stored = LogEntry::decode(&entry.encode().expect("JSON"));
+            Rule::EncodingKeepsEverything.require(stored.as_ref().ok() == Some(entry), &(entry, &stored))?;
+        }
+        let mut before = State::clone(&self.state);
+        let tables = (!self.is_quick).then(|| self.state.0.tables().clone());
+        let outcome = self.state.0.apply(entry);
+        let command = match entry {
+            LogEntry::Command(stamped) => Some(&stamped.command),
+            _ => None,
         };
-        let before = State {
-            clock_unix_micros: stamped.at_unix_micros,
-            ..self.state.clone()
-        };
-        let outcome = self.state.apply(&stamped);
         if outcome != Ok(Outcome::Applied) {
             if self.trace {
-                println!("{:?} {outcome:?} {:?}", self.now, stamped.command);
+                println!("{:?} {outcome:?} {entry:?}", self.now);
             }
+            before.clock_unix_micros = self.state.clock_unix_micros;
             // A repeated drop still reserves its generation.
-            let may_change = matches!(stamped.command, Command::ShardDropped { .. }) && outcome.is_ok();
-            return match may_change || before == self.state {
-                true => Ok(outcome.is_ok()),
-                false => Err(format!("{outcome:?} has changed the state: {stamped:?}")),
-            };
+            let may_change = matches!(command, Some(Command::ShardDropped { .. })) && outcome.is_ok();
+            let is_unchanged =
+                before == *self.state && tables.is_none_or(|tables| tables == *self.state.0.tables());
+            Rule::RejectionChangesNothing.require(may_change || is_unchanged, &(&outcome, entry))?;
+            return Ok(outcome);
         }
-        if let (Some(Mutant::MoveKeepsGeneration), Command::MoveShard { tenant, shard, .. }) =
-            (self.mutant, &stamped.command)
+        match (entry, command) {
+            (_, Some(Command::Change(change))) => self.record(change, &"log"),
+            (_, Some(command)) => self.record(command, &"log"),
+            (LogEntry::Upgrade { step, timeline, .. }, _) => {
+                self.record(&format_args!("Upgrade({step:?})"), timeline)
+            }
+            (LogEntry::Records { change, .. }, _) => {
+                self.record(&format_args!("Records({change:?})"), &"log")
+            }
+            (LogEntry::Tables { change, .. }, _) => self.record(&format_args!("Tables({change:?})"), &"log"),
+            _ => self.record(entry, &"log"),
+        }
+        let mut after = Cow::<State>::Borrowed(&self.state);
+        if let (Some(Mutant::MoveKeepsGeneration), Some(Command::MoveShard { tenant, shard, .. })) =
+            (self.mutant, command)
         {
-            self.state.tenants.get_mut(tenant).expect("the tenant").shards[usize::from(*shard)]
-                .generation
-                .0 -= 1;
-        }
-        match &stamped.command {
-            Command::Change(change) => self.record(change, &"log"),
-            command => self.record(command, &"log"),
+            let moved = after.to_mut().tenants.get_mut(tenant).expect("the tenant");
+            moved.shards[usize::from(*shard)].generation.0 -= 1;
         }
         let transition = match &self.lost {
-            Some(lost) => crate::checks::recovery(lost, &self.state),
-            None => invariants::check_transition(&before, &self.state),
+            Some(lost) => Ok(crate::checks::recovery(lost, &after)?),
+            None => invariants::check_transition(&before, &after),
         };
-        invariants::check(&self.state)
-            .and(transition)
-            .map(|()| true)
-            .map_err(|rule| format!("{rule}, but not after {stamped:?}"))
+        match invariants::check(&after).and(transition) {
+            Ok(()) => Ok(outcome),
+            Err(rule) => Rule::Invariant(rule).broken(format!("{entry:?}")),
+        }
+    }
+
+    /// A member that starts from a snapshot must get the same state.
+    pub fn check_snapshot(&self) -> Checked {
+        if self.is_quick {
+            return Ok(());
+        }
+        let decoded = Replicated::decode(&self.state.0.encode().expect("JSON"));
+        Rule::EncodingKeepsEverything.require(decoded.as_ref().ok() == Some(&self.state.0), &decoded)
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lakebed_controller_core::residents::Visit;
+use lakebed_placement::entry::LogEntry;
 use lakebed_placement::plan::PlacedShard;
 use lakebed_placement::{Call, Command};
 use lakebed_types::fence::FencingToken;
@@ -25,9 +27,12 @@ pub enum Message {
     Proposal(StepId, Command),
     /// A command of a client, a proposer or a repair, decided on an earlier state.
     Request(Command),
+    /// As a request, with any kind of entry.
+    Entry(Box<LogEntry>),
     Agent(Process, Exchange),
-    /// A pageserver's shards, for the leader of a term.
-    Listing(u64, NodeId, Vec<(TenantId, PlacedShard)>),
+    /// A leader's request for a pageserver's shards.
+    List(u64, Visit),
+    Listing(u64, Visit, Vec<(TenantId, PlacedShard)>),
     Release(NodeId, TenantId, PlacedShard),
 }
 
@@ -97,7 +102,7 @@ impl Network {
     /// Commands end with the controllers that were to append them.
     pub fn drop_requests(&mut self) {
         self.queue
-            .retain(|_, message| !matches!(message, Message::Request(_)));
+            .retain(|_, message| !matches!(message, Message::Request(_) | Message::Entry(_)));
     }
 
     pub fn receive(&mut self, now: Duration) -> Option<Message> {

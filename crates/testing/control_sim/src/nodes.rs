@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lakebed_placement::{Call, Command, Node, NodeRole, StateVersion};
+use lakebed_placement::{Call, Command, Node, NodeRole, State, StateVersion};
 use lakebed_proto::v1;
 use lakebed_types::fence::{Fence, FencingToken};
 use lakebed_types::{NodeId, TimelineId};
@@ -112,6 +112,7 @@ impl Nodes {
     pub fn execute(
         &mut self,
         call: &Call,
+        state: &State,
         token: FencingToken,
         is_slow: bool,
         mutant: Option<Mutant>,
@@ -132,7 +133,7 @@ impl Nodes {
             Some(safekeeper) => safekeeper.execute(&call.action),
             None => {
                 let pageserver = self.pageservers.get_mut(&call.node).expect("a node");
-                pageserver.execute(call.tenant, &call.action, &mut self.store, is_slow)
+                pageserver.execute(call.tenant, &call.action, state, &mut self.store, is_slow)
             }
         };
         answer.unwrap_or(Answer::Failed)

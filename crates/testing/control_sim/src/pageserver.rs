@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use lakebed_placement::plan::{Action, PlacedShard, TimelineSpec};
+use lakebed_placement::State;
+use lakebed_placement::plan::{Action, PlacedShard, Purge, TimelineSpec};
 use lakebed_types::{Generation, ShardIdentity, TenantId, TimelineId};
 
 use crate::nodes::Answer;
@@ -116,6 +117,7 @@ impl Pageserver {
         &mut self,
         tenant: TenantId,
         action: &Action,
+        state: &State,
         store: &mut Store,
         is_slow: bool,
     ) -> Option<Answer> {
@@ -137,8 +139,20 @@ impl Pageserver {
                     .open(timeline, store.entry((tenant, shard.shard)).or_default())?;
             }
             Action::DeleteOnShard { shard, timeline } => {
-                self.owned(tenant, shard)?
-                    .delete(*timeline, store.entry((tenant, shard.shard)).or_default())?;
+                let (held, stored) = (
+                    self.owned(tenant, shard)?,
+                    store.entry((tenant, shard.shard)).or_default(),
+                );
+                let mut purge = Purge::new(tenant, *timeline);
+                while let Some(target) = purge.target() {
+                    if held.delete(target, stored).is_some() {
+                        purge.deleted();
+                        continue;
+                    }
+                    held.own(stored, target)?;
+                    let (child, _) = stored.iter().find(|(_, child)| child.parent == Some(target))?;
+                    purge.descend(state, *child).then_some(())?;
+                }
             }
             Action::DetachOnShard { shard, timeline } => {
                 let held = self

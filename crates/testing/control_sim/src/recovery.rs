@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use lakebed_placement::recovery::{MembershipSearch, adapt, adopt_membership};
-use lakebed_placement::{Change, Command, State, TimelineState};
+use lakebed_placement::{Change, Command, TimelineState};
 
 use crate::Mutant;
 use crate::leader::Leader;
@@ -14,7 +14,7 @@ use crate::nodes::{self, Nodes};
 
 /// The command that installs the newest backup; `None` if the recovery refuses for now.
 pub fn attempt(leader: &Leader, log: &Log, nodes: &Nodes, network: &Network) -> Option<Command> {
-    let mut state = log.backup.clone();
+    let (mut state, tables) = log.backup.0.clone().into_parts();
     let running = nodes::all().filter(|node| leader.core.nodes.condition(*node).is_up());
     let running = running.map(|node| (node, nodes.describe(node))).collect();
     let epoch = state.version()?.epoch + 1;
@@ -47,20 +47,6 @@ pub fn attempt(leader: &Leader, log: &Log, nodes: &Nodes, network: &Network) -> 
         }
         adopt_membership(timeline, search.finish().ok()?);
     }
-    let state = String::from_utf8(state.encode().expect("JSON")).expect("text");
+    let state = String::from_utf8(tables.encode(&state).expect("JSON")).expect("text");
     Some(Change::Recover { state }.into())
-}
-
-/// Removes the timelines that a backup missed or a former owner stored late. Their parents cannot be purged before this.
-pub fn remove_omitted(state: &State, nodes: &mut Nodes) {
-    let is_known = |id: &_| {
-        state
-            .tenants
-            .values()
-            .any(|tenant| tenant.timelines.contains_key(id))
-    };
-    nodes
-        .store
-        .values_mut()
-        .for_each(|stored| stored.retain(|id, _| is_known(id)));
 }

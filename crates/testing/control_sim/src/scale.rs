@@ -32,16 +32,17 @@ fn endpoint(agent: u32, branch: u32) -> String {
 }
 
 fn cluster(agents: u32) -> State {
-    let (mut log, mut nodes) = (Log::default(), Nodes::default());
+    let (mut log, nodes) = (Log::default(), Nodes::default());
     let mut commands = vec![Command::Initialize {
         cluster: "large".to_owned(),
     }];
     commands.extend(nodes::all().map(|node| nodes.registration(node)));
-    commands.extend(Clients::new(StdRng::seed_from_u64(0)).request(&log, &mut nodes.store));
+    commands.push(Clients::new(StdRng::seed_from_u64(0)).tenant());
     commands
         .into_iter()
         .for_each(|command| assert_eq!(log.apply(command), Ok(true)));
-    let (_, mut tenant) = log.state.tenants.pop_first().expect("a tenant");
+    let mut state = State::clone(&log.state);
+    let (_, mut tenant) = state.tenants.pop_first().expect("a tenant");
     let (_, mut timeline) = tenant.timelines.pop_first().expect("a timeline");
     timeline.state = TimelineState::Active;
     for agent in 0..agents {
@@ -56,11 +57,11 @@ fn cluster(agents: u32) -> State {
             tenant.branches.insert(name(branch), id);
             tenant.timelines.insert(id, timeline.clone());
         }
-        log.state
+        state
             .tenants
             .insert(TenantId(u128::from(agent).to_be_bytes()), tenant);
     }
-    log.state
+    state
 }
 
 fn beat(core: &mut Leader, state: &State, agent: u32) {

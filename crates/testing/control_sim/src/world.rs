@@ -4,7 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lakebed_controller_core::standing::Standing;
-use lakebed_placement::{Command, State, TimelineState, plan};
+use lakebed_placement::entry::{LogEntry, UpgradeStep};
+use lakebed_placement::records::RecordChange;
+use lakebed_placement::replicated::TableChange;
+use lakebed_placement::takeovers::TakeoverChange;
+use lakebed_placement::{Change, Command, TimelineState, plan};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -12,10 +16,11 @@ use rand::{Rng, SeedableRng};
 use crate::agents::{AGENTS, Agents};
 use crate::clients::Clients;
 use crate::leader::Leader;
-use crate::log::Log;
+use crate::log::{Contents, Log};
 use crate::network::{Link, Message, Network};
-use crate::nodes::{self, Nodes};
+use crate::nodes::{self, Answer, Nodes};
 use crate::proposers::{self, Commits};
+use crate::rules::{Checked, Rule};
 use crate::sickness::Sickness;
 use crate::{Mutant, checks, recovery};
 
@@ -33,7 +38,7 @@ pub struct World {
     agents: Agents,
     sickness: Sickness,
     /// A copy of the controllers' directories.
-    snapshot: State,
+    snapshot: Contents,
     /// A recovery has lost changes, so nodes may keep what the state does not know.
     has_leftovers: bool,
     clients: Clients,
@@ -61,7 +66,7 @@ impl World {
             clients: Clients::new(StdRng::from_rng(&mut random)),
             agents: Agents::new(),
             sickness: Sickness::default(),
-            snapshot: State::default(),
+            snapshot: Contents::default(),
             has_leftovers: false,
             commits: Commits::new(),
             stored: checks::Stored::new(),
@@ -70,7 +75,7 @@ impl World {
         }
     }
 
-    fn form(&mut self) -> Result<(), String> {
+    fn form(&mut self) -> Checked {
         self.log.apply(Command::Initialize {
             cluster: "simulated".to_owned(),
         })?;
@@ -82,8 +87,15 @@ impl World {
         Ok(())
     }
 
-    pub fn run(mut self) -> Result<Vec<String>, String> {
+    pub fn run(mut self) -> Checked<Vec<String>> {
         self.form()?;
+        let formats = [
+            self.log.records(RecordChange::Begin),
+            self.log.tables(TableChange::Begin),
+        ];
+        for entry in formats.into_iter().take(self.random.random_range(0..4)) {
+            self.log.append(entry)?;
+        }
         let fault_rate = self.random.random_range(0.0..0.3);
         for _ in 0..FAULT_SECONDS {
             if self.random.random_bool(fault_rate) {
@@ -94,23 +106,25 @@ impl World {
             }
             self.agents.use_endpoint(&self.log.state, &mut self.random);
             if self.log.lost.is_none()
-                && let Some(command) = self.clients.request(&self.log, &mut self.nodes.store)
+                && let Some(entry) = self.clients.request(&self.log, &mut self.nodes.store)
             {
-                self.network.deliver(Message::Request(command), self.log.now);
+                self.network.deliver(Message::Entry(entry.into()), self.log.now);
             }
             self.second()?;
         }
+        self.log.check_snapshot()?;
         self.network.trouble = 0.0;
         self.network.down.clear();
         self.sickness.faults.clear();
         self.agents.by_hand = None;
         let mut planned = Vec::new();
-        for second in 0..SETTLE_SECONDS {
-            if second == SETTLE_SECONDS / 2 {
-                recovery::remove_omitted(&self.log.state, &mut self.nodes);
-            }
+        for _ in 0..SETTLE_SECONDS {
             self.second()?;
-            planned = plan(&self.log.state, &current(&mut self.leaders).observed);
+            self.abort_imports()?;
+            planned = plan(
+                &self.log.state,
+                &current(&mut self.leaders).work.observed.borrow(),
+            );
             let is_calm = self.network.is_idle()
                 && self.leaders.len() == 1
                 && self.log.lost.is_none()
@@ -120,10 +134,43 @@ impl World {
                     .map(|()| self.log.events);
             }
         }
-        Err(format!("the cluster does not settle: {planned:?}"))
+        Rule::ClusterSettles.broken(format!("the cluster does not settle: {planned:?}"))
     }
 
-    fn inject_fault(&mut self) -> Result<(), String> {
+    /// An abandoned import would expire only after an hour.
+    fn abort_imports(&mut self) -> Checked {
+        let mut aborts = Vec::new();
+        for (&tenant, found) in self.log.state.tenants.iter().filter(|_| self.log.lost.is_none()) {
+            let importing = found
+                .timelines
+                .iter()
+                .filter(|(_, found)| found.state == TimelineState::Importing);
+            for (&timeline, _) in importing {
+                let (branch, protected) = (found.name_of(timeline).cloned(), false);
+                aborts.push(
+                    self.log.stamp(
+                        Change::Protect {
+                            tenant,
+                            branch,
+                            protected,
+                        }
+                        .into(),
+                    ),
+                );
+                aborts.push(LogEntry::Upgrade {
+                    at_unix_micros: 0,
+                    tenant,
+                    timeline,
+                    step: UpgradeStep::Abort,
+                });
+            }
+        }
+        aborts
+            .into_iter()
+            .try_for_each(|entry| self.log.append(entry).map(drop))
+    }
+
+    fn inject_fault(&mut self) -> Checked {
         let node = nodes::all()
             .chain(AGENTS)
             .choose(&mut self.random)
@@ -164,7 +211,7 @@ impl World {
     }
 
     /// New controllers start from an old copy or from nothing, provided that both the store and a node can tell them so.
-    fn lose_log(&mut self, until: Duration) -> Result<(), String> {
+    fn lose_log(&mut self, until: Duration) -> Checked {
         let (copy, backup) = (self.snapshot.version(), &self.log.backup);
         let is_witness = |node: &_| {
             let knows_better = match copy {
@@ -210,11 +257,15 @@ impl World {
             .map(drop)
     }
 
-    fn second(&mut self) -> Result<(), String> {
+    fn second(&mut self) -> Checked {
         self.agents
             .second(current(&mut self.leaders), &self.log, &mut self.network)?;
-        for leader in self.leaders.values().filter(|leader| leader.is_active(&self.log)) {
-            leader.list_shards(&self.log, &self.nodes, &mut self.network);
+        for leader in self
+            .leaders
+            .values_mut()
+            .filter(|leader| leader.is_active(&self.log))
+        {
+            leader.visit_pageservers(&self.log, &mut self.network);
         }
         for _ in 0..TICKS_PER_SECOND {
             self.tick()?;
@@ -252,7 +303,7 @@ impl World {
         Ok(())
     }
 
-    fn tick(&mut self) -> Result<(), String> {
+    fn tick(&mut self) -> Checked {
         self.log.now += Duration::from_secs(1) / TICKS_PER_SECOND;
         let (now, leader) = (self.log.now, current(&mut self.leaders));
         if leader.frozen_until <= now {
@@ -285,9 +336,19 @@ impl World {
         Ok(())
     }
 
-    fn deliver(&mut self, message: Message) -> Result<(), String> {
+    fn deliver(&mut self, message: Message) -> Checked {
         let ((term, number), answer) = match message {
-            Message::Request(_) if self.log.lost.is_some() => return Ok(()),
+            Message::Request(_) | Message::Entry(_) if self.log.lost.is_some() => return Ok(()),
+            Message::Entry(entry) => return self.log.append(*entry).map(drop),
+            Message::Request(Command::Change(Change::Endpoint(change)))
+                if self.log.state.0.tables().is_enabled() =>
+            {
+                let entry = match TakeoverChange::of(&change) {
+                    Some(takeover) => self.log.tables(TableChange::Takeover(takeover)),
+                    None => self.log.stamp(change.into()),
+                };
+                return self.log.append(entry).map(drop);
+            }
             Message::Request(command) => return self.log.apply(command).map(drop),
             Message::Agent(process, exchange) => {
                 let leader = match self.log.mutant {
@@ -302,9 +363,18 @@ impl World {
                     .agents
                     .deliver(process, exchange, leader, &mut self.log, &mut self.network);
             }
-            Message::Listing(term, node, shards) => {
-                if let Some(leader) = self.leaders.get(&term) {
-                    leader.listed(node, shards, &self.log, &mut self.network);
+            Message::List(term, visit) => {
+                let shards = self.nodes.pageservers[&visit.node].list();
+                self.network.send(
+                    Link::From(visit.node),
+                    Message::Listing(term, visit, shards),
+                    self.log.now,
+                );
+                return Ok(());
+            }
+            Message::Listing(term, visit, shards) => {
+                if let Some(leader) = self.leaders.get_mut(&term) {
+                    leader.listed(visit, shards, &self.log, &mut self.network);
                 }
                 return Ok(());
             }
@@ -318,20 +388,28 @@ impl World {
                 return checks::release(self.log.truth(), node, tenant, held);
             }
             Message::Call(id, call, token) => {
-                let answer = self
-                    .nodes
-                    .execute(&call, token, self.random.random(), self.log.mutant);
+                checks::deletion(&self.log.backup, &call)?;
+                let answer = self.nodes.execute(
+                    &call,
+                    &self.log.state,
+                    token,
+                    self.random.random(),
+                    self.log.mutant,
+                );
                 self.log.record(&call.action, &(id, call.node, &answer));
                 self.network
                     .send(Link::From(call.node), Message::Answer(id, answer), self.log.now);
                 return Ok(());
             }
-            Message::Proposal((term, number), command) => {
-                if let Some(leader) = self.leaders.get_mut(&term) {
-                    let is_accepted = leader.deposed.is_none() && self.log.apply(command)?;
-                    leader.proposed(number, is_accepted, self.log.now);
+            Message::Proposal(id, command) => {
+                let leads = self
+                    .leaders
+                    .get(&id.0)
+                    .is_some_and(|leader| leader.deposed.is_none());
+                match leads && self.log.apply(command)? {
+                    true => (id, Some(Answer::Done(Vec::new()))),
+                    false => (id, Some(Answer::Failed)),
                 }
-                return Ok(());
             }
             Message::Answer(id, answer) => (id, Some(answer)),
             Message::Timeout(id) => (id, None),

@@ -27,8 +27,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Timelines that are asked about at a time.
 const AT_A_TIME: usize = 8;
 const PAGESERVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A new leader purges nothing for this long, so that every running node can object to an outdated state.
-const PURGE_DELAY: Duration = Duration::from_secs(3);
 
 /// The system's clock, without its steps ahead.
 pub(super) struct Clock {
@@ -94,12 +92,13 @@ pub(super) async fn run(controller: Arc<Controller>) {
                 Err(error) => tracing::debug!(%error, "could not advance a retention horizon"),
             }
         }
-        let (due, first) = expiry::due(&controller.raft.state(), round.now_unix_micros);
+        let (due, first) = expiry::permitted(
+            &controller.raft.state(),
+            round.now_unix_micros,
+            clock.began.elapsed(),
+        );
         for due in due {
-            let is_expiry = matches!(due.command, Command::ExpireBranch { .. });
-            if (is_expiry || clock.began.elapsed() >= PURGE_DELAY)
-                && let Err(error) = round.delete(&due).await
-            {
+            if let Err(error) = round.delete(&due).await {
                 tracing::debug!(?due, %error, "a deletion has to wait");
             }
         }
@@ -154,27 +153,23 @@ impl Round<'_> {
             Command::ExpireBranch { timeline, .. } => ("ExpireBranch", Some(timeline)),
             _ => ("Purge", None),
         };
-        // No node runs a timeline that is being imported.
-        let running = expired.filter(|id| {
-            controller
-                .raft
-                .state()
-                .tenants
-                .get(&tenant)
-                .is_some_and(|found| is_imported(found, id))
-        });
+        let running = due.must_be_unused(&controller.raft.state());
         let found = self.find(tenant, running, Retention::default()).await?;
         ensure!(
             due.unix_micros <= found.now_unix_micros,
             "it is not due by the pageserver's clock"
         );
         if let Some(timeline) = running {
+            let settled = || controller.operations(|view| view.settled(timeline));
+            let before = settled().context("an operation runs on it")?;
             let members = Members::find(&controller.raft.state(), tenant, timeline).context("it is gone")?;
             let is_used = members.have_proposer(&controller.nodes).await;
             ensure!(
                 !is_used.map_err(|reasons| anyhow!(reasons))?,
                 "a compute is connected"
             );
+            // Otherwise the branch may have looked unused only because its computes were stopped.
+            ensure!(settled() == Some(before), "an operation has run on it");
         }
         controller
             .raft

@@ -1,9 +1,9 @@
-//! Proposes what the [repair planner](lakebed_placement::repair) decides.
+//! Proposes what the core has planned as [`Repairs`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use lakebed_placement::repair::repair;
+use lakebed_controller_core::repairs::Repairs;
 use lakebed_placement::{Change, Command, Outcome};
 use lakebed_proto::health::ROUND;
 
@@ -20,24 +20,18 @@ pub(super) async fn run(controller: Arc<Controller>) {
     );
     loop {
         applied.mark_unchanged();
-        let commands = {
-            let (known, state) = (conditions.borrow_and_update().clone(), controller.raft.state());
-            let mut commands = repair(
-                &state,
-                &observed.borrow_and_update(),
-                &known,
-                controller.config.auto_repair,
-            );
-            commands.extend(controller.core().health.relieve(&state, &known));
-            commands
-        };
-        let is_idle = commands.is_empty();
+        let known = conditions.borrow_and_update().clone();
+        let repairs = Repairs::plan(
+            || controller.core(),
+            &controller.raft.state(),
+            observed.borrow_and_update(),
+            &known,
+            controller.config.auto_repair,
+        );
+        let is_idle = repairs.is_empty();
+        let has_probe_failed = repairs.needs_store() && !reaches_store(&controller).await;
+        let commands = repairs.commands(&mut controller.core(), has_probe_failed);
         for command in commands {
-            if matches!(command, Command::Change(Change::MoveShards { .. }))
-                && !may_move_shards(&controller).await
-            {
-                continue;
-            }
             match controller.raft.propose(command.clone(), PROPOSE_TIMEOUT).await {
                 Ok(Outcome::Applied) => report(&controller, &command).await,
                 Ok(Outcome::Unchanged) => {}
@@ -58,13 +52,12 @@ pub(super) async fn run(controller: Arc<Controller>) {
     }
 }
 
-async fn may_move_shards(controller: &Controller) -> bool {
+async fn reaches_store(controller: &Controller) -> bool {
     let address = controller.backup.borrow().store.clone();
     let Some(Ok(store)) = address.map(|address| controller.open_store(&address)) else {
         return true;
     };
     tokio::time::timeout(ROUND / 2, store.ping()).await == Ok(Ok(()))
-        || !controller.core().health.doubt_store()
 }
 
 async fn report(controller: &Controller, command: &Command) {

@@ -2,7 +2,6 @@
 
 use lakebed_controller_core::{drain, endpoints};
 use lakebed_placement::endpoint::{EndpointChange, Mode, Options};
-use lakebed_placement::entry::LogEntry;
 use lakebed_proto::resources::{MIN_CPU_MILLIS, MIN_MEMORY_BYTES, Resources};
 use lakebed_proto::v1;
 use lakebed_types::{NodeId, TenantId, TimelineId};
@@ -53,18 +52,12 @@ fn resize(world: &mut World, id: u64, minimum: Resources) {
 fn set_draining(world: &mut World, agent: NodeId, draining: bool) {
     let core = &current(&mut world.leaders).core;
     if let Ok(change) = drain::command(core, &world.log.state, &agents::name(agent), draining, false) {
-        let at_unix_micros = world.log.unix_micros();
-        LogEntry::Records {
-            at_unix_micros,
-            change,
-        }
-        .apply(&mut world.log.state)
-        .unwrap();
+        assert_eq!(world.log.append(world.log.records(change)), Ok(true));
     }
 }
 
 /// One second, with the leader's work on drains.
-fn second(world: &mut World) -> Result<(), String> {
+fn second(world: &mut World) -> Checked {
     let core = &mut current(&mut world.leaders).core;
     for order in drain::plan(core, &world.log.state) {
         let found = world.log.state.find_endpoint(&order.endpoint).unwrap();
@@ -82,7 +75,7 @@ fn second(world: &mut World) -> Result<(), String> {
     world.agents.check_minimums(&world.log.state)
 }
 
-fn churn(seed: u64, reported_capacity: Resources) -> Result<(), String> {
+fn churn(seed: u64, reported_capacity: Resources) -> Checked {
     let mut cluster = Cluster::start(seed);
     let any =
         |random: &mut StdRng| Resources::new(random.random_range(0..3000), random.random_range(0..3 << 30));
@@ -120,7 +113,7 @@ fn minimums_never_exceed_an_agent() {
     }
     // The mutant: a leader for which everything fits.
     let unlimited = Resources::new(u64::MAX, u64::MAX);
-    assert!(churn(0, unlimited).unwrap_err().contains("overcommitted"));
+    assert_eq!(churn(0, unlimited).unwrap_err().rule, Rule::MinimumsFitAgents);
 }
 
 fn first_agent_later(world: &mut World) -> v1::AgentLoad {
