@@ -6,6 +6,8 @@ use lakebed_placement::recovery::aftermath;
 use lakebed_placement::{Change, Command, State, Tenant, TenantState, Timeline, TimelineState};
 use lakebed_types::{TenantId, TimelineId};
 
+use crate::operations::compat;
+
 /// A new leader purges nothing for this long, so that every running node can object to an outdated state.
 const PURGE_DELAY: Duration = Duration::from_secs(3);
 
@@ -34,12 +36,17 @@ impl Due {
     }
 }
 
-/// As [`due`], without the deletions that a recovery or a recent election postpones.
+/// As [`due`], without the deletions that a recovery, a recent election or an unfinished reset postpones.
 pub fn permitted(state: &State, now_unix_micros: i64, active_for: Duration) -> (Vec<Due>, Option<i64>) {
     let (mut due, first) = due(state, now_unix_micros);
     due.retain(|due| {
-        (active_for >= PURGE_DELAY || matches!(due.command, Command::ExpireBranch { .. }))
-            && aftermath::held_until(state, now_unix_micros).is_none()
+        let is_postponed = match due.command {
+            Command::ExpireBranch { tenant, timeline } => {
+                compat::needs_passwords_of(&state.tenants[&tenant], timeline)
+            }
+            _ => active_for < PURGE_DELAY,
+        };
+        !is_postponed && aftermath::held_until(state, now_unix_micros).is_none()
     });
     (due, first)
 }

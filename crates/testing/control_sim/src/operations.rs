@@ -286,6 +286,14 @@ mod tests {
         assert_eq!(run(1, false), run(1, false));
     }
 
+    /// Their interleavings are too rare for the quick run.
+    #[test]
+    fn seeds_that_have_found_faults_pass() {
+        for seed in [1349, 2443, 4529, 5052, 10_762, 13_663, 47_327] {
+            assert_eq!(Scenario::new(seed, None, false).run().err(), None, "seed {seed}");
+        }
+    }
+
     #[test]
     fn every_mutant_of_operations_is_caught() {
         use Mutant::*;

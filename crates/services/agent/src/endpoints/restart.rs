@@ -363,7 +363,10 @@ async fn replace_once(
     let new = replace(agent, slot.clone(), request, abandoned).await?;
     (result.previous, result.failure) = (result.previous.or(new.previous), new.failure);
     result.ended.extend(new.ended);
-    *last = id.map(|id| (id, result.clone()));
+    // A late request of an earlier handover finds the compute stopped, and must not displace this one's options.
+    if result.previous.is_some() {
+        *last = id.map(|id| (id, result.clone()));
+    }
     Ok(result)
 }
 
