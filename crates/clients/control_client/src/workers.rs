@@ -2,8 +2,7 @@
 //!
 //! Workers are identified by their library's name, without directory, version and extension.
 
-/// A compute's option: the libraries whose workers run although the branch is isolated.
-pub const ALLOWED_WORKERS: &str = "lakebed.allowed_workers";
+pub use lakebed_proto::settings::ALLOWED_WORKERS;
 /// A Postgres setting: the libraries whose idle workers do not keep an endpoint awake.
 pub const SUSPENDABLE_WORKERS: &str = "lakebed.suspendable_workers";
 /// Libraries whose workers neither act on other systems nor miss anything during a suspension.

@@ -55,7 +55,7 @@ pub enum Phase {
     Pausing,
     /// Stops the computes.
     Stopping,
-    /// Wins a term of the safekeepers. The branch is sealed from here to the change.
+    /// Makes sure that no writer remains. The branch is sealed from here to the change.
     Fencing,
     /// Runs `pg_upgrade` and imports its result.
     Upgrading,
@@ -228,7 +228,7 @@ impl Operation {
 
     /// Whether it can be given up without a trace on the branch.
     pub fn is_cancellable(&self) -> bool {
-        self.phase < Phase::Changing
+        self.phase < Phase::Changing || self.phase == Phase::Replacing
     }
 
     /// Whether this is the timeline that it changes, or the one that results.
@@ -236,10 +236,26 @@ impl Operation {
         self.branch.timeline == timeline || self.target == Some(timeline)
     }
 
+    /// One that is stuck after its change releases the previous state, to which its user may want to return.
+    fn occupies(&self, timeline: TimelineId) -> bool {
+        match self.target.filter(|_| self.is_stuck()) {
+            Some(target) => target == timeline,
+            None => self.concerns(timeline),
+        }
+    }
+
+    /// Whether it has made its change, and cannot do the rest at present.
+    pub fn is_stuck(&self) -> bool {
+        self.is_changed && self.obstacle.is_some()
+    }
+
     /// Whether the two may not run at the same time.
     pub fn excludes(&self, other: &Operation) -> bool {
         let is_exclusive = |own: &Operation| own.phase < Phase::Analyzing && !own.kind.only_reads();
-        let overlaps = self.concerns(other.branch.timeline) || other.target.is_some_and(|id| self.concerns(id));
+        let overlaps = [other.branch.timeline]
+            .into_iter()
+            .chain(other.target)
+            .any(|id| self.occupies(id) && other.occupies(id));
         match (&self.kind, &other.kind) {
             (Kind::Handover(own), Kind::Handover(other)) => own.endpoint == other.endpoint,
             _ => overlaps && is_exclusive(self) && is_exclusive(other),
@@ -248,8 +264,9 @@ impl Operation {
 
     /// Whether no compute of this mode may start on the timeline. A primary's agent copies passwords by itself.
     pub fn holds(&self, timeline: TimelineId, is_primary: bool) -> bool {
-        let is_changing = (Phase::Pausing..=Phase::Inheriting).contains(&self.phase) && !self.kind.only_reads();
-        (is_changing && self.concerns(timeline))
+        let is_changing =
+            (Phase::Pausing..=Phase::Inheriting).contains(&self.phase) && !self.kind.only_reads();
+        (is_changing && self.occupies(timeline))
             || self.owes_activation(timeline)
             || (!is_primary && self.owes_passwords(timeline))
     }
@@ -273,7 +290,10 @@ impl Operation {
 }
 
 fn prefix(text: &str, bytes: usize) -> &str {
-    (0..=bytes.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+    (0..=bytes.min(text.len()))
+        .rev()
+        .find_map(|end| text.get(..end))
+        .unwrap_or_default()
 }
 
 fn line(text: &str) -> String {

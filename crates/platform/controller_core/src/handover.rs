@@ -1,4 +1,5 @@
-//! The record of what a reset or restore has yet to do after it has moved an endpoint to a new timeline.
+//! The released record of what a reset or restore has yet to do, which has nothing to do with the handover of an endpoint's
+//! sessions. Only [`operations::compat`](crate::operations::compat) writes it.
 //!
 //! It is stored before the move, as a hidden setting of the primary endpoint that is named after the new timeline. It
 //! therefore takes effect atomically with the move, and never if the move is refused. Each step is idempotent, and is
@@ -106,7 +107,8 @@ impl Handover {
 /// The new timeline of a handover that has yet to change this endpoint's settings.
 pub fn awaited_settings(found: Located<'_>) -> Option<(TenantId, TimelineId)> {
     found.tenant.1.timelines.iter().find_map(|(id, timeline)| {
-        let pending = Handover::of((*id, timeline))?;
+        // No leader continues the record of a deleted branch, so it must not hold the previous state.
+        let pending = Handover::of((*id, timeline)).filter(|_| found.tenant.1.name_of(*id).is_some())?;
         (pending.settings_from.is_some() && [*id, pending.previous].contains(&found.timeline.0))
             .then_some((found.tenant.0, *id))
     })

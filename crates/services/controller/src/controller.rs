@@ -2,7 +2,7 @@
 
 mod problems;
 mod refusals;
-pub(crate) mod upgrades;
+mod waiters;
 pub(crate) mod work;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,6 +14,7 @@ use lakebed_admin::Health;
 use lakebed_blobstore::{BlobStore, file_address};
 use lakebed_controller_core::Leader;
 use lakebed_controller_core::fitness::Verdict;
+use lakebed_controller_core::operations::View;
 use lakebed_controller_core::standing::Standing;
 use lakebed_keys::Providers;
 use lakebed_placement::{Change, Condition, Conditions, Member, Observed, Outcome, State};
@@ -67,6 +68,9 @@ pub struct Controller {
     pub(crate) conditions: watch::Sender<Conditions>,
     pub(crate) maintenance: Claims,
     pub(crate) endpoints: Endpoints,
+    pub(crate) waiters: waiters::Waiters,
+    /// Held from the admission of an operation until it is recorded.
+    pub(crate) beginning_operation: tokio::sync::Mutex<()>,
     pub(crate) keys: Keys,
     pub(crate) mask_keys: MaskKeys,
     pub(crate) providers: Providers,
@@ -131,6 +135,8 @@ impl Controller {
             waiting: Mutex::default(),
             conditions: watch::Sender::default(),
             maintenance: Claims::default(),
+            waiters: Default::default(),
+            beginning_operation: Default::default(),
             keys: Keys::default(),
             mask_keys,
             providers: Providers::from_environment(),
@@ -224,6 +230,12 @@ impl Controller {
     pub(crate) fn decide<T>(&self, decide: impl FnOnce(&mut Leader, &State) -> T) -> T {
         let state = self.raft.state();
         decide(&mut self.core(), &state)
+    }
+
+    /// Looks at the operations. They are consistent with a state that the caller has locked.
+    pub(crate) fn operations<T>(&self, look: impl FnOnce(View<'_>) -> T) -> T {
+        let tables = self.raft.tables();
+        look(View::new(tables.operations(), &self.core().operations))
     }
 
     /// Starts a new core, when this member starts or stops leading.

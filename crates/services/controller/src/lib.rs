@@ -12,6 +12,7 @@
 //! * `service`: the gRPC service; `wire`: its messages from and to domain values. [`http`] is a client of it.
 //! * `access`: who may make a call; [`oidc`]: tokens of an identity provider; `audit`: the record of calls.
 //! * `leader`: the background work of the member that leads. [`lakebed_controller_core`] makes its decisions.
+//! * `operations`: restores, resets, renames, upgrades and handovers, step by step.
 //! * `reconciler`: calls on nodes until they are what the state says. `nodes`: connections.
 //! * `query`: SQL for the HTTP API.
 //! * [`monitoring`]: the cluster's metrics and scrape targets.
@@ -24,14 +25,12 @@
 #![forbid(unsafe_code)]
 
 mod access;
-mod activation;
 pub mod ancestry;
 mod audit;
 mod branch_point;
 pub mod config;
 mod controller;
 mod forward;
-mod handover;
 pub mod http;
 mod in_use;
 mod inheritance;
@@ -43,6 +42,7 @@ pub mod monitoring;
 mod nodes;
 pub mod notices;
 pub mod oidc;
+mod operations;
 mod peers;
 mod query;
 pub mod raft_node;

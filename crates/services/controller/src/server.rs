@@ -63,7 +63,7 @@ impl Controller {
                         endpoints::drain::drain_agents(&controller),
                         snapshots::follow_schedules(&controller),
                         mask_keys::maintain_mask_keys(&controller),
-                        endpoints::handover::resume_handovers(&controller)
+                        crate::operations::driver::run(controller.clone())
                     );
                 })
             })),

@@ -11,12 +11,12 @@ use crate::http_api::Api;
 
 const ROLE: &str = "o'dd \"app";
 
-fn issue(cluster: &Hosted, endpoint: &str, role: &str) -> String {
+pub(super) fn issue(cluster: &Hosted, endpoint: &str, role: &str) -> String {
     let issued = cluster.json(&["endpoint", "password", endpoint, "--role", role]);
     issued[0]["password"].as_str().unwrap().to_owned()
 }
 
-fn admits(cluster: &Hosted, role: &str, password: &str) -> bool {
+pub(super) fn admits(cluster: &Hosted, role: &str, password: &str) -> bool {
     let mut config: postgres::Config = cluster.url_at("g1", "acme-dev").parse().unwrap();
     config.user(role).password(password).connect(NoTls).is_ok()
 }
@@ -97,7 +97,7 @@ fn a_reset_names_the_passwords_that_it_changes_and_keeps_a_concurrent_change() {
     assert!(notices.contains("stays: \"unmarked\"\n"), "{notices}");
 }
 
-fn spawn(cluster: &Hosted, arguments: &[&str]) -> Child {
+pub(super) fn spawn(cluster: &Hosted, arguments: &[&str]) -> Child {
     cluster
         .command(arguments)
         .stdout(Stdio::null())
@@ -106,7 +106,7 @@ fn spawn(cluster: &Hosted, arguments: &[&str]) -> Child {
         .unwrap()
 }
 
-fn has_branch(cluster: &Hosted, prefix: &str) -> bool {
+pub(super) fn has_branch(cluster: &Hosted, prefix: &str) -> bool {
     let endpoints = cluster.json(&["endpoint", "list"]);
     endpoints.iter().any(|row| {
         row["name"]

@@ -140,7 +140,7 @@ fn an_interrupted_switch_leaves_the_old_version_and_no_debris() {
     );
     let cases = [
         ("a1", "lost the connection"),
-        ("c1", "lakebed branch list"),
+        ("c1", "the upgrade was undone"),
         ("client", "was aborted"),
         ("worker", "has died"),
         ("import", "cannot upgrade"),

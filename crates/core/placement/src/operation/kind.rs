@@ -55,7 +55,7 @@ impl Kind {
         use Phase::*;
         match self {
             Kind::Restore(_) | Kind::Reset(_) => &[
-                Pausing, Stopping, Preparing, Changing, Inheriting, Creating, Activating, CopyingPasswords, Discarding, Starting,
+                Pausing, Stopping, Fencing, Preparing, Changing, Inheriting, Creating, Activating, CopyingPasswords, Discarding, Starting,
             ],
             Kind::Rename(_) => &[Pausing, Stopping, Preparing, Changing, Activating, Starting],
             Kind::Upgrade(upgrade) if upgrade.check => &[Rehearsing],
@@ -69,7 +69,8 @@ impl Kind {
 
     /// Whether it leaves its branch and that branch's computes alone.
     pub fn only_reads(&self) -> bool {
-        self.upgrade().is_some_and(|upgrade| upgrade.check || upgrade.name.is_some())
+        self.upgrade()
+            .is_some_and(|upgrade| upgrade.check || upgrade.name.is_some())
     }
 
     /// The arguments of a restore or reset.
@@ -120,7 +121,16 @@ impl Replacement {
         safekeepers: BTreeSet<NodeId>,
         keep_as: Name,
     ) -> Replacement {
-        Replacement { timeline, parent, lsn, last_record, safekeepers, keep_as, settings_from: timeline, discard: false }
+        Replacement {
+            timeline,
+            parent,
+            lsn,
+            last_record,
+            safekeepers,
+            keep_as,
+            settings_from: timeline,
+            discard: false,
+        }
     }
 }
 

@@ -40,9 +40,20 @@ impl Effect {
     /// The entry that has only this effect.
     pub fn into_entry(self, at_unix_micros: i64) -> LogEntry {
         match self {
-            Effect::Command(command) => LogEntry::Command(Box::new(Stamped { at_unix_micros, command: *command })),
-            Effect::Upgrade(tenant, timeline, step) => LogEntry::Upgrade { at_unix_micros, tenant, timeline, step },
-            Effect::Records(change) => LogEntry::Records { at_unix_micros, change: *change },
+            Effect::Command(command) => LogEntry::Command(Box::new(Stamped {
+                at_unix_micros,
+                command: *command,
+            })),
+            Effect::Upgrade(tenant, timeline, step) => LogEntry::Upgrade {
+                at_unix_micros,
+                tenant,
+                timeline,
+                step,
+            },
+            Effect::Records(change) => LogEntry::Records {
+                at_unix_micros,
+                change: *change,
+            },
         }
     }
 }
@@ -102,18 +113,24 @@ impl Operations {
 
     /// A running operation that keeps a new one from beginning.
     pub fn conflict(&self, new: &Operation) -> Option<&Operation> {
-        self.running().find(|other| other.excludes(new) && !(other.is_changed && new.supersedes == Some(other.id)))
+        self.running()
+            .find(|other| other.excludes(new) && !(other.is_changed && new.supersedes == Some(other.id)))
     }
 
     /// Whether the record is the next revision of a running operation, or is new and may begin.
     pub fn accepts(&self, operation: &Operation) -> bool {
         let tenant = operation.branch.tenant;
         match self.get(operation.id) {
-            Some(known) => known.is_running() && known.revision == operation.revision && known.phase <= operation.phase,
+            Some(known) => {
+                known.is_running() && known.revision == operation.revision && known.phase <= operation.phase
+            }
             None => {
                 operation.revision == 0
                     && self.conflict(operation).is_none()
-                    && operation.request.as_ref().is_none_or(|tag| self.requested(tenant, &tag.id).is_none())
+                    && operation
+                        .request
+                        .as_ref()
+                        .is_none_or(|tag| self.requested(tenant, &tag.id).is_none())
             }
         }
     }
@@ -123,11 +140,16 @@ impl Operations {
         if operation.revision == 0 {
             operation.began_unix_micros = unix_micros;
         }
-        if self.get(operation.id).is_none_or(|known| known.phase != operation.phase) {
+        if self
+            .get(operation.id)
+            .is_none_or(|known| known.phase != operation.phase)
+        {
             operation.phase_unix_micros = unix_micros;
         }
         operation.revision = operation.revision.saturating_add(1);
-        self.recent.retain(|ended| ended.id != operation.id && unix_micros.saturating_sub(ended.phase_unix_micros) < RECENT_MICROS);
+        self.recent.retain(|ended| {
+            ended.id != operation.id && unix_micros.saturating_sub(ended.phase_unix_micros) < RECENT_MICROS
+        });
         if !operation.is_running() {
             self.running.retain(|known| known.id != operation.id);
             self.make_room();
@@ -149,7 +171,15 @@ impl Operations {
             *counts.entry(ended.branch.tenant).or_default() += 1;
         }
         let most = counts.values().max();
-        if let Some(oldest) = self.recent.iter().position(|ended| counts.get(&ended.branch.tenant) == most) {
+        let own = self
+            .recent
+            .iter()
+            .enumerate()
+            .filter(|(_, ended)| counts.get(&ended.branch.tenant) == most);
+        // A drain that is blocked repeats its handovers.
+        let is_routine =
+            |ended: &Operation| matches!(ended.kind, Kind::Handover(_)) && ended.request.is_none();
+        if let Some((oldest, _)) = own.min_by_key(|(_, ended)| !is_routine(ended)) {
             self.recent.remove(oldest);
         }
     }
@@ -192,8 +222,13 @@ impl Operations {
 
     /// Undoes the operations of a backup that had yet to make their change: the branch may have been used again since.
     pub(crate) fn recovered(&mut self) {
-        for operation in self.running.iter_mut().filter(|operation| operation.phase <= Phase::Changing || matches!(operation.kind, Kind::Handover(_))) {
-            operation.failure = Some(Failure::new(ABORTED, "the controllers were recovered from a backup; try again"));
+        for operation in self.running.iter_mut().filter(|operation| {
+            operation.phase <= Phase::Changing || matches!(operation.kind, Kind::Handover(_))
+        }) {
+            operation.failure = Some(Failure::new(
+                ABORTED,
+                "the controllers were recovered from a backup; try again",
+            ));
             (operation.phase, operation.obstacle) = (Phase::Undoing, None);
         }
     }

@@ -4,17 +4,30 @@ use crate::Outcome;
 use crate::fixture::{active, branch, initialized, tenant_id, timeline_id};
 
 fn rename(id: u64, tenant: u8) -> Operation {
-    let branch = BranchRef { tenant: tenant_id(tenant), name: "main".parse().unwrap(), timeline: timeline_id(tenant) };
+    let branch = BranchRef {
+        tenant: tenant_id(tenant),
+        name: "main".parse().unwrap(),
+        timeline: timeline_id(tenant),
+    };
     Operation::new(OperationId(id), branch, Kind::Rename(Default::default()), 1)
 }
 
 #[test]
 fn a_record_and_its_effect_are_stored_together_and_once() {
     let (mut state, mut table) = (initialized(active()), Operations::default());
-    let lsn = state.tenants[&tenant_id(1)].timelines[&timeline_id(1)].start_lsn.0 + 4096;
+    let lsn = state.tenants[&tenant_id(1)].timelines[&timeline_id(1)]
+        .start_lsn
+        .0
+        + 4096;
     let mut store = |id, revision, name, timeline| {
-        let operation = Operation { revision, ..rename(id, 1) };
-        table.apply(&mut state, OperationChange::new(operation, Some(Effect::of(branch(name, timeline, 1, lsn)))))
+        let operation = Operation {
+            revision,
+            ..rename(id, 1)
+        };
+        table.apply(
+            &mut state,
+            OperationChange::new(operation, Some(Effect::of(branch(name, timeline, 1, lsn)))),
+        )
     };
     assert_eq!(store(1, 0, "first", 2), Ok(Outcome::Applied));
     assert_eq!(store(1, 0, "repeated", 3), Ok(Outcome::Unchanged));
@@ -28,10 +41,19 @@ fn a_record_and_its_effect_are_stored_together_and_once() {
 fn a_busy_tenant_displaces_only_its_own_records() {
     let mut table = Operations::default();
     for id in 0..3 * MAX_RECENT as u64 {
-        table.put(Operation { phase: Phase::Ended, ..rename(id, if id < 2 { 2 } else { 1 }) }, 0);
+        table.put(
+            Operation {
+                phase: Phase::Ended,
+                ..rename(id, if id < 2 { 2 } else { 1 })
+            },
+            0,
+        );
     }
     assert_eq!(table.all().count(), MAX_RECENT);
-    assert_eq!([0, 1, 2].map(|id| table.get(OperationId(id)).is_some()), [true, true, false]);
+    assert_eq!(
+        [0, 1, 2].map(|id| table.get(OperationId(id)).is_some()),
+        [true, true, false]
+    );
 }
 
 #[test]

@@ -113,14 +113,20 @@ impl Upgrades {
 impl Agent {
     /// Starts a paused compute again, on whichever timeline has the endpoint now.
     async fn resume(self: Arc<Self>, name: &str, wanted: Wanted) -> Result<(), Status> {
-        while !self.stopping.is_cancelled() {
+        while !self.stopping.is_cancelled() && lock(&self.slot(name).state).paused.is_some() {
             // Without the controllers, it would start without its endpoint's settings.
             match self.controllers.resolve(name).await {
                 Err(status) if status.code() == Code::NotFound => return Err(status),
                 Err(_) => tokio::time::sleep(INTERVAL).await,
                 Ok(endpoint) => {
                     let target = Target::new(&endpoint.tenant_name, &endpoint.branch);
-                    return self.start_by_hand(target, wanted).await.map(drop);
+                    match self.start_by_hand(target, wanted.clone()).await {
+                        // The operation that paused it continues under a new leader.
+                        Err(status) if status.code() == Code::Unavailable => {
+                            tokio::time::sleep(INTERVAL).await
+                        }
+                        started => return started.map(drop),
+                    }
                 }
             }
         }
@@ -180,9 +186,6 @@ impl UpgradeSteps for Upgrades {
                 let slot = slot.clone();
                 tokio::spawn(async move {
                     events.closed().await;
-                    if lock(&slot.state).paused.is_none() {
-                        return;
-                    }
                     if let Err(status) = agent.resume(&name, wanted).await {
                         lock(&slot.state).paused = None;
                         eprintln!(

@@ -11,7 +11,6 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::lock;
 use crate::nodes::Nodes;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,47 +36,8 @@ pub(crate) struct BackupStatus {
 /// What the requests on endpoints share.
 #[derive(Default)]
 pub(crate) struct Endpoints {
-    /// Timelines that are being restored, and by how many requests.
-    held: Mutex<BTreeMap<TimelineId, usize>>,
-    /// New timelines whose handover a request is carrying out.
-    attended: Mutex<BTreeMap<TimelineId, usize>>,
     /// Connections to agents.
     pub connections: Nodes,
-    pub upgrades: super::upgrades::Upgrades,
-}
-
-/// Keeps a timeline held or attended until it is dropped.
-pub(crate) struct Hold<'a>(&'a Mutex<BTreeMap<TimelineId, usize>>, TimelineId);
-
-impl Drop for Hold<'_> {
-    fn drop(&mut self) {
-        lock(self.0).retain(|timeline, count| {
-            *count -= usize::from(*timeline == self.1);
-            *count > 0
-        });
-    }
-}
-
-impl Endpoints {
-    /// Keeps computes from starting on a timeline.
-    pub fn hold(&self, timeline: TimelineId) -> Hold<'_> {
-        *lock(&self.held).entry(timeline).or_default() += 1;
-        Hold(&self.held, timeline)
-    }
-
-    /// Leaves a handover to the caller, whose client is to get the notices.
-    pub fn attend(&self, timeline: TimelineId) -> Hold<'_> {
-        *lock(&self.attended).entry(timeline).or_default() += 1;
-        Hold(&self.attended, timeline)
-    }
-
-    pub fn is_attended(&self, timeline: TimelineId) -> bool {
-        lock(&self.attended).contains_key(&timeline)
-    }
-
-    pub fn is_held(&self, timeline: TimelineId) -> bool {
-        lock(&self.held).contains_key(&timeline)
-    }
 }
 
 pub(crate) type Reports = BTreeMap<NodeId, v1::HeldTenantKey>;

@@ -6,14 +6,13 @@ use lakebed_proto::v1::create_branch_request::At as WireAt;
 use lakebed_types::{Lsn, TenantId, TimelineId};
 use tonic::Status;
 
-use super::activation::settle_activation;
 use super::setting_checks::check_branch_settings;
 use super::{BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
 use crate::controller::Controller;
 use crate::leader::maintenance::yield_to_compute;
 use crate::raft_node::unix_micros;
-use crate::wire;
+use crate::{operations, wire};
 
 pub async fn detach_branch(log: Log<'_>, request: v1::DetachBranchRequest) -> Result<v1::BranchInfo> {
     // No default here: what is changed has to be named.
@@ -44,23 +43,29 @@ pub async fn change_settings(
     log.look(|state| wire::check_writable(state, stored.branch.timeline))
         .await?;
     check_branch_settings(controller, &stored, &request.set).await?;
-    // It would otherwise undo an isolation later.
-    settle_activation(controller, stored.branch.tenant, stored.branch.timeline).await?;
+    let timeline = stored.branch.timeline;
+    let isolation_changes = || controller.operations(|view| view.isolation_changes(timeline));
+    if request.isolated.is_some() {
+        operations::await_activation(controller, timeline).await;
+    }
+    let before = isolation_changes();
     let changed_files = stored
         .change(&request.set, &request.unset, request.isolated)
         .await?;
     // A switch may have copied the files before this change.
     let is_current = log.look(|state| {
-        controller
-            .endpoints
-            .upgrades
-            .check_unsealed(stored.branch.timeline)?;
+        controller.operations(|view| view.check_unsealed(stored.branch.timeline))?;
         let (_, tenant) = wire::tenant(state, &request.tenant)?;
         let named = wire::branch_name(&request.branch)
             .ok()
             .and_then(|name| tenant.branches.get(&name).copied());
         Ok(named.is_none_or(|timeline| timeline == stored.branch.timeline))
     });
+    if request.isolated.is_some() && (before.is_none() || before != isolation_changes()) {
+        return Err(Status::aborted(
+            "a restore or rename of the branch may undo this change; try again",
+        ));
+    }
     if !is_current.await? {
         return Err(Status::aborted(
             "the branch was switched, restored or reset during the change; try again",
@@ -202,7 +207,7 @@ pub async fn resolve_branch(
         let branch = wire::branch_by_any_name(state, tenant.1, &name)?;
         if !request.read_only {
             wire::check_writable(state, branch.0)?;
-            controller.endpoints.upgrades.check_unsealed(branch.0)?;
+            controller.operations(|view| view.check_unsealed(branch.0))?;
             yield_to_compute(controller, branch.0);
         }
         Ok(wire::branch_info(state, tenant, branch))

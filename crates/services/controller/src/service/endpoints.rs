@@ -1,18 +1,16 @@
 //! Endpoints, as users manage them.
 
 pub(crate) mod drain;
-pub(crate) mod handover;
 pub(crate) mod logs;
 pub(crate) mod look_back;
-pub(crate) mod pause;
 pub(crate) mod restart;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lakebed_auth::Principal;
 use lakebed_controller_core::endpoints::resize;
 use lakebed_controller_core::hidden_settings::LookBackMark;
+use lakebed_controller_core::inheritance;
 use lakebed_placement::endpoint::{EndpointChange, Mode};
 use lakebed_placement::{Rejection, TimelineState};
 use lakebed_proto::reason::Reason;
@@ -20,7 +18,7 @@ use lakebed_proto::resources::Resources;
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::create_endpoint_request::At as WireAt;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
-use lakebed_types::{Lsn, TenantId, TimelineId};
+use lakebed_types::Lsn;
 use tonic::{Code, Status};
 
 use super::agent_calls::has_agent;
@@ -29,7 +27,7 @@ use super::{AgentCalls, BranchPoints, Log, Result, Views, lists};
 use crate::branch_point::At;
 use crate::controller::Controller;
 use crate::wire::endpoints;
-use crate::{inheritance, random, wire};
+use crate::{random, wire};
 
 /// How long an agent may take to start or stop a compute.
 pub(crate) const CONTROL_TIMEOUT: Duration = Duration::from_secs(80);
@@ -272,35 +270,4 @@ pub async fn control_endpoint(
     }
     info.status = Some(result?);
     Ok(info)
-}
-
-/// Stops the computes of the endpoints that a restore moves to a new timeline.
-pub async fn release_endpoints(
-    log: Log<'_>,
-    views: Views<'_>,
-    calls: AgentCalls<'_>,
-    tenant: TenantId,
-    timeline: TimelineId,
-) -> Result<()> {
-    let moving = log.look(|state| {
-        let own = state
-            .endpoints()
-            .filter(|found| (found.tenant.0, found.timeline.0) == (tenant, timeline));
-        let moving = own.filter(|found| !matches!(found.endpoint.mode, Mode::Fixed(_)));
-        Ok(moving
-            .map(|found| (found.endpoint.mode, views.describe(found)))
-            .collect::<Vec<_>>())
-    });
-    // The primary first: if it cannot be stopped, the replicas are left alone.
-    let by_mode: BTreeMap<_, _> = moving
-        .await?
-        .into_iter()
-        .map(|(mode, info)| ((mode, info.name.clone()), info))
-        .collect();
-    for info in by_mode.values().filter(|info| has_agent(info)) {
-        calls
-            .tell(info, Action::Run(EndpointAction::Release.into()), CONTROL_TIMEOUT)
-            .await?;
-    }
-    Ok(())
 }

@@ -5,8 +5,9 @@ use std::ops::Deref;
 use lakebed_auth::Authority;
 use lakebed_blobstore::BlobStore;
 use lakebed_placement::access::AuditRecord;
-use lakebed_placement::entry::UpgradeStep;
+use lakebed_placement::entry::{LogEntry, UpgradeStep};
 use lakebed_placement::records::{RECORD_FORMAT, RecordChange};
+use lakebed_placement::replicated::{TABLE_FORMAT, TableChange};
 use lakebed_placement::versions::BRANCH_VERSION_FORMAT;
 use lakebed_placement::{Command, Outcome, Rejection, State};
 use lakebed_transport::version::BRANCH_VERSION_PROTOCOL;
@@ -80,28 +81,22 @@ impl<'a> Log<'a> {
         )))
     }
 
-    pub async fn propose_step(
-        self,
-        term: Option<u64>,
-        of: (TenantId, TimelineId),
-        step: UpgradeStep,
-    ) -> Result<()> {
+    pub async fn propose_step(self, of: (TenantId, TimelineId), step: UpgradeStep) -> Result<()> {
         self.0.active().await?;
         let _members = self.0.changing_members.lock().await;
         // Once the feature is in use, older controllers and pageservers are not admitted.
         if !self.0.raft.state().has_branch_versions() {
             self.check_branch_versions()?;
         }
-        let proposed = self.0.raft.upgrade_step(term, of, step, PROPOSE_TIMEOUT).await;
+        let (tenant, timeline) = of;
+        let entry = |at_unix_micros| LogEntry::Upgrade {
+            at_unix_micros,
+            tenant,
+            timeline,
+            step,
+        };
+        let proposed = self.0.raft.propose_entry(None, entry, PROPOSE_TIMEOUT).await;
         proposed.map(drop).map_err(wire::not_proposed)
-    }
-
-    /// Waits until this controller is not the leader of `term`.
-    pub async fn deposed(self, term: u64) {
-        let (mut status, own) = (self.0.raft.status(), (self.0.config.node_id, term));
-        let _ = status
-            .wait_for(|status| (status.leader, status.term) != own)
-            .await;
     }
 
     /// The other controllers that are not known to read a format, as a message names them.
@@ -131,11 +126,11 @@ impl<'a> Log<'a> {
                 old.join(", ")
             )));
         }
-        let proposed = self
-            .0
-            .raft
-            .change_records(RecordChange::Begin, PROPOSE_TIMEOUT)
-            .await;
+        let entry = |at_unix_micros| LogEntry::Records {
+            at_unix_micros,
+            change: RecordChange::Begin,
+        };
+        let proposed = self.0.raft.propose_entry(None, entry, PROPOSE_TIMEOUT).await;
         proposed.map(drop).map_err(wire::not_proposed)
     }
 
@@ -147,10 +142,36 @@ impl<'a> Log<'a> {
         }
     }
 
+    /// Raises the state to format 9 if every controller reads it, and otherwise to format 8 if possible. Returns whether it has tables.
+    pub async fn begin_tables_if_possible(self) -> Result<bool> {
+        self.begin_records_if_possible().await?;
+        if self.0.raft.tables().is_enabled() {
+            return Ok(true);
+        }
+        let _members = self.0.changing_members.lock().await;
+        if self.state().cluster.is_none() || !self.controllers_before(TABLE_FORMAT).is_empty() {
+            return Ok(false);
+        }
+        let entry = |at_unix_micros| LogEntry::Tables {
+            at_unix_micros,
+            change: TableChange::Begin,
+        };
+        self.0
+            .raft
+            .propose_entry(None, entry, PROPOSE_TIMEOUT)
+            .await
+            .map_err(wire::not_proposed)?;
+        Ok(true)
+    }
+
     /// As [`commit`](Self::commit).
     pub async fn commit_record(self, change: RecordChange) -> Result<Outcome> {
         self.begin_records().await?;
-        let proposed = self.0.raft.change_records(change, PROPOSE_TIMEOUT).await;
+        let entry = |at_unix_micros| LogEntry::Records {
+            at_unix_micros,
+            change,
+        };
+        let proposed = self.0.raft.propose_entry(None, entry, PROPOSE_TIMEOUT).await;
         let outcome = proposed.map_err(wire::not_proposed)?;
         self.0.backed_up().await;
         Ok(outcome)

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lakebed_controller_core::inheritance;
 use lakebed_page_client::configuration::Stored;
 use lakebed_pgconf::syntax::boolean;
 use lakebed_pghost::requirements::{CONTEXT, buffer_bytes};
@@ -18,7 +19,6 @@ use tonic::{Code, Status};
 
 use super::{Result, Views};
 use crate::controller::Controller;
-use crate::inheritance;
 use crate::nodes::NodeError;
 
 /// For the pageserver, and for all agents together.

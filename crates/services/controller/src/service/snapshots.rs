@@ -13,11 +13,12 @@ use tonic::Status;
 
 use super::deletion::{delete_branch, purge_time};
 use super::lists::{check_token, page};
-use super::restore::reset_branch;
+use super::restore::{plan_reset, replaced};
 use super::{AgentCalls, Answer, BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
 use crate::config::ControllerConfig;
 use crate::controller::Controller;
+use crate::operations;
 use crate::raft_node::unix_micros;
 use crate::{rfc3339, wire};
 
@@ -190,38 +191,39 @@ pub async fn delete_snapshot(
 
 pub async fn restore_snapshot(
     controller: &Controller,
-    request: v1::RestoreSnapshotRequest,
+    (mut request, request_id): (v1::RestoreSnapshotRequest, Option<String>),
 ) -> Answer<v1::RestoreBranchResponse> {
-    let log = Log::of(controller);
-    let v1::RestoreSnapshotRequest {
-        tenant,
-        name,
-        mut keep_as,
-    } = request;
-    let branch = find_snapshot(log, &tenant, &name).await?.1.branch;
-    if branch.is_empty() {
-        return Err(Status::failed_precondition(format!(
-            "the branch of snapshot '{name}' is deleted; `lakebed branch create NAME --from {name}` makes a new one"
-        )));
-    }
-    if keep_as.is_empty() {
-        let generated = log.look(|state| {
-            Ok(generated_name(
-                wire::tenant(state, &tenant)?.1,
-                &wire::name(&branch)?,
-                "before",
-            ))
-        });
-        keep_as = generated.await?.to_string();
-    }
-    reset_branch(
-        controller,
-        v1::ResetBranchRequest {
-            tenant,
+    let (log, tenant) = (Log::of(controller), std::mem::take(&mut request.tenant));
+    let tag = operations::tag("snapshot", request_id, &request);
+    let plan = async {
+        let (name, mut keep_as) = (request.name, request.keep_as);
+        let branch = find_snapshot(log, &tenant, &name).await?.1.branch;
+        if branch.is_empty() {
+            return Err(Status::failed_precondition(format!(
+                "the branch of snapshot '{name}' is deleted; `lakebed branch create NAME --from {name}` makes a new one"
+            )));
+        }
+        if keep_as.is_empty() {
+            let generated = log.look(|state| {
+                Ok(generated_name(
+                    wire::tenant(state, &tenant)?.1,
+                    &wire::name(&branch)?,
+                    "before",
+                ))
+            });
+            keep_as = generated.await?.to_string();
+        }
+        let reset = v1::ResetBranchRequest {
+            tenant: String::new(),
             branch,
             from: name,
             keep_as,
-        },
+        };
+        plan_reset(controller, &tenant, &reset, tag.clone()).await
+    };
+    replaced(
+        controller,
+        operations::run(controller, &tenant, tag.as_ref(), plan).await?,
     )
     .await
 }

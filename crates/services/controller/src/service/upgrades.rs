@@ -1,26 +1,22 @@
-//! Requests for major-version upgrades: what is checked before one begins. [`run`] has its steps.
+//! Requests for major-version upgrades: what is checked before one begins, and how it is shown.
 
-mod run;
-
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lakebed_controller_core::handover::Handover;
-use lakebed_placement::{Rejection, State, TimelineState};
+use lakebed_controller_core::operations::check_upgrade;
+use lakebed_placement::operation::{Kind, Operation, Upgrade};
+use lakebed_placement::{RequestTag, State};
 use lakebed_proto::v1::upgrade_steps_client::UpgradeStepsClient;
 use lakebed_proto::v1::{self, EndpointMode};
-use lakebed_types::{PgVersion, TenantId, TimelineId};
-use tonic::Status;
+use lakebed_types::{PgVersion, TimelineId};
+use tonic::{Code, Status};
 
-use super::tokens::reader_token;
-use super::{Log, Result, Views};
+use super::branch_import::active;
+use super::restore::branch_in_turn;
+use super::{Log, Result};
 use crate::controller::Controller;
-use crate::controller::upgrades::Upgrade;
 use crate::nodes::NodeError;
-use crate::{lock, random, wire};
-use run::Run;
+use crate::{operations, wire};
 
-const DEFAULT_TIMEOUT_SECONDS: u32 = 3600;
 const MAX_TIMEOUT_SECONDS: u32 = 86_400;
 /// How long an agent may take to look for binaries.
 const FIND_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,45 +35,23 @@ fn check_request(request: &v1::UpgradeBranchRequest) -> Result<()> {
     Err(Status::invalid_argument(problem))
 }
 
-/// The branch to upgrade, and its version.
-fn source_of(state: &State, request: &v1::UpgradeBranchRequest) -> Result<(TenantId, TimelineId, u32)> {
-    let (id, tenant) = wire::tenant(state, &request.tenant)?;
-    let (timeline, found) = wire::branch(tenant, &wire::name(&request.branch)?)?;
-    let (TimelineState::Active, Some(cluster)) = (found.state, state.cluster_of(id, timeline)) else {
-        return Err(wire::rejected(&Rejection::TimelineIs {
-            timeline,
-            state: found.state,
-        }));
-    };
-    for name in [&request.name, &request.keep_as]
-        .into_iter()
-        .filter(|name| !name.is_empty())
-    {
-        let name = wire::name(name)?;
-        // A new import replaces an abandoned one.
-        if wire::branch(tenant, &name)
-            .is_ok_and(|(_, other)| request.in_place || other.state != TimelineState::Importing)
-        {
-            return Err(wire::rejected(&Rejection::BranchExists(name)));
-        }
-    }
-    let (branch, version) = (&request.branch, cluster.postgres_major.major());
-    if version >= request.version {
+fn upgrade_of(state: &State, tenant: &str, request: &v1::UpgradeBranchRequest) -> Result<Upgrade> {
+    let ((id, timeline), mut upgrade) = (active(state, tenant, &request.branch)?, Upgrade::default());
+    let name = |text: &str| (!text.is_empty()).then(|| wire::name(text)).transpose();
+    (upgrade.name, upgrade.keep_as) = (name(&request.name)?, name(&request.keep_as)?);
+    (upgrade.version, upgrade.check) = (request.version, request.check);
+    (upgrade.pg_bin, upgrade.timeout_seconds) = (request.pg_bin.clone(), request.timeout_seconds);
+    upgrade.from_version = state
+        .cluster_of(id, timeline)
+        .map_or(0, |cluster| cluster.postgres_major.major());
+    check_upgrade(&state.tenants[&id], &upgrade)?;
+    if upgrade.from_version >= upgrade.version {
         return Err(Status::failed_precondition(format!(
-            "branch '{branch}' has Postgres {version}; an upgrade needs a later version"
+            "branch '{}' has Postgres {}; an upgrade needs a later version",
+            request.branch, upgrade.from_version
         )));
     }
-    if !tenant.split.is_empty() {
-        return Err(Status::failed_precondition(
-            "the tenant is being split; try again when the split has finished",
-        ));
-    }
-    if Handover::find(state, id, timeline).is_some() {
-        return Err(Status::failed_precondition(format!(
-            "a reset or restore of branch '{branch}' has yet to finish; try again"
-        )));
-    }
-    Ok((id, timeline, version))
+    Ok(upgrade)
 }
 
 /// What a switch does not carry over, as far as the controllers know.
@@ -123,104 +97,56 @@ fn losses(state: &State, source: TimelineId, endpoints: &[v1::EndpointInfo]) -> 
 }
 
 pub async fn upgrade_branch(
-    controller: &Arc<Controller>,
-    request: v1::UpgradeBranchRequest,
+    controller: &Controller,
+    (mut request, request_id): (v1::UpgradeBranchRequest, Option<String>),
 ) -> Result<v1::BranchUpgrade> {
-    let log = Log::of(controller);
     check_request(&request)?;
-    let term = controller.raft_status().term;
-    let (tenant, source, from_version) = log.look(|state| source_of(state, &request)).await?;
-    if !controller.raft.state().has_branch_versions() {
-        log.check_branch_versions()?;
-    }
-    let timeout = match request.timeout_seconds {
-        0 => DEFAULT_TIMEOUT_SECONDS,
-        given => given,
-    };
-    let id = random::number().map_err(|error| Status::internal(error.to_string()))?;
-    let upgrade = Arc::new(Upgrade {
-        tenant,
-        source,
-        abort: Default::default(),
-        progress: Mutex::new(v1::BranchUpgrade {
-            id: format!("{id:016x}"),
-            running: true,
-            from_version,
-            version: request.version,
-            ..Default::default()
-        }),
-    });
-    let job = upgrade_job(controller, &upgrade, &request).await?;
-    let agent = upgrading_agent(controller, &upgrade, &job).await?;
-    if request.in_place {
-        for loss in losses(&controller.raft.state(), source, &job.endpoints) {
-            upgrade.notice(&loss);
-        }
-    }
-    let run = Run {
-        // A switch has two runs.
-        token: reader_token(
-            log,
-            &controller.signing,
-            tenant,
-            (source, request.branch.clone()),
-            2 * u64::from(timeout) + 600,
-        )
-        .await?,
-        controller: controller.clone(),
-        upgrade: upgrade.clone(),
-        timeout: Duration::from_secs(timeout.into()),
-        request,
-        agent,
-        term,
-    };
-    controller
-        .endpoints
-        .upgrades
-        .add(upgrade.clone(), &run.agent.name)?;
-    let begun = upgrade.view();
-    tokio::spawn(async move {
-        let error = run.all().await.err().map(|status| match status.message() {
-            "" => status.to_string(),
-            message => message.to_owned(),
-        });
-        tracing::info!(%tenant, timeline = %source, has_failed = error.is_some(), "upgrade ended");
-        let mut progress = lock(&upgrade.progress);
-        (progress.running, progress.error) = (false, error.unwrap_or_default());
-    });
-    Ok(begun)
+    let tenant = std::mem::take(&mut request.tenant);
+    let tag = operations::tag("upgrade", request_id, &request);
+    let plan = plan(controller, &tenant, &request, tag.clone());
+    let id = operations::begin(controller, &tenant, tag.as_ref(), plan).await?;
+    Ok(view(controller, operations::get(controller, id)?).await)
 }
 
-/// A job for the branch as it is now, without an LSN.
-pub async fn upgrade_job(
+async fn plan(
     controller: &Controller,
-    upgrade: &Upgrade,
+    tenant: &str,
     request: &v1::UpgradeBranchRequest,
-) -> Result<v1::UpgradeJob> {
-    let endpoints = Log::of(controller).look(|state| {
-        let own = state
-            .endpoints()
-            .filter(|found| found.timeline.0 == upgrade.source);
-        Ok(own.map(|found| controller.describe(found)).collect())
-    });
-    Ok(v1::UpgradeJob {
-        endpoints: endpoints.await?,
-        source: Some(
-            Views::of(controller)
-                .timeline_info(upgrade.tenant, upgrade.source)
-                .await?,
-        ),
-        version: request.version,
-        pg_bin: request.pg_bin.clone(),
-        ..Default::default()
-    })
+    tag: Option<RequestTag>,
+) -> Result<Operation> {
+    let (log, branch) = (
+        Log::of(controller),
+        branch_in_turn(controller, tenant, &request.branch).await?,
+    );
+    let mut upgrade = log.look(|state| upgrade_of(state, tenant, request)).await?;
+    if !log.state().has_branch_versions() {
+        log.check_branch_versions()?;
+    }
+    let (job, mut notices) = (
+        operations::upgrade::job(controller, &branch, &upgrade).await?,
+        Vec::new(),
+    );
+    upgrade.agent = upgrading_agent(controller, &job, &mut notices).await?.name;
+    if request.in_place {
+        notices.extend(losses(&log.state(), branch.timeline, &job.endpoints));
+    }
+    if request.in_place || request.check {
+        // `pg_upgrade --check` does not find a schema that the new version rejects.
+        upgrade.step(&format!(
+            "rehearsing on agent {} while {} keeps running",
+            upgrade.agent, branch.name
+        ));
+    }
+    let mut operation = operations::new(branch, Kind::Upgrade(upgrade), tag)?;
+    notices.iter().for_each(|notice| operation.notice(notice));
+    Ok(operation)
 }
 
 /// An agent with both versions; if possible, one that has the branch's endpoints, and thus its extensions.
 async fn upgrading_agent(
     controller: &Controller,
-    upgrade: &Upgrade,
     job: &v1::UpgradeJob,
+    notices: &mut Vec<String>,
 ) -> Result<v1::AgentInfo> {
     let mut agents = controller.core().agents.list();
     agents.retain(|agent| agent.alive);
@@ -243,7 +169,7 @@ async fn upgrading_agent(
         }));
     };
     if !reasons.is_empty() {
-        upgrade.notice(&format!("not every agent has both versions: {reasons}"));
+        notices.push(format!("not every agent has both versions: {reasons}"));
     }
     Ok(agents.swap_remove(index))
 }
@@ -261,20 +187,59 @@ async fn lacks_binaries(
         .await
         .err()?
     {
-        error if error.code() == Some(tonic::Code::Unimplemented) => "upgrade Lakebed there".to_owned(),
+        error if error.code() == Some(Code::Unimplemented) => "upgrade Lakebed there".to_owned(),
         NodeError::Answered { status, .. } => status.message().to_owned(),
         error => error.to_string(),
     };
     Some(format!("agent {}: {reason}", agent.name))
 }
 
-async fn find_upgrade(controller: &Controller, request: &v1::BranchUpgradeRef) -> Result<Arc<Upgrade>> {
+async fn view(controller: &Controller, operation: Operation) -> v1::BranchUpgrade {
+    if operation.is_changed {
+        controller.backed_up().await;
+    }
+    let (state, id, running) = (
+        controller.raft.state(),
+        operation.branch.tenant,
+        operation.is_running(),
+    );
+    let upgrade = operation.kind.upgrade().cloned().unwrap_or_default();
+    let info = |timeline| {
+        let tenant = state.tenants.get(&id).filter(|_| operation.is_changed)?;
+        Some(wire::branch_info(
+            &state,
+            (id, tenant),
+            (timeline, tenant.timelines.get(&timeline)?),
+        ))
+    };
+    v1::BranchUpgrade {
+        id: operation.id.to_string(),
+        running,
+        upgraded: operation.target.and_then(info),
+        before: info(operation.branch.timeline).filter(|_| upgrade.name.is_none()),
+        error: operation
+            .failure
+            .filter(|_| !running)
+            .map(|failure| failure.message)
+            .unwrap_or_default(),
+        steps: upgrade.steps,
+        notices: operation.notices,
+        from_version: upgrade.from_version,
+        version: upgrade.version,
+        downtime_ms: upgrade.downtime_ms,
+        new_bytes: upgrade.new_bytes,
+    }
+}
+
+async fn find_upgrade(controller: &Controller, request: &v1::BranchUpgradeRef) -> Result<Operation> {
     let tenant = Log::of(controller).tenant_id(&request.tenant).await?;
-    controller.endpoints.upgrades.find(tenant, &request.id).ok_or_else(|| {
-        Status::not_found(
-            "the leading controller does not know this upgrade; a restart or change of leader ends an upgrade, and \
-             `lakebed branch list` shows whether it had completed",
-        )
+    let found = request
+        .id
+        .parse()
+        .ok()
+        .and_then(|id| operations::get(controller, id).ok());
+    found.filter(|found| found.branch.tenant == tenant && found.kind.upgrade().is_some()).ok_or_else(|| {
+        Status::not_found("the leading controller does not know this upgrade; `lakebed branch list` shows whether it had completed")
     })
 }
 
@@ -282,14 +247,15 @@ pub async fn get_branch_upgrade(
     controller: &Controller,
     request: v1::BranchUpgradeRef,
 ) -> Result<v1::BranchUpgrade> {
-    Ok(find_upgrade(controller, &request).await?.view())
+    Ok(view(controller, find_upgrade(controller, &request).await?).await)
 }
 
 pub async fn abort_branch_upgrade(
     controller: &Controller,
     request: v1::BranchUpgradeRef,
 ) -> Result<v1::BranchUpgrade> {
-    let upgrade = find_upgrade(controller, &request).await?;
-    upgrade.abort.cancel();
-    Ok(upgrade.view())
+    match operations::cancel(controller, find_upgrade(controller, &request).await?.id).await {
+        Err(status) if status.code() != Code::FailedPrecondition => Err(status),
+        _ => get_branch_upgrade(controller, request).await,
+    }
 }

@@ -2,11 +2,14 @@
 
 pub mod options;
 
-use lakebed_placement::endpoint::{EndpointName, InvalidEndpointName, Located, Mode, Options};
+use lakebed_controller_core::operations::compat::is_reserved;
+use lakebed_placement::Timeline;
+use lakebed_placement::endpoint::{EndpointName, InvalidEndpointName, Located, Mode};
+use lakebed_proto::settings::PASSWORDS_FROM;
 use lakebed_proto::{convert, v1};
+use lakebed_types::TimelineId;
 use tonic::Status;
 
-use crate::handover;
 pub use options::changed;
 
 /// An endpoint name from a request.
@@ -16,7 +19,11 @@ pub fn name(text: &str) -> Result<EndpointName, Status> {
 }
 
 /// What the state says of an endpoint.
-pub fn info(found: Located<'_>, branch: Option<&lakebed_placement::Name>) -> v1::EndpointInfo {
+pub fn info(
+    found: Located<'_>,
+    branch: Option<&lakebed_placement::Name>,
+    passwords_from: Option<TimelineId>,
+) -> v1::EndpointInfo {
     let endpoint = found.endpoint;
     let (mode, lsn) = match endpoint.mode {
         Mode::Primary => (v1::EndpointMode::Primary, 0),
@@ -33,6 +40,20 @@ pub fn info(found: Located<'_>, branch: Option<&lakebed_placement::Name>) -> v1:
             next_job: lake.last_id.saturating_add(1),
         })
     });
+    let mut visible = endpoint.options();
+    visible.settings.retain(|name, _| !is_reserved(name));
+    if let Some(previous) = passwords_from {
+        let primary = found
+            .tenant
+            .1
+            .timelines
+            .get(&previous)
+            .and_then(Timeline::primary);
+        visible.settings.insert(
+            PASSWORDS_FROM.to_owned(),
+            format!("{previous}/{}", primary.map_or("", |name| name.as_str())),
+        );
+    }
     v1::EndpointInfo {
         lake_slots,
         name: found.name.to_string(),
@@ -42,10 +63,7 @@ pub fn info(found: Located<'_>, branch: Option<&lakebed_placement::Name>) -> v1:
         timeline: Some(convert::timeline_ref(found.tenant.0, found.timeline.0)),
         mode: mode.into(),
         lsn,
-        options: Some(options::to_wire(Options {
-            settings: handover::visible_settings(found).into_iter().collect(),
-            ..endpoint.options()
-        })),
+        options: Some(options::to_wire(visible)),
         generation: endpoint.generation,
         agent: endpoint
             .agent

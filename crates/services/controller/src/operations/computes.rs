@@ -1,0 +1,119 @@
+//! Stops the computes of a branch, and starts its primary.
+
+use std::time::Duration;
+
+use lakebed_control_client::endpoint::control;
+use lakebed_controller_core::inheritance::primary_of;
+use lakebed_controller_core::writers::QUIET;
+use lakebed_placement::Rejection;
+use lakebed_placement::endpoint::EndpointName;
+use lakebed_placement::operation::Primary;
+use lakebed_placement::records::BranchRef;
+use lakebed_proto::v1::control_request::Action;
+use lakebed_proto::v1::upgrade_steps_client::UpgradeStepsClient;
+use lakebed_proto::v1::{self, EndpointAction, EndpointMode, EndpointState};
+use tonic::{Code, Response, Status, Streaming};
+
+use crate::controller::Controller;
+use crate::in_use::Members;
+use crate::leader::maintenance::yield_to_compute;
+use crate::service::agent_calls::has_agent;
+use crate::service::endpoints::{CONTROL_TIMEOUT, control_endpoint, get_endpoint};
+use crate::service::{AgentCalls, Log, Result, Views};
+use crate::wire;
+
+const FIXED_TIMEOUT: Duration = Duration::from_secs(5);
+const DISCONNECT_TIME: Duration = Duration::from_millis(500);
+
+/// Once this closes, the agent restarts a compute that was started by hand as soon as no operation holds its branch.
+pub(super) type Pause = Option<Streaming<v1::UpgradeEvent>>;
+
+/// Stops a primary that was started by hand, which would refuse to be released.
+pub(super) async fn pause(controller: &Controller, branch: &BranchRef, pause: &mut Pause) -> Result<Primary> {
+    let Some((name, _)) = primary_of(&controller.raft.state(), branch.tenant, branch.timeline) else {
+        return Ok(Primary::Suspended);
+    };
+    let calls = AgentCalls::of(controller);
+    let info = get_endpoint(Views::of(controller), calls, name.as_str()).await?;
+    let request = v1::EndpointRef {
+        name: info.name.clone(),
+    };
+    let call = async |channel| {
+        let mut events = UpgradeStepsClient::new(channel)
+            .pause_compute(request)
+            .await?
+            .into_inner();
+        let is_paused = events.message().await?.is_some();
+        Ok(Response::new(is_paused.then_some(events)))
+    };
+    if has_agent(&info) && pause.is_none() {
+        *pause = match calls.call(&info, CONTROL_TIMEOUT, call).await {
+            Err(status) if status.code() == Code::Unimplemented => None,
+            result => result?,
+        };
+    }
+    Ok(match info.status.unwrap_or_default().state() {
+        _ if pause.is_some() => Primary::Pinned,
+        EndpointState::Running => Primary::Running,
+        _ => Primary::Suspended,
+    })
+}
+
+/// Stops a held branch's endpoints. Refuses while any other compute runs on it; one that starts later asks for the name once more.
+pub(super) async fn stop(controller: &Controller, branch: &BranchRef) -> Result<()> {
+    let hosted = Log::of(controller).look(|state| {
+        Ok(Views::of(controller).hosted_endpoints(state, branch.tenant, Some(branch.timeline)))
+    });
+    let (fixed, mut moving): (Vec<_>, Vec<_>) = hosted
+        .await?
+        .into_iter()
+        .filter(has_agent)
+        .partition(|info| info.mode() == EndpointMode::Fixed);
+    let (calls, release) = (
+        AgentCalls::of(controller),
+        Action::Run(EndpointAction::Release.into()),
+    );
+    // If the primary cannot be stopped, the replicas are left alone.
+    moving.sort_by_key(|info| info.mode() != EndpointMode::Primary);
+    for info in &moving {
+        calls.tell(info, release.clone(), CONTROL_TIMEOUT).await?;
+    }
+    check_unused(controller, branch).await?;
+    // They know their timeline by the name that it is about to lose. One that is missed exits with an error when it notices.
+    for info in &fixed {
+        let _ = calls.tell(info, release.clone(), FIXED_TIMEOUT).await;
+    }
+    Ok(())
+}
+
+async fn check_unused(controller: &Controller, branch: &BranchRef) -> Result<()> {
+    let (name, timeline, nodes) = (&branch.name, branch.timeline, &controller.nodes);
+    let members = Members::find(&controller.raft.state(), branch.tenant, timeline);
+    let members = members.ok_or_else(|| wire::rejected(&Rejection::NoTimeline(timeline)))?;
+    let mut used = members.have_proposer(nodes).await;
+    // It may be the leader's own maintenance proposer, which takes a moment to disconnect.
+    if used == Ok(true) && !controller.core().writers.was_seen(timeline, QUIET) {
+        yield_to_compute(controller, timeline);
+        tokio::time::sleep(DISCONNECT_TIME).await;
+        used = members.have_proposer(nodes).await;
+    }
+    match used {
+        Ok(false) => Ok(()),
+        Ok(true) if members.stay_without_writer(nodes).await => Ok(()),
+        Ok(true) => Err(Status::failed_precondition(format!(
+            "a `lakebed compute` or `lakebed wal-client` process that no agent manages runs on branch '{name}': stop it first"
+        ))),
+        Err(reasons) => Err(Status::unavailable(format!(
+            "too few safekeepers of branch '{name}' reported whether a compute runs on it: {reasons}; try again"
+        ))),
+    }
+}
+
+/// Tries other agents if the endpoint's own cannot start it.
+pub(super) async fn start(controller: &Controller, endpoint: &EndpointName, limit: Duration) -> Result<()> {
+    let start = control_endpoint(controller, control(endpoint.as_str(), EndpointAction::Start));
+    let started = tokio::time::timeout(limit, start).await;
+    started
+        .map_err(|_| Status::deadline_exceeded(format!("it takes longer than {limit:?}")))?
+        .map(drop)
+}

@@ -1,0 +1,170 @@
+//! Writes the records of operations: to the Raft log, or to the leader's memory while a controller cannot read them.
+
+use lakebed_controller_core::operations::{Context, admit, compat};
+use lakebed_placement::Outcome;
+use lakebed_placement::entry::LogEntry;
+use lakebed_placement::operation::{Effect, Operation, OperationChange, OperationId};
+use lakebed_placement::replicated::TableChange;
+use tonic::Status;
+
+use super::{decide, get};
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
+use crate::raft_node::{ProposeError, unix_micros};
+use crate::service::{Log, Result};
+use crate::wire;
+
+/// It writes only as the leader of the term in which it was made.
+#[derive(Clone, Copy)]
+pub(super) struct Journal<'a> {
+    pub controller: &'a Controller,
+    term: u64,
+}
+
+impl<'a> Journal<'a> {
+    pub fn of(controller: &'a Controller) -> Self {
+        Journal {
+            controller,
+            term: controller.raft_status().term,
+        }
+    }
+
+    pub async fn begin(self, mut operation: Operation) -> Result<OperationId> {
+        let is_stored = Log::of(self.controller).begin_tables_if_possible().await?;
+        // Limits, and conflicts with unstored operations, are checked only here.
+        let _beginning = self.controller.beginning_operation.lock().await;
+        self.adopt();
+        operation.term = self.term;
+        let operation = decide(self.controller, |context| admit(context, operation))?;
+        let id = operation.id;
+        let is_begun = match is_stored || self.controller.raft.tables().is_enabled() {
+            true => self
+                .replicate(OperationChange::new(operation, None))
+                .await
+                .map_err(wire::not_proposed)?,
+            false => self.remember(operation),
+        };
+        is_begun
+            .then_some(id)
+            .ok_or_else(|| Status::aborted("another operation has just begun on this branch; try again"))
+    }
+
+    /// Makes operations of the restores and renames that earlier leaders recorded only in settings.
+    pub fn adopt(self) {
+        let (state, tables) = (self.controller.raft.state(), self.controller.raft.tables());
+        if compat::adopt(
+            &mut self.controller.core(),
+            &state,
+            tables.operations(),
+            self.term,
+            unix_micros(),
+        ) {
+            self.controller.waiters.wake();
+        }
+    }
+
+    /// Fails unless a quorum confirms that its term has not ended.
+    pub async fn confirm(self) -> Result<()> {
+        self.controller.read_barrier().await?;
+        match self.controller.raft_status().term == self.term {
+            true => Ok(()),
+            false => Err(wire::not_proposed(ProposeError::NoLeader)),
+        }
+    }
+
+    pub async fn propose(self, effect: Effect) -> Result<Outcome, ProposeError> {
+        self.controller
+            .raft
+            .propose_entry(Some(self.term), |at| effect.into_entry(at), PROPOSE_TIMEOUT)
+            .await
+    }
+
+    /// Returns false if the record has changed meanwhile.
+    pub async fn store(self, change: OperationChange) -> Result<bool, ProposeError> {
+        if !self
+            .controller
+            .operations(|view| view.is_unstored(change.operation.id))
+        {
+            return self.replicate(change).await;
+        }
+        if let Some(effect) = change.effect {
+            self.propose(effect).await?;
+        }
+        Ok(self.remember(change.operation))
+    }
+
+    async fn replicate(self, change: OperationChange) -> Result<bool, ProposeError> {
+        // An unstored record is gone with its leader's core, and must not raise the format.
+        if !self.controller.raft.tables().is_enabled() {
+            return Err(ProposeError::NoLeader);
+        }
+        let change = TableChange::Operation(Box::new(change));
+        let entry = |at_unix_micros| LogEntry::Tables {
+            at_unix_micros,
+            change,
+        };
+        Ok(self
+            .controller
+            .raft
+            .propose_entry(Some(self.term), entry, PROPOSE_TIMEOUT)
+            .await?
+            == Outcome::Applied)
+    }
+
+    fn remember(self, operation: Operation) -> bool {
+        let mut core = self.controller.core();
+        let is_accepted = core.operations.accepts(&operation);
+        if is_accepted {
+            core.operations.put(operation, unix_micros());
+        }
+        drop(core);
+        self.controller.waiters.wake();
+        is_accepted
+    }
+
+    /// Stores what `edit` makes of the latest revision, if anything.
+    pub async fn revise(
+        self,
+        id: OperationId,
+        edit: impl Fn(Context<'_>, &Operation) -> Result<Option<Operation>>,
+    ) -> Result<()> {
+        loop {
+            let (known, is_attended) = (get(self.controller, id)?, self.controller.waiters.see_notices(id));
+            let next = decide(self.controller, |mut context| {
+                context.is_attended = is_attended;
+                edit(context, &known)
+            })?;
+            let Some(next) = next.filter(|next| *next != known && known.is_running()) else {
+                return Ok(());
+            };
+            if self
+                .store(OperationChange::new(next, None))
+                .await
+                .map_err(wire::not_proposed)?
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Asks `find` after each change of the state, of a record or of the waiting requests. `None` once the term is over.
+    pub async fn wait_for<T>(self, mut find: impl FnMut() -> Option<T>) -> Option<T> {
+        let (mut status, mut waiters) = (self.controller.raft.status(), self.controller.waiters.subscribe());
+        loop {
+            let leads = {
+                let status = status.borrow_and_update();
+                status.in_charge && status.term == self.term
+            };
+            waiters.mark_unchanged();
+            if !leads {
+                return None;
+            } else if let Some(found) = find() {
+                return Some(found);
+            }
+            tokio::select! {
+                changed = status.changed() => changed.ok()?,
+                changed = waiters.changed() => changed.ok()?,
+                () = self.controller.ending.cancelled() => return None,
+            }
+        }
+    }
+}
