@@ -220,16 +220,27 @@ impl Operations {
         self.running.append(&mut other.running);
     }
 
-    /// Undoes the operations of a backup that had yet to make their change: the branch may have been used again since.
+    /// Ends the operations of a backup that had yet to make their change. They delete nothing: the lost controllers may have made
+    /// it, and an upgrade's import then has commits.
     pub(crate) fn recovered(&mut self) {
-        for operation in self.running.iter_mut().filter(|operation| {
-            operation.phase <= Phase::Changing || matches!(operation.kind, Kind::Handover(_))
-        }) {
-            operation.failure = Some(Failure::new(
-                ABORTED,
-                "the controllers were recovered from a backup; try again",
-            ));
-            (operation.phase, operation.obstacle) = (Phase::Undoing, None);
+        let unchanged: Vec<_> = self
+            .running()
+            .filter(|own| own.phase <= Phase::Changing || matches!(own.kind, Kind::Handover(_)))
+            .cloned()
+            .collect();
+        for mut operation in unchanged {
+            let mut message =
+                "the controllers were recovered from a backup that precedes the change".to_owned();
+            if operation.kind.upgrade().is_some() && !operation.kind.only_reads() {
+                message += &format!(
+                    "; if it was made, branch 'upgrade-{}' has the later commits",
+                    operation.id
+                );
+            }
+            let at = operation.phase_unix_micros;
+            (operation.phase, operation.obstacle) = (Phase::Ended, None);
+            operation.failure = Some(Failure::new(ABORTED, &message));
+            self.put(operation, at);
         }
     }
 }

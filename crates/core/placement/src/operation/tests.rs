@@ -70,3 +70,39 @@ fn a_record_with_the_most_text_fits_a_log_entry() {
     assert_eq!(operation.notices.last().unwrap(), OMITTED);
     assert!(serde_json::to_vec(&operation).unwrap().len() < 250 << 10);
 }
+
+#[test]
+fn a_stuck_operation_releases_the_previous_state() {
+    let mut stuck = Operation {
+        target: Some(timeline_id(2)),
+        is_changed: true,
+        phase: Phase::Inheriting,
+        ..rename(1, 1)
+    };
+    assert!(stuck.excludes(&rename(2, 1)) && stuck.holds(timeline_id(1), true));
+    stuck.obstacle = Some(Failure::new(5, "deleted"));
+    assert!(!stuck.excludes(&rename(2, 1)) && !stuck.holds(timeline_id(1), true));
+    assert!(stuck.excludes(&rename(2, 2)) && stuck.holds(timeline_id(2), true));
+}
+
+#[test]
+fn a_recovery_leaves_nothing_to_undo() {
+    let mut table = Operations::default();
+    table.put(
+        Operation {
+            phase: Phase::Changing,
+            ..rename(1, 1)
+        },
+        0,
+    );
+    table.put(
+        Operation {
+            phase: Phase::Activating,
+            ..rename(2, 2)
+        },
+        0,
+    );
+    table.recovered();
+    assert!(table.running().map(|operation| operation.id.0).eq([2]));
+    assert!(table.get(OperationId(1)).unwrap().failure.is_some());
+}

@@ -45,7 +45,7 @@ pub fn admit(context: Context<'_>, mut new: Operation) -> Result<Operation, Stat
             .running()
             .filter(|other| other.branch.tenant == new.branch.tenant)
     };
-    if own().count() >= MAX_RUNNING {
+    if own().filter(|other| !other.is_stuck()).count() >= MAX_RUNNING {
         return Err(Status::resource_exhausted(format!(
             "{MAX_RUNNING} operations of this tenant are running; try again later"
         )));

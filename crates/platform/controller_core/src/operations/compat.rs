@@ -121,11 +121,8 @@ pub(super) fn has_changed(context: Context<'_>, operation: &Operation) -> bool {
 
 /// Makes unstored operations of what earlier leaders have left unfinished. Returns whether there was any.
 pub fn adopt(core: &mut Leader, state: &State, stored: &Operations, term: u64, unix_micros: i64) -> bool {
-    let primaries = state
-        .endpoints()
-        .filter(|found| found.endpoint.mode == Mode::Primary && found.endpoint.options.is_some());
     let mut has_adopted = false;
-    for mut left in primaries.filter_map(|found| adopted(found, term)) {
+    for mut left in unfinished(state, term) {
         if !stored
             .running()
             .chain(core.operations.running())
@@ -141,6 +138,14 @@ pub fn adopt(core: &mut Leader, state: &State, stored: &Operations, term: u64, u
         }
     }
     has_adopted
+}
+
+/// What the settings say is unfinished, whether or not an operation is at it.
+pub fn unfinished(state: &State, term: u64) -> impl Iterator<Item = Operation> {
+    let primaries = state
+        .endpoints()
+        .filter(|found| found.endpoint.mode == Mode::Primary && found.endpoint.options.is_some());
+    primaries.filter_map(move |found| adopted(found, term))
 }
 
 fn adopted(found: Located<'_>, term: u64) -> Option<Operation> {

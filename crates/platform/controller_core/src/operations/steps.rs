@@ -47,6 +47,8 @@ pub fn next(context: Context<'_>, operation: &Operation) -> Step {
         }
         (Phase::Pausing, _) => Some(Action::Pause),
         (Phase::Stopping, _) => Some(Action::Stop),
+        // A compute may have started between the first check and the seal.
+        (Phase::Fencing, Kind::Restore(_) | Kind::Reset(_)) => Some(Action::Stop),
         (Phase::Fencing, _) => Some(Action::Fence),
         (Phase::Preparing, Kind::Rename(update)) => update.name.clone().map(Action::KeepIsolation),
         (Phase::Preparing, Kind::Upgrade(_) | Kind::Switch { .. }) => Some(Action::PrepareSwitch(target)),
@@ -139,7 +141,7 @@ pub fn interruption(context: Context<'_>, operation: &Operation) -> Option<Step>
         return fail(status);
     }
     // A second `pg_upgrade` would double the outage.
-    let is_lost = matches!(operation.phase, Phase::Rehearsing | Phase::Upgrading)
+    let is_lost = (operation.kind.upgrade().is_some() && operation.phase <= Phase::Upgrading)
         || context.unix_micros.saturating_sub(operation.phase_unix_micros) > RESUME_MICROS;
     if operation.term == context.term || !is_lost {
         return None;

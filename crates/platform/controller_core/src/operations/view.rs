@@ -49,12 +49,18 @@ impl<'a> View<'a> {
             || compat::due_activation(found.tenant.1, timeline).is_some()
     }
 
-    /// Refuses a writer of a timeline that is being switched.
+    /// Refuses a writer of a timeline that is being replaced.
     pub fn check_unsealed(self, timeline: TimelineId) -> Result<(), Status> {
-        match self.running().any(|operation| operation.seals(timeline)) {
-            true => Err(Status::unavailable("the branch is being upgraded; try again")),
-            false => Ok(()),
-        }
+        let Some(sealing) = self.running().find(|operation| operation.seals(timeline)) else {
+            return Ok(());
+        };
+        let what = sealing
+            .kind
+            .replacement()
+            .map_or("upgraded", |_| "restored or reset");
+        Err(Status::unavailable(format!(
+            "the branch is being {what}; try again"
+        )))
     }
 
     /// The timeline whose passwords the endpoint's agent must copy before it admits clients.

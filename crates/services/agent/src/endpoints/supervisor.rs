@@ -37,10 +37,20 @@ impl Agent {
         target: Target,
         wanted: Wanted,
     ) -> Result<v1::ComputeInfo, Status> {
+        self.start_pinned(target, wanted, false).await
+    }
+
+    /// With `needs_endpoint`, it does not start while the controllers are unavailable.
+    pub(super) async fn start_pinned(
+        self: &Arc<Self>,
+        target: Target,
+        wanted: Wanted,
+        needs_endpoint: bool,
+    ) -> Result<v1::ComputeInfo, Status> {
         let agent = self.clone();
         detached(async move {
             // The compute itself waits for controllers, and reports a branch that does not exist.
-            let Some(endpoint) = agent.primary_of(&target).await? else {
+            let Some(endpoint) = agent.primary_of(&target, needs_endpoint).await? else {
                 return Ok(agent.computes.start(&target, None, Some(wanted)).await?.info());
             };
             // The target may be a name from before a rename.
@@ -59,10 +69,13 @@ impl Agent {
     }
 
     /// Waits for a branch that is not ready, because a compute without its endpoint would miss its settings and passwords.
-    async fn primary_of(&self, target: &Target) -> Result<Option<v1::EndpointInfo>, Status> {
+    async fn primary_of(
+        &self,
+        target: &Target,
+        mut needs_endpoint: bool,
+    ) -> Result<Option<v1::EndpointInfo>, Status> {
         let deadline = Instant::now() + READY_TIMEOUT;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
-        let mut was_refused = false;
         loop {
             let status = match self.claim_primary(target).await {
                 // The tenant may have been named by its ID.
@@ -74,8 +87,9 @@ impl Agent {
                 Ok(endpoint) => return Ok(Some(endpoint)),
                 Err(status) => status,
             };
-            was_refused |= status.code() == Code::DataLoss || Reason::of(&status) == Reason::BranchNotReady;
-            if !was_refused {
+            needs_endpoint |=
+                status.code() == Code::DataLoss || Reason::of(&status) == Reason::BranchNotReady;
+            if !needs_endpoint {
                 return Ok(None);
             }
             if status.code() != Code::Unavailable || Instant::now() > deadline || self.stopping.is_cancelled()

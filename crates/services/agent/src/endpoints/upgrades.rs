@@ -120,7 +120,7 @@ impl Agent {
                 Err(_) => tokio::time::sleep(INTERVAL).await,
                 Ok(endpoint) => {
                     let target = Target::new(&endpoint.tenant_name, &endpoint.branch);
-                    match self.start_by_hand(target, wanted.clone()).await {
+                    match self.start_pinned(target, wanted.clone(), true).await {
                         // The operation that paused it continues under a new leader.
                         Err(status) if status.code() == Code::Unavailable => {
                             tokio::time::sleep(INTERVAL).await

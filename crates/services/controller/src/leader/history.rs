@@ -159,6 +159,8 @@ impl Round<'_> {
             due.unix_micros <= found.now_unix_micros,
             "it is not due by the pageserver's clock"
         );
+        // Another leader would not know the operations that only this one has.
+        let term = controller.raft_status().term;
         if let Some(timeline) = running {
             let settled = || controller.operations(|view| view.settled(timeline));
             let before = settled().context("an operation runs on it")?;
@@ -173,7 +175,7 @@ impl Round<'_> {
         }
         controller
             .raft
-            .propose(due.command.clone(), PROPOSE_TIMEOUT)
+            .propose_in(Some(term), due.command.clone(), PROPOSE_TIMEOUT)
             .await?;
         match expired {
             Some(timeline) => tracing::info!(%tenant, %timeline, "deleting an expired branch"),

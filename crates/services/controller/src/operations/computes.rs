@@ -111,6 +111,8 @@ async fn check_unused(controller: &Controller, branch: &BranchRef) -> Result<()>
 
 /// Tries other agents if the endpoint's own cannot start it.
 pub(super) async fn start(controller: &Controller, endpoint: &EndpointName, limit: Duration) -> Result<()> {
+    // A recovery should find the change that the next commits build on.
+    controller.backed_up().await;
     let start = control_endpoint(controller, control(endpoint.as_str(), EndpointAction::Start));
     let started = tokio::time::timeout(limit, start).await;
     started

@@ -31,7 +31,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
         flush(&controller).await;
     }
     let (mut drivers, mut driven) = (FuturesUnordered::new(), BTreeSet::new());
-    let mut ticks = tokio::time::interval(ADOPTION_INTERVAL);
+    let (mut ticks, mut scanned) = (tokio::time::interval(ADOPTION_INTERVAL), None);
     loop {
         let new = || {
             controller.operations(|view| {
@@ -46,7 +46,12 @@ pub(crate) async fn run(controller: Arc<Controller>) {
                 driven.insert(id);
                 drivers.push(drive(journal, id));
             }
-            _ = ticks.tick() => journal.adopt(),
+            _ = ticks.tick() => {
+                let applied = controller.raft_status().applied;
+                if scanned.replace(applied) != Some(applied) {
+                    journal.adopt();
+                }
+            }
         }
     }
 }
@@ -68,8 +73,11 @@ async fn drive(journal: Journal<'_>, id: OperationId) -> OperationId {
             Step::Store(change) => journal.store(*change).await.map(drop),
             Step::Propose(effect) => journal.propose(*effect).await.map(drop),
             Step::Act(action) => {
-                let has_left =
-                    || (!get(controller, id).is_ok_and(|now| now.phase == operation.phase)).then_some(());
+                let has_left = || {
+                    controller
+                        .operations(|view| view.get(id).is_none_or(|now| now.phase != operation.phase))
+                        .then_some(())
+                };
                 let result = tokio::select! {
                     result = Box::pin(act(journal, &operation, action, &mut pause)) => result,
                     Some(()) = journal.wait_for(has_left) => continue,

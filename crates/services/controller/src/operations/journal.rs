@@ -30,9 +30,9 @@ impl<'a> Journal<'a> {
 
     pub async fn begin(self, mut operation: Operation) -> Result<OperationId> {
         let is_stored = Log::of(self.controller).begin_tables_if_possible().await?;
+        self.adopt();
         // Limits, and conflicts with unstored operations, are checked only here.
         let _beginning = self.controller.beginning_operation.lock().await;
-        self.adopt();
         operation.term = self.term;
         let operation = decide(self.controller, |context| admit(context, operation))?;
         let id = operation.id;
@@ -51,13 +51,16 @@ impl<'a> Journal<'a> {
     /// Makes operations of the restores and renames that earlier leaders recorded only in settings.
     pub fn adopt(self) {
         let (state, tables) = (self.controller.raft.state(), self.controller.raft.tables());
-        if compat::adopt(
-            &mut self.controller.core(),
-            &state,
-            tables.operations(),
-            self.term,
-            unix_micros(),
-        ) {
+        // There is seldom any, and heartbeats wait for the core.
+        if compat::unfinished(&state, self.term).next().is_some()
+            && compat::adopt(
+                &mut self.controller.core(),
+                &state,
+                tables.operations(),
+                self.term,
+                unix_micros(),
+            )
+        {
             self.controller.waiters.wake();
         }
     }
