@@ -39,7 +39,7 @@ pub async fn hand_over(
 pub async fn hand_over_once(
     channel: Channel,
     request: v1::HandOverRequest,
-    request_id: &str,
+    request_id: impl Into<crate::operations::RequestId>,
 ) -> Result<v1::HandOverResponse, Status> {
     match EndpointRestartsClient::new(channel)
         .hand_over_endpoint(crate::operations::with_request_id(request, request_id)?)

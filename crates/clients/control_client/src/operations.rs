@@ -1,25 +1,51 @@
 //! The running and recent changes of branches, and the IDs that make their requests idempotent.
 
-use lakebed_proto::metadata::REQUEST_ID;
+use lakebed_proto::metadata::{REPLAY_ONLY, REQUEST_ID};
 use lakebed_proto::v1;
 use lakebed_proto::v1::branch_operations_client::BranchOperationsClient;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 /// Operations in a summary of the cluster.
 const MAX_IN_SUMMARY: u32 = 10;
 
+/// Identifies the repetitions of a request.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RequestId {
+    /// Chosen by the client.
+    pub text: String,
+    /// The request fails if the controllers have forgotten the ID, instead of acting again.
+    pub is_replay: bool,
+}
+
+impl<T: AsRef<str> + ?Sized> From<&T> for RequestId {
+    fn from(text: &T) -> RequestId {
+        RequestId {
+            text: text.as_ref().to_owned(),
+            is_replay: false,
+        }
+    }
+}
+
 /// A request with an ID, unless that is empty.
 ///
 /// # Errors
 /// The ID cannot be sent as metadata.
-pub fn with_request_id<T>(message: T, id: &str) -> Result<Request<T>, Status> {
+pub fn with_request_id<T>(message: T, id: impl Into<RequestId>) -> Result<Request<T>, Status> {
+    let RequestId { text: id, is_replay } = id.into();
     let mut request = Request::new(message);
     if !id.is_empty() {
         let id = id
             .parse()
             .map_err(|_| Status::invalid_argument("a request ID must be printable"))?;
         request.metadata_mut().insert(REQUEST_ID, id);
+    }
+    if is_replay {
+        request
+            .metadata_mut()
+            .insert(REPLAY_ONLY, MetadataValue::from_static("1"));
     }
     Ok(request)
 }

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use lakebed_control_client::{operations, random};
+use lakebed_control_client::operations::{self, RequestId};
+use lakebed_control_client::random;
 use lakebed_proto::v1::{self, OperationState};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::Channel;
@@ -21,7 +22,7 @@ const POLL: Duration = Duration::from_millis(250);
 /// Sends a request under a new request ID. The outer error means that nothing was sent.
 pub async fn until_answered<T>(
     args: &ClientArgs,
-    send: impl AsyncFn(Channel, &str) -> Result<T, Status>,
+    send: impl AsyncFn(Channel, RequestId) -> Result<T, Status>,
 ) -> anyhow::Result<Result<T, Status>> {
     run(args, send, |_| None).await
 }
@@ -29,14 +30,14 @@ pub async fn until_answered<T>(
 /// As [`until_answered`], for a request that only returns the ID of its operation.
 pub async fn until_begun(
     args: &ClientArgs,
-    send: impl AsyncFn(Channel, &str) -> Result<String, Status>,
+    send: impl AsyncFn(Channel, RequestId) -> Result<String, Status>,
 ) -> anyhow::Result<Result<String, Status>> {
     run(args, send, |operation| Some(operation.id.clone())).await
 }
 
 async fn run<T>(
     args: &ClientArgs,
-    send: impl AsyncFn(Channel, &str) -> Result<T, Status>,
+    send: impl AsyncFn(Channel, RequestId) -> Result<T, Status>,
     response_from: fn(&v1::OperationInfo) -> Option<T>,
 ) -> anyhow::Result<Result<T, Status>> {
     let id = format!("cli-{:032x}", u128::from_be_bytes(random::id()?));
@@ -52,12 +53,14 @@ async fn run<T>(
             listed.and_then(|list| list.operations.into_iter().next()),
         ))
     };
-    Ok(match send(channel(args).await?, &id).await {
+    let mut replay = RequestId::from(&id);
+    replay.is_replay = true;
+    Ok(match send(channel(args).await?, RequestId::from(&id)).await {
         Err(lost) if is_outage(&lost) => {
             recover(
                 lost,
                 find,
-                async |channel| send(channel, &id).await,
+                async |channel| send(channel, replay.clone()).await,
                 response_from,
             )
             .await
@@ -77,7 +80,11 @@ async fn recover<C, T>(
     while Instant::now() < deadline {
         let (connection, operation) = match timeout_at(deadline, find()).await {
             Ok(Ok((connection, Some(operation)))) if operation.stored => (connection, operation),
-            Ok(Ok(_)) => return Err(lost),
+            // The leader itself has answered, and has begun nothing. A lost connection shows no such thing.
+            Ok(Ok((_, None))) if std::error::Error::source(&lost).is_none() => return Err(lost),
+            Ok(Ok((_, Some(unstored)))) if unstored.state() == OperationState::Failed => {
+                return Err(Status::new(unstored.error_code.into(), unstored.error));
+            }
             Ok(Err(status)) if is_outage(&status) => {
                 sleep(POLL).await;
                 continue;
@@ -130,7 +137,7 @@ mod tests {
             ("running cancelled", (0, Err(Code::Aborted))),
             ("failed", (0, Err(Code::NotFound))),
             ("down unknown", (0, Err(Code::Unknown))),
-            ("unstored", (0, Err(Code::Unknown))),
+            ("unstored", (0, Err(Code::Unavailable))),
             ("down", (0, Err(Code::Unavailable))),
             ("blocked", (0, Err(Code::Unavailable))),
         ] {

@@ -66,7 +66,7 @@ pub async fn run(args: RestoreArgs, as_json: bool) -> anyhow::Result<()> {
     let takes_id = status.state.is_some() || status.limited;
     let restored = repeat::until_answered(&args.client, async |channel, id| {
         let request = v1::RestoreBranchRequest {
-            request_id: if takes_id { id } else { "" }.to_owned(),
+            request_id: if takes_id { id.text } else { String::new() },
             ..request.clone()
         };
         Client::new(channel).restore_branch(request).await

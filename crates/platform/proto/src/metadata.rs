@@ -7,6 +7,8 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 /// Chosen by the client, so that a repeated request finds the operation that the first one began.
 pub const REQUEST_ID: &str = "lakebed-request-id";
+/// With [`REQUEST_ID`]: the client wants only the response to the earlier request, and nothing may begin.
+pub const REPLAY_ONLY: &str = "lakebed-replay-only";
 /// `GetMember`: a controller that knows a leader responds only once a majority has confirmed one.
 pub const CONFIRM_LEADER: &str = "lakebed-confirm-leader";
 /// A controller has forwarded the request, so it is not forwarded again.

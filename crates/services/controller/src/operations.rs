@@ -10,6 +10,7 @@ pub(crate) mod upgrade;
 
 use std::time::Duration;
 
+use lakebed_control_client::operations::RequestId;
 use lakebed_controller_core::operations::{self as core, Context, View};
 use lakebed_placement::operation::{Kind, Operation, OperationId, Phase};
 use lakebed_placement::records::BranchRef;
@@ -26,6 +27,14 @@ use journal::Journal;
 
 /// How long a request waits for an earlier operation on its branch.
 const TURN_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// How a request relates to earlier ones.
+#[derive(Clone)]
+pub(crate) struct Tag {
+    pub stored: RequestTag,
+    /// It may only find an operation, not begin one.
+    pub is_replay: bool,
+}
 
 /// Runs the core on the applied state, which the caller must not have locked.
 pub(crate) fn decide<T>(controller: &Controller, decide: impl FnOnce(Context<'_>) -> T) -> T {
@@ -48,10 +57,10 @@ pub(crate) fn get(controller: &Controller, id: OperationId) -> Result<Operation>
 }
 
 /// A record for [`begin`] or [`run`].
-pub(crate) fn new(branch: BranchRef, kind: Kind, request: Option<RequestTag>) -> Result<Operation> {
+pub(crate) fn new(branch: BranchRef, kind: Kind, request: Option<Tag>) -> Result<Operation> {
     let id = random::number().map_err(|error| Status::internal(error.to_string()))?;
     let mut operation = Operation::new(OperationId(id), branch, kind, 0);
-    operation.request = request;
+    operation.request = request.map(|tag| tag.stored);
     Ok(operation)
 }
 
@@ -59,20 +68,25 @@ pub(crate) fn new(branch: BranchRef, kind: Kind, request: Option<RequestTag>) ->
 pub(crate) async fn begin(
     controller: &Controller,
     tenant: &str,
-    tag: Option<&RequestTag>,
+    tag: Option<&Tag>,
     plan: impl Future<Output = Result<Operation>>,
 ) -> Result<OperationId> {
     let tenant = Log::of(controller).tenant_id(tenant).await?;
     let journal = Journal::of(controller);
     let repeated = || match tag {
         Some(tag) => {
-            controller.operations(|view| Ok(core::repeated(view, tenant, tag)?.map(|found| found.id)))
+            controller.operations(|view| Ok(core::repeated(view, tenant, &tag.stored)?.map(|found| found.id)))
         }
         None => Ok::<_, Status>(None),
     };
     journal.adopt();
     if let Some(id) = repeated()? {
         return Ok(id);
+    }
+    if tag.is_some_and(|tag| tag.is_replay) {
+        return Err(Status::not_found(
+            "the controllers no longer remember the result of this request; it was not repeated",
+        ));
     }
     let begun = async { journal.begin(plan.await?).await }.await;
     // A concurrent repetition may have come first.
@@ -83,7 +97,7 @@ pub(crate) async fn begin(
 pub(crate) async fn run(
     controller: &Controller,
     tenant: &str,
-    tag: Option<&RequestTag>,
+    tag: Option<&Tag>,
     plan: impl Future<Output = Result<Operation>>,
 ) -> Result<Operation> {
     finish(controller, begin(controller, tenant, tag, plan).await?).await
@@ -187,11 +201,14 @@ pub(crate) fn backup_name(name: &Name, unix_micros: i64) -> Result<Name> {
 }
 
 /// The tag of a request with an ID. Requests of two kinds can have the same bytes.
-pub(crate) fn tag(kind: &str, id: Option<String>, arguments: &impl prost::Message) -> Option<RequestTag> {
+pub(crate) fn tag(kind: &str, id: Option<RequestId>, arguments: &impl prost::Message) -> Option<Tag> {
     let arguments = crc32c::crc32c_append(crc32c::crc32c(kind.as_bytes()), &arguments.encode_to_vec());
-    id.map(|id| RequestTag {
-        id,
-        arguments,
-        replaced: None,
+    id.map(|id| Tag {
+        is_replay: id.is_replay,
+        stored: RequestTag {
+            id: id.text,
+            arguments,
+            replaced: None,
+        },
     })
 }

@@ -101,11 +101,11 @@ fn branches_that_a_backup_missed_are_deleted_with_their_parent_or_by_a_scrub() {
     recover(&cluster, &[]);
     assert_eq!(stored(), 5);
 
-    cluster.run(&["branch", "delete", "acme/dev", "--purge"]);
-    wait_until("the purge", || stored() == 2);
     let scrub = ["scrub", &cluster.store(), "--delete-unknown", "--grace-s=0"];
     cluster.refuses(&scrub, "during a recovery's hold");
     recover(&cluster, &["--end-hold"]);
+    cluster.run(&["branch", "delete", "acme/dev", "--purge"]);
+    wait_until("the purge", || stored() == 2);
     cluster.run(&scrub);
     assert_eq!(stored(), 1);
     assert_eq!(cluster.compute("acme/main").sql(&["select 1"]), "1");

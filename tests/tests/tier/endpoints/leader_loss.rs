@@ -1,6 +1,9 @@
 //! Another leader finishes an operation whose leader and client were killed.
 
+use lakebed_control_client::controller::Client;
+use lakebed_control_client::operations::{RequestId, with_request_id};
 use lakebed_pgtest::wait_until;
+use lakebed_proto::v1;
 use lakebed_tests::deployment::{Deployment, Settings};
 use serde_json::json;
 
@@ -32,6 +35,29 @@ fn a_rename_continues_and_its_primary_runs_again() {
         row["branch"] == "live" && row["state"] == "running"
     });
     assert_eq!(cluster.sql("acme-main", WORKERS), "4");
+}
+
+#[test]
+fn a_replay_of_a_forgotten_request_changes_nothing() {
+    let cluster = Hosted::start(&["a1"]);
+    cluster.run(&["branch", "create", "acme/dev"]);
+    let reset = async |is_replay| {
+        let mut id = RequestId::from("once");
+        id.is_replay = is_replay;
+        let request = v1::ResetBranchRequest {
+            tenant: "acme".to_owned(),
+            branch: "dev".to_owned(),
+            ..Default::default()
+        };
+        let mut client = Client::new(lakebed_transport::connect(&cluster.address("c1")).await.unwrap());
+        client.reset_branch(with_request_id(request, id).unwrap()).await
+    };
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        assert_eq!(reset(true).await.unwrap_err().code(), tonic::Code::NotFound);
+        reset(false).await.unwrap();
+        reset(true).await.unwrap();
+    });
+    assert_eq!(cluster.json(&["operation", "list"]).len(), 1);
 }
 
 fn three_controllers(settings: Settings) -> Hosted {

@@ -5,10 +5,11 @@
 //!
 //! A branch is logged before it is stored, and only below a live parent. So a state in which a timeline is being deleted has every
 //! descendant that any later state has, and even a deposed leader judges correctly. No recovery returns to an earlier state,
-//! because deletions wait for a backup.
+//! because deletions wait for a backup. During a recovery's hold, an unknown branch may have commits that somebody still wants.
 
 use lakebed_types::{TenantId, TimelineId};
 
+use crate::recovery::aftermath;
 use crate::state::{State, TimelineState};
 
 /// The deletions of one [`DeleteOnShard`](super::Action::DeleteOnShard).
@@ -46,6 +47,7 @@ impl Purge {
             planned.is_some_and(|planned| planned.state == TimelineState::Deleting)
                 && !tenant.timelines.contains_key(&child)
                 && !self.path.contains(&child)
+                && aftermath::held_until(state, state.clock_unix_micros).is_none()
         });
         self.path.extend(may_delete.then_some(child));
         may_delete
@@ -71,6 +73,9 @@ mod tests {
         timelines.get_mut(&dev).unwrap().state = TimelineState::Deleting;
         assert!(apply(&mut state, branch("late", 8, 2, 1500)).is_err());
         assert!(!purge.descend(&state, main));
+        let mut held = state.clone();
+        aftermath::hold(&mut held, state.clock_unix_micros + 1);
+        assert!(!purge.descend(&held, child));
         assert!(purge.descend(&state, child) && purge.descend(&state, grandchild));
         assert!(!purge.descend(&state, child), "a cycle");
         for expected in [Some(grandchild), Some(child), Some(dev), None] {

@@ -24,6 +24,12 @@ pub async fn run(
     as_json: bool,
 ) -> anyhow::Result<()> {
     let (_, mut client) = controller(args).await?;
+    // Only for the report. It can take long, so it precedes both changes.
+    let mut kept = if undo {
+        Vec::new()
+    } else {
+        kept_by(&mut client, node).await?
+    };
     let request = v1::DrainSafekeeperRequest {
         node_id: node,
         draining: !undo,
@@ -34,9 +40,11 @@ pub async fn run(
         eprintln!("new branches may be placed on safekeeper {node} again");
         return Ok(());
     }
-    // The node gets no new branches from now on, and none has moved yet.
-    let kept = kept_by(&mut client, node).await?;
     let is_stored = evacuate(&mut client, node).await?;
+    if !is_stored {
+        // This command moves them, so it must not miss a new one.
+        kept = kept_by(&mut client, node).await?;
+    }
     let (evacuation, mut moved) = (
         Evacuation {
             args,

@@ -1,5 +1,6 @@
 //! The import of a branch with a newer major version, and the switch to it.
 
+use lakebed_control_client::operations::RequestId;
 use lakebed_placement::entry::UpgradeStep;
 use lakebed_placement::operation::Kind;
 use lakebed_placement::{Rejection, State, TimelineState};
@@ -83,7 +84,7 @@ pub async fn abort_branch_import(
 
 pub async fn switch_branch(
     controller: &Controller,
-    (mut request, request_id): (v1::SwitchBranchRequest, Option<String>),
+    (mut request, request_id): (v1::SwitchBranchRequest, Option<RequestId>),
 ) -> Answer<v1::RestoreBranchResponse> {
     let (log, tenant) = (Log::of(controller), std::mem::take(&mut request.tenant));
     let tag = operations::tag("switch", request_id, &request);

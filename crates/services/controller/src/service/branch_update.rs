@@ -1,5 +1,6 @@
 //! Renaming a branch, and changing its expiry.
 
+use lakebed_control_client::operations::RequestId;
 use lakebed_placement::operation::Kind;
 use lakebed_placement::records::RecordChange;
 use lakebed_placement::records::names::BranchUpdate;
@@ -13,7 +14,7 @@ use crate::{notices, operations, wire};
 
 pub async fn update_branch(
     controller: &Controller,
-    (mut request, request_id): (v1::UpdateBranchRequest, Option<String>),
+    (mut request, request_id): (v1::UpdateBranchRequest, Option<RequestId>),
 ) -> Answer<v1::BranchInfo> {
     if request.ttl_seconds.is_some_and(|ttl| ttl.value == Some(0)) {
         return Err(Status::invalid_argument(

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use lakebed_control_client::operations::RequestId;
 use lakebed_proto::reason::Heartbeat;
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
@@ -167,8 +168,13 @@ macro_rules! handle {
     (resolve_lake_endpoint, $c:tt, $r:tt) => { workers::resolve_job_endpoint($c.controller, $r).await? };
 }
 
-fn with_id<T>(request: Request<T>) -> Result<(T, Option<String>)> {
-    let id = crate::access::request_id(&request)?;
+fn with_id<T>(request: Request<T>) -> Result<(T, Option<RequestId>)> {
+    let mut id = crate::access::request_id(&request)?.as_ref().map(RequestId::from);
+    if let Some(id) = &mut id {
+        id.is_replay = request
+            .metadata()
+            .contains_key(lakebed_proto::metadata::REPLAY_ONLY);
+    }
     Ok((request.into_inner(), id))
 }
 

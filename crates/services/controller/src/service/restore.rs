@@ -3,10 +3,11 @@
 //! The position becomes a branch point like any other; then, in one command, the branch's name moves to the new timeline and
 //! the timeline until now gets another name. So nothing is lost, and restoring again undoes it.
 
+use lakebed_control_client::operations::RequestId;
 use lakebed_controller_core::inheritance::{self, options_of};
 use lakebed_placement::operation::{Kind, Operation, Replacement};
 use lakebed_placement::records::BranchRef;
-use lakebed_placement::{Name, Rejection, RequestTag, State};
+use lakebed_placement::{Name, Rejection, State};
 use lakebed_proto::v1;
 use lakebed_proto::v1::restore_branch_request::At as WireAt;
 use lakebed_types::{Lsn, TenantId, TimelineId};
@@ -50,6 +51,10 @@ pub async fn restore_branch(
             return respond(controller, id, (previous, timeline), Vec::new()).await;
         }
     }
+    let tag = tag.map(|stored| operations::Tag {
+        stored,
+        is_replay: false,
+    });
     let plan = async {
         let branch = branch_in_turn(controller, &tenant, name.as_str()).await?;
         operations::preempt_handovers(controller, branch.timeline).await;
@@ -77,7 +82,7 @@ pub async fn restore_branch(
 
 pub async fn reset_branch(
     controller: &Controller,
-    (mut request, request_id): (v1::ResetBranchRequest, Option<String>),
+    (mut request, request_id): (v1::ResetBranchRequest, Option<RequestId>),
 ) -> Answer<v1::RestoreBranchResponse> {
     let tenant = std::mem::take(&mut request.tenant);
     let tag = operations::tag("reset", request_id, &request);
@@ -93,7 +98,7 @@ pub(super) async fn plan_reset(
     controller: &Controller,
     tenant: &str,
     request: &v1::ResetBranchRequest,
-    tag: Option<RequestTag>,
+    tag: Option<operations::Tag>,
 ) -> Result<Operation> {
     let branch = branch_in_turn(controller, tenant, &request.branch).await?;
     operations::preempt_handovers(controller, branch.timeline).await;

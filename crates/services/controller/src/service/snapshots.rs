@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use lakebed_control_client::operations::RequestId;
 use lakebed_controller_core::snapshots::surplus;
 use lakebed_placement::records::snapshots::{NewSnapshot, Period};
 use lakebed_placement::records::{BranchRef, RecordChange};
@@ -191,7 +192,7 @@ pub async fn delete_snapshot(
 
 pub async fn restore_snapshot(
     controller: &Controller,
-    (mut request, request_id): (v1::RestoreSnapshotRequest, Option<String>),
+    (mut request, request_id): (v1::RestoreSnapshotRequest, Option<RequestId>),
 ) -> Answer<v1::RestoreBranchResponse> {
     let (log, tenant) = (Log::of(controller), std::mem::take(&mut request.tenant));
     let tag = operations::tag("snapshot", request_id, &request);

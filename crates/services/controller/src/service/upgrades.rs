@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use lakebed_control_client::operations::RequestId;
 use lakebed_controller_core::operations::check_upgrade;
+use lakebed_placement::State;
 use lakebed_placement::operation::{Kind, Operation, Upgrade};
-use lakebed_placement::{RequestTag, State};
 use lakebed_proto::v1::upgrade_steps_client::UpgradeStepsClient;
 use lakebed_proto::v1::{self, EndpointMode};
 use lakebed_types::{PgVersion, TimelineId};
@@ -98,7 +99,7 @@ fn losses(state: &State, source: TimelineId, endpoints: &[v1::EndpointInfo]) -> 
 
 pub async fn upgrade_branch(
     controller: &Controller,
-    (mut request, request_id): (v1::UpgradeBranchRequest, Option<String>),
+    (mut request, request_id): (v1::UpgradeBranchRequest, Option<RequestId>),
 ) -> Result<v1::BranchUpgrade> {
     check_request(&request)?;
     let tenant = std::mem::take(&mut request.tenant);
@@ -112,7 +113,7 @@ async fn plan(
     controller: &Controller,
     tenant: &str,
     request: &v1::UpgradeBranchRequest,
-    tag: Option<RequestTag>,
+    tag: Option<operations::Tag>,
 ) -> Result<Operation> {
     let (log, branch) = (
         Log::of(controller),

@@ -47,7 +47,7 @@ use crate::write::intake::IntakeError;
 pub struct BackupConfig {
     /// Address of the object store, the one that pageservers use.
     pub store: String,
-    /// Longest delay before a commit is uploaded, and so the most that losing all safekeepers can lose.
+    /// Longest delay before an upload of new commits begins. Losing all safekeepers loses what is not uploaded.
     #[serde(default = "default_upload_interval_ms")]
     pub upload_interval_ms: u64,
     /// Number of old WAL segments to keep on local disk after they are uploaded and ingested. They are removed once

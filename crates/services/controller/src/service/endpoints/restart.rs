@@ -1,5 +1,6 @@
 //! Requests for [handovers](lakebed_controller_core::operations::handover): restarts and moves that keep connections.
 
+use lakebed_control_client::operations::RequestId;
 use lakebed_placement::Rejection;
 use lakebed_placement::operation::handover::Handover;
 use lakebed_placement::operation::{Kind, Operation};
@@ -15,14 +16,17 @@ use crate::{operations, wire};
 
 pub async fn hand_over_endpoint(
     controller: &Controller,
-    (request, id): (v1::HandOverRequest, Option<String>),
+    (request, id): (v1::HandOverRequest, Option<RequestId>),
 ) -> Result<v1::HandOverResponse> {
     let found =
         Log::of(controller).look(|state| Ok(controller.find_endpoint(state, &request.endpoint)?.timeline.0));
     let timeline = found.await?;
     let is_in_the_way = |other: &Operation| match &other.kind {
         // A repetition joins its first request.
-        Kind::Handover(_) if id.is_some() && other.request.as_ref().map(|tag| &tag.id) == id.as_ref() => {
+        Kind::Handover(_)
+            if id.is_some()
+                && other.request.as_ref().map(|tag| &tag.id) == id.as_ref().map(|id| &id.text) =>
+        {
             false
         }
         Kind::Handover(other) => other.endpoint.as_str() == request.endpoint,
@@ -36,7 +40,7 @@ pub async fn hand_over_endpoint(
 pub(super) async fn hand_over(
     controller: &Controller,
     request: v1::HandOverRequest,
-    id: Option<String>,
+    id: Option<RequestId>,
 ) -> Result<v1::HandOverResponse> {
     let (log, views, name) = (Log::of(controller), Views::of(controller), &request.endpoint);
     let tenant = log.look(|state| Ok(views.find_endpoint(state, name)?.tenant.0.to_string()));
