@@ -83,7 +83,7 @@ fn the_recipe_of_the_manual_restores_every_row_on_stock_postgres() {
     let url = cluster.run(&["connection-string", "acme/main"]);
     let script = format!(
         r#"set -eu
-        trap 'set +e; kill $(jobs -p); pg_ctl -s -D restored -m immediate stop' EXIT
+        trap 'set +e; cat restored.log >&2; kill $(jobs -p); pg_ctl -s -D restored -m immediate stop' EXIT
         lakebed() {{ echo "$URL"; }}
         await() {{ until [ "$(psql -XAt "$1" -c "$2")" = t ]; do [ $SECONDS -lt 120 ]; sleep 0.1; done; }}
         {source}{archive}{backup}
