@@ -23,7 +23,7 @@ fn a_rename_continues_and_its_primary_runs_again() {
         let operations = cluster.json(&["operation", "list"]);
         operations
             .iter()
-            .any(|found| found["phase"] == "stopping" || found["phase"] == "preparing")
+            .any(|found| matches!(found["change"]["phase"].as_str(), Some("stopping" | "preparing")))
     });
     client.kill().unwrap();
     client.wait().unwrap();

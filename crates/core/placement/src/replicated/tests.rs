@@ -170,7 +170,7 @@ fn a_recovery_in_two_parts_installs_each_tenants_rows_once() {
     );
 
     let (mut whole, mut alone) = (cluster(), cluster().state);
-    let both = [(2, Phase::Undoing), (1, Phase::CopyingPasswords)];
+    let both = [(2, Phase::Ended), (1, Phase::CopyingPasswords)];
     for (entry, expected) in [
         (&install, &both[..1]),
         (&add, &both),
