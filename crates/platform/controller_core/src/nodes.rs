@@ -180,6 +180,18 @@ impl Nodes {
         self.peers.get(&node)
     }
 
+    /// Refuses to treat a node as lost while it sends heartbeats.
+    pub fn check_silent(&self, state: &State, node: NodeId) -> Result<(), Status> {
+        // Another node may have taken over its address.
+        let has_address = state.address(node).is_some();
+        match has_address && self.report(node).is_some() && !self.condition(node).is_down() {
+            true => Err(Status::failed_precondition(format!(
+                "node {node} sent a heartbeat recently, so it is not lost: leave out --lost, or stop it and try again once `lakebed status` shows it as down"
+            ))),
+            false => Ok(()),
+        }
+    }
+
     /// The last heartbeats of the nodes that are up.
     pub fn running(&self) -> Vec<RegisterNodeRequest> {
         let up = self

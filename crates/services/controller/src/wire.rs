@@ -6,6 +6,7 @@ pub(crate) mod lake;
 
 use lakebed_control_client::controller::DELETED;
 pub use lakebed_control_client::controller::retention_to_wire;
+pub use lakebed_controller_core::status::nodes::location;
 use lakebed_placement::choose::CannotPlace;
 use lakebed_placement::encryption::Encryption;
 use lakebed_placement::name::InvalidName;
@@ -15,7 +16,7 @@ use lakebed_placement::{
     Tenant, TenantState, Timeline, TimelineState,
 };
 use lakebed_proto::{convert, v1};
-use lakebed_types::{NodeId, PgVersion, ShardIdentity, TenantId, TimelineId};
+use lakebed_types::{PgVersion, ShardIdentity, TenantId, TimelineId};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
@@ -134,6 +135,26 @@ pub(crate) fn branch_by_any_name<'a>(
                 ))
             }
         }
+    })
+}
+
+/// The filter of a list. An empty name selects everything.
+pub(crate) fn scope(
+    state: &State,
+    tenant_name: &str,
+    branch_name: &str,
+) -> Result<impl Fn(TenantId, TimelineId) -> bool + use<>, Status> {
+    let (only_tenant, only_timeline) = match (tenant_name, branch_name) {
+        ("", "") => (None, None),
+        ("", _) => return Err(Status::invalid_argument("a branch needs a tenant")),
+        (_, "") => (Some(tenant(state, tenant_name)?.0), None),
+        _ => {
+            let (id, found) = tenant(state, tenant_name)?;
+            (Some(id), Some(branch(found, &name(branch_name)?)?.0))
+        }
+    };
+    Ok(move |tenant, timeline| {
+        only_tenant.is_none_or(|id| id == tenant) && only_timeline.is_none_or(|id| id == timeline)
     })
 }
 
@@ -264,14 +285,6 @@ pub fn joining_to_wire(state: &State, timeline: &Timeline, joining: &Joining) ->
         learners: learners.into_iter().map(|node| location(state, node)).collect(),
         within_bytes: joining.within_bytes,
         until_unix_micros: joining.until_unix_micros,
-    }
-}
-
-/// Where a node is, for an answer.
-pub fn location(state: &State, node: NodeId) -> v1::NodeLocation {
-    v1::NodeLocation {
-        node_id: node.0,
-        address: state.address(node).unwrap_or_default().to_owned(),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use lakebed_proto::v1::{self, ComputeSample};
+use lakebed_proto::v1::ComputeSample;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -43,8 +43,7 @@ pub(super) struct Interval {
 /// This neither wakes the endpoint nor keeps it awake.
 #[utoipa::path(get, path = "/v1/endpoints/{endpoint}/activity", tag = "endpoints", params(EndpointPath), responses((status = 200, description = "Its activity", body = Activity)))]
 async fn get_activity(State(api): State<Api>, Path(path): Path<EndpointPath>) -> Answer<Activity> {
-    let request = v1::EndpointRef { name: path.endpoint };
-    let endpoint = api.client().await?.get_endpoint(request).await?.into_inner();
+    let endpoint = api.endpoint(path.endpoint).await?;
     if !is_running(&endpoint) {
         return Ok(Json(Activity::default()));
     }

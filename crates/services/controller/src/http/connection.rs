@@ -3,7 +3,6 @@
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use lakebed_control_client::endpoint::{Login, connection_string};
-use lakebed_proto::v1;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
@@ -53,8 +52,7 @@ async fn get_connection_string(
     Query(wanted): Query<LoginSelection>,
 ) -> Answer<ConnectionString> {
     values::check_login(wanted.role.as_deref(), wanted.database.as_deref())?;
-    let request = v1::EndpointRef { name: path.endpoint };
-    let endpoint = api.client().await?.get_endpoint(request).await?.into_inner();
+    let endpoint = api.endpoint(path.endpoint).await?;
     let gateway = endpoint
         .gateway
         .as_ref()

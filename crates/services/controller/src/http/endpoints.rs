@@ -221,12 +221,7 @@ async fn create_endpoint(
 /// Show an endpoint and why it is awake.
 #[utoipa::path(get, path = "/v1/endpoints/{endpoint}", tag = "endpoints", params(EndpointPath), responses((status = 200, description = "The endpoint", body = Endpoint)))]
 async fn get_endpoint(State(api): State<Api>, Path(path): Path<EndpointPath>) -> Answer<Endpoint> {
-    let found = api
-        .client()
-        .await?
-        .get_endpoint(v1::EndpointRef { name: path.endpoint })
-        .await?;
-    Ok(Json(found.into_inner().into()))
+    Ok(Json(api.endpoint(path.endpoint).await?.into()))
 }
 
 /// Change an endpoint's options.

@@ -42,15 +42,31 @@ impl Api {
         Ok(self.client().await?.resolve_branch(request).await?.into_inner())
     }
 
+    pub(super) async fn endpoint(&self, name: String) -> Result<v1::EndpointInfo, Problem> {
+        let request = v1::EndpointRef { name };
+        Ok(self.client().await?.get_endpoint(request).await?.into_inner())
+    }
+
     /// A branch's running endpoints, with the primary first.
     pub(super) async fn running_endpoints(
         &self,
         branch: &v1::BranchInfo,
     ) -> Result<Vec<v1::EndpointInfo>, Problem> {
+        let mut endpoints = self.endpoints(branch, true).await?;
+        endpoints.retain(is_running);
+        Ok(endpoints)
+    }
+
+    /// A branch's endpoints, or only those that are `awake`, with the primary first.
+    pub(super) async fn endpoints(
+        &self,
+        branch: &v1::BranchInfo,
+        awake: bool,
+    ) -> Result<Vec<v1::EndpointInfo>, Problem> {
         let request = v1::ListEndpointsRequest {
             tenant: branch.tenant_name.clone(),
             branch: branch.name.clone(),
-            awake: true,
+            awake,
             ..Default::default()
         };
         let mut endpoints = self
@@ -60,7 +76,7 @@ impl Api {
             .await?
             .into_inner()
             .endpoints;
-        endpoints.retain(|endpoint| is_running(endpoint) && endpoint.timeline == branch.timeline);
+        endpoints.retain(|endpoint| endpoint.timeline == branch.timeline);
         endpoints.sort_by_key(|endpoint| endpoint.mode);
         Ok(endpoints)
     }

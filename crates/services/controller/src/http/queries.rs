@@ -207,20 +207,9 @@ async fn endpoint(
     wanted: Option<&str>,
     looks_back: bool,
 ) -> Result<v1::EndpointInfo, Problem> {
-    let request = v1::ListEndpointsRequest {
-        tenant: branch.tenant_name.clone(),
-        branch: branch.name.clone(),
-        ..Default::default()
-    };
-    let mut all = api
-        .client()
-        .await?
-        .list_endpoints(request)
-        .await?
-        .into_inner()
-        .endpoints;
-    all.retain(|found| found.timeline == branch.timeline && wanted.is_none_or(|name| name == found.name));
-    match (all.into_iter().min_by_key(|found| found.mode), wanted) {
+    let mut all = api.endpoints(branch, false).await?;
+    all.retain(|found| wanted.is_none_or(|name| name == found.name));
+    match (all.into_iter().next(), wanted) {
         (Some(found), _) if found.mode() != EndpointMode::Fixed => Ok(found),
         (Some(found), Some(_)) if !looks_back => Ok(found),
         (Some(_), Some(_)) => Err(Problem::invalid("`at` cannot be used with a fixed endpoint")),

@@ -4,17 +4,15 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use lakebed_placement::endpoint::EndpointChange;
-use lakebed_placement::entry::LogEntry;
 use lakebed_placement::replicated::TableChange;
 use lakebed_placement::takeovers::{Pending, TakeoverChange};
 use lakebed_placement::{Change, Outcome};
 use tonic::Status;
 
 use super::TICK;
-use crate::controller::{Controller, PROPOSE_TIMEOUT};
+use crate::controller::Controller;
 use crate::in_use::Members;
 use crate::service::Log;
-use crate::wire;
 
 /// Timelines whose safekeepers are queried concurrently.
 const AT_ONCE: usize = 64;
@@ -31,15 +29,7 @@ pub(super) async fn assign(controller: &Controller, change: EndpointChange) -> R
 
 async fn propose(controller: &Controller, change: TakeoverChange) -> Result<Outcome, Status> {
     let change = TableChange::Takeover(change);
-    let entry = |at_unix_micros| LogEntry::Tables {
-        at_unix_micros,
-        change,
-    };
-    controller
-        .raft
-        .propose_entry(None, entry, PROPOSE_TIMEOUT)
-        .await
-        .map_err(wire::not_proposed)
+    Log::of(controller).append_table_change(change).await
 }
 
 /// Runs while this member manages the cluster.

@@ -141,17 +141,9 @@ pub async fn list_endpoints(
         return Err(Status::invalid_argument("page_token is not from this list"));
     }
     log.look(|state| {
-        let tenant = (!request.tenant.is_empty())
-            .then(|| wire::tenant(state, &request.tenant))
-            .transpose()?;
-        let timeline = match (tenant, request.branch.as_str()) {
-            (_, "") => None,
-            (Some((_, tenant)), branch) => Some(wire::branch(tenant, &wire::name(branch)?)?.0),
-            (None, _) => return Err(Status::invalid_argument("a branch needs a tenant")),
-        };
+        let is_in_scope = wire::scope(state, &request.tenant, &request.branch)?;
         let selected = state.endpoints().filter(|found| {
-            tenant.is_none_or(|(id, _)| id == found.tenant.0)
-                && timeline.is_none_or(|id| id == found.timeline.0)
+            is_in_scope(found.tenant.0, found.timeline.0)
                 && reader.sees(Some(found.tenant.0))
                 && !(request.awake && views.is_suspended(found))
         });

@@ -113,15 +113,15 @@ macro_rules! handle {
     (get_member, $c:tt, $r:tt) => { members::get_member($c.controller, &$c.caller.principal) };
     (recover, $c:tt, $r:tt) => { members::recover($c.controller, $r).await? };
     (remove_controller, $c:tt, $r:tt) => { members::remove_controller($c.controller, $r).await? };
-    (decommission_node, $c:tt, $r:tt) => { nodes::decommission_node($c.controller, $r).await? };
-    (drain_node, $c:tt, $r:tt) => { nodes::drain_node($c.controller, $r).await? };
-    (drain_safekeeper, $c:tt, $r:tt) => { nodes::drain_safekeeper($c.controller, $r).await? };
+    (decommission_node, $c:tt, $r:tt) => { nodes::decommission_node($c.log, $c.views, $r).await? };
+    (drain_node, $c:tt, $r:tt) => { nodes::drain_node($c.log, $c.views, $r).await? };
+    (drain_safekeeper, $c:tt, $r:tt) => { nodes::drain_safekeeper($c.log, $c.views, $r).await? };
     (rebalance, $c:tt, $r:tt) => { nodes::rebalance($c.log, $c.views, $r).await? };
     (register_node, $c:tt, $r:tt) => { nodes::register_node($c.controller, $r).await? };
     (report_health, $c:tt, $r:tt) => { nodes::report_health($c.controller, $r).await? };
     (cancel_operation, $c:tt, $r:tt) => { operations::cancel_operation($c.controller, &$c.caller.principal, $r).await? };
-    (get_operation, $c:tt, $r:tt) => { operations::get_operation($c.controller, &$c.caller.principal, $r).await? };
-    (list_operations, $c:tt, $r:tt) => { operations::list_operations($c.controller, &$c.caller.principal, $r).await? };
+    (get_operation, $c:tt, $r:tt) => { operations::get_operation($c.log, &$c.caller.principal, $r).await? };
+    (list_operations, $c:tt, $r:tt) => { operations::list_operations($c.log, &$c.caller.principal, $r).await? };
     (reset_branch, $c:tt, $r:tt) => { restore::reset_branch($c.controller, $r).await? };
     (restore_branch, $c:tt, $r:tt) => { restore::restore_branch($c.controller, $r).await? };
     (abort_safekeeper_change, $c:tt, $r:tt) => { safekeepers::abort_safekeeper_change($c.log, $c.nodes, $r).await? };
@@ -131,10 +131,10 @@ macro_rules! handle {
         safekeepers::report_caught_up($c.log, $r).await.map(|()| v1::ReportCaughtUpResponse {})?
     };
     (report_settled, $c:tt, $r:tt) => {
-        safekeepers::report_settled($c.controller, $r).await.map(|()| v1::ReportSettledResponse {})?
+        safekeepers::report_settled($c.log, &$c.controller.metrics, $r).await.map(|()| v1::ReportSettledResponse {})?
     };
     (abort_split, $c:tt, $r:tt) => { shards::abort_split($c.log, $c.views, $r).await? };
-    (move_shard, $c:tt, $r:tt) => { shards::move_shard($c.controller, $r).await? };
+    (move_shard, $c:tt, $r:tt) => { shards::move_shard($c.log, $c.views, $r).await? };
     (split_tenant, $c:tt, $r:tt) => { shards::split_tenant($c.log, $c.views, $r).await? };
     (create_snapshot, $c:tt, $r:tt) => { snapshots::create_snapshot($c.log, $c.views, $c.points, $r).await? };
     (delete_snapshot, $c:tt, $r:tt) => { snapshots::delete_snapshot($c.log, $c.views, $c.calls, $c.config, $r).await? };
@@ -145,10 +145,10 @@ macro_rules! handle {
     (get_status, $c:tt, $r:tt) => { status::get_status($c.controller, &$c.caller.principal, $r).await };
     (create_tenant, $c:tt, $r:tt) => { tenants::create_tenant($c.controller, $r).await? };
     (finish_import, $c:tt, $r:tt) => { tenants::finish_import($c.controller, $r).await? };
-    (protect_tenant, $c:tt, $r:tt) => { tenants::protect_tenant($c.controller, $c.changing_settings, $r).await? };
-    (set_image_bounds, $c:tt, $r:tt) => { tenants::set_image_bounds($c.controller, $c.changing_settings, $r).await? };
-    (set_retention, $c:tt, $r:tt) => { tenants::set_retention($c.controller, $c.changing_settings, $r).await? };
-    (set_secondaries, $c:tt, $r:tt) => { tenants::set_secondaries($c.controller, $c.changing_settings, $r).await? };
+    (protect_tenant, $c:tt, $r:tt) => { tenants::protect_tenant($c.log, $c.views, $c.changing_settings, $r).await? };
+    (set_image_bounds, $c:tt, $r:tt) => { tenants::set_image_bounds($c.log, $c.views, $c.changing_settings, $r).await? };
+    (set_retention, $c:tt, $r:tt) => { tenants::set_retention($c.log, $c.views, $c.changing_settings, $r).await? };
+    (set_secondaries, $c:tt, $r:tt) => { tenants::set_secondaries($c.log, $c.views, $c.changing_settings, $r).await? };
     (update_tenant, $c:tt, $r:tt) => { tenants::update_tenant($c.controller, $c.changing_settings, $r).await? };
     (create_token, $c:tt, $r:tt) => { tokens::create_token($c.log, $c.signing, &$c.caller.principal, $r).await? };
     (get_compute_token, $c:tt, $r:tt) => {
@@ -195,7 +195,7 @@ macro_rules! unpack {
         $r
     };
     (resolve_lake_endpoint, $r:tt) => {{
-        workers::check_epoch(&$r)?;
+        lakebed_controller_core::jobs::check_epoch(&$r)?;
         $r.into_inner()
     }};
     ($method:ident, $r:tt) => {

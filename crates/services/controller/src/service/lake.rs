@@ -197,19 +197,10 @@ pub async fn list_jobs(
         return Err(Status::invalid_argument("page_token is not from this list"));
     }
     log.look(|state| {
-        let tenant = (!request.tenant.is_empty())
-            .then(|| wire::tenant(state, &request.tenant))
-            .transpose()?;
-        let timeline = match (tenant, request.branch.as_str()) {
-            (_, "") => None,
-            (Some((_, tenant)), branch) => Some(wire::branch(tenant, &wire::name(branch)?)?.0),
-            (None, _) => return Err(Status::invalid_argument("a branch needs a tenant")),
-        };
-        let selected = state.jobs().filter(|(_, job)| {
-            tenant.is_none_or(|(id, _)| id == job.tenant)
-                && timeline.is_none_or(|id| id == job.timeline)
-                && reader.sees(Some(job.tenant))
-        });
+        let is_in_scope = wire::scope(state, &request.tenant, &request.branch)?;
+        let selected = state
+            .jobs()
+            .filter(|(_, job)| is_in_scope(job.tenant, job.timeline) && reader.sees(Some(job.tenant)));
         let items = selected.map(|found| (found.0.to_string(), found)).collect();
         let (jobs, next_page_token) = lists::page(items, request.page_size, &request.page_token, |found| {
             describe_job(views, state, found, Detail::Summary)

@@ -6,6 +6,7 @@ use lakebed_auth::Authority;
 use lakebed_blobstore::BlobStore;
 use lakebed_placement::access::AuditRecord;
 use lakebed_placement::entry::{LogEntry, UpgradeStep};
+use lakebed_placement::operation::{Operation, OperationId};
 use lakebed_placement::records::{RECORD_FORMAT, RecordChange};
 use lakebed_placement::replicated::{TABLE_FORMAT, TableChange};
 use lakebed_placement::versions::BRANCH_VERSION_FORMAT;
@@ -57,10 +58,46 @@ impl<'a> Log<'a> {
         Ok(outcome)
     }
 
+    /// Fails at once if this controller no longer leads.
+    pub async fn propose_in_term(self, command: Command) -> Result<Outcome> {
+        let term = Some(self.0.raft_status().term);
+        let proposed = self.0.raft.propose_in(term, command, PROPOSE_TIMEOUT).await;
+        proposed.map_err(wire::not_proposed)
+    }
+
+    async fn append(self, entry: impl FnOnce(i64) -> LogEntry) -> Result<Outcome> {
+        let proposed = self.0.raft.propose_entry(None, entry, PROPOSE_TIMEOUT).await;
+        proposed.map_err(wire::not_proposed)
+    }
+
+    /// Every controller must read tables.
+    pub async fn append_table_change(self, change: TableChange) -> Result<Outcome> {
+        let entry = |at_unix_micros| LogEntry::Tables {
+            at_unix_micros,
+            change,
+        };
+        self.append(entry).await
+    }
+
+    pub async fn backed_up(self) {
+        self.0.backed_up().await;
+    }
+
     /// Looks at a state that is as new as any answer given before.
     pub async fn look<T>(self, look: impl FnOnce(&State) -> Result<T, Status>) -> Result<T> {
         self.0.read_barrier().await?;
         look(&self.0.raft.state())
+    }
+
+    /// The running and recent operations, as current as a [`look`](Self::look).
+    pub async fn operations(self) -> Result<Vec<Operation>> {
+        self.0.read_barrier().await?;
+        Ok(crate::operations::all(self.0))
+    }
+
+    /// Whether an operation survives its leader.
+    pub fn stores(self, id: OperationId) -> bool {
+        self.0.raft.tables().operations().get(id).is_some()
     }
 
     /// Refuses unless every controller and storage node can handle a branch with its own version.
@@ -95,8 +132,7 @@ impl<'a> Log<'a> {
             timeline,
             step,
         };
-        let proposed = self.0.raft.propose_entry(None, entry, PROPOSE_TIMEOUT).await;
-        proposed.map(drop).map_err(wire::not_proposed)
+        self.append(entry).await.map(drop)
     }
 
     /// The other controllers that are not known to read a format, as a message names them.
@@ -130,8 +166,7 @@ impl<'a> Log<'a> {
             at_unix_micros,
             change: RecordChange::Begin,
         };
-        let proposed = self.0.raft.propose_entry(None, entry, PROPOSE_TIMEOUT).await;
-        proposed.map(drop).map_err(wire::not_proposed)
+        self.append(entry).await.map(drop)
     }
 
     /// For a released operation, which must also work during a rolling upgrade. A reset that lacks its record asks for the source.
@@ -152,15 +187,7 @@ impl<'a> Log<'a> {
         if self.state().cluster.is_none() || !self.controllers_before(TABLE_FORMAT).is_empty() {
             return Ok(false);
         }
-        let entry = |at_unix_micros| LogEntry::Tables {
-            at_unix_micros,
-            change: TableChange::Begin,
-        };
-        self.0
-            .raft
-            .propose_entry(None, entry, PROPOSE_TIMEOUT)
-            .await
-            .map_err(wire::not_proposed)?;
+        self.append_table_change(TableChange::Begin).await?;
         Ok(true)
     }
 
@@ -171,8 +198,7 @@ impl<'a> Log<'a> {
             at_unix_micros,
             change,
         };
-        let proposed = self.0.raft.propose_entry(None, entry, PROPOSE_TIMEOUT).await;
-        let outcome = proposed.map_err(wire::not_proposed)?;
+        let outcome = self.append(entry).await?;
         self.0.backed_up().await;
         Ok(outcome)
     }

@@ -3,6 +3,7 @@
 use lakebed_blobstore::address::is_same_store;
 use lakebed_control_client::controller::{version_from_wire, version_to_wire};
 use lakebed_controller_core::health::Process;
+use lakebed_controller_core::inventory::role_name;
 use lakebed_controller_core::nodes::protocol_in_use;
 use lakebed_controller_core::roster;
 use lakebed_controller_core::standing::Standing;
@@ -13,8 +14,6 @@ use lakebed_transport::version::{OLDEST_PROTOCOL, PROTOCOL, negotiate};
 use lakebed_types::NodeId;
 use tonic::Status;
 
-use super::inventory::role_name;
-use super::status::registered_nodes;
 use super::{Log, Result, Views};
 use crate::controller::Controller;
 use crate::raft_node::unix_micros;
@@ -122,7 +121,8 @@ pub async fn report_health(controller: &Controller, report: v1::HealthReport) ->
 }
 
 pub async fn drain_safekeeper(
-    controller: &Controller,
+    log: Log<'_>,
+    views: Views<'_>,
     request: v1::DrainSafekeeperRequest,
 ) -> Result<v1::DrainSafekeeperResponse> {
     let v1::DrainSafekeeperRequest {
@@ -131,52 +131,35 @@ pub async fn drain_safekeeper(
         lost,
     } = request;
     let node = NodeId(node_id);
-    controller.active().await?;
     if lost {
-        check_silent(controller, node)?;
+        views.check_silent(node).await?;
     }
-    Log::of(controller)
-        .commit(Command::DrainSafekeeper { node, draining, lost })
+    log.commit(Command::DrainSafekeeper { node, draining, lost })
         .await?;
     tracing::info!(%node, draining, lost, "safekeeper decommissioning state changed");
     Ok(v1::DrainSafekeeperResponse {})
 }
 
-fn check_silent(controller: &Controller, node: NodeId) -> Result<()> {
-    // Another node may have taken over its address.
-    let has_address = controller.raft.state().address(node).is_some();
-    let was_heard = controller.core().nodes.report(node).is_some();
-    match has_address && was_heard && !controller.condition(node).is_down() {
-        true => Err(Status::failed_precondition(format!(
-            "node {node} sent a heartbeat recently, so it is not lost: leave out --lost, or stop it and try again once `lakebed status` shows it as down"
-        ))),
-        false => Ok(()),
-    }
-}
-
 pub async fn drain_node(
-    controller: &Controller,
+    log: Log<'_>,
+    views: Views<'_>,
     request: v1::DrainNodeRequest,
 ) -> Result<v1::RegisteredNode> {
-    evacuate(
-        controller,
-        NodeId(request.node_id),
-        request.draining.then_some(Evacuation::Drain),
-    )
-    .await
+    let evacuation = request.draining.then_some(Evacuation::Drain);
+    evacuate(log, views, NodeId(request.node_id), evacuation).await
 }
 
 pub async fn decommission_node(
-    controller: &Controller,
+    log: Log<'_>,
+    views: Views<'_>,
     request: v1::DecommissionNodeRequest,
 ) -> Result<v1::RegisteredNode> {
-    let log = Log::of(controller);
     let node = NodeId(request.node_id);
     let role = log
         .look(|state| Ok(state.nodes.get(&node).map(|known| known.role)))
         .await?;
     if request.lost {
-        check_silent(controller, node)?;
+        views.check_silent(node).await?;
         if role == Some(NodeRole::Safekeeper) {
             log.propose(Command::DrainSafekeeper {
                 node,
@@ -186,22 +169,25 @@ pub async fn decommission_node(
             .await?;
         }
     }
-    evacuate(controller, node, Some(Evacuation::Decommission)).await
+    evacuate(log, views, node, Some(Evacuation::Decommission)).await
 }
 
 async fn evacuate(
-    controller: &Controller,
+    log: Log<'_>,
+    views: Views<'_>,
     node: NodeId,
     evacuation: Option<Evacuation>,
 ) -> Result<v1::RegisteredNode> {
-    Log::of(controller)
-        .propose(Change::Evacuate { node, evacuation })
-        .await?;
+    log.propose(Change::Evacuate { node, evacuation }).await?;
     tracing::info!(%node, ?evacuation, "a node's evacuation state changed");
-    let found = registered_nodes(controller, &controller.raft.state())
+    let nodes = {
+        let state = log.state();
+        views.node_reports(&state).list(&state, true)
+    };
+    let found = nodes
         .into_iter()
         .find(|known| known.node.as_ref().is_some_and(|at| at.node_id == node.0));
-    controller.backed_up().await;
+    log.backed_up().await;
     found.ok_or_else(|| wire::rejected(&Rejection::UnknownNode(node)))
 }
 

@@ -3,18 +3,16 @@
 //! A call records what is wanted and answers; the reconciler and the branch's proposer do the rest. Every call may be
 //! repeated: what is already so is answered, not refused.
 
-use std::collections::BTreeSet;
-
 use futures::future::join_all;
-use lakebed_placement::apply::{JOIN_DEADLINE_SECONDS, JOIN_WITHIN_BYTES};
-use lakebed_placement::{Command, State, Tenant, Timeline, choose};
+use lakebed_controller_core::safekeepers::{MembershipChange, awaits_learners, awaits_settling};
+use lakebed_placement::{Command, State, Tenant, Timeline};
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Generation, NodeId, TenantId, TimelineId};
 use tonic::{Code, Status};
 
 use super::{Log, Result, Views};
-use crate::controller::Controller;
+use crate::metrics::Metrics;
 use crate::nodes::Nodes;
 use crate::raft_node::unix_micros;
 use crate::reconciler::PEER_PATIENCE;
@@ -41,46 +39,10 @@ pub async fn change_safekeepers(
     request: v1::ChangeSafekeepersRequest,
 ) -> Result<v1::SafekeepersInfo> {
     let names = (request.tenant.as_str(), request.branch.as_str());
-    let wanted = wanted(&request)?;
-    let limits = limits(&request);
-    let command = look_at_branch(log, names, |state, (tenant, _), (timeline, found)| {
-        let set = &found.safekeepers;
-        let joining = found.joining.as_ref().map(|joining| &joining.safekeepers);
-        let to_follow = set.next.as_ref().or(joining);
-        let safekeepers = match wanted {
-            Wanted::Set(wanted) => wanted,
-            Wanted::Without(node) => match to_follow {
-                // A repeat, while the first one is under way.
-                Some(next) if !next.contains(&node) => next.clone(),
-                _ => {
-                    let there = |node| views.is_up(node);
-                    choose::replacement(state, found, node, there).map_err(wire::cannot_place)?
-                }
-            },
-        };
-        let done = to_follow.is_none() && set.current == safekeepers;
-        if done || to_follow == Some(&safekeepers) {
-            return Ok(None);
-        }
-        let generation = set.generation;
-        Ok(Some(if safekeepers.is_subset(&set.current) {
-            Command::ChangeSafekeepers {
-                tenant,
-                timeline,
-                generation,
-                safekeepers,
-            }
-        } else {
-            let (within_bytes, until_unix_micros) = limits;
-            Command::LetJoin {
-                tenant,
-                timeline,
-                generation,
-                safekeepers,
-                within_bytes,
-                until_unix_micros,
-            }
-        }))
+    let change = MembershipChange::new(&request, unix_micros())?;
+    let command = look_at_branch(log, names, |state, (tenant, _), timeline| {
+        let command = change.command(state, tenant, timeline, |node| views.is_up(node));
+        command.map_err(wire::cannot_place)
     });
     if let Some(command) = command.await? {
         tracing::info!(tenant = names.0, branch = names.1, command = %serde_json::json!(command), "changing safekeepers");
@@ -115,19 +77,15 @@ pub async fn abort_safekeeper_change(
     get_safekeepers(log, nodes, names).await
 }
 
-pub async fn report_settled(controller: &Controller, request: v1::ReportSettledRequest) -> Result<()> {
-    let log = Log::of(controller);
+pub async fn report_settled(
+    log: Log<'_>,
+    metrics: &Metrics,
+    request: v1::ReportSettledRequest,
+) -> Result<()> {
     let named = convert::timeline(request.timeline.as_ref());
     let (tenant, timeline) = named.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let generation = Generation(request.generation);
-    let news = log.look(|state| {
-        let found = state
-            .tenants
-            .get(&tenant)
-            .and_then(|tenant| tenant.timelines.get(&timeline));
-        // Repeated by every compute: not worth an entry in the log.
-        Ok(found.is_some_and(|found| found.safekeepers.generation == generation && !found.has_settled()))
-    });
+    let news = log.look(|state| Ok(awaits_settling(state, tenant, timeline, generation)));
     if news.await? {
         log.propose(Command::SafekeepersSettled {
             tenant,
@@ -136,7 +94,7 @@ pub async fn report_settled(controller: &Controller, request: v1::ReportSettledR
         })
         .await?;
         tracing::info!(%tenant, %timeline, %generation, "safekeeper membership generation took effect");
-        controller.metrics.safekeepers_settled.inc();
+        metrics.safekeepers_settled.inc();
     }
     Ok(())
 }
@@ -145,16 +103,7 @@ pub async fn report_caught_up(log: Log<'_>, request: v1::ReportCaughtUpRequest) 
     let named = convert::timeline(request.timeline.as_ref());
     let (tenant, timeline) = named.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let attempt = request.attempt;
-    let news = log.look(|state| {
-        let found = state
-            .tenants
-            .get(&tenant)
-            .and_then(|tenant| tenant.timelines.get(&timeline));
-        let joining = found.and_then(|found| found.joining.as_ref());
-        // One that is being emptied since does not join any more: the reconciler gives the change up.
-        let emptied = |found: &Timeline| found.learners().iter().any(|node| state.is_draining(*node));
-        Ok(joining.is_some_and(|joining| joining.attempt == attempt) && !found.is_some_and(emptied))
-    });
+    let news = log.look(|state| Ok(awaits_learners(state, tenant, timeline, attempt)));
     if news.await? {
         log.propose(Command::CaughtUp {
             tenant,
@@ -235,39 +184,5 @@ async fn ask(nodes: &Nodes, known: v1::SafekeeperInfo, timeline: &v1::TimelineRe
             away: true,
             ..known
         },
-    }
-}
-
-/// How far behind who joins may be, and until when it is to have caught up.
-fn limits(request: &v1::ChangeSafekeepersRequest) -> (u64, i64) {
-    let within = match request.within_bytes {
-        0 => JOIN_WITHIN_BYTES,
-        within => within,
-    };
-    let seconds = match request.deadline_seconds {
-        0 => JOIN_DEADLINE_SECONDS,
-        seconds => seconds,
-    };
-    let deadline = i64::from(seconds).saturating_mul(1_000_000);
-    (within, unix_micros().saturating_add(deadline))
-}
-
-/// What a request asks for.
-enum Wanted {
-    Set(BTreeSet<NodeId>),
-    Without(NodeId),
-}
-
-fn wanted(request: &v1::ChangeSafekeepersRequest) -> Result<Wanted> {
-    let set: BTreeSet<NodeId> = request.safekeepers.iter().copied().map(NodeId).collect();
-    match (set.is_empty(), request.replace) {
-        (false, 0) if set.len() < request.safekeepers.len() => {
-            Err(Status::invalid_argument("a safekeeper is named twice"))
-        }
-        (false, 0) => Ok(Wanted::Set(set)),
-        (true, node) if node != 0 => Ok(Wanted::Without(NodeId(node))),
-        _ => Err(Status::invalid_argument(
-            "specify either the new set of safekeepers or the one to replace",
-        )),
     }
 }

@@ -1,13 +1,14 @@
 //! Creating a tenant, the end of its import, and what is set for it.
 
 use lakebed_control_client::tenant::{merge_images, merge_retention};
+use lakebed_controller_core::tenants::{check_equal, reads_updates, shard_count};
 use lakebed_placement::encryption::EncryptionChange;
 use lakebed_placement::entry::{LogEntry, TENANT_UPDATE_FORMAT, TenantUpdate};
 use lakebed_placement::{
     Change, Command, Rejection, Retention, State, Tenant, TenantState, TimelineState, choose,
 };
 use lakebed_proto::{convert, v1};
-use lakebed_types::{Lsn, ShardCount, TenantId, TimelineId};
+use lakebed_types::{Lsn, TenantId, TimelineId};
 use tokio::sync::Mutex;
 use tonic::Status;
 
@@ -30,12 +31,9 @@ pub async fn create_tenant_as(
     wrap: impl FnOnce(Command) -> Command,
 ) -> Result<v1::CreateTenantResponse> {
     let (name, branch) = (wire::name(&request.name)?, wire::branch_name(&request.branch)?);
-    let count = match request.shards {
-        0 => ShardCount::new(controller.config.default_shards),
-        shards => u8::try_from(shards).ok().and_then(ShardCount::new),
-    };
-    let count = count.ok_or_else(|| {
-        Status::invalid_argument(format!("{} shards: a tenant has 1 to 128", request.shards))
+    let count = shard_count(match request.shards {
+        0 => controller.config.default_shards.into(),
+        shards => shards,
     })?;
     let safekeepers = match request.safekeepers {
         0 => usize::from(controller.config.default_safekeepers),
@@ -161,7 +159,8 @@ fn may_log_updates(controller: &Controller) -> Result<bool> {
 }
 
 pub async fn set_retention(
-    controller: &Controller,
+    log: Log<'_>,
+    views: Views<'_>,
     changing_settings: &Mutex<()>,
     request: v1::SetRetentionRequest,
 ) -> Result<v1::TenantInfo> {
@@ -171,11 +170,12 @@ pub async fn set_retention(
         .ok_or_else(|| Status::invalid_argument("the message lacks its field 'retention'"))?;
     let retention = wire::retention(retention)?;
     let set = |tenant| Command::SetRetention { tenant, retention };
-    set_for_tenant(controller, changing_settings, &request.tenant, set).await
+    set_for_tenant(log, views, changing_settings, &request.tenant, set).await
 }
 
 pub async fn set_image_bounds(
-    controller: &Controller,
+    log: Log<'_>,
+    views: Views<'_>,
     changing_settings: &Mutex<()>,
     request: v1::SetImageBoundsRequest,
 ) -> Result<v1::TenantInfo> {
@@ -183,31 +183,30 @@ pub async fn set_image_bounds(
     let images = images.ok_or_else(|| Status::invalid_argument("the message lacks its field 'images'"))?;
     let images = convert::image_bounds(Some(images));
     let set = |tenant| Command::SetImageBounds { tenant, images };
-    set_for_tenant(controller, changing_settings, &request.tenant, set).await
+    set_for_tenant(log, views, changing_settings, &request.tenant, set).await
 }
 
 /// Changes a setting of a tenant, by name or id; the answer has it.
 pub async fn set_for_tenant(
-    controller: &Controller,
+    log: Log<'_>,
+    views: Views<'_>,
     changing_settings: &Mutex<()>,
     name_or_id: &str,
     command: impl FnOnce(TenantId) -> Command,
 ) -> Result<v1::TenantInfo> {
-    let tenant = Log::of(controller).tenant_id(name_or_id).await?;
+    let tenant = log.tenant_id(name_or_id).await?;
     let command = command(tenant);
     tracing::info!(tenant = name_or_id, command = %serde_json::json!(command), "changing a tenant setting");
     let settings = changing_settings.lock().await;
-    // Fails at once if the leader has changed during the wait.
-    let term = Some(controller.raft_status().term);
-    let proposed = controller.raft.propose_in(term, command, PROPOSE_TIMEOUT).await;
+    log.propose_in_term(command).await?;
     drop(settings);
-    proposed.map_err(wire::not_proposed)?;
-    controller.backed_up().await;
-    Views::of(controller).get_tenant(&tenant.to_string()).await
+    log.backed_up().await;
+    views.get_tenant(&tenant.to_string()).await
 }
 
 pub async fn set_secondaries(
-    controller: &Controller,
+    log: Log<'_>,
+    views: Views<'_>,
     changing_settings: &Mutex<()>,
     request: v1::SetTenantSecondariesRequest,
 ) -> Result<v1::TenantInfo> {
@@ -218,7 +217,7 @@ pub async fn set_secondaries(
         }
         .into()
     };
-    set_for_tenant(controller, changing_settings, &request.tenant, set).await
+    set_for_tenant(log, views, changing_settings, &request.tenant, set).await
 }
 
 pub async fn finish_import(
@@ -264,7 +263,8 @@ pub async fn finish_import_as(
 }
 
 pub async fn protect_tenant(
-    controller: &Controller,
+    log: Log<'_>,
+    views: Views<'_>,
     changing_settings: &Mutex<()>,
     request: v1::ProtectTenantRequest,
 ) -> Result<v1::TenantInfo> {
@@ -276,18 +276,7 @@ pub async fn protect_tenant(
         }
         .into()
     };
-    set_for_tenant(controller, changing_settings, &request.tenant, protect).await
-}
-
-/// A controller stops at a log entry that it cannot read. That is risked only for a minority that is down anyway.
-/// `None` if too few have said what they read.
-fn reads_updates(voters: &[u64], learners: &[u64], format: impl Fn(&u64) -> Option<u32>) -> Option<bool> {
-    let mut known = voters.iter().chain(learners).filter_map(&format);
-    if known.any(|format| format < TENANT_UPDATE_FORMAT) {
-        return Some(false);
-    }
-    let has_majority = 2 * voters.iter().filter_map(&format).count() > voters.len();
-    (has_majority && learners.iter().all(|id| format(id).is_some())).then_some(true)
+    set_for_tenant(log, views, changing_settings, &request.tenant, protect).await
 }
 
 /// Completes the settings of which a request gives only a part.
@@ -306,41 +295,6 @@ fn merge(state: &State, request: &v1::UpdateTenantRequest) -> Result<(TenantId, 
     Ok((id, update))
 }
 
-/// Whether a request is the one that created the tenant, as far as it says.
-fn check_equal(
-    tenant: &Tenant,
-    branch: &lakebed_placement::Name,
-    request: &v1::CreateTenantRequest,
-) -> Result<()> {
-    if request.shards != 0 && request.shards as usize != tenant.shards.len() {
-        return Err(Status::already_exists(format!(
-            "tenant '{}' already exists, with {} shards",
-            tenant.name,
-            tenant.shards.len()
-        )));
-    }
-    let key = tenant.encryption.as_ref().map(|known| &known.key.uri);
-    let is_leaving = tenant.state == TenantState::Deleting;
-    if !request.encryption_key.is_empty() && key != Some(&request.encryption_key) && !is_leaving {
-        let (how, command) = match key {
-            Some(key) => (format!("under the key {key}"), "rotate-key"),
-            None => ("without encryption".to_owned(), "encrypt"),
-        };
-        return Err(Status::already_exists(format!(
-            "tenant '{}' already exists, {how}; see `lakebed tenant {command} --help`",
-            tenant.name
-        )));
-    }
-    // A tenant that is being deleted has no branches; its state tells enough.
-    if tenant.state == TenantState::Importing && !tenant.branches.contains_key(branch) {
-        return Err(Status::already_exists(format!(
-            "tenant '{}' already exists, with another first branch",
-            tenant.name
-        )));
-    }
-    Ok(())
-}
-
 fn answer(state: &State, tenant: (TenantId, &Tenant), existed: bool) -> v1::CreateTenantResponse {
     // Branches that were detached have no parent either, and are younger.
     let roots = tenant
@@ -356,19 +310,5 @@ fn answer(state: &State, tenant: (TenantId, &Tenant), existed: bool) -> v1::Crea
         tenant: Some(wire::tenant_info(state, tenant.0, tenant.1)),
         branch: root.map(|(id, timeline)| wire::branch_info(state, tenant, (*id, timeline))),
         existed,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn an_older_controller_or_an_unknown_majority_rules_out_the_new_format() {
-        let allows =
-            |formats: [Option<u32>; 4]| super::reads_updates(&[0, 1, 2], &[3], |id| formats[*id as usize]);
-        assert_eq!(allows([Some(6), Some(7), None, Some(6)]), Some(true));
-        assert_eq!(allows([Some(6), Some(6), Some(6), None]), None);
-        assert_eq!(allows([Some(6), None, None, Some(6)]), None);
-        assert_eq!(allows([Some(6), Some(6), Some(5), None]), Some(false));
-        assert_eq!(allows([Some(6), Some(6), Some(6), Some(4)]), Some(false));
     }
 }

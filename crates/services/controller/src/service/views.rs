@@ -1,8 +1,9 @@
 //! Describes tenants, branches and endpoints, from the state and from what the leader has heard. Changes nothing.
 
 use lakebed_control_client::controller::Client;
-use lakebed_controller_core::drain;
 use lakebed_controller_core::progress::{Progress, progress};
+use lakebed_controller_core::status::nodes::NodeReports;
+use lakebed_controller_core::{drain, tenants};
 use lakebed_lake_spec::State as JobState;
 use lakebed_page_client::configuration::Stored;
 use lakebed_placement::endpoint::Located;
@@ -28,6 +29,19 @@ impl<'a> Views<'a> {
 
     pub fn conditions(self, state: &State) -> Conditions {
         self.0.conditions(state)
+    }
+
+    pub fn node_reports(self, state: &State) -> NodeReports {
+        NodeReports::new(&self.0.core().nodes, state, self.0.config.timeouts())
+    }
+
+    pub async fn check_silent(self, node: NodeId) -> Result<()> {
+        self.0.active().await?;
+        self.0.decide(|core, state| core.nodes.check_silent(state, node))
+    }
+
+    pub fn check_shard_target(self, node: NodeId) -> Result<()> {
+        tenants::check_shard_target(&self.0.core(), node)
     }
 
     pub fn is_up(self, node: NodeId) -> bool {

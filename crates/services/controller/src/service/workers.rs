@@ -1,14 +1,14 @@
 //! What lake workers ask of the controllers: their jobs, the way to a compute, and the steps of a masked copy.
 
-use lakebed_controller_core::{progress, roster};
-use lakebed_lake_spec::{Spec, Status as JobStatus};
+use lakebed_controller_core::jobs::{copy_tenant, last_step, storable, tenant_to_create};
+use lakebed_controller_core::roster;
+use lakebed_lake_spec::Status as JobStatus;
 use lakebed_placement::endpoint::Options;
-use lakebed_placement::lake::{COPY_BRANCH, Claim, CopyState, CopyStep, Job, LakeChange, LakeRejection};
-use lakebed_placement::{Command, Name, Outcome, State, TenantState};
+use lakebed_placement::lake::{Claim, CopyStep, Job, LakeChange, LakeRejection};
+use lakebed_placement::{Command, Name, Outcome, State};
 use lakebed_proto::v1;
 use lakebed_proto::v1::advance_lake_copy_request::{Imported, Step};
 use lakebed_transport::Caller;
-use lakebed_types::{Epoch, Generation, TenantId};
 use tonic::{Code, Status};
 
 use super::lake::USE_POLICY;
@@ -22,36 +22,9 @@ use crate::wire::{endpoints, lake};
 use crate::{random, wire};
 
 const MAX_VERSION_BYTES: usize = 100;
-/// The error of a failed copy as JSON. It must fit in a command.
-const MAX_REASON_BYTES: usize = 250 << 10;
 
 fn claimed(state: &State, claim: Claim) -> Result<(&Name, &Job)> {
     state.claimed_job(claim).map_err(lake::refused)
-}
-
-/// Keeps a worker that knows no epochs from the compute of a recovered job: its export would keep the discarded commits.
-pub fn check_epoch(request: &tonic::Request<v1::ResolveLakeEndpointRequest>) -> Result<()> {
-    let generation = request.get_ref().claim.map_or(0, |claim| claim.generation);
-    if lakebed_proto::epoch::of(request)? < Epoch::of(Generation(generation)) {
-        return Err(Status::failed_precondition(
-            "the job's branch was recovered from object storage, which this lake worker's release cannot handle; upgrade the worker",
-        ));
-    }
-    Ok(())
-}
-
-/// As much of the error of a failed copy as can be stored.
-fn storable(reason: String) -> String {
-    let status = JobStatus {
-        error: Some(reason),
-        ..JobStatus::default()
-    };
-    let mut reason = status.bounded().error.unwrap_or_default();
-    while lake::json(&reason).len() > MAX_REASON_BYTES {
-        reason.truncate(reason.floor_char_boundary(reason.len() / 10 * 9));
-        reason.push('…');
-    }
-    reason
 }
 
 pub async fn register_worker(
@@ -191,7 +164,8 @@ pub async fn advance_copy(
         Some(Step::CreateTenant(_)) => created = Some(create_copy_tenant(controller, claim).await?),
         Some(Step::Imported(imported)) => finish_copy_import(controller, claim, imported).await?,
         Some(Step::Publish(_)) => {
-            let step = last_step(controller, claim).await?;
+            let step = log.look(|state| last_step(&controller.core().workers, claimed(state, claim)?.1));
+            let step = step.await?;
             audited_step(controller, caller, claim, step, "copy completed").await?;
         }
         Some(Step::Fail(reason)) => {
@@ -212,22 +186,6 @@ async fn first_step(log: Log<'_>, points: BranchPoints<'_>, claim: Claim) -> Res
         lsn: points.find(&lineage, tenant, timeline, At::Head).await?.lsn,
         endpoint_id: random::number().map_err(|error| Status::internal(error.to_string()))?,
     })
-}
-
-/// The worker repeats its request until its last report has reached this leader, so no notice is lost.
-async fn last_step(controller: &Controller, claim: Claim) -> Result<CopyStep> {
-    Log::of(controller)
-        .look(|state| {
-            let (_, job) = claimed(state, claim)?;
-            let summary = match job.copy {
-                CopyState::Running(Some(_)) => progress::summary(&controller.core().workers, job),
-                // The step is repeated or out of order.
-                _ => Some(Vec::new()),
-            };
-            let unreported = || Status::unavailable("the worker has not reported that the copy is complete");
-            summary.map(CopyStep::Publish).ok_or_else(unreported)
-        })
-        .await
 }
 
 /// Takes a step only once the audit log has it.
@@ -266,44 +224,10 @@ async fn audited_step(
     outcome.map(drop)
 }
 
-/// The tenant that a running copy has created, if any.
-fn copy_tenant(state: &State, claim: Claim) -> Result<Option<TenantId>> {
-    match claimed(state, claim)?.1.copy {
-        CopyState::Running(tenant) => Ok(tenant),
-        _ => Err(lake::refused(LakeRejection::OutOfOrder)),
-    }
-}
-
 async fn create_copy_tenant(controller: &Controller, claim: Claim) -> Result<v1::CreateTenantResponse> {
     controller.read_barrier().await?;
     let request = controller.wait_until("the deletion of an earlier tenant of that name", |state, _| {
-        let (job, own) = (claimed(state, claim)?.1, copy_tenant(state, claim)?);
-        let (Spec::Copy(copy), Some(source)) = (&job.spec, state.tenants.get(&job.tenant)) else {
-            return Err(lake::refused(LakeRejection::OutOfOrder));
-        };
-        match state.find_tenant(&copy.tenant).filter(|(id, _)| Some(*id) != own) {
-            Some((_, other)) if other.state == TenantState::Deleting => return Ok(None),
-            Some((_, other)) => {
-                return Err(lake::refused(LakeRejection::TenantExists(other.name.clone())));
-            }
-            None => {}
-        }
-        let safekeepers = source
-            .timelines
-            .get(&job.timeline)
-            .map(|found| found.safekeepers.to_stay().len());
-        Ok(Some(v1::CreateTenantRequest {
-            name: copy.tenant.clone(),
-            branch: COPY_BRANCH.to_owned(),
-            shards: source.shards.len() as u32,
-            safekeepers: safekeepers.unwrap_or_default() as u32,
-            retention: None,
-            encryption_key: source
-                .encryption
-                .iter()
-                .map(|known| known.key.uri.as_str())
-                .collect(),
-        }))
+        tenant_to_create(state, claim).map_err(lake::refused)
     });
     let request = request.await?;
     let name = wire::name(&request.name)?;
@@ -311,7 +235,7 @@ async fn create_copy_tenant(controller: &Controller, claim: Claim) -> Result<v1:
     let created = create_tenant_as(controller, request, owned).await?;
     // Another request may have taken the name meanwhile.
     let own = Log::of(controller)
-        .look(|state| copy_tenant(state, claim))
+        .look(|state| copy_tenant(state, claim).map_err(lake::refused))
         .await?;
     match own.zip(created.tenant.as_ref()) {
         Some((own, tenant)) if tenant.tenant == own.0[..] => Ok(created),
@@ -321,7 +245,7 @@ async fn create_copy_tenant(controller: &Controller, claim: Claim) -> Result<v1:
 
 async fn finish_copy_import(controller: &Controller, claim: Claim, imported: Imported) -> Result<()> {
     let tenant = Log::of(controller)
-        .look(|state| copy_tenant(state, claim))
+        .look(|state| copy_tenant(state, claim).map_err(lake::refused))
         .await?;
     let tenant = tenant.ok_or_else(|| lake::refused(LakeRejection::OutOfOrder))?;
     let change = v1::EndpointChange {
@@ -341,21 +265,4 @@ async fn finish_copy_import(controller: &Controller, claim: Claim, imported: Imp
         Command::from(LakeChange::Copy(claim, CopyStep::Import { finish, admin_role }))
     };
     finish_import_as(controller, request, owned).await.map(drop)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_released_worker_gets_no_compute_for_a_recovered_job() {
-        let message = |generation| v1::ResolveLakeEndpointRequest {
-            claim: Some(v1::LakeClaim { job: 1, generation }),
-            target: false,
-        };
-        let recovered = message(Epoch::new(2).first_generation().0 + 1);
-        check_epoch(&tonic::Request::new(message(7))).unwrap();
-        check_epoch(&tonic::Request::new(recovered)).unwrap_err();
-        check_epoch(&lakebed_proto::epoch::request(recovered, Epoch::new(2))).unwrap();
-    }
 }
