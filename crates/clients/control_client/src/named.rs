@@ -3,9 +3,13 @@
 use std::time::Duration;
 
 use lakebed_auth::Role;
+use lakebed_placement::takeovers::Assignment;
+use lakebed_proto::metadata::ASSIGNMENT;
+use lakebed_proto::reason::Reason;
 use lakebed_proto::v1;
 use lakebed_transport::Security;
-use tonic::{Code, Status};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Extensions, Request, Status};
 
 use crate::branch::Branch;
 use crate::controller::{Client, DELETED, told};
@@ -78,10 +82,30 @@ impl Named {
     /// # Errors
     /// There is none of this name, or no controller answers for a minute ([`Unanswered`]).
     pub async fn first_answer_as(&self, read_only: bool) -> anyhow::Result<(Branch, v1::BranchInfo)> {
+        self.retry(read_only, &MetadataMap::new()).await
+    }
+
+    /// As [`first_answer`](Self::first_answer), for a compute that an agent may have started.
+    ///
+    /// # Errors
+    /// Also [`Reason::EndpointMoved`] if the assignment has ended. Controllers of release 0.2.0 ignore it.
+    pub async fn first_answer_under(&self, assignment: Option<&Assignment>) -> anyhow::Result<Branch> {
+        let mut metadata = MetadataMap::new();
+        if let Some(assignment) = assignment {
+            metadata.insert(ASSIGNMENT, assignment.to_string().parse()?);
+        }
+        Ok(self.retry(false, &metadata).await?.0)
+    }
+
+    async fn retry(
+        &self,
+        read_only: bool,
+        metadata: &MetadataMap,
+    ) -> anyhow::Result<(Branch, v1::BranchInfo)> {
         let deadline = tokio::time::Instant::now() + RESOLVE;
         let mut logged = String::new();
         loop {
-            match self.describe(read_only).await {
+            match self.describe(read_only, metadata).await {
                 Ok(found) => return check_token(&found.0, read_only).map(|()| found),
                 Err((error, true)) => return Err(error),
                 Err((error, _)) if tokio::time::Instant::now() > deadline => {
@@ -105,7 +129,19 @@ impl Named {
     /// # Errors
     /// It is another timeline's, or no controller answers for a minute.
     pub async fn still_is(&self, branch: &Branch) -> anyhow::Result<()> {
-        let now = self.first_answer().await?;
+        self.still_is_under(branch, None).await
+    }
+
+    /// As [`still_is`](Self::still_is), and confirms the assignment in the same request.
+    ///
+    /// # Errors
+    /// Also as [`first_answer_under`](Self::first_answer_under).
+    pub async fn still_is_under(
+        &self,
+        branch: &Branch,
+        assignment: Option<&Assignment>,
+    ) -> anyhow::Result<()> {
+        let now = self.first_answer_under(assignment).await?;
         if (now.tenant, now.timeline) != (branch.tenant, branch.timeline) {
             anyhow::bail!(
                 "branch {} was restored, or deleted and recreated, during startup: start again",
@@ -128,19 +164,28 @@ impl Named {
     /// # Errors
     /// The last controller's error, and whether it is permanent.
     pub async fn resolve_as(&self, read_only: bool) -> Result<Branch, (anyhow::Error, bool)> {
-        Ok(self.describe(read_only).await?.0)
+        Ok(self.describe(read_only, &MetadataMap::new()).await?.0)
     }
 
-    async fn describe(&self, read_only: bool) -> Result<(Branch, v1::BranchInfo), (anyhow::Error, bool)> {
+    async fn describe(
+        &self,
+        read_only: bool,
+        metadata: &MetadataMap,
+    ) -> Result<(Branch, v1::BranchInfo), (anyhow::Error, bool)> {
         let request = &v1::ResolveBranchRequest {
             tenant: self.tenant.clone(),
             branch: self.name.clone(),
             read_only,
         };
-        let resolve = |mut client: Client| async move { client.resolve_branch(request.clone()).await };
+        let resolve = |mut client: Client| async move {
+            let request = Request::from_parts(metadata.clone(), Extensions::default(), request.clone());
+            client.resolve_branch(request).await
+        };
         let controllers = Controllers::new(self.controllers.clone());
         let (address, result) = controllers
-            .call_idempotent(ONE_CONTROLLER, resolve, is_deleted)
+            .call_idempotent(ONE_CONTROLLER, resolve, |status| {
+                is_deleted(status) || has_moved(status)
+            })
             .await;
         let (error, permanent) = match result {
             Ok(info) => match Branch::from_wire(&info) {
@@ -150,6 +195,7 @@ impl Named {
             Err(status) => match status.code() {
                 Code::PermissionDenied | Code::Unauthenticated => (told(status).context(Denied), true),
                 _ if is_deleted(&status) => (told(status).context(Deleted), true),
+                _ if has_moved(&status) => (Reason::EndpointMoved.error(status.message()).into(), true),
                 code => (
                     told(status),
                     matches!(code, Code::NotFound | Code::InvalidArgument),
@@ -162,4 +208,8 @@ impl Named {
 
 fn is_deleted(status: &Status) -> bool {
     status.metadata().contains_key(DELETED)
+}
+
+fn has_moved(status: &Status) -> bool {
+    Reason::received(status) == Reason::EndpointMoved
 }

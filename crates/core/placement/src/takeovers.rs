@@ -2,14 +2,67 @@
 //!
 //! A compute keeps its term for life. So the leader records the highest term that the safekeepers report after the takeover, and
 //! the right covers writers up to that term. It never expires, and never extends to a compute that a user starts later.
+//!
+//! An agent's compute confirms its [`Assignment`] after its election, and exits if that has ended. A compute that serves was therefore
+//! elected before the takeover was logged, and the recorded term covers it.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use lakebed_types::{TenantId, Term, TimelineId};
 use serde::{Deserialize, Serialize};
 
 use crate::endpoint::{EndpointChange, EndpointName, Mode};
 use crate::{Name, Outcome, Rejection, State};
+
+/// One period in which an endpoint belongs to an agent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Assignment {
+    endpoint_id: u64,
+    generation: u64,
+    /// A recovery from a backup can repeat a generation.
+    agent: String,
+}
+
+impl Assignment {
+    /// From the endpoint's values at the agent's claim.
+    pub fn new(endpoint_id: u64, generation: u64, agent: &str) -> Assignment {
+        Assignment {
+            endpoint_id,
+            generation,
+            agent: agent.to_owned(),
+        }
+    }
+
+    /// The inverse of `to_string`.
+    pub fn parse(text: &str) -> Option<Assignment> {
+        let (id, rest) = text.split_once('/')?;
+        let (generation, agent) = rest.split_once('/')?;
+        let agent: Name = agent.parse().ok()?;
+        Some(Assignment::new(
+            id.parse().ok()?,
+            generation.parse().ok()?,
+            agent.as_str(),
+        ))
+    }
+
+    /// The present assignment of a timeline's primary.
+    pub fn of_primary(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<Assignment> {
+        let timeline = state.tenants.get(&tenant)?.timelines.get(&timeline)?;
+        let primary = timeline.endpoints.get(timeline.primary()?)?;
+        Some(Assignment::new(
+            primary.id,
+            primary.generation,
+            primary.agent.as_ref()?.as_str(),
+        ))
+    }
+}
+
+impl fmt::Display for Assignment {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}/{}/{}", self.endpoint_id, self.generation, self.agent)
+    }
+}
 
 /// The last takeover of a timeline's primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
