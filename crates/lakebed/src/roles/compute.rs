@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail};
 use lakebed_admin::Health;
 use lakebed_admin::telemetry;
-use lakebed_agent::computes::GIVE_UP_ROOT;
+use lakebed_agent::computes::{ASSIGNMENT_VARIABLE, GIVE_UP_ROOT};
 use lakebed_compute::control_plane::{Follower, Named};
 use lakebed_compute::key_watch::{KeyRevoked, KeyWatch};
 use lakebed_compute::{ComputeConfig, Ended, Sidecar, Unanswered};
@@ -13,6 +13,7 @@ use lakebed_control_client::named::Denied;
 use lakebed_fs::owner::owner_of;
 use lakebed_fs::permissions;
 use lakebed_pghost::installed;
+use lakebed_placement::takeovers::Assignment;
 use lakebed_transport::Security;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
@@ -35,6 +36,14 @@ fn check_directory(config: &ComputeConfig) -> anyhow::Result<()> {
     permissions::check_reachable(&config.dir, &config.run_as, owner)?;
     permissions::check_writable(&config.dir, &config.run_as, owner)?;
     Ok(())
+}
+
+/// The assignment under which an agent has started this process.
+fn assignment() -> anyhow::Result<Option<Assignment>> {
+    let parse = |text: String| {
+        Assignment::parse(&text).with_context(|| format!("{ASSIGNMENT_VARIABLE} is malformed; unset it"))
+    };
+    std::env::var(ASSIGNMENT_VARIABLE).ok().map(parse).transpose()
 }
 
 /// Fails a start as soon as the key is found revoked, and gives that as the reason of any other failure.
@@ -133,8 +142,10 @@ async fn serve(args: ComputeRunArgs, peers: &mut Vec<String>) -> anyhow::Result<
     if let Some(target) = target {
         return compute_replica::run(config, pg_bin_given, (named, target), shutdown, peers).await;
     }
+    let assignment = assignment()?;
+    // This first check spares a successor from being fenced. Only the one after the election is decisive.
     let branch = tokio::select! {
-        branch = named.first_answer() => branch?,
+        branch = named.first_answer_under(assignment.as_ref()) => branch?,
         () = shutdown.cancelled() => return Ok(()),
     };
     peers.extend(branch.safekeepers.values().cloned());
@@ -154,7 +165,12 @@ async fn serve(args: ComputeRunArgs, peers: &mut Vec<String>) -> anyhow::Result<
         true if !error.is::<Unanswered>() => error.context(Unanswered),
         _ => error,
     };
-    let still_named = async { named.still_is(&meant).await.map_err(cured) };
+    let still_named = async {
+        named
+            .still_is_under(&meant, assignment.as_ref())
+            .await
+            .map_err(cured)
+    };
     // It outlasts the shutdown request: a clean stop must follow shards that move.
     let following = CancellationToken::new();
     let followed = tokio::spawn(follower.run(following.clone()));

@@ -8,11 +8,13 @@
 use std::collections::BTreeSet;
 
 use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
+use lakebed_placement::takeovers::Assignment;
 use lakebed_placement::{Name, State, TimelineState};
-use lakebed_proto::reason::Heartbeat;
+use lakebed_proto::reason::{Heartbeat, Reason};
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
-use tonic::Status;
+use lakebed_types::{TenantId, TimelineId};
+use tonic::{Code, Status};
 
 use crate::Leader;
 use crate::agents::Agents;
@@ -319,6 +321,21 @@ pub fn take_heartbeat<'a>(
     agents.drains.read(state);
     let start = agents.due.get(agent).cloned().unwrap_or_default();
     Ok(Orders { keep, start })
+}
+
+/// Decides whether a primary that an agent has started may serve. `state` must have every change that preceded the request.
+pub fn confirm(
+    state: &State,
+    (tenant, timeline): (TenantId, TimelineId),
+    assignment: &Assignment,
+) -> Result<(), Status> {
+    if Assignment::of_primary(state, tenant, timeline).as_ref() == Some(assignment) {
+        return Ok(());
+    }
+    Err(Reason::EndpointMoved.status(
+        Code::FailedPrecondition,
+        "the endpoint was moved or deleted while its compute was starting",
+    ))
 }
 
 /// Whether an agent may start a compute.

@@ -17,6 +17,7 @@ use lakebed_fs::owner::{Owner, owner_of};
 use lakebed_pghost::own_user::CLIENT_SOCKETS;
 use lakebed_pghost::programs::version_of;
 use lakebed_pghost::{ADMIN_ROLE_VARIABLE, installed};
+use lakebed_placement::takeovers::Assignment;
 use lakebed_proto::reason::{Failure, Reason};
 use lakebed_proto::resources::is_minimum;
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
@@ -38,6 +39,8 @@ use users::{Lease, Users};
 
 /// In the environment of a compute with credentials: it is to run as the user of Postgres.
 pub const GIVE_UP_ROOT: &str = "LAKEBED_GIVE_UP_ROOT";
+/// In the environment of a primary that must confirm its [`Assignment`] before it serves.
+pub const ASSIGNMENT_VARIABLE: &str = "LAKEBED_ASSIGNMENT";
 /// What makes a compute read-only. Who wants to write may still do so and changes nothing but the compute's own branch.
 const READ_ONLY: [&str; 2] = ["default_transaction_read_only=on", "autovacuum=off"];
 /// The logs of a compute that has not run for this long are removed.
@@ -460,6 +463,13 @@ impl Computes {
         );
         let mut recipe = self.recipe(target, &process, endpoint);
         recipe.environment.extend(lease.as_ref().map(Lease::variable));
+        // A compute that was started by hand outlasts its assignment.
+        if let Some(endpoint) = endpoint.filter(|_| !pinned) {
+            let assignment = Assignment::new(endpoint.id, endpoint.generation, &endpoint.agent);
+            recipe
+                .environment
+                .push((ASSIGNMENT_VARIABLE, assignment.to_string()));
+        }
         let mut running = match recipe.start_unless(&process.stop).await {
             Ok(running) => running,
             Err(error) => {

@@ -324,7 +324,11 @@ impl Agent {
             let start = async {
                 let wanted = lock(&slot.state).succession.to_start(endpoint.clone());
                 let process = self.computes.start(&target, Some(&wanted), by_hand).await;
-                process.map_err(|status| Reason::of(&status).status(Code::Aborted, status.message()))
+                process.map_err(|status| match Reason::of(&status) {
+                    // As after a refused claim, the caller resolves the endpoint again.
+                    Reason::EndpointMoved => Status::failed_precondition(status.message()),
+                    reason => reason.status(Code::Aborted, status.message()),
+                })
             };
             let process = self.start_with_passwords(slot, &endpoint, start).await?;
             Ok::<_, Status>(self.watch(slot, endpoint, process).await)

@@ -19,6 +19,7 @@ use crate::leader::{Leader, TIMEOUTS};
 use crate::log::Log;
 use crate::network::{Link, Message, Network};
 use crate::rules::{Checked, Rule};
+use crate::starts::{Permit, Starts};
 
 pub const AGENTS: [NodeId; 3] = [NodeId(21), NodeId(22), NodeId(23)];
 pub const CAPACITY: Resources = Resources::new(4000, 4 << 30);
@@ -56,12 +57,13 @@ pub enum Exchange {
         start: Vec<String>,
     },
     Claim(String),
-    Grant(Compute),
+    Grant(Compute, Option<Permit>),
 }
 
 pub struct Agents {
     running: BTreeMap<Process, BTreeSet<Compute>>,
     starts: u64,
+    pub primaries: Starts,
     /// The term of each timeline's last writer.
     terms: BTreeMap<TimelineId, u64>,
     /// The compute by hand began before the leader read the term that limits a takeover.
@@ -117,6 +119,7 @@ impl Agents {
         Agents {
             running: AGENTS.map(|agent| ((agent, 0), BTreeSet::new())).into(),
             starts: 0,
+            primaries: Starts::default(),
             terms: BTreeMap::new(),
             precedes_limit: false,
             reported_capacity: CAPACITY,
@@ -203,6 +206,12 @@ impl Agents {
 
     /// Sends heartbeats, and acts as the waiting client's gateway.
     pub fn second(&mut self, leader: &mut Leader, log: &Log, network: &mut Network) -> Checked {
+        for ((agent, _), own) in &mut self.running {
+            if leader.is_active(log) && network.is_up(Link::From(*agent), log.now) {
+                own.retain(|compute| !compute.writes || self.primaries.confirm(compute.timeline, log));
+            }
+        }
+        self.primaries.check(log)?;
         for (process, running) in self.running.clone() {
             ask(
                 process,
@@ -281,9 +290,12 @@ impl Agents {
                     ask(process, Exchange::Claim(name), log, network);
                 }
             }
-            (Exchange::Grant(compute), Some(own)) if lacks(own, &compute.name) => {
+            (Exchange::Grant(compute, permit), Some(own)) if lacks(own, &compute.name) => {
                 log.record(&compute, &process);
                 *self.terms.entry(compute.timeline).or_default() += u64::from(compute.writes);
+                if let Some(permit) = permit {
+                    self.primaries.elected(permit, self.term(compute.timeline));
+                }
                 let is_fenced =
                     |other: &Compute| compute.writes && other.writes && other.timeline == compute.timeline;
                 self.running
@@ -386,7 +398,7 @@ impl Agents {
                         "endpoint {name} fences a compute that was started by hand"
                     ));
                 }
-                Ok(is_granted.then_some(Exchange::Grant(compute)))
+                Ok(is_granted.then_some(Exchange::Grant(compute, Permit::of(found, log))))
             }
             _ => Ok(None),
         }

@@ -21,6 +21,7 @@ mod rules;
 mod safekeeper;
 pub mod scale;
 mod sickness;
+mod starts;
 mod world;
 
 /// A false input or an ignored output of the real code, to show that the simulation notices.
@@ -81,6 +82,8 @@ pub enum Mutant {
     RollbackIsDropped,
     /// A failed upgrade keeps its import.
     UndoIsDropped,
+    /// A compute serves although its assignment ended before its election.
+    StartIgnoresAssignment,
 }
 
 /// Runs one seed, and returns the kinds of commands and calls that took effect, in order.

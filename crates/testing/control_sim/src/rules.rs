@@ -24,6 +24,7 @@ pub enum Rule {
     AgentsGetTheirTimeout,
     AgentsKeepOwnComputes,
     OnlyTakeoverFences,
+    TakeoverFencesPredecessors,
     OperationsEnd,
     RequestsActOnce,
     OperationsExcludeEachOther,

@@ -116,6 +116,7 @@ fn every_mutant_is_caught() {
         (UnconfirmedRelease, OwnersKeepShards, 0),
         (DeposedLeaderAnswers, AgentsKeepOwnComputes, 0),
         (StartIgnoresWriter, OnlyTakeoverFences, 0),
+        (StartIgnoresAssignment, TakeoverFencesPredecessors, 22),
         (DeletesBeforeBackup, BackupPrecedesDeletion, 2),
         (IgnoresObjections, OutdatedLeaderRests, 0),
         (RecoveryTrustsBackup, QuorumsHaveCommits, 39),

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lakebed_controller_core::standing::Standing;
+use lakebed_placement::endpoint::EndpointChange;
 use lakebed_placement::entry::{LogEntry, UpgradeStep};
 use lakebed_placement::records::RecordChange;
 use lakebed_placement::replicated::TableChange;
 use lakebed_placement::takeovers::TakeoverChange;
-use lakebed_placement::{Change, Command, TimelineState, plan};
+use lakebed_placement::{Change, Command, Outcome, TimelineState, plan};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -246,6 +247,7 @@ impl World {
                 self.log.state.version().cloned(),
             ),
         );
+        self.agents.primaries.lost_at = self.log.events.len();
         self.log.lost = Some(std::mem::replace(
             &mut self.log.state,
             std::mem::take(&mut self.snapshot),
@@ -343,11 +345,16 @@ impl World {
             Message::Request(Command::Change(Change::Endpoint(change)))
                 if self.log.state.0.tables().is_enabled() =>
             {
-                let entry = match TakeoverChange::of(&change) {
-                    Some(takeover) => self.log.tables(TableChange::Takeover(takeover)),
-                    None => self.log.stamp(change.into()),
+                let Some(takeover) = TakeoverChange::of(&change) else {
+                    return self.log.apply(change.into()).map(drop);
                 };
-                return self.log.append(entry).map(drop);
+                let outcome = self
+                    .log
+                    .commit(&self.log.tables(TableChange::Takeover(takeover)))?;
+                if let (Ok(Outcome::Applied), EndpointChange::Assign { name, .. }) = (outcome, change) {
+                    self.agents.primaries.taken_over(name.as_str(), &self.log);
+                }
+                return Ok(());
             }
             Message::Request(command) => return self.log.apply(command).map(drop),
             Message::Agent(process, exchange) => {

@@ -1,5 +1,7 @@
 //! Wakes, suspensions and what branches do to their endpoints.
 
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 use std::sync::Barrier;
 
 use lakebed_pgtest::wait_until;
@@ -136,6 +138,65 @@ fn a_late_start_after_a_takeover_fences_the_former_agents_compute_and_no_other()
     assert!(refused.contains("in use by a compute or wal-client"), "{refused}");
     by_hand.sql(&["update t set n = 2"]);
     cluster.process("a1").resume();
+}
+
+/// The command with which an agent has started its only compute, but for the directory `late`.
+fn command_of_compute(cluster: &Hosted, agent: &str) -> Command {
+    let directory = format!("--dir={}/", cluster.path(agent).display());
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let mut processes = std::fs::read_dir("/proc")
+        .unwrap()
+        .flatten()
+        .map(|entry| entry.path());
+    let process = processes
+        .find(|process| read(process.join("cmdline")).contains(&directory))
+        .unwrap();
+    let (arguments, variables) = (read(process.join("cmdline")), read(process.join("environ")));
+    let mut arguments = arguments.split_terminator('\0');
+    let variables = variables.split('\0').filter_map(|pair| pair.split_once('='));
+    let mut command = Command::new(arguments.next().unwrap());
+    command
+        .args(arguments.filter(|argument| !argument.starts_with(&directory)))
+        .arg(format!("--dir={}", cluster.path("late").display()))
+        .envs(variables.filter(|(name, _)| ["LAKEBED_ASSIGNMENT", "LAKEBED_EXIT_REPORT"].contains(name)))
+        .stdout(Stdio::piped());
+    command
+}
+
+#[test]
+fn a_compute_whose_endpoint_moves_before_its_election_does_not_serve() {
+    let settings = Settings {
+        controllers: 1,
+        controller: "default_safekeepers = 1".to_owned(),
+        ..Settings::default()
+    };
+    let mut cluster = Hosted::on(Deployment::start(settings, &["s1", "p101", "g1", "a1"]));
+    cluster.sql("acme-main", "create table t as select 1 n");
+    let mut command = command_of_compute(&cluster, "a1");
+    let assert_refused = |mut compute: std::process::Child| {
+        let line = BufReader::new(compute.stdout.take().unwrap()).lines().next();
+        assert_eq!(
+            line.unwrap().unwrap(),
+            r#"{"exit_reason":"REASON_ENDPOINT_MOVED"}"#
+        );
+        assert!(!compute.wait().unwrap().success());
+    };
+    cluster.run(&["endpoint", "suspend", "acme-main", "--force"]);
+
+    cluster.process("s1").pause();
+    let late = command.spawn().unwrap();
+    wait_until("the compute to pass its first check", || {
+        cluster.path("late/shim.so").exists()
+    });
+    cluster.0.take("a1").stop();
+    cluster.0.add(&["a2"]);
+    cluster.process("s1").resume();
+    assert_refused(late);
+
+    // One that starts even later does not fence the successor.
+    let mut session = cluster.client("acme-main");
+    assert_refused(command.spawn().unwrap());
+    session.batch_execute("update t set n = 2").unwrap();
 }
 
 #[test]

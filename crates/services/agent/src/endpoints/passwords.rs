@@ -54,6 +54,7 @@ pub(super) fn timeline_of(endpoint: &v1::EndpointInfo) -> Result<String, Status>
 fn explain(status: Status) -> Status {
     let reason = match Reason::of(&status) {
         _ if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) => return status,
+        Reason::EndpointMoved => return Status::unavailable(status.message()),
         Reason::KeyRevoked => Reason::KeyRevoked,
         cause if cause.may_be_host() => Reason::HostOrBranch,
         _ => Reason::BranchNeedsRepair,

@@ -5,10 +5,12 @@ use lakebed_controller_core::endpoints::{Claim, Step};
 use lakebed_controller_core::{endpoints, roster};
 use lakebed_placement::Name;
 use lakebed_placement::endpoint::EndpointChange;
+use lakebed_placement::takeovers::Assignment;
 use lakebed_proto::reason::{Heartbeat, Reason};
 use lakebed_proto::resources::Resources;
-use lakebed_proto::v1;
+use lakebed_proto::{convert, v1};
 use tonic::Status;
+use tonic::metadata::AsciiMetadataValue;
 
 use super::{Log, Result, Views};
 use crate::controller::Controller;
@@ -132,6 +134,22 @@ pub async fn claim_endpoint(
             info.branch
         ))),
     }
+}
+
+/// Refuses a branch that was just resolved to a compute whose assignment has ended.
+pub fn confirm_start(
+    log: Log<'_>,
+    branch: v1::BranchInfo,
+    assignment: Option<AsciiMetadataValue>,
+) -> Result<v1::BranchInfo> {
+    if let Some(text) = assignment {
+        let assignment = text.to_str().ok().and_then(Assignment::parse);
+        let assignment = assignment.ok_or_else(|| Status::invalid_argument("the assignment is malformed"))?;
+        let timeline = convert::timeline(branch.timeline.as_ref());
+        let timeline = timeline.map_err(|error| Status::internal(error.to_string()))?;
+        endpoints::confirm(&log.state(), timeline, &assignment)?;
+    }
+    Ok(branch)
 }
 
 /// For gateways, which do not reach the endpoints of a masked copy.

@@ -75,7 +75,9 @@ macro_rules! handle {
     (create_branch, $c:tt, $r:tt) => { branches::create_branch($c.log, $c.views, $c.points, $r).await? };
     (detach_branch, $c:tt, $r:tt) => { branches::detach_branch($c.log, $r).await? };
     (resolve_branch, $c:tt, $r:tt) => {
-        branches::resolve_branch($c.controller, $r).await.map(|branch| crate::ancestry::respond(&$c.log.state(), branch))?
+        branches::resolve_branch($c.controller, $r.1).await
+            .and_then(|branch| agents::confirm_start($c.log, branch, $r.0))
+            .map(|branch| crate::ancestry::respond(&$c.log.state(), branch))?
     };
     (delete_branch, $c:tt, $r:tt) => { deletion::delete_branch($c.log, $c.views, $c.calls, $c.config, $r).await? };
     (delete_tenant, $c:tt, $r:tt) => { deletion::delete_tenant($c.log, $c.views, $c.calls, $c.config, $r).await? };
@@ -187,6 +189,7 @@ macro_rules! unpack {
     (switch_branch, $r:tt) => { with_id($r)? };
     (update_branch, $r:tt) => { with_id($r)? };
     (upgrade_branch, $r:tt) => { with_id($r)? };
+    (resolve_branch, $r:tt) => { ($r.metadata().get(lakebed_proto::metadata::ASSIGNMENT).cloned(), $r.into_inner()) };
     (register_agent, $r:tt) => {{
         let capacity = Resources::read_capacity($r.metadata());
         (Heartbeat::decode($r), capacity)
