@@ -8,11 +8,10 @@ use lakebed_blobstore::BlobStore;
 use lakebed_control_client::controller::version_from_wire;
 use lakebed_keys::BucketKeys;
 use lakebed_placement::StateVersion;
-use lakebed_proto::v1;
 use lakebed_scrub::{Kind, Options, Report, State, delete_unknown, scrub_with_progress};
 
 use crate::cli::{ClientArgs, ScrubArgs};
-use crate::client::{controller, status, told};
+use crate::client::{controller, status};
 use crate::names::Stored;
 use crate::progress::Progress;
 
@@ -74,14 +73,7 @@ pub async fn run(args: ScrubArgs, as_json: bool) -> anyhow::Result<()> {
 async fn current_version(args: &ClientArgs) -> anyhow::Result<StateVersion> {
     let (_, mut client) = controller(args).await?;
     let before = status::get(&mut client).await?;
-    // Unlike the status, a list is confirmed by a quorum.
-    client
-        .list_tenants(v1::ListTenantsRequest {
-            page_size: 1,
-            ..Default::default()
-        })
-        .await
-        .map_err(told)?;
+    status::read_barrier(&mut client).await?;
     let after = status::get(&mut client).await?;
     ensure!(
         !after.limited,

@@ -111,6 +111,7 @@ fn a_request_acts_once_and_every_view_shows_its_operation() {
             .is_empty()
     );
     api.expect(409, &format!("POST /v1/operations/{id}/cancel"), Value::Null);
+    cluster.refuses(&["operation", "list", "--branch=acme/nope"], "nope");
     cluster.refuses(&["operation", "show", "0123"], "no running or recent operation");
 }
 

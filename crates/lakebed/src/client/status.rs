@@ -30,6 +30,15 @@ pub async fn labelled(client: &mut Client) -> anyhow::Result<LabelledStatus> {
     response.map(LabelledStatus::decode).map_err(told)
 }
 
+/// Waits until the leader has applied every earlier change. A list does that, whereas the status needs no quorum.
+pub(crate) async fn read_barrier(client: &mut Client) -> anyhow::Result<()> {
+    let request = v1::ListTenantsRequest {
+        page_size: 1,
+        ..Default::default()
+    };
+    client.list_tenants(request).await.map(drop).map_err(told)
+}
+
 /// Prints it.
 pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
     let named = addresses(&args)?.1;

@@ -149,12 +149,7 @@ impl Evacuation<'_> {
                 response => Some(response.map_err(told)?.into_inner()),
             },
             None => {
-                // Unlike the status, a list waits until a new leader has applied its log.
-                let request = v1::ListTenantsRequest {
-                    page_size: 1,
-                    ..Default::default()
-                };
-                client.list_tenants(request).await.map_err(told)?;
+                status::read_barrier(client).await?;
                 None
             }
         };

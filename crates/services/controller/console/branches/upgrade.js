@@ -1,6 +1,6 @@
 // The dialogs that start and follow a major-version upgrade.
 
-import { change, get, hasStatus, messageOf, path } from "../lib/api.js";
+import { change, get, hasStatus, idempotencyKeys, messageOf, path } from "../lib/api.js";
 import { h, patch } from "../lib/dom.js";
 import { branchRoute } from "../lib/links.js";
 import { choice, field, nameInput, openDialog, openForm } from "../ui/dialog.js";
@@ -60,36 +60,45 @@ async function follow(source, begun, done) {
  */
 export function upgradeButton(branch, done) {
   const later = VERSIONS.filter((version) => version > (branch.postgres_version ?? Infinity));
+  return later.length > 0 && button("Upgrade", () => openUpgrade(branch, later, done));
+}
+
+/**
+ * @param {Api.Branch} branch
+ * @param {number[]} later
+ * @param {Done} done
+ */
+function openUpgrade(branch, later, done) {
+  const keyOf = idempotencyKeys();
   const submit = async (/** @type {Record<string, string>} */ { to, mode, name }) => {
     const target =
       mode === "branch" ? { name: name || `${branch.name}-${to}` } : { switch: true, keep_as: name || undefined };
     const body = { to: Number(to), check: mode === "check", ...target };
-    void follow(branch, await change("POST", `${branchRoute(branch)}/upgrade`, { body }), done);
+    const begun = await change("POST", `${branchRoute(branch)}/upgrade`, { body, idempotencyKey: keyOf(body) });
+    void follow(branch, begun, done);
   };
-  const open = () =>
-    openForm(
-      { title: `Upgrade ${branch.name} from Postgres ${branch.postgres_version}`, verb: "Start", submit },
-      field(
-        "New version",
-        choice(
-          "to",
-          later.map((version) => [`${version}`, `${version}`]),
-        ),
+  openForm(
+    { title: `Upgrade ${branch.name} from Postgres ${branch.postgres_version}`, verb: "Start", submit },
+    field(
+      "New version",
+      choice(
+        "to",
+        later.map((version) => [`${version}`, `${version}`]),
       ),
-      field(
-        "Action",
-        choice("mode", [
-          ["check", "Only check what stands in the way"],
-          ["branch", "Create an upgraded branch"],
-          ["switch", `Switch ${branch.name} itself`],
-        ]),
-        "A switch ends sessions, and stops the endpoints while pg_upgrade runs. Connection strings stay the same.",
-      ),
-      field(
-        "Branch name",
-        nameInput("name"),
-        "Optional: of the upgraded branch, or of the previous state after a switch.",
-      ),
-    );
-  return later.length > 0 && button("Upgrade", open);
+    ),
+    field(
+      "Action",
+      choice("mode", [
+        ["check", "Only check what stands in the way"],
+        ["branch", "Create an upgraded branch"],
+        ["switch", `Switch ${branch.name} itself`],
+      ]),
+      "A switch ends sessions, and stops the endpoints while pg_upgrade runs. Connection strings stay the same.",
+    ),
+    field(
+      "Branch name",
+      nameInput("name"),
+      "Optional: of the upgraded branch, or of the previous state after a switch.",
+    ),
+  );
 }

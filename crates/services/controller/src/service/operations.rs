@@ -31,6 +31,10 @@ pub async fn list_operations(
             let timeline = tenant.and_then(|tenant| tenant.branches.get(&name));
             it.branch.name == name || timeline.is_some_and(|timeline| it.concerns(*timeline))
         });
+        // A branch that was deleted or renamed is still found by its operations.
+        if selected.is_empty() && !request.tenant.is_empty() {
+            wire::branch(wire::tenant(&state, &request.tenant)?.1, &name)?;
+        }
     }
     Ok(list(selected, request.limit, |it| describe(log, reader, it)))
 }
