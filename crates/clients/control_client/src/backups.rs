@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
-use lakebed_blobstore::{BlobError, BlobStore};
+use lakebed_blobstore::{BlobError, BlobStore, PartialUpload};
 use lakebed_placement::replicated::Replicated;
 use lakebed_placement::{State, StateVersion};
 use lakebed_storage_format::control;
@@ -121,6 +121,27 @@ async fn pulse_on(store: &BlobStore, cluster: &str, day: u64) -> Result<(), Blob
     Ok(())
 }
 
+/// Deletes what crashes have left of the backups up to `last`, in its epoch.
+///
+/// # Errors
+/// The store fails.
+pub async fn abort_uploads(store: &BlobStore, last: &StateVersion) -> Result<(), BlobError> {
+    // Elsewhere a backup is a single request, which leaves nothing.
+    if store.local_directory().is_none() {
+        return Ok(());
+    }
+    for upload in PartialUpload::list(store, control::DIRECTORY).await? {
+        if let Some((cluster, epoch, revision)) = control::parse_path(&upload.path)
+            && cluster == last.cluster
+            && epoch == last.epoch
+            && revision <= last.revision
+        {
+            upload.abort(store).await?;
+        }
+    }
+    Ok(())
+}
+
 /// The contents of a cluster's recently written pulse objects.
 async fn recent_pulses(store: &BlobStore, cluster: &str, now: Duration) -> Result<Vec<Vec<u8>>, BlobError> {
     let (path, mut pulses) = (control::pulse_path(cluster), Vec::new());
@@ -170,6 +191,25 @@ mod tests {
     use lakebed_s3test::{CREDENTIALS, MemoryS3, S3Server};
 
     use super::*;
+
+    #[tokio::test]
+    async fn partial_backups_expire_with_the_complete_ones() {
+        let home = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(&format!("file://{}", home.path().display())).unwrap();
+        let files = [("c", 4), ("c", 6), ("d", 4)].map(|(cluster, revision)| {
+            let file = home.path().join(control::path(cluster, 1, revision) + "#1");
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(&file, "state").unwrap();
+            file
+        });
+        let last = StateVersion {
+            cluster: "c".to_owned(),
+            epoch: 1,
+            revision: 5,
+        };
+        abort_uploads(&store, &last).await.unwrap();
+        assert_eq!(files.map(|file| file.exists()), [false, true, true]);
+    }
 
     #[tokio::test]
     async fn the_pulse_outlasts_a_limit_on_versions() {

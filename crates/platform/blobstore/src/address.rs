@@ -38,10 +38,11 @@ use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::multipart::MultipartStore;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientOptions, ObjectStore, RetryConfig};
+use object_store::{ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 use url::Url;
 
 use crate::listing::Paged;
+use crate::s3_uploads::S3Uploads;
 use crate::{BlobError, Limits, file_address};
 
 /// How long a connection may take to come about.
@@ -71,6 +72,7 @@ impl Opened {
             store: Arc::new(store.clone()),
             root: prefix.into(),
             ordered,
+            uploads: None,
         });
         let opened = match prefix {
             "" => Opened::of(store),
@@ -123,7 +125,13 @@ pub(crate) fn open(
                 .get_config_value(&AmazonS3ConfigKey::S3Express)
                 .unwrap_or_default();
             let express = ["1", "true", "on", "yes", "y"].contains(&express.to_ascii_lowercase().as_str());
-            Ok(Opened::below(text(builder.build())?, prefix, !express))
+            let options = s3_client(&builder, limits, environment);
+            let store = text(builder.build())?;
+            let mut opened = Opened::below(store.clone(), prefix, !express);
+            if let Some(paged) = &mut opened.paged {
+                paged.uploads = Some(Arc::new(S3Uploads::new(store, options)));
+            }
+            Ok(opened)
         }),
         "gs" => no_parameters(&url)
             .and_then(|()| text(gcs(bucket, limits, environment).build()))
@@ -232,6 +240,20 @@ fn s3(
         };
     }
     Ok(builder)
+}
+
+/// The client options of `builder`, which it does not expose as a whole.
+fn s3_client(builder: &AmazonS3Builder, limits: &Limits, environment: &[(String, String)]) -> ClientOptions {
+    let mut options = client(limits);
+    for (key, value) in settings(environment, "aws_") {
+        if let AmazonS3ConfigKey::Client(key) = key {
+            options = options.with_config(key, value);
+        }
+    }
+    match builder.get_config_value(&AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)) {
+        Some(value) => options.with_config(ClientConfigKey::AllowHttp, value),
+        None => options,
+    }
 }
 
 fn gcs(bucket: &str, limits: &Limits, environment: &[(String, String)]) -> GoogleCloudStorageBuilder {

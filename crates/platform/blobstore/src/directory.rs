@@ -5,9 +5,30 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
+use object_store::PutMode;
 use rustix::fs::{Advice, fadvise};
 
 use crate::Listed;
+use crate::staged::Staged;
+
+/// Writes an object durably.
+pub(crate) async fn write(target: PathBuf, bytes: Bytes, mode: PutMode) -> object_store::Result<()> {
+    blocking(move || {
+        let staged = Staged::create(target)?.append(&bytes)?;
+        match mode {
+            PutMode::Overwrite => staged.replace(),
+            PutMode::Create => staged.link(),
+            PutMode::Update(_) => Err(io::ErrorKind::Unsupported.into()),
+        }
+    })
+    .await
+}
+
+/// Removes a file, if it exists.
+pub(crate) async fn remove(file: PathBuf) -> object_store::Result<()> {
+    blocking(move || if_exists(std::fs::remove_file(file)).map(drop)).await
+}
 
 /// Tells the system that nobody reads this object soon: its writer has the same bytes in a file of its own, and both would take
 /// memory.
@@ -48,12 +69,12 @@ pub(crate) fn is_last(root: &Path, directory: &str, after: &str) -> bool {
     look().unwrap_or(false)
 }
 
-/// Paths of the files after `after` and of the subdirectories (with a final `/`) directly below `prefix`, in descending order.
+/// Paths of the wanted files and of the subdirectories (with a final `/`) directly below `prefix`, in descending order.
 /// Reads names only: in a large directory, the metadata of every file would cost many times as much.
 pub(crate) async fn children(
     root: PathBuf,
     prefix: String,
-    after: String,
+    is_wanted: impl Fn(&str) -> bool + Send + 'static,
 ) -> object_store::Result<Vec<String>> {
     blocking(move || {
         let mut paths = Vec::new();
@@ -68,7 +89,7 @@ pub(crate) async fn children(
             let path = format!("{prefix}{}", entry.file_name().to_string_lossy());
             if kind.is_dir() || kind.is_symlink() && entry.path().is_dir() {
                 paths.push(path + "/");
-            } else if path > after && !is_unfinished(&path) {
+            } else if is_wanted(&path) {
                 paths.push(path);
             }
         }
@@ -78,8 +99,8 @@ pub(crate) async fn children(
     .await
 }
 
-/// `object_store` writes to `NAME#NUMBER` before it renames the file.
-fn is_unfinished(path: &str) -> bool {
+/// Whether this is the temporary name of a [`Staged`] file, or of one that `object_store` writes.
+pub(crate) fn is_unfinished(path: &str) -> bool {
     path.rsplit_once('#')
         .is_some_and(|(_, number)| number.parse::<u64>().is_ok())
 }
@@ -109,12 +130,18 @@ fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> object_store::Result<T> {
     let done = tokio::task::spawn_blocking(work).await?;
-    done.map_err(|error| object_store::Error::Generic {
-        store: "LocalFileSystem",
-        source: error.into(),
+    done.map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => object_store::Error::AlreadyExists {
+            path: String::new(),
+            source: error.into(),
+        },
+        _ => object_store::Error::Generic {
+            store: "LocalFileSystem",
+            source: error.into(),
+        },
     })
 }

@@ -20,12 +20,16 @@ pub mod file_address;
 mod listing;
 mod metrics;
 mod outage;
+mod partial;
 mod parts;
 mod probe;
 mod put;
+mod s3_uploads;
+mod staged;
 mod throttle;
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -39,6 +43,7 @@ pub use metrics::Metrics;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutOptions};
+pub use partial::PartialUpload;
 pub use parts::PART_BYTES;
 use throttle::{Throttle, Turn};
 use tokio::time::Instant;
@@ -146,8 +151,11 @@ pub struct BlobStore {
     throttle: Arc<Throttle>,
     budget: Arc<Budget>,
     outage: Arc<outage::Outage>,
+    unresolved_deletions: Arc<AtomicU64>,
     metrics: Metrics,
 }
+
+const DELETE: &str = "delete";
 
 /// What one attempt came to.
 enum Attempt<T> {
@@ -263,6 +271,7 @@ impl BlobStore {
             throttle: Throttle::new(limits.concurrency),
             budget: Arc::default(),
             outage: Arc::default(),
+            unresolved_deletions: Arc::default(),
             metrics: Metrics::default(),
         }
     }
@@ -284,12 +293,19 @@ impl BlobStore {
     pub async fn put(&self, path: &str, bytes: Bytes) -> Result<(), BlobError> {
         let place = Path::from(path);
         self.run("put", path, || {
-            self.store
-                .put_opts(&place, bytes.clone().into(), PutOptions::default())
+            self.write(&place, bytes.clone(), PutOptions::default())
         })
         .await?;
         self.metrics.written.inc_by(bytes.len() as u64);
         Ok(())
+    }
+
+    /// One attempt to write an object.
+    async fn write(&self, place: &Path, bytes: Bytes, options: PutOptions) -> object_store::Result<()> {
+        match &self.directory {
+            Some(root) => directory::write(root.join(place.as_ref()), bytes, options.mode).await,
+            None => self.store.put_opts(place, bytes.into(), options).await.map(drop),
+        }
     }
 
     /// Reads a whole object.
@@ -403,11 +419,15 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Deletes all objects below a directory, page by page, so that an interrupted call keeps its progress.
+    /// Deletes all objects and [partial uploads](PartialUpload) below a directory, page by page, so that an interrupted call keeps its progress.
     ///
     /// # Errors
     /// Timeout or failure of the store: some may be deleted. Repeat it.
     pub async fn delete_below(&self, directory: &str) -> Result<(), BlobError> {
+        // First, so that none of them becomes an object after the listing.
+        for upload in PartialUpload::list(self, directory).await? {
+            upload.abort(self).await?;
+        }
         let mut listing = self.listing(directory, "", PAGE_OBJECTS);
         while let Some(page) = listing.next_page().await? {
             self.delete_all(page.into_iter().map(|object| object.path).collect())
@@ -416,9 +436,14 @@ impl BlobStore {
         Ok(())
     }
 
+    /// Counts the failed delete requests of this handle and its clones. Each may still take effect, even after a retry has succeeded.
+    pub fn unresolved_deletions(&self) -> u64 {
+        self.unresolved_deletions.load(Ordering::Relaxed)
+    }
+
     async fn delete_batch(&self, paths: &[String]) -> Result<(), BlobError> {
         let name = paths.first().cloned().unwrap_or_default();
-        self.run("delete", &name, || {
+        self.run(DELETE, &name, || {
             let places: Vec<_> = paths.iter().map(|path| Ok(Path::from(path.as_str()))).collect();
             let mut deleting = self.store.delete_stream(futures::stream::iter(places).boxed());
             async move {
@@ -503,7 +528,11 @@ impl BlobStore {
         match &done {
             _ if failure.is_none() => turn.served(),
             Ok(Err(error)) if cause::is_throttling(error) => turn.throttled(),
-            _ => drop(turn),
+            _ => {
+                self.unresolved_deletions
+                    .fetch_add(u64::from(operation == DELETE), Ordering::Relaxed);
+                drop(turn);
+            }
         }
         self.outage
             .record(operation, (begin.into_std(), Instant::now().into_std()), failure);

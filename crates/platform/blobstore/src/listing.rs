@@ -9,6 +9,7 @@ use futures::TryStreamExt;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 
+use crate::s3_uploads::S3Uploads;
 use crate::{BlobError, BlobStore, Listed, directory};
 
 /// The most objects that S3 lists or deletes in one request.
@@ -22,6 +23,7 @@ pub(crate) struct Paged {
     pub root: Path,
     /// False for S3 Express, which neither sorts a listing nor starts it at a name.
     pub ordered: bool,
+    pub uploads: Option<Arc<S3Uploads>>,
 }
 
 impl std::fmt::Debug for Paged {
@@ -89,7 +91,7 @@ impl BlobStore {
     }
 }
 
-fn as_prefix(directory: &Path) -> String {
+pub(crate) fn as_prefix(directory: &Path) -> String {
     match directory.as_ref() {
         "" => String::new(),
         path => format!("{path}/"),
@@ -175,7 +177,12 @@ impl Listing<'_> {
         match self.pending.pop() {
             Some(prefix) if directory::is_missing(root, prefix.trim_end_matches('/')) => {}
             Some(prefix) => {
-                let read = || directory::children(root.to_owned(), prefix.clone(), self.after.to_string());
+                let read = || {
+                    let after = self.after.to_string();
+                    let is_wanted =
+                        move |path: &str| path > after.as_str() && !directory::is_unfinished(path);
+                    directory::children(root.to_owned(), prefix.clone(), is_wanted)
+                };
                 let children = self.store.run("list", &prefix, read).await?;
                 self.pending.extend(children);
             }

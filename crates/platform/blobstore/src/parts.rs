@@ -6,7 +6,7 @@
 //! **Writing.** Up to [`PART_BYTES`] an object is written with one request. A larger one is begun, gets its parts in any order, and
 //! appears, whole, when it is completed. An answer to that which was lost is unknown, so the object is looked at: one of the
 //! right size is this writer's own, since nobody else uses its name. What fails before is aborted; if that fails too, or the
-//! process dies, the parts lie in the store unseen, in no listing, until the bucket's rule for unfinished uploads removes them.
+//! process dies, the parts remain as a [`PartialUpload`](crate::PartialUpload).
 //! A directory has no such parts: the file is written beside, fsynced and renamed.
 //!
 //! **Reading.** Ranges, in order. An object that is shorter than it should be is said to be.
@@ -22,6 +22,7 @@ use object_store::path::Path;
 use object_store::{GetOptions, MultipartId, MultipartUpload, ObjectStoreExt};
 
 use crate::attempts::Operation;
+use crate::staged::Staged;
 use crate::{Attempt, BlobError, BlobStore, directory};
 
 /// Bytes of one part. S3 wants at least 5 MiB and at most 10,000 parts of an object.
@@ -203,6 +204,21 @@ impl BlobStore {
         content: impl Fn(Range<u64>) -> F,
     ) -> Result<(), BlobError> {
         let place = Path::from(path);
+        if let Some(root) = &self.directory {
+            let target = root.join(place.as_ref());
+            let create = || {
+                let target = target.clone();
+                directory::blocking(move || Staged::create(target))
+            };
+            let mut staged = self.run("create_multipart", path, create).await?;
+            for range in ranges {
+                let part = content(range).await?;
+                let append = directory::blocking(move || staged.append(&part));
+                staged = self.once("put_part", path, append).await?;
+            }
+            let publish = directory::blocking(move || staged.replace());
+            return self.once("complete_multipart", path, publish).await;
+        }
         let mut upload = self
             .run("create_multipart", path, || self.store.put_multipart(&place))
             .await?;

@@ -52,7 +52,7 @@ impl BlobStore {
                 attributes: self.stamp(&id),
                 ..PutOptions::default()
             };
-            let put = self.store.put_opts(&place, bytes.clone().into(), options);
+            let put = self.write(&place, bytes.clone(), options);
             let attempt = match self.attempt(&mut operation, put).await {
                 Attempt::Done(_) => break,
                 Attempt::Final(error @ object_store::Error::AlreadyExists { .. }) => Attempt::Unclear(error),

@@ -161,3 +161,39 @@ async fn every_operation_on_a_throttling_store_completes() {
         );
     }
 }
+
+#[tokio::test]
+async fn deleting_a_directory_deletes_its_partial_uploads() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = BlobStore::open(&file_address::of_directory(dir.path())).unwrap();
+    let store = root.in_epoch(lakebed_types::Epoch::new(2));
+    let file = |path: &str| dir.path().join(store.full_path(path));
+    for path in ["a/b/1", "ab/1"] {
+        store.put(path, Bytes::new()).await.unwrap();
+        std::fs::write(file(&format!("{path}#1")), "rows").unwrap();
+    }
+    store.delete_below("a").await.unwrap();
+    assert_eq!(std::fs::read_dir(file("a/b")).unwrap().count(), 0);
+    let left = PartialUpload::list(&store, "").await.unwrap();
+    assert_eq!((format!("{left:?}").as_str(), left[0].bytes), ("[ab/1#1]", 4));
+}
+
+#[tokio::test]
+async fn an_aborted_writer_cannot_publish_the_file_of_the_next() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = BlobStore::open(&file_address::of_directory(dir.path())).unwrap();
+    let begin = |bytes: &[u8]| {
+        staged::Staged::create(dir.path().join("a/1"))
+            .unwrap()
+            .append(bytes)
+            .unwrap()
+    };
+    for publish in [staged::Staged::link, staged::Staged::replace] {
+        let frozen = begin(b"first");
+        store.delete_below("a").await.unwrap();
+        let next = begin(b"sec");
+        publish(frozen).unwrap_err();
+        publish(next.append(b"ond").unwrap()).unwrap();
+        assert_eq!(store.get("a/1").await.unwrap(), "second");
+    }
+}

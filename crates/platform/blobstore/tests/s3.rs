@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use lakebed_blobstore::{BlobError, BlobStore, Limits, PART_BYTES};
+use lakebed_blobstore::{BlobError, BlobStore, Limits, PART_BYTES, PartialUpload};
 use lakebed_s3test::{CREDENTIALS, Fault, FaultyProxy, S3Server};
 
 /// One server for all tests of this process; each has a prefix of its own.
@@ -320,4 +320,28 @@ async fn throttled_transfers_keep_their_finished_parts() {
             .filter(|(seen, fault)| seen.method == method && *fault == Fault::None);
         assert_eq!(served.count(), 2, "{method}");
     }
+}
+
+#[tokio::test]
+async fn deleting_a_directory_aborts_its_multipart_uploads() {
+    let proxy = FaultyProxy::start(&server().address);
+    proxy.set(|seen| match seen.method == "DELETE" {
+        true => Fault::Lost,
+        false => Fault::None,
+    });
+    let epoch = lakebed_types::Epoch::new(2);
+    let crashing = open(&proxy.address, "partial", LIMITS).in_epoch(epoch);
+    for path in ["a/1", "a/b/2", "ab/1"] {
+        let unreadable = |_| Err(std::io::ErrorKind::UnexpectedEof.into());
+        crashing
+            .put_large(path, PART_BYTES + 1, unreadable)
+            .await
+            .unwrap_err();
+    }
+    let store = open(&server().address, "partial", LIMITS).in_epoch(epoch);
+    assert_eq!(PartialUpload::list(&store, "a").await.unwrap().len(), 2);
+    store.delete_below("a").await.unwrap();
+    let left = PartialUpload::list(&store, "").await.unwrap();
+    assert_eq!((left.len(), left[0].path.as_str()), (1, "ab/1"));
+    assert!((1_000_000_000..i64::MAX).contains(&left[0].written_unix_s));
 }

@@ -254,7 +254,7 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
         (
             version,
             encoded,
-            has_deletions(&state),
+            has_deletions(&state) || !controller.raft.tables().ancestry().untrimmed(&state).is_empty(),
             state.mask_keys_exposed_until(),
         )
     };
@@ -300,7 +300,8 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
         backups::read(store, &version).await?;
     }
     let obsolete = &own[..surplus.max(exposing)];
-    if !obsolete.is_empty() {
+    if let Some(last) = obsolete.last() {
+        backups::abort_uploads(store, last).await?;
         store
             .delete_all(obsolete.iter().copied().map(backups::path).collect::<Vec<_>>())
             .await?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use lakebed_blobstore::{BlobStore, paths};
+use lakebed_blobstore::{BlobStore, PartialUpload, paths};
 use lakebed_types::{Generation, TimelineId};
 
 use super::table::Running;
@@ -164,8 +164,11 @@ async fn delete_timelines(store: &BlobStore, key: ShardKey, generation: Generati
     let (tenant, shard) = key;
     let listed = store.list(&paths::shard(tenant, shard)).await;
     let listed = listed.map_err(TimelineError::from)?;
+    let uploads = PartialUpload::list(store, &paths::shard(tenant, shard)).await;
+    let uploads = uploads.map_err(TimelineError::from)?;
     let mut left: BTreeSet<TimelineId> = listed
         .iter()
+        .chain(uploads.iter().map(|upload| &upload.path))
         .filter_map(|path| paths::timeline_in(path))
         .collect();
     // Branches before their parents.

@@ -10,14 +10,14 @@
 //! readable. An owner that was superseded and does not know it may store something afterwards: manifests that build on what is
 //! deleted. Nothing refers to them, and nobody can read them, so a later deletion takes them without looking at branches.
 
-use lakebed_blobstore::{BlobStore, paths};
+use lakebed_blobstore::{BlobStore, PartialUpload, paths};
 use lakebed_types::{Generation, ShardIdentity, TenantId};
 
 use crate::node::NodeError;
 use crate::storage::manifest::{self, ManifestError, Place, Version};
 use crate::timeline::TimelineError;
 
-/// Deletes all objects of a shard's timeline. Repeating it is harmless.
+/// Deletes all objects and partial uploads of a shard's timeline. Repeating it is harmless.
 ///
 /// # Errors
 /// The proof fails, or object storage does.
@@ -56,8 +56,14 @@ pub async fn delete(
     let recent = format!("{}/{}", place.directory(), paths::RECENT);
     objects.push(recent);
     let versions = place.list_with_fences().await.map_err(TimelineError::from)?;
+    let uploads = PartialUpload::list(store, place.directory())
+        .await
+        .map_err(TimelineError::from)?;
     // After the listings: this process may have been frozen while a later split filled the directory again.
     place.current(own).await.map_err(TimelineError::from)?;
+    for upload in uploads {
+        upload.abort(store).await.map_err(TimelineError::from)?;
+    }
     store.delete_all(objects).await.map_err(TimelineError::from)?;
     let versions = versions.into_iter().map(|(version, _)| version);
     let (last, others): (Vec<_>, Vec<_>) = versions.partition(|version| Some(*version) == last);

@@ -6,7 +6,7 @@
 //! An encrypted tenant's objects have the same names. Each is a [`container`] that is bound to its path.
 
 use bytes::Bytes;
-use lakebed_blobstore::{BlobError, BlobStore, Listed, Listing, PAGE_OBJECTS};
+use lakebed_blobstore::{BlobError, BlobStore, Listed, Listing, PAGE_OBJECTS, PartialUpload};
 use lakebed_crypto::{CryptoError, Keyring, container};
 use lakebed_quorum::acceptor::Durable;
 use lakebed_types::{Lsn, TenantId, TimelineId};
@@ -122,6 +122,20 @@ impl Archive {
     pub(super) async fn oldest(&self) -> Result<Vec<(WalObject, i64)>, BackupError> {
         let mut listing = self.store.listing(&self.directory, "", PAGE_OBJECTS);
         Ok(parse(&listing.next_page().await?.unwrap_or_default()).collect())
+    }
+
+    /// Deletes what crashes have left of objects that end at or before `end`.
+    pub(super) async fn abort_uploads(&self, end: Lsn) -> Result<(), BlobError> {
+        // Elsewhere an object is a single request, which leaves nothing.
+        if self.store.local_directory().is_none() {
+            return Ok(());
+        }
+        for upload in PartialUpload::list(&self.store, &self.directory).await? {
+            if WalObject::parse(&upload.path).is_some_and(|object| object.end <= end) {
+                upload.abort(&self.store).await?;
+            }
+        }
+        Ok(())
     }
 
     /// The objects that hold WAL between `from` and `to`, and a few earlier ones.
@@ -248,7 +262,7 @@ impl Archive {
         let why = match self.oldest().await?.first() {
             None => "no WAL of this timeline is archived".to_owned(),
             Some((oldest, _)) if at < oldest.begin => format!(
-                "the archive begins at {}; older WAL expires after retention_s",
+                "the archive begins at {}; older WAL expires after retention_s, once it is outside the retained history",
                 oldest.begin
             ),
             Some(_) => "it has not been uploaded yet, or an object is missing; `lakebed scrub` reports gaps"
@@ -366,6 +380,20 @@ mod tests {
                 .map(|object| (object.begin.0, object.end.0))
                 .collect(),
         )
+    }
+
+    #[tokio::test]
+    async fn partial_uploads_expire_with_their_wal() {
+        let home = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(&format!("file://{}", home.path().display())).unwrap();
+        let archive = Archive::new(store, (TenantId([1; 16]), TimelineId([2; 16])));
+        let directory = home.path().join(&archive.directory);
+        std::fs::create_dir_all(&directory).unwrap();
+        let files =
+            [8, 16].map(|end| directory.join(format!("{0:016x}-{end:016x}-{0:016x}-{0:016x}-w#1", 1)));
+        files.iter().for_each(|file| std::fs::write(file, "WAL").unwrap());
+        archive.abort_uploads(Lsn(8)).await.unwrap();
+        assert_eq!(files.map(|file| file.exists()), [false, true]);
     }
 
     #[tokio::test]

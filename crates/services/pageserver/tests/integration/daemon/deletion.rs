@@ -346,3 +346,30 @@ async fn a_detached_branch_that_its_former_parent_still_names_does_not_block_it(
     let child = next.timeline(TENANT, shard(), CHILD).unwrap();
     child.obtaining(|| child.control(before.start)).await.unwrap();
 }
+
+#[tokio::test]
+async fn partial_uploads_are_deleted_with_their_timeline_or_shard() {
+    let home = tempfile::tempdir().unwrap();
+    let objects = home.path().join("objects");
+    let store = BlobStore::open(&format!("file://{}", objects.display())).unwrap();
+    let files = [
+        (CHILD, "layers/1-2#1"),
+        (CHILD, "recent#2"),
+        (ROOT, "layers/1-2#1"),
+    ]
+    .map(|(timeline, name)| {
+        let file = objects
+            .join(paths::timeline(TENANT, shard(), timeline))
+            .join(name);
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(&file, "rows").unwrap();
+        file
+    });
+    let left = || files.each_ref().map(|file| file.exists());
+    let node = node(&home.path().join("node"), &store);
+    attach(&node, 1, Vec::new()).await;
+    node.delete_timeline(key(), Generation(1), CHILD).await.unwrap();
+    assert_eq!(left(), [false, false, true]);
+    node.drop_shard(key(), Generation(1)).await.unwrap();
+    assert_eq!(left(), [false; 3]);
+}
