@@ -20,6 +20,7 @@
 //! flushed it.
 
 pub mod archive;
+mod backlog;
 mod compare;
 pub mod pack;
 pub mod peers;
@@ -27,6 +28,7 @@ pub mod plan;
 pub mod restore;
 pub(crate) mod rollback;
 mod schedule;
+pub mod times;
 pub mod turns;
 pub mod uploader;
 
@@ -54,8 +56,8 @@ pub struct BackupConfig {
     /// the branch has filled no segment for ten minutes, or for `retention_s` if that is shorter.
     #[serde(default = "default_local_segments")]
     pub local_segments: u64,
-    /// WAL is kept in object storage for this many seconds, and until pageservers have it in layers and replication
-    /// slots do not need it any more.
+    /// Minimum time for which WAL is kept in object storage. WAL that a tenant's retention period, a pageserver or a
+    /// replication slot needs is kept longer.
     #[serde(default = "default_retention_s")]
     pub retention_s: u64,
 }

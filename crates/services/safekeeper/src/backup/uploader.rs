@@ -10,7 +10,7 @@
 //! whose control state is what a restore makes the timeline of.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -18,11 +18,13 @@ use bytes::Bytes;
 use lakebed_blobstore::{BlobError, BlobStore};
 use lakebed_storage_format::recovery::HOLDS;
 use lakebed_types::{Lsn, NodeId};
+use tokio::sync::Semaphore;
 use tokio::task::{self, JoinSet};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::archive::Archive;
+use super::backlog::{self, BATCH_SEGMENTS, Packer, READ_AHEAD_BYTES};
 use super::objects::{WalObject, covered};
 use super::pack::pack;
 use super::peers::Peers;
@@ -38,7 +40,7 @@ use crate::storage::wal_files::WalFiles;
 use crate::timeline::{Timeline, Working};
 use crate::view::View;
 
-/// Timelines that are looked at at the same time; each may have a segment in memory.
+/// Timelines that are looked at at the same time; each may have a segment in memory, besides [`READ_AHEAD_BYTES`] for all.
 const LOOKS_AT_A_TIME: usize = 3;
 /// A member that is this much behind is not elected.
 const SLACK_BYTES: u64 = 16 << 20;
@@ -55,11 +57,13 @@ pub struct Backup {
     pub store: BlobStore,
     /// The other safekeepers.
     pub peers: Arc<Peers>,
+    read_ahead: Arc<Semaphore>,
     largest_lag: AtomicU64,
     longest_wait_ms: AtomicU64,
     /// The object by which a recovery marks this data directory as replaced.
     marker: OnceLock<String>,
     superseded: CancellationToken,
+    requires_horizons: AtomicBool,
 }
 
 impl Backup {
@@ -71,10 +75,12 @@ impl Backup {
         Ok(Backup {
             store: BlobStore::open(&config.store)?,
             peers: Arc::default(),
+            read_ahead: Arc::new(Semaphore::new(READ_AHEAD_BYTES)),
             largest_lag: AtomicU64::default(),
             longest_wait_ms: AtomicU64::default(),
             marker: OnceLock::new(),
             superseded: CancellationToken::new(),
+            requires_horizons: AtomicBool::new(false),
             config,
         })
     }
@@ -83,6 +89,11 @@ impl Backup {
     pub fn stop_at(&self, marker: String) -> CancellationToken {
         self.marker.get_or_init(|| marker);
         self.superseded.clone()
+    }
+
+    /// From now on, WAL expires only after shard 0 has reported what its retained history needs. For nodes that have controllers.
+    pub fn require_horizons(&self) {
+        self.requires_horizons.store(true, Ordering::Relaxed);
     }
 
     /// Whether the marker of [`Backup::stop_at`] exists.
@@ -292,7 +303,9 @@ impl Look<'_> {
             && let Some(unneeded) = plan::unneeded(&members, &reports, state.segment_bytes)
         {
             let unneeded = plan::refetched_from(&reports).map_or(unneeded, |from| from.min(unneeded));
-            let next = match elected == Some(self.node) {
+            let may_expire = !self.backup.requires_horizons.load(Ordering::Relaxed)
+                || plan::knows_horizon(&members, &reports);
+            let next = match may_expire && elected == Some(self.node) {
                 true => self.expire(unneeded).await?,
                 false => Expiry::Never,
             };
@@ -358,9 +371,11 @@ impl Look<'_> {
                 end: commit,
                 whole: false,
             };
-            tail.objects.push(self.put(nothing).await?);
+            tail.objects.push(self.put(self.pack(nothing).await?).await?);
         }
         let mut undeleted = Ok(());
+        // The remembered tail may lack other members' objects, so a full batch needs a new listing.
+        let mut limit = 1;
         loop {
             self.compare(&mut tail, known.compared.max(start)..commit).await?;
             self.tell_coverage(&tail, commit).await;
@@ -374,16 +389,26 @@ impl Look<'_> {
             if let Err(error) = self.delete(&superseded).await {
                 undeleted = Err(error);
             }
-            let Some(stretch) = self.next(&tail, commit).await? else {
+            let batch = self.next(&tail, commit, limit).await?;
+            if batch.is_empty() {
                 break;
-            };
-            let object = self.put(stretch).await?;
-            known.compared = known.compared.max(stretch.end);
-            if stretch.whole {
-                // Other members may have uploaded parts of this segment.
-                tail.objects = self.archive.around(tail.from, Lsn::MAX).await?;
             }
-            tail.objects.push(object);
+            let mut packer = Packer::new(batch, self.backup.read_ahead.clone());
+            let mut uploaded = Vec::new();
+            while let Some(packed) = packer.next(|stretch| self.pack(stretch)).await? {
+                let object = self.put(packed).await?;
+                known.compared = known.compared.max(object.end);
+                uploaded.push(object);
+                tail.objects.push(object);
+                // Another member takes over if it sees no progress.
+                self.tell_coverage(&tail, commit).await;
+            }
+            if uploaded.iter().any(|object| object.whole) {
+                // Other members may have uploaded parts of these segments.
+                tail.objects = self.archive.around(tail.from, Lsn::MAX).await?;
+                tail.objects.extend(uploaded);
+                limit = BATCH_SEGMENTS;
+            }
         }
         (known.tail, known.compared) = (Some(tail), commit);
         undeleted
@@ -431,8 +456,9 @@ impl Look<'_> {
             tracing::info!(timeline = %self.timeline.name.1, "archived WAL does not expire while the store has an object under {HOLDS}/");
             return Ok(Expiry::At(Instant::now()));
         }
-        self.delete(&expired).await?;
-        if !expired.is_empty() {
+        if let Some(end) = expired.iter().map(|object| object.end).max() {
+            self.archive.abort_uploads(end).await?;
+            self.delete(&expired).await?;
             // The next page may have expired too.
             return Ok(Expiry::Unknown);
         }
@@ -471,35 +497,47 @@ impl Look<'_> {
         }
     }
 
-    async fn next(&self, tail: &Tail, commit: Lsn) -> Result<Option<Stretch>, BackupError> {
-        let (files, whole) = (self.working.files.clone(), tail.from);
-        let segment = tokio::task::spawn_blocking(move || segment_at(&files, whole, commit)).await??;
-        Ok(plan::next_upload(segment, &tail.objects, commit))
+    async fn next(&self, tail: &Tail, commit: Lsn, limit: usize) -> Result<Vec<Stretch>, BackupError> {
+        let (files, from, objects) = (self.working.files.clone(), tail.from, tail.objects.clone());
+        let batch =
+            move || backlog::batch(from..commit, &objects, limit, |at| segment_at(&files, at, commit));
+        tokio::task::spawn_blocking(batch).await?
     }
 
-    async fn put(&self, stretch: Stretch) -> Result<WalObject, BackupError> {
+    /// Builds an object's plaintext.
+    fn pack(
+        &self,
+        stretch: Stretch,
+    ) -> impl Future<Output = Result<(WalObject, Bytes), BackupError>> + use<> {
+        let Stretch { begin, end, whole } = stretch;
         let state = self.timeline.view().borrow().state.clone();
-        let state = state.ok_or_else(|| BackupError::NotWal("the timeline has no state".to_owned()))?;
-        let object = WalObject {
-            begin: stretch.begin,
-            end: stretch.end,
-            term: state.term_history.last_log_term(stretch.end),
-            node: self.node,
-            whole: stretch.whole,
-        };
+        let (files, node) = (self.working.files.clone(), self.node);
+        async move {
+            let state = state.ok_or_else(|| BackupError::NotWal("the timeline has no state".to_owned()))?;
+            let term = state.term_history.last_log_term(end);
+            let plain = tokio::task::spawn_blocking(move || pack(&files, &state, begin, end)).await??;
+            Ok((
+                WalObject {
+                    begin,
+                    end,
+                    term,
+                    node,
+                    whole,
+                },
+                plain.into(),
+            ))
+        }
+    }
+
+    async fn put(&self, (object, plain): (WalObject, Bytes)) -> Result<WalObject, BackupError> {
         let _uploading = self.timeline.activity.uploading.lock().await;
         // A purge stops the timeline and takes this lock before it lists the archive.
         if let Some(reason) = &self.timeline.view().borrow().stopped {
             return Err(BackupError::Worker(format!("the timeline is stopped: {reason}")));
         }
-        let (files, archive) = (self.working.files.clone(), self.archive.clone());
-        let packed = tokio::task::spawn_blocking(move || {
-            archive.seal(
-                &object,
-                Bytes::from(pack(&files, &state, stretch.begin, stretch.end)?),
-            )
-        });
-        let bytes = packed.await??;
+        // Under the lock, so that no plaintext follows the start of encryption.
+        let archive = self.archive.clone();
+        let bytes = tokio::task::spawn_blocking(move || archive.seal(&object, plain)).await??;
         let stored = bytes.len() as u64;
         match self
             .archive
@@ -515,7 +553,7 @@ impl Look<'_> {
         let metrics = self.safekeeper.metrics();
         metrics.backup_objects.inc();
         metrics.backup_stored_bytes.inc_by(stored);
-        metrics.backup_wal_bytes.inc_by(stretch.end.0 - stretch.begin.0);
+        metrics.backup_wal_bytes.inc_by(object.end.0 - object.begin.0);
         let now = u64::try_from(unix_s()).ok();
         self.timeline
             .change_backup_status(|status| status.last_upload_unix_s = now);
@@ -615,3 +653,6 @@ fn unix_s() -> i64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
 }
+
+#[cfg(test)]
+mod tests;
