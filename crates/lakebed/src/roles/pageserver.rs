@@ -45,11 +45,12 @@ fn read(path: &Path) -> anyhow::Result<(NodeSettings, PageserverConfig, Pageserv
         .partition(|(key, _)| limit_keys.get(key).is_some());
     let config: PageserverConfig = config.try_into().with_context(place)?;
     let limits: PageserverLimits = limits.try_into().with_context(place)?;
-    limits.check(&config).with_context(place)?;
     let requested = std::env::var(MEMORY_REQUEST).map_or(Ok(0), |text| lakebed_input::bytes(&text));
     let requested = requested.with_context(|| format!("invalid value of {MEMORY_REQUEST}"))?;
     let host = lakebed_agent::cgroup::capacity().memory_bytes;
-    Ok((node, config, limits.on_host(host, requested)))
+    let limits = limits.on_host(host, requested);
+    limits.check(&config).with_context(place)?;
+    Ok((node, config, limits))
 }
 
 /// Runs until a signal. `managers` replay records of extensions.
@@ -58,6 +59,17 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
     let constant = super::report(&node, Some(&config.store))?;
     telemetry::init(node.log_format, "info")?;
     node.secure(Role::Pageserver, config.listen)?;
+    // The directory may not exist yet.
+    let disk = config
+        .data_dir
+        .ancestors()
+        .find_map(|path| rustix::fs::statvfs(path).ok());
+    for warning in limits.warnings(
+        &config,
+        disk.map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
+    ) {
+        tracing::warn!("{warning}");
+    }
     if args.check {
         check::store(&config.store)?;
         check::addresses(config.listen, Some(config.admin_listen))?;

@@ -80,10 +80,10 @@ impl PageserverConfig {
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct PageserverLimits {
-    /// Memory for write buffers, caches and timeline metadata; at least 256 MiB. If unset, half of the memory of the host
-    /// or control group, up to 4 GiB, or four fifths of the `LAKEBED_MEMORY_REQUEST` environment variable.
+    /// Memory for write buffers, caches and timeline metadata; from 256 MiB to the memory of the host or control group.
+    /// If unset, half of that memory, up to 4 GiB, or four fifths of the `LAKEBED_MEMORY_REQUEST` environment variable.
     pub memory_budget_bytes: Option<usize>,
-    /// Longest time before ingested WAL is written as a layer. Commits are durable without that, and a shorter time
+    /// Longest time before ingested WAL is written as a layer, from a second to a day. Commits are durable without that, and a shorter time
     /// costs more requests to object storage.
     pub flush_interval_s: u64,
     #[serde(skip)]
@@ -124,8 +124,49 @@ impl PageserverLimits {
             (1..=24 * 3600).contains(&self.flush_interval_s),
             "`flush_interval_s` must be between a second and a day"
         );
-        self.memory_budget_bytes
-            .map_or(Ok(()), |budget| Shares::check(config, budget))
+        let Some(budget) = self.memory_budget_bytes else {
+            return Ok(());
+        };
+        anyhow::ensure!(
+            self.host_bytes == 0 || budget <= self.host_bytes,
+            "`memory_budget_bytes` is {} MiB, but the host or control group has only {} MiB; lower or remove it",
+            budget >> 20,
+            self.host_bytes >> 20
+        );
+        Shares::check(config, budget)
+    }
+
+    /// Describes the budgets that are accepted but cannot work as intended. `disk_bytes` is the size of `data_dir`'s file system.
+    pub fn warnings(&self, config: &PageserverConfig, disk_bytes: Option<u64>) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let budget = Shares::new(config, self).budget;
+        let peak = budget.saturating_add(budget / 4);
+        for (source, bytes) in [
+            ("the host or control group", self.host_bytes),
+            ("LAKEBED_MEMORY_REQUEST", self.requested_bytes),
+        ] {
+            if (1..peak).contains(&bytes) {
+                warnings.push(format!(
+    "the memory budget is {} MiB, so the process may use {} MiB, but {source} provides {} MiB; provide more memory", budget >> 20, peak >> 20, bytes >> 20));
+            }
+        }
+        let least = (config.flush_bytes as u64).saturating_mul(8);
+        if let Some(budget) = config.disk_budget_bytes.filter(|budget| *budget < least) {
+            warnings.push(format!("`disk_budget_bytes` is {budget} and may be exceeded; raise it to {least}, which is 8 times `flush_bytes`"));
+        }
+        for (key, bytes) in [
+            ("disk_budget_bytes", config.disk_budget_bytes.unwrap_or(0)),
+            ("disk_reserve_bytes", config.disk_reserve_bytes),
+        ] {
+            if let Some(disk) = disk_bytes.filter(|disk| *disk < bytes) {
+                warnings.push(format!(
+                    "`{key}` is {} MiB, but the file system of `data_dir` has only {} MiB; lower it",
+                    bytes >> 20,
+                    disk >> 20
+                ));
+            }
+        }
+        warnings
     }
 }
 
@@ -171,4 +212,42 @@ fn default_rewind_s() -> u64 {
 
 fn default_lease_s() -> u64 {
     900
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn impossible_budgets_are_refused_or_reported() {
+        const GIB: u64 = 1 << 30;
+        let any = "127.0.0.1:0";
+        let keys = serde_json::json!({ "node_id": 1, "data_dir": "", "listen": any, "admin_listen": any, "store": "" });
+        let mut config: PageserverConfig = serde_json::from_value(keys).unwrap();
+        for (host, requested, disk_budget, disk, expected) in [
+            (0, 0, GIB, GIB, None),
+            (GIB, GIB, GIB / 2, GIB, None),
+            (GIB, 1, GIB, GIB, Some("LAKEBED_MEMORY_REQUEST provides 0")),
+            (GIB / 4, 0, GIB, GIB, Some("control group provides 256")),
+            (GIB, 9 * GIB, GIB, GIB, Some("control group provides 1024")),
+            (GIB, 0, 0, GIB, Some("raise it to 536870912")),
+            (GIB, 0, u64::MAX, GIB, Some("has only 1024 MiB")),
+            (GIB, 0, GIB / 2, GIB / 2, Some("`disk_reserve_bytes`")),
+        ] {
+            config.disk_budget_bytes = Some(disk_budget);
+            let warnings = PageserverLimits::default()
+                .on_host(host, requested)
+                .warnings(&config, Some(disk));
+            assert_eq!(warnings.len(), expected.iter().len(), "{warnings:?}");
+            assert!(
+                expected.is_none_or(|text| warnings[0].contains(text)),
+                "{warnings:?}"
+            );
+        }
+        let mut limits = PageserverLimits::default().on_host(GIB, 0);
+        for (budget, is_valid) in [(1, false), (1 << 30, true), (usize::MAX, false)] {
+            limits.memory_budget_bytes = Some(budget);
+            assert_eq!(limits.check(&config).is_ok(), is_valid, "{budget}");
+        }
+    }
 }
