@@ -173,15 +173,12 @@ async fn search_layers(status: &v1::ControllerStatus, given: Option<&str>) -> Op
 }
 
 fn open(address: &str) -> anyhow::Result<BlobStore> {
-    // Opening it would create it.
-    let exists = file_address::directory(address).is_none_or(|directory| directory.is_dir());
-    ensure!(exists, "the directory does not exist");
     let limits = Limits {
         deadline: REQUEST_TIMEOUT,
         attempts: 2,
         ..Limits::default()
     };
-    Ok(BlobStore::open_with(address, limits)?)
+    crate::store::open_existing(address, limits)
 }
 
 async fn use_store(store: &BlobStore) -> anyhow::Result<()> {

@@ -42,6 +42,7 @@ mod reference;
 mod roles;
 mod scrub;
 mod shim;
+mod store;
 mod up;
 mod verify_wal;
 mod wal;

@@ -4,20 +4,22 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use lakebed_blobstore::BlobStore;
 use lakebed_control_client::controller::version_from_wire;
 use lakebed_keys::BucketKeys;
 use lakebed_placement::StateVersion;
+use lakebed_proto::v1;
+use lakebed_proto::v1::unknown_timelines_client::UnknownTimelinesClient;
 use lakebed_scrub::{Kind, Options, Report, State, delete_unknown, scrub_with_progress};
+use lakebed_types::{Epoch, TenantId, TimelineId};
 
 use crate::cli::{ClientArgs, ScrubArgs};
-use crate::client::{controller, status};
+use crate::client::{controller, status, told};
 use crate::names::Stored;
 use crate::progress::Progress;
 
 /// Runs the command; an error also when something is found.
 pub async fn run(args: ScrubArgs, as_json: bool) -> anyhow::Result<()> {
-    let store = BlobStore::open(&args.store)?;
+    let store = crate::store::open_existing(&args.store, Default::default())?;
     let tenant = match &args.tenant {
         Some(name) => Some(Stored::new(&store).tenant(name).await?),
         None => None,
@@ -50,10 +52,18 @@ pub async fn run(args: ScrubArgs, as_json: bool) -> anyhow::Result<()> {
             &options,
             &current_version(&args.client).await?,
             &mut report,
+            async |epoch, name| {
+                discard_wal(&args.client, epoch, name)
+                    .await
+                    .map_err(|error| format!("{error:#}"))
+            },
         )
         .await?;
     }
     drop(progress);
+    if report.objects == 0 {
+        eprintln!("warning: found no objects to check; is the store's address correct?");
+    }
     match as_json {
         true => println!("{}", serde_json::to_string(&report)?),
         false => print(&report, args.deep),
@@ -67,6 +77,22 @@ pub async fn run(args: ScrubArgs, as_json: bool) -> anyhow::Result<()> {
         }
         _ => bail!("found {wrong} problems in object storage; see the report"),
     }
+}
+
+async fn discard_wal(
+    args: &ClientArgs,
+    epoch: Epoch,
+    (tenant, timeline): (TenantId, TimelineId),
+) -> anyhow::Result<()> {
+    let mut request = v1::DiscardWalRequest::default();
+    (request.tenant_id, request.timeline_id, request.epoch) =
+        (tenant.to_string(), timeline.to_string(), epoch.get());
+    let channel = lakebed_transport::connect(&controller(args).await?.0).await?;
+    UnknownTimelinesClient::new(channel)
+        .discard_wal(request)
+        .await
+        .map_err(told)?;
+    Ok(())
 }
 
 /// A version that includes every change before this call. It waits a few seconds for that version's backup.

@@ -14,19 +14,22 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use lakebed_blobstore::{BlobError, BlobStore, paths};
 use lakebed_control_client::recoveries::ControlListing;
+use lakebed_input::rfc3339;
 use lakebed_keys::BucketKeys;
 use lakebed_pageserver::manifest::{self, Parent, Place};
 use lakebed_placement::State;
 use lakebed_placement::recovery::relocation;
-use lakebed_safekeeper::backup::BackupError;
+use lakebed_proto::v1::create_branch_request::At;
 use lakebed_safekeeper::backup::archive::Archive;
 use lakebed_safekeeper::backup::restore::{Restored, restore, restore_for_safekeeper};
+use lakebed_safekeeper::backup::{BackupError, times};
 use lakebed_safekeeper::control_file::ControlFile;
 use lakebed_safekeeper::data_dir::{DataDir, DataDirError};
 use lakebed_types::{Epoch, Lsn, NodeId, TenantId, TimelineId};
 use serde_json::json;
 
 use crate::cli::{WalCommand, WalRestoreArgs};
+use crate::client::point;
 use crate::names::Stored;
 use crate::progress::Progress;
 use crate::roles::safekeeper::incarnation_path;
@@ -39,11 +42,15 @@ pub async fn run(command: WalCommand, as_json: bool) -> anyhow::Result<()> {
 }
 
 async fn restore_wal(args: WalRestoreArgs, as_json: bool) -> anyhow::Result<()> {
-    let store = BlobStore::open(&args.from)?;
+    let at = point::optional(args.at.as_deref())?;
+    let store = crate::store::open_existing(&args.from, Default::default())?;
     let mut names = Stored::new(&store);
     let (tenant, branch) = crate::client::join(args.tenant.as_deref(), &args.timeline)?;
     let tenant = names.tenant(&tenant).await?;
-    let timeline = names.timeline(tenant, &branch).await?;
+    let (timeline, period) = match at {
+        Some(At::AtUnixMicros(micros)) => names.timeline_at(tenant, &branch, micros).await?,
+        _ => (names.timeline(tenant, &branch).await?, None),
+    };
     let safekeeper = match &args.safekeeper {
         Some(name) => Some(names.safekeeper(tenant, name).await?),
         None => None,
@@ -65,7 +72,15 @@ async fn restore_wal(args: WalRestoreArgs, as_json: bool) -> anyhow::Result<()> 
     let restored = match safekeeper {
         None => {
             make_empty(&args.to)?;
-            restore(&archive, &args.to, args.until).await?
+            let until = match at {
+                None | Some(At::AtHead(_)) => None,
+                Some(At::AtLsn(lsn)) => Some(Lsn(lsn)),
+                Some(At::AtUnixMicros(micros)) => {
+                    let lsn = lsn_at(&archive, timeline, micros).await?;
+                    Some(period.map_or(Ok(lsn), |period| period.point(lsn))?)
+                }
+            };
+            restore(&archive, &args.to, until).await?
         }
         Some(node_id) => {
             let recovered = match layer_epoch {
@@ -111,6 +126,28 @@ async fn restore_wal(args: WalRestoreArgs, as_json: bool) -> anyhow::Result<()> 
         );
     }
     Ok(())
+}
+
+/// The end of the last archived transaction at or before a time.
+async fn lsn_at(archive: &Archive, timeline: TimelineId, micros: i64) -> anyhow::Result<Lsn> {
+    let found = times::find(archive, micros..lakebed_input::unix_micros("now")?).await?;
+    let Some((lsn, time)) = found.last else {
+        let first = found
+            .next
+            .map(|next| format!("; its first is at {}", rfc3339::format(next)));
+        bail!(
+            "the archived WAL of timeline {timeline} has no transaction at or before {}{}. Earlier WAL has expired, or belongs to its parent",
+            rfc3339::format(micros),
+            first.unwrap_or_default()
+        );
+    };
+    if found.next.is_none() {
+        eprintln!(
+            "warning: the last archived transaction is at {}; later ones may not have been uploaded",
+            rfc3339::format(time)
+        );
+    }
+    Ok(lsn)
 }
 
 /// The epochs of a timeline's WAL and layers. The backup lacks tenants that are left out, and may be unreadable.
@@ -229,7 +266,7 @@ async fn as_safekeeper(
     if beside.exists() {
         std::fs::remove_dir_all(&beside).with_context(|| format!("removing {}", beside.display()))?;
     }
-    let mut restored = restore_for_safekeeper(archive, &beside, args.until).await?;
+    let mut restored = restore_for_safekeeper(archive, &beside, None).await?;
     if let Some(known) = recovered.and_then(|state| state.tenants.get(&name.0)?.timelines.get(&name.1)) {
         let (members, state) = (known.safekeepers.clone(), &mut restored.state);
         if Epoch::of(members.generation) > Epoch::of(state.membership.generation) {

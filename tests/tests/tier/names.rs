@@ -57,6 +57,10 @@ fn names_stand_for_ids() {
         1
     );
     cluster.refuses(&["scrub", &store, "--tenant=nobody"], "has no tenant 'nobody'");
+    let mistyped = cluster.path("mistyped");
+    let address = format!("file://{}", mistyped.display());
+    cluster.refuses(&["scrub", &address], "does not exist");
+    assert!(!mistyped.exists());
     let restore = [
         "wal",
         "restore",

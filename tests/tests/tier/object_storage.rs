@@ -172,6 +172,52 @@ fn upload_removal_reads_and_idle_expiry_do_not_list_a_large_archive() {
 }
 
 #[test]
+fn a_quiet_branch_keeps_the_wal_of_its_history_and_no_more() {
+    let server = MemoryS3::start();
+    let mut tier = Tier::start(&shape(&server.address));
+    configure(&mut tier, SAFEKEEPER, "retention_s", 0);
+    configure(&mut tier, "pageserver-1", "idle_s", 1);
+    let branch = Pages::of(&tier, "main");
+    let prefix = directory(branch.tenant(), branch.timeline()) + "/";
+    let archive_start = || {
+        let bucket = server.bucket();
+        let oldest = bucket.objects.keys().find_map(|key| key.strip_prefix(&prefix));
+        WalObject::parse(oldest.unwrap()).unwrap().begin
+    };
+    // Every object is old enough to expire.
+    server.bucket().old_before = "~".to_owned();
+    let start = |name: &str| tier.compute_with(name, name, &["--set=autovacuum=off"]);
+    let is_restorable = |name: &str| {
+        tier.client(&["branch", "create", name, "--at=now"]);
+        assert_eq!(start(name).sql(&["table t"]), "1");
+    };
+
+    let compute = start("main");
+    let next_segment = ["select pg_switch_wal()", "checkpoint"];
+    compute.sql(&next_segment);
+    compute.sql(&["create table t as select 1 n"]);
+    let commit = compute.position();
+    compute.sql(&next_segment.repeat(2));
+    compute.kill();
+    // A start makes the pageserver store its layers.
+    start("main").kill();
+    wait_until("a dormant timeline without local WAL of the commit", || {
+        lsn(&tier, "truncate_lsn") > commit && tier.status("pageserver-1")["timelines"][0]["dormant"] == true
+    });
+    assert_eq!(archive_start(), branch.start());
+
+    tier.client(&["tenant", "set", "test", "--window=1s"]);
+    wait_until("the WAL before the commit to expire", || {
+        archive_start() > branch.start()
+    });
+    is_restorable("at-commit");
+
+    start("main").stop();
+    wait_until("the WAL before the stop to expire", || archive_start() > commit);
+    is_restorable("at-stop");
+}
+
+#[test]
 fn scrub_finds_a_gap_in_a_large_archive() {
     let server = MemoryS3::start();
     let directory = format!("tenants/{0}/wal/{0}", "1".repeat(32));
@@ -209,8 +255,8 @@ fn scrub_finds_a_gap_in_a_large_archive() {
             .iter()
             .filter(|(_, fault)| *fault != Fault::Unavailable)
             .count(),
-        // Two listings, and the search for recoveries.
-        2 * segments as usize / 1000 + 3
+        // Two listings, and the searches for recoveries and partial uploads.
+        2 * segments as usize / 1000 + 4
     );
 }
 

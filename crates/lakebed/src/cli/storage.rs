@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use lakebed_input as input;
-use lakebed_types::Lsn;
 
 use super::{ClientArgs, examples};
 
@@ -18,11 +17,11 @@ pub struct ScrubArgs {
     /// Read and verify all layer and WAL data, not only sizes, manifests and WAL footers.
     #[arg(long)]
     pub deep: bool,
-    /// Delete provably unreferenced layers, and the objects of purged branches. Without this option or --delete-unknown, nothing is modified.
+    /// Delete provably unreferenced layers, abandoned uploads, and the objects of purged branches. Without this option or --delete-unknown, nothing is modified.
     #[arg(long)]
     pub delete_orphans: bool,
-    /// Ask the controllers, and delete the branches and replaced shards that they do not know. With --tenant ID, also an
-    /// abandoned or purged tenant. Implies --delete-orphans.
+    /// Ask the controllers, and delete the branches and replaced shards that they do not know, from the safekeepers too.
+    /// With --tenant ID, also an abandoned or purged tenant. Implies --delete-orphans.
     #[arg(long)]
     pub delete_unknown: bool,
     /// Minimum age before an unreferenced object may be deleted; a bare number is seconds.
@@ -61,11 +60,12 @@ pub struct WalRestoreArgs {
     /// New directory for the WAL segments and control file; with --safekeeper, that node's data directory.
     #[arg(long, value_name = "DIR")]
     pub to: PathBuf,
-    /// Stop after the last record that ends at or before this LSN. Default: restore all WAL.
+    /// Stop after the last transaction at or before this time, or the last record at or before this LSN. Default: restore all WAL.
+    /// `--until` is an alias.
     ///
     /// To return a working tier to an earlier state, use `lakebed restore` instead.
-    #[arg(long, alias = "at", conflicts_with = "safekeeper", value_name = "LSN", value_parser = lsn)]
-    pub until: Option<Lsn>,
+    #[arg(long, aliases = ["until", "at-lsn", "at-time"], conflicts_with = "safekeeper", value_name = "TIME|LSN")]
+    pub at: Option<String>,
     /// Read the WAL that a recovery has set aside in this epoch; 0 is the one before the first recovery.
     #[arg(long, conflicts_with = "safekeeper", value_name = "NUMBER")]
     pub epoch: Option<u64>,
@@ -78,11 +78,4 @@ pub struct WalRestoreArgs {
     /// Stop the tenant's pageservers first, and restart them with empty data directories.
     #[arg(long, requires = "safekeeper")]
     pub rewind_layers: bool,
-}
-
-fn lsn(text: &str) -> anyhow::Result<Lsn> {
-    crate::client::point::lsn_only(
-        text,
-        "restore all WAL, and set `recovery_target_time` in Postgres",
-    )
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
-use lakebed_blobstore::{BlobError, BlobStore, file_address};
+use lakebed_blobstore::BlobError;
 use lakebed_control_client::backups;
 use lakebed_keys::KeyUri;
 use lakebed_keys::usage::{KeyUsage, KeyUse, Need};
@@ -77,15 +77,7 @@ pub async fn run(
 }
 
 async fn add_backups(usage: &mut KeyUsage, address: &str) -> anyhow::Result<()> {
-    // Opening would create it.
-    if let Some(directory) = file_address::directory(address) {
-        ensure!(
-            directory.is_dir(),
-            "{} does not exist on this host",
-            directory.display()
-        );
-    }
-    let store = BlobStore::open(address)?;
+    let store = crate::store::open_existing(address, Default::default())?;
     let versions = backups::list(&store).await?;
     ensure!(!versions.is_empty(), "{address} has none");
     for epoch in versions

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use lakebed_blobstore::{BlobStore, Limits, file_address};
+use lakebed_blobstore::{BlobStore, Limits};
 use lakebed_control_client::backups;
 use lakebed_control_client::recoveries::ControlListing;
 use lakebed_placement::recovery::aftermath;
@@ -19,17 +19,13 @@ use super::report::Report;
 
 /// Opens a store without creating it. One request may copy a whole layer.
 pub fn open(address: &str) -> anyhow::Result<BlobStore> {
-    ensure!(
-        file_address::directory(address).is_none_or(|directory| directory.is_dir()),
-        "{address} does not exist"
-    );
     let limits = Limits {
         attempt: Duration::from_secs(120),
         deadline: Duration::from_secs(300),
         concurrency: COPIES_AT_A_TIME,
         ..Limits::default()
     };
-    Ok(BlobStore::open_with(address, limits)?)
+    crate::store::open_existing(address, limits)
 }
 
 /// What there is to recover.

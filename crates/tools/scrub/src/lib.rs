@@ -24,7 +24,7 @@
 //! 4. A listing after all that shows the same manifests.
 //!
 //! Only then, and only when it was asked for, it is deleted; what comes after cannot change the proof. All else is kept and told:
-//! leftovers that are young, *unfinished* ones, names that are not known. Unfinished uploads in parts are in no listing.
+//! leftovers that are young, *unfinished* ones, names that are not known. Partial uploads are orphans after the grace time.
 //!
 //! **Purged timelines.** All their objects are orphans after the grace time, if the controllers' backups prove the purge (`unowned`).
 //! Without that proof, [`delete_unknown`] needs the controllers.
@@ -40,6 +40,7 @@ mod report;
 mod stored;
 mod unknown;
 mod unowned;
+mod uploads;
 mod wal;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -124,7 +125,8 @@ pub async fn scrub_with_progress(
         true => orphans::clock(store).await?,
         false => now(),
     };
-    for epoch in store.epochs().await? {
+    let epochs = store.epochs().await?;
+    for &epoch in &epochs {
         let (store, first_finding, first_leftover) = (
             store.in_epoch(epoch),
             report.findings.len(),
@@ -159,6 +161,9 @@ pub async fn scrub_with_progress(
             *path = store.full_path(path);
         }
     }
+    report
+        .leftovers
+        .extend(uploads::check(store, &epochs, options, clock).await?);
     Ok(report)
 }
 

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use lakebed_blobstore::{BlobError, BlobStore, paths};
 use lakebed_placement::recovery::aftermath;
 use lakebed_placement::{State, StateVersion};
-use lakebed_storage_format::control;
-use lakebed_types::{ShardCount, ShardIdentity, TenantId};
+use lakebed_storage_format::{control, wal_objects};
+use lakebed_types::{Epoch, ShardCount, ShardIdentity, TenantId, TimelineId};
 
 use crate::names::{self, Name};
 use crate::unowned::{directory_of, read_state};
@@ -35,6 +35,8 @@ pub enum UnknownError {
 /// Deletes the directories in `report` that no branch can use again, and updates it. `current` must be a version of the
 /// controllers' state that a quorum has confirmed after the scrub.
 ///
+/// `discard_wal` removes a timeline from the safekeepers. If it fails, the archived WAL stays, so that the next scrub tries again.
+///
 /// # Errors
 /// See [`UnknownError`].
 pub async fn delete_unknown(
@@ -42,6 +44,7 @@ pub async fn delete_unknown(
     options: &Options,
     current: &StateVersion,
     report: &mut Report,
+    discard_wal: impl AsyncFn(Epoch, (TenantId, TimelineId)) -> Result<(), String>,
 ) -> Result<(), UnknownError> {
     let listed = store.list(control::DIRECTORY).await?;
     let backups: BTreeSet<_> = listed
@@ -69,10 +72,13 @@ pub async fn delete_unknown(
         .filter(|leftover| leftover.why == NOT_IN_BACKUPS)
     {
         let (epoch, directory) = paths::split_epoch(&leftover.path);
-        if let Err(why) = check_unused(&state, directory, named) {
-            leftover.why = why.to_owned();
-            continue;
-        }
+        let (tenant, timeline) = match check_unused(&state, directory, named) {
+            Ok(name) => name,
+            Err(why) => {
+                leftover.why = why.to_owned();
+                continue;
+            }
+        };
         let store = store.in_epoch(epoch);
         let mut objects = store.list_objects(directory).await?;
         objects.retain(|object| names::parse(&object.path) != Name::Unknown);
@@ -81,6 +87,12 @@ pub async fn delete_unknown(
             .any(|object| age(clock, object.written_unix_s) < options.grace.as_secs())
         {
             leftover.why = "it is unused, but younger than the grace period".to_owned();
+            continue;
+        }
+        if directory == wal_objects::directory(tenant, timeline)
+            && let Err(error) = discard_wal(epoch, (tenant, timeline)).await
+        {
+            leftover.why = format!("it is unused, but the safekeepers may still have its WAL: {error}");
             continue;
         }
         store
@@ -108,15 +120,19 @@ pub async fn delete_unknown(
     Ok(())
 }
 
-/// Says why a directory must stay. Of the tenants that `state` lacks, only the `named` one may be deleted.
-fn check_unused(state: &State, directory: &str, named: Option<TenantId>) -> Result<(), &'static str> {
+/// A directory's timeline, or why it must stay. Of the tenants that `state` lacks, only the `named` one may be deleted.
+fn check_unused(
+    state: &State,
+    directory: &str,
+    named: Option<TenantId>,
+) -> Result<(TenantId, TimelineId), &'static str> {
     let timeline = directory_of(&format!("{directory}/")).map(|(_, timeline)| timeline);
     let (id, timeline) = paths::tenant_in(directory).zip(timeline).ok_or(NOT_IN_BACKUPS)?;
     if aftermath::left_out(state).any(|(left_out, _)| left_out == id) {
         return Err("its tenant is not recovered yet");
     }
     let Some(tenant) = state.tenants.get(&id) else {
-        return (named == Some(id)).then_some(()).ok_or("an unknown tenant is deleted only with --tenant ID, and only if no other cluster shares the store");
+        return (named == Some(id)).then_some((id, timeline)).ok_or("an unknown tenant is deleted only with --tenant ID, and only if no other cluster shares the store");
     };
     // The count only rises, but a split to a higher one can be repeated.
     let mut replaced = (1..tenant.shard_count().map_or(0, ShardCount::get))
@@ -127,7 +143,7 @@ fn check_unused(state: &State, directory: &str, named: Option<TenantId>) -> Resu
     match !tenant.timelines.contains_key(&timeline)
         || replaced.any(|shard| paths::timeline(id, shard, timeline) == directory)
     {
-        true => Ok(()),
+        true => Ok((id, timeline)),
         false => Err("its branch exists, and is new or has been part of a split"),
     }
 }

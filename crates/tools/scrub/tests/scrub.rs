@@ -569,6 +569,7 @@ async fn unknown_directories_are_deleted_only_if_the_current_state_can_never_use
             .await
             .unwrap();
     };
+    let is_safekeeper_up = std::cell::Cell::new(false);
     let scan = async || scrub(&store, &options()).await.unwrap();
     let delete = async |mut report, (epoch, revision), tenant| {
         let options = Options {
@@ -581,7 +582,15 @@ async fn unknown_directories_are_deleted_only_if_the_current_state_can_never_use
             epoch,
             revision,
         };
-        delete_unknown(&store, &options, &current, &mut report).await?;
+        let discard = async |_, (_, timeline)| {
+            assert_eq!(timeline, late);
+            if is_safekeeper_up.get() {
+                Ok(())
+            } else {
+                Err("down".to_owned())
+            }
+        };
+        delete_unknown(&store, &options, &current, &mut report, discard).await?;
         Ok(BTreeSet::from_iter(store.list("tenants").await.unwrap()))
     };
     let kept = BTreeSet::from_iter(objects[..3].to_vec());
@@ -602,6 +611,12 @@ async fn unknown_directories_are_deleted_only_if_the_current_state_can_never_use
         .insert(new, timeline);
     back_up("c", 2, &state).await;
     assert_eq!(delete(before_the_branch, (1, 2), None).await.unwrap(), kept);
+
+    let wal = format!("{}/{1}-{1}-{1}-{1}-p", directory(tenant, late), "0".repeat(16));
+    store.put(&wal, Bytes::new()).await.unwrap();
+    assert!(delete(scan().await, (1, 2), None).await.unwrap().contains(&wal));
+    is_safekeeper_up.set(true);
+    assert_eq!(delete(scan().await, (1, 2), None).await.unwrap(), kept);
 
     // A recovery begins an epoch, in which no older backup has the tenant.
     store.delete_below("control").await.unwrap();
@@ -628,4 +643,42 @@ async fn unknown_directories_are_deleted_only_if_the_current_state_can_never_use
             .unwrap()
             .is_empty()
     );
+}
+
+#[tokio::test]
+async fn abandoned_uploads_of_this_tier_are_orphans() {
+    let world = World::new();
+    let layers = format!("tenants/{TENANT}/shards/0-1/timelines/{MAIN}/layers");
+    for (path, age_s, states) in [
+        (format!("{layers}/1-2#1"), 7200, [State::Orphan, State::Deleted]),
+        (
+            format!("epochs/0000000000000002/{layers}/1-2#1"),
+            7200,
+            [State::Orphan, State::Deleted],
+        ),
+        (
+            "control/c/pulse#1".to_owned(),
+            7200,
+            [State::Orphan, State::Deleted],
+        ),
+        (format!("{layers}/1-3#1"), 0, [State::Unfinished; 2]),
+        ("notes#1".to_owned(), 7200, [State::Unknown; 2]),
+    ] {
+        let file = world.dir.path().join("store").join(&path);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        let written = SystemTime::now() - Duration::from_secs(age_s);
+        fs::File::create(&file).unwrap().set_modified(written).unwrap();
+        for (delete_orphans, state) in [false, true].into_iter().zip(states) {
+            let options = Options {
+                delete_orphans,
+                ..options()
+            };
+            let report = scrub(&world.store, &options).await.unwrap();
+            assert!(
+                report.leftovers_of(state).any(|found| found.path == path),
+                "{report:?}"
+            );
+            assert_eq!(file.exists(), state != State::Deleted);
+        }
+    }
 }

@@ -3,8 +3,12 @@
 use std::fs;
 
 use lakebed_pgtest::wait_until;
+use lakebed_tests::deployment::Deployment;
 
-use super::{copy, files, forget_pulse, lose_all, recover, small_cluster, start_all, tenant_directory};
+use super::{
+    SMALL, copy, digest, files, forget_pulse, insert, lose_all, recover, small, small_cluster, start_all,
+    tenant_directory,
+};
 
 #[test]
 fn nothing_expires_during_the_hold() {
@@ -93,6 +97,13 @@ fn branches_that_a_backup_missed_are_deleted_with_their_parent_or_by_a_scrub() {
     ] {
         cluster.run(&["branch", "create", name, "--from", parent]);
     }
+    let archive = tenant_directory(&cluster, "acme").join("wal");
+    wait_until("an archive of each branch", || {
+        let mut objects = files(&archive);
+        objects.retain(|path| !path.to_string_lossy().contains('#'));
+        objects.dedup_by(|a, b| a.parent() == b.parent());
+        objects.len() == 5
+    });
     cluster.destroy("c1");
     fs::remove_dir_all(&control).unwrap();
     fs::rename(older, control).unwrap();
@@ -106,7 +117,87 @@ fn branches_that_a_backup_missed_are_deleted_with_their_parent_or_by_a_scrub() {
     recover(&cluster, &["--end-hold"]);
     cluster.run(&["branch", "delete", "acme/dev", "--purge"]);
     wait_until("the purge", || stored() == 2);
+    let on_safekeeper = || fs::read_dir(cluster.path("s1/timelines")).unwrap().count();
+    wait_until("the safekeeper's purge", || on_safekeeper() == 4);
     cluster.run(&scrub);
+    assert_eq!(on_safekeeper(), 1);
     assert_eq!(stored(), 1);
     assert_eq!(cluster.compute("acme/main").sql(&["select 1"]), "1");
+}
+
+#[test]
+fn a_purged_backup_is_trimmed_and_serves_its_children_through_a_split_and_a_recovery() {
+    let mut settings = small();
+    settings.pageserver += "lease_s = 10\nrewind_s = 0\nidle_s = 1\n";
+    let mut cluster = Deployment::start(settings, &SMALL[1..]);
+    cluster.create_tenant("acme", 1);
+    let compute = cluster.compute("acme/main");
+    let [(early, first_rows), (late, rows)] = [0, 100].map(|from| {
+        insert(&compute, from, from + 99);
+        (
+            compute.sql(&["select pg_current_wal_flush_lsn()"]),
+            digest(&compute),
+        )
+    });
+    // Random, so that it takes 3 MB however it is compressed.
+    compute.sql(&["create table mistake as select array_agg(gen_random_uuid()) from generate_series(1, 200000) n group by n / 100"]);
+    compute.stop();
+    cluster.wait_until_uploaded();
+    let old = cluster.json(&["branch", "show", "acme/main"])[0]["timeline"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let stored = |directory: &std::path::Path| -> u64 {
+        let own = files(directory)
+            .into_iter()
+            .filter(|path| path.to_string_lossy().contains(&old));
+        own.filter_map(|path| Some(path.metadata().ok()?.len())).sum()
+    };
+    cluster.run(&["restore", "acme/main", "--at", &late, "--keep-as=old"]);
+    let shards = tenant_directory(&cluster, "acme").join("shards");
+    // Only what the current manifest names.
+    let layer_bytes = || {
+        let status = cluster.process("p101").status();
+        let own = status["timelines"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|found| found["timeline"] == old);
+        own.unwrap()["layer_bytes"].as_u64().unwrap()
+    };
+    // A branch at the head makes the shard ingest and flush all of it.
+    cluster.run(&["branch", "create", "acme/head", "--from=old"]);
+    let whole = layer_bytes();
+    cluster.refuses(&["branch", "delete", "acme/old"], "--keep-children");
+    cluster.run(&["branch", "delete", "acme/old", "--keep-children", "--purge"]);
+    cluster.refuses(&["branch", "undelete", "acme/old"], "can be restored");
+    cluster.run(&["branch", "delete", "acme/head", "--purge"]);
+    wait_until("the mistake to leave object storage", || {
+        stored(&shards) < whole - 2_500_000
+    });
+    println!(
+        "the backup's layers took {whole} bytes, and now {}",
+        stored(&shards)
+    );
+
+    cluster.run(&["tenant", "split", "acme", "2"]);
+    cluster.wait_until_healthy();
+    lose_all(&mut cluster);
+    start_all(&mut cluster);
+    recover(&cluster, &[]);
+    recover(&cluster, &["--end-hold"]);
+    cluster.wait_until_healthy();
+    cluster.run(&["scrub", &cluster.store(), "--deep"]);
+    cluster.refuses(&["branch", "undelete", "acme/old"], "can be restored");
+    cluster.run(&["branch", "create", "acme/early", "--at", &early]);
+    for (branch, expected) in [("acme/early", first_rows), ("acme/main", rows)] {
+        let compute = cluster.compute(branch);
+        assert_eq!(digest(&compute), expected);
+        compute.stop();
+    }
+    cluster.run(&["branch", "delete", "acme/early", "--purge"]);
+    cluster.run(&["branch", "detach", "acme/main"]);
+    wait_until("the timeline to follow its last child", || {
+        stored(&cluster.path("objects/epochs")) == 0
+    });
 }
