@@ -210,6 +210,10 @@ pub fn differences(
     postgres: &PageBytes,
     limit: usize,
 ) -> Vec<FieldDifference> {
+    // The usual case, and far cheaper than the search below.
+    if ours == postgres {
+        return Vec::new();
+    }
     let mut found: Vec<FieldDifference> = Vec::new();
     let mut last = String::new();
     let items = items(layout, postgres);
