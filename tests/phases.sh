@@ -16,16 +16,22 @@ start_phase() {
 run_phase() {
     # Background jobs and their children ignore these signals otherwise.
     trap 'exit 130' INT QUIT
-    phase=$1 began=$SECONDS
+    phase=$1 began=$SECONDS idle_before=$(idle_seconds)
     trap 'record_phase $?' EXIT
     "${@:2}"
     exit
 }
 
+# The time since boot in which the average processor was idle or waited for a disk.
+idle_seconds() {
+    awk -v hz="$(getconf CLK_TCK)" '/^cpu[0-9]/ { ticks += $5 + $6; n++ } END { printf "%d", ticks / hz / n }' /proc/stat
+}
+
 record_phase() {
     local result=''
     [ "$1" -eq 0 ] || { result=': FAILED' && echo "error: $phase failed" >&2; }
-    printf '%6d s  %s%s\n' $((SECONDS - began)) "$phase" "$result" >>"$work/phases"
+    printf '%6d s  %s%s (processors idle for %d s)\n' $((SECONDS - began)) "$phase" "$result" \
+        $(($(idle_seconds) - idle_before)) >>"$work/phases"
 }
 
 # Waits for all running phases, and fails if one has.
@@ -41,6 +47,8 @@ await_phases() {
 
 # Runs a command on the processor time that other phases leave. Its output is shown at the end if it fails.
 when_idle() {
+    # Unlike a nice process, one of the idle class is preempted as soon as a test wakes up.
+    ! chrt --idle 0 true 2>/dev/null || set -- chrt --idle 0 "$@"
     nice -n 19 "$@" >"$work/$phase.log" 2>&1
     rm "$work/$phase.log"
 }
