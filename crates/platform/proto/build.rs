@@ -11,9 +11,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "common",
         "safekeeper",
         "pageserver",
+        "deletion",
         "endpoint",
         "feedback",
         "health",
+        "history",
         "keys",
         "lake",
         "logs",
@@ -25,6 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "restart",
         "settings",
         "supervisor",
+        "unknown",
         "upgrade",
         "usage",
         "vitals",
@@ -64,6 +67,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute(".lakebed.v1.OperationList", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.OperationRef", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.OperationState", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ParkedSessions", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ReportParkedSessionsResponse", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.TrimTimelineRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.TrimTimelineResponse", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.BranchHistory", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.GetBranchHistoryRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.HistoryEvent", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ResolveTimeRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ResolvedTime", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ReplaceBranchRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.UpgradeAndSwitchRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.DiscardWalRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.DiscardWalResponse", "#[non_exhaustive]")
         .extern_path(".lakebed.v1.StreamEnd", "::lakebed_transport::frame::StreamEnd")
         .compile_fds(fds)?;
     Ok(())

@@ -7,6 +7,8 @@ use lakebed_pgtest::wait_until;
 use lakebed_tests::build_dir;
 use lakebed_tests::deployment::{Deployment, Settings};
 
+use crate::endpoints::{Hosted, value};
+
 fn start(controller: &str) -> Deployment {
     let cluster = Deployment::start(
         Settings {
@@ -112,4 +114,64 @@ fn the_data_goes_when_the_grace_period_ends() {
     cluster.run(&["tenant", "delete", "acme"]);
     wait_until("the tenant to be purged", || objects(&cluster, &tenant) == 0);
     cluster.refuses(&["tenant", "undelete", "acme"], "can be restored");
+}
+
+#[test]
+fn a_parked_session_or_a_replica_keeps_a_branch_from_expiring_and_an_expiry_can_be_undone() {
+    let cluster = Hosted::start(&["a1"]);
+    let branches = ["acme/parked", "acme/read", "acme/unused"];
+    for branch in branches {
+        cluster.run(&["branch", "create", branch]);
+    }
+    cluster.update("acme-parked", &["--idle-timeout=1s", "--idle-policy=park"]);
+    let mut session = cluster.client("acme-parked");
+    session.batch_execute("create table t as select 42 n").unwrap();
+    let _replica = cluster.compute_with("acme/read", &["--replica"]);
+    cluster.wait_until_suspended("acme-parked");
+    // The last one becomes due well after the others.
+    for (branch, ttl) in branches.into_iter().zip(["--ttl=1s", "--ttl=1s", "--ttl=3s"]) {
+        cluster.run(&["branch", "expire", branch, ttl]);
+    }
+    let exists = |branch| cluster.try_run(&["branch", "show", branch]).is_ok();
+    wait_until("the unused branch to expire", || !exists("acme/unused"));
+    assert!(exists("acme/read"));
+    assert_eq!(value(&mut session, "select n from t"), "42");
+    assert!(cluster.json(&["branch", "undelete", "acme/unused"])[0]["expires"].is_null());
+}
+
+#[test]
+fn repeated_restores_detach_a_backup_and_lose_no_history() {
+    let cluster = start("");
+    let compute = cluster.compute("acme/main");
+    let [early, late] = ["create table t as select 1 n", "update t set n = 2"].map(|change| {
+        compute.sql(&[change]);
+        compute.sql(&["select pg_current_wal_flush_lsn()"])
+    });
+    compute.stop();
+    let last = lakebed_placement::ancestry::MAX_NESTED_BACKUPS;
+    for number in 0..=last {
+        cluster.run(&[
+            "restore",
+            "acme/main",
+            "--at",
+            &late,
+            &format!("--keep-as=old-{number}"),
+        ]);
+    }
+    wait_until("the newest backup to be detached", || {
+        cluster.json(&["branch", "show", &format!("acme/old-{last}")])[0]["parent"].is_null()
+    });
+    for number in 0..=last {
+        cluster.run(&[
+            "branch",
+            "delete",
+            &format!("acme/old-{number}"),
+            "--keep-children",
+            "--purge",
+        ]);
+    }
+    cluster.run(&["branch", "create", "acme/early", "--at", &early]);
+    for (branch, expected) in [("acme/early", "1"), ("acme/main", "2")] {
+        assert_eq!(cluster.compute(branch).sql(&["select n from t"]), expected);
+    }
 }

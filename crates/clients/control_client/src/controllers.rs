@@ -183,6 +183,22 @@ impl Controllers {
         }
     }
 
+    /// Reports the timelines on which a gateway has parked sessions. The caller limits the time.
+    ///
+    /// # Errors
+    /// No controller has accepted the report.
+    pub async fn report_parked(&self, report: &v1::ParkedSessions) -> Result<(), Status> {
+        let send = |_, channel| async move {
+            let mut client = v1::branch_lifetimes_client::BranchLifetimesClient::new(channel);
+            match client.report_parked_sessions(report.clone()).await {
+                // An older release has no use for it, and an error would close the connection.
+                Err(status) if status.code() == Code::Unimplemented => Ok(()),
+                response => response.map(drop),
+            }
+        };
+        self.hedge(Duration::MAX, send, |_| false).await.1
+    }
+
     async fn connection(&self, address: &str) -> Result<Channel, Status> {
         let cell = Arc::clone(
             lock(&self.pool)

@@ -7,6 +7,7 @@ use lakebed_placement::takeovers::Assignment;
 use lakebed_proto::metadata::ASSIGNMENT;
 use lakebed_proto::reason::Reason;
 use lakebed_proto::v1;
+use lakebed_proto::v1::branch_histories_client::BranchHistoriesClient;
 use lakebed_transport::Security;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Status};
@@ -167,11 +168,40 @@ impl Named {
         Ok(self.describe(read_only, &MetadataMap::new()).await?.0)
     }
 
+    /// The timeline and LSN that the branch's clients saw at a time. `None` if the controllers are of a release that cannot tell.
+    ///
+    /// # Errors
+    /// That state is gone or unknown, or the tier does not respond ([`Unanswered`]).
+    pub async fn resolve_time(&self, unix_micros: i64) -> anyhow::Result<Option<v1::ResolvedTime>> {
+        let mut request = v1::ResolveTimeRequest::default();
+        (request.tenant, request.branch, request.unix_micros) =
+            (self.tenant.clone(), self.name.clone(), unix_micros);
+        let request = &request;
+        let resolve = |_, channel| async move {
+            BranchHistoriesClient::new(channel)
+                .resolve_time(request.clone())
+                .await
+        };
+        let controllers = Controllers::new(self.controllers.clone());
+        let is_final = |status: &Status| status.code() == Code::OutOfRange;
+        match controllers.hedge(RESOLVE, resolve, is_final).await.1 {
+            Ok(resolved) => Ok(Some(resolved.into_inner())),
+            Err(status) => match status.code() {
+                Code::Unimplemented => Ok(None),
+                Code::Unavailable | Code::DeadlineExceeded => Err(told(status).context(Unanswered)),
+                _ => Err(told(status)),
+            },
+        }
+    }
+
     async fn describe(
         &self,
         read_only: bool,
         metadata: &MetadataMap,
     ) -> Result<(Branch, v1::BranchInfo), (anyhow::Error, bool)> {
+        let mut metadata = metadata.clone();
+        metadata.insert(lakebed_proto::metadata::IN_USE, 1.into());
+        let metadata = &metadata;
         let request = &v1::ResolveBranchRequest {
             tenant: self.tenant.clone(),
             branch: self.name.clone(),

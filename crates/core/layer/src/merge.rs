@@ -14,7 +14,7 @@ mod rewrite;
 use std::io::Write;
 use std::sync::Arc;
 
-use lakebed_types::{PageKey, ShardIdentity};
+use lakebed_types::{Lsn, PageKey, ShardIdentity};
 
 use crate::format::{Codec, LayerReader, LayerWriter, ReadAt, ReadError, WriteError};
 use crate::{Edit, ImagePolicy, Job, LayerDesc, LayerId, LayerKind, MakeImage, ReadPoints};
@@ -130,6 +130,18 @@ impl<R: ReadAt, S: Write> Merge<R, S> {
             Job::Partition(job) => Merge::Partition(Box::new(PartitionMerge::new(*job, rules, readers))),
             Job::Level0(job) => Merge::Level0(Box::new(Level0Merge::new(job, rules, readers))),
         }
+    }
+
+    /// Begins a [`PartitionJob::trim`](crate::PartitionJob::trim). Reads after `keep_until` then find outdated pages.
+    pub fn trim(
+        job: crate::PartitionJob,
+        keep_until: Lsn,
+        rules: MergeRules,
+        readers: Vec<Arc<LayerReader<R>>>,
+    ) -> Merge<R, S> {
+        let mut merge = PartitionMerge::new(job, rules, readers);
+        merge.keep_until = keep_until;
+        Merge::Partition(Box::new(merge))
     }
 
     /// What was done so far.

@@ -2,7 +2,7 @@
 //!
 //! 1. History layers that no read needs leave the map ([`history`]).
 //! 2. A partition takes over level 0 once it has [`PlanPolicy::level0`] layers there, and enough bytes to justify a new current
-//!    layer. Otherwise level 0 is compacted with itself (`level0`).
+//!    layer. Otherwise level 0 is compacted with itself (`level0`), until that has cost as much as the new layer.
 //! 3. Layers of timeline metadata are compacted.
 //! 4. A partition is compacted to free space (`waste`), to drop other shards' pages after a split, or because it is
 //!    [read often](Replayed). Its history layers are concatenated or thinned.
@@ -110,6 +110,19 @@ pub struct PartitionJob {
 }
 
 impl PartitionJob {
+    /// The compaction of the first partition that may have values after `keep_until`, for [`Merge::trim`](crate::Merge::trim).
+    pub fn trim(map: &LayerMap, points: &ReadPoints, keep_until: Lsn) -> Option<PartitionJob> {
+        map.partitions().find_map(|(range, partition)| {
+            // Then a page's last remaining version may be in any history layer.
+            let mut compacted = partition.history.iter().chain(&partition.current);
+            let needs_history = compacted.any(|id| map.get(*id).is_some_and(|desc| desc.last > keep_until));
+            (needs_history || map.level0_of(range, partition).any(|desc| desc.last > keep_until)).then(|| {
+                let reclaims = needs_history.then(|| reclaimed(map, range, partition, points));
+                job(map, range, partition, reclaims, false)
+            })
+        })
+    }
+
     /// The size at which the first new current layer is cut. A partition that is nearly full is cut in the middle. Cut at the limit,
     /// it would be full again, and every later compaction would split off a tiny partition with just its growth.
     pub fn first_cut(current_bytes: u64, layer_bytes: u64) -> u64 {
@@ -232,8 +245,13 @@ pub fn next_compaction(
             .or_else(|| of_partition(at, true));
     }
     let of_any = |at| of_partition(at, false).or_else(|| of_history(at));
-    (level0.job(many).map(of_level0))
-        .or_else(|| of_catalogue(map, policy).map(Compaction::Run))
+    if let Some(job) = level0.job(many) {
+        return match level0.left_behind().filter(|_| policy.rewrite > 0) {
+            Some(at) => of_partition(at, true),
+            None => Some(of_level0(job)),
+        };
+    }
+    (of_catalogue(map, policy).map(Compaction::Run))
         .or_else(|| (0..map.partitions().count()).find_map(of_any))
         .or_else(|| joins::next(map, points, policy))
 }

@@ -6,7 +6,7 @@
 
 mod branches;
 mod cluster;
-mod deletion;
+pub(crate) mod deletion;
 mod encryption;
 mod endpoints;
 mod history;

@@ -52,7 +52,7 @@ pub fn check(state: &State) -> Checked {
             "a tenant has a branch until it is purged",
         )?;
         for (&id, timeline) in &tenant.timelines {
-            check_lineage(tenant, id, timeline)?;
+            check_lineage(state, tenant, id, timeline)?;
             check_safekeepers(state, timeline)?;
             require(
                 timeline.endpoints.is_empty() || state.leases.is_empty() || state.snapshot(id).is_none(),
@@ -84,7 +84,7 @@ fn check_shards(state: &State, tenant: &Tenant) -> Checked {
     })
 }
 
-fn check_lineage(tenant: &Tenant, id: TimelineId, timeline: &Timeline) -> Checked {
+fn check_lineage(state: &State, tenant: &Tenant, id: TimelineId, timeline: &Timeline) -> Checked {
     let is_purged = |timeline: &Timeline| timeline.state == TimelineState::Deleting;
     let is_live = |timeline: &Timeline| !is_purged(timeline) && timeline.deleted.is_none();
     require(
@@ -107,8 +107,8 @@ fn check_lineage(tenant: &Tenant, id: TimelineId, timeline: &Timeline) -> Checke
         "a parent is not purged before its children",
     )?;
     require(
-        !is_live(timeline) || is_live(parent),
-        "the ancestors of a live branch are live",
+        !is_live(timeline) || is_live(parent) || state.records_since().is_some(),
+        "in the earlier formats, the ancestors of a live branch are live",
     )?;
     require(
         parent.start_lsn <= timeline.start_lsn,
@@ -169,6 +169,10 @@ pub fn check_transition(before: &State, after: &State) -> Checked {
                 continue;
             };
             require(was.state <= now.state, "a timeline's state only advances")?;
+            require(
+                !was.is_retained() || now.is_retained() || now.state == TimelineState::Deleting,
+                "a purged branch never returns",
+            )?;
             require(was.horizon.lsn <= now.horizon.lsn, "a horizon only advances")?;
             let (was, now) = (&was.safekeepers, &now.safekeepers);
             require(

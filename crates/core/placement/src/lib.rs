@@ -14,6 +14,7 @@
 //! * [`compat`]: the codec of older records, which are stored as leases.
 //! * [`choose`]: placement policy, run once by the member that proposes; its result is validated by `apply`.
 //! * [`branch_point`]: which timeline holds a position, and how far a quorum has committed.
+//! * [`history`]: which timeline served a branch at a time.
 //! * [`versions`]: the Postgres version of each timeline.
 //! * [`records`]: snapshots, renames, and what follows a branch through a restore.
 //! * [`encryption`]: a tenant's wrapped key.
@@ -31,6 +32,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+pub mod ancestry;
 pub mod apply;
 pub mod branch_point;
 pub mod change;
@@ -42,7 +44,9 @@ pub mod drains;
 pub mod encryption;
 pub mod endpoint;
 pub mod entry;
+pub mod expiry;
 mod fleet;
+pub mod history;
 pub mod invariants;
 pub mod lake;
 pub mod liveness;

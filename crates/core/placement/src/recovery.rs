@@ -330,7 +330,28 @@ pub fn end_at(state: &mut State, (id, timeline): (TenantId, TimelineId), end: Ls
     };
     let before = live(tenant);
     beyond.into_iter().for_each(|child| purge_subtree(tenant, child));
-    before.difference(&live(tenant)).copied().collect()
+    let lost: Vec<_> = before.difference(&live(tenant)).copied().collect();
+    if !lost.is_empty() {
+        keep_remains(tenant, timeline);
+    }
+    lost
+}
+
+/// A deleted timeline has all that is left of the branches that started after its end, and no trim has reached below those. It
+/// becomes restorable again, or live if the tenant has no other branch.
+fn keep_remains(tenant: &mut crate::Tenant, id: TimelineId) {
+    let Some(timeline) = tenant.timelines.get_mut(&id) else {
+        return;
+    };
+    if let Some(deleted) = timeline.deleted.take_if(|_| tenant.branches.is_empty()) {
+        tenant.branches.insert(deleted.name, id);
+        timeline.expires_unix_micros = None;
+        // Their names may be taken.
+        timeline.endpoints.clear();
+    } else if let Some(deleted) = &mut timeline.deleted {
+        // A grace period that is over. The hold postpones the purge.
+        deleted.purge_unix_micros = deleted.purge_unix_micros.max(1);
+    }
 }
 
 #[cfg(test)]

@@ -113,7 +113,7 @@ pub enum Rejection {
     /// The branch has children.
     #[error(
         "branch '{branch}' cannot be deleted while other branches start from it: {}; `lakebed branch detach CHILD` makes \
-         such a branch independent of it",
+         such a branch independent of it, and `lakebed branch delete {branch} --keep-children` deletes it without a copy",
         .children.join(", ")
     )]
     HasChildren {

@@ -3,12 +3,17 @@
 //! `State` can get no further field, so every new kind of record is a table. Until the first [`TableChange`], the value is stored
 //! exactly as its state is. From then on it is `[9, {"state": …, "tables": …}]`, which earlier releases refuse by its number.
 
+use lakebed_types::{TenantId, TimelineId};
 use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::ancestry::{Ancestry, AncestryChange};
 use crate::entry::LogEntry;
-use crate::operation::{OperationChange, Operations};
+use crate::expiry::{Expiries, ExpiryChange};
+use crate::history::{Events, History, Pending};
+use crate::operation::{Effect, OperationChange, Operations};
+use crate::records::succession::NewBranch;
 use crate::state::{DecodeError, stored_format};
 use crate::takeovers::{TakeoverChange, Takeovers};
 use crate::{Change, Command, Outcome, Rejection, State, compat};
@@ -27,6 +32,12 @@ pub enum TableChange {
     Operation(Box<OperationChange>),
     /// Records a takeover of an endpoint.
     Takeover(TakeoverChange),
+    /// Deletes, purges or detaches a timeline that may have descendants.
+    Ancestry(TenantId, TimelineId, AncestryChange),
+    /// Takes a step in the expiry of a branch.
+    Expiry(TenantId, TimelineId, ExpiryChange),
+    /// Creates a branch whose source is not its parent.
+    Branch(Box<NewBranch>),
 }
 
 /// One field for each table.
@@ -34,38 +45,60 @@ pub enum TableChange {
 struct Rows {
     operations: Operations,
     #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    history: Events,
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
     takeovers: Takeovers,
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    ancestry: Ancestry,
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    expiries: Expiries,
 }
 
 impl Rows {
     /// Removes the rows of tenants that `state` does not have.
     fn settle(&mut self, state: &State) {
         let Rows {
+            history,
             operations,
+            ancestry,
+            expiries,
             takeovers,
         } = self;
+        history.settle(state);
         operations.settle(state);
         takeovers.settle(state);
+        ancestry.settle(state);
+        expiries.settle(state, operations);
     }
 
     /// Adapts rows that come from a backup.
     fn recovered(&mut self) {
         let Rows {
+            history: _,
             operations,
+            ancestry,
+            expiries,
             takeovers: _,
         } = self;
         operations.recovered();
+        ancestry.recovered();
+        *expiries = Expiries::default();
     }
 
     /// Adds the rows of other tenants.
     fn absorb(
         &mut self,
         Rows {
+            history,
             operations,
+            ancestry,
+            expiries: _,
             takeovers,
         }: Rows,
     ) {
+        self.ancestry.absorb(ancestry);
         self.takeovers.absorb(takeovers);
+        self.history.absorb(history);
         self.operations.absorb(operations);
     }
 }
@@ -95,6 +128,30 @@ impl Tables {
         &self.rows.operations
     }
 
+    /// The past of the branch that has this timeline.
+    pub fn history(&self, state: &State, tenant: TenantId, timeline: TimelineId) -> History {
+        History::of(state, self, tenant, timeline, true)
+    }
+
+    /// [`History::since`], cheap enough for every branch of a list.
+    pub fn history_since(&self, state: &State, tenant: TenantId, timeline: TimelineId) -> Option<i64> {
+        History::of(state, self, tenant, timeline, false).since()
+    }
+
+    pub(crate) fn events(&self) -> &Events {
+        &self.rows.history
+    }
+
+    /// What is known about deleted and detached ancestors.
+    pub fn ancestry(&self) -> &Ancestry {
+        &self.rows.ancestry
+    }
+
+    /// The announced expiries.
+    pub fn expiries(&self) -> &Expiries {
+        &self.rows.expiries
+    }
+
     /// The writers that endpoints may fence.
     pub fn takeovers(&self) -> &Takeovers {
         &self.rows.takeovers
@@ -116,6 +173,21 @@ impl Tables {
 
     /// [`Replicated::apply`], for a caller that keeps the state separately.
     pub fn apply(&mut self, state: &mut State, entry: &LogEntry) -> Result<Outcome, Rejection> {
+        let command = command_of(entry).filter(|_| self.is_enabled);
+        let Some((tenant, parent)) =
+            command.and_then(|command| self.rows.ancestry.deleted_parent(state, command))
+        else {
+            return self.apply_entry(state, entry);
+        };
+        // A branch may start in a deleted timeline from this format on. The released commands must go on refusing that.
+        let deleted = state.timeline_mut(tenant, parent)?.deleted.take();
+        let outcome = self.apply_entry(state, entry);
+        state.timeline_mut(tenant, parent)?.deleted = deleted;
+        outcome
+    }
+
+    fn apply_entry(&mut self, state: &mut State, entry: &LogEntry) -> Result<Outcome, Rejection> {
+        let pending = Pending::of(state, entry);
         let outcome = match entry {
             LogEntry::Tables {
                 at_unix_micros,
@@ -135,6 +207,9 @@ impl Tables {
             }
         };
         if outcome == Outcome::Applied {
+            if let Some(pending) = pending.filter(|_| self.is_enabled) {
+                self.rows.history.record(state, pending);
+            }
             self.rows.settle(state);
         }
         Ok(outcome)
@@ -153,6 +228,24 @@ impl Tables {
         })?;
         match change {
             TableChange::Begin => Ok(enabled),
+            TableChange::Branch(new) => new.apply(state, |state, create| {
+                self.apply(state, &Effect::of(create).into_entry(at_unix_micros))
+            }),
+            TableChange::Ancestry(tenant, timeline, change) => {
+                state.transition(at_unix_micros, true, |state| {
+                    let rows = &mut self.rows;
+                    rows.ancestry
+                        .apply(state, &rows.operations, (tenant, timeline), change)
+                })
+            }
+            TableChange::Expiry(tenant, timeline, change) => {
+                state.transition(at_unix_micros, true, |state| {
+                    let others = (&self.rows.operations, &self.rows.ancestry);
+                    self.rows
+                        .expiries
+                        .apply(state, others, (tenant, timeline), change)
+                })
+            }
             TableChange::Takeover(change) => state.transition(at_unix_micros, true, |state| {
                 self.rows.takeovers.apply(state, change)
             }),
@@ -163,6 +256,9 @@ impl Tables {
     }
 
     fn enable(&mut self, state: &mut State) -> Outcome {
+        if !self.is_enabled {
+            self.rows.history = Events::inferred(state);
+        }
         let outcome = state.begin_records();
         match std::mem::replace(&mut self.is_enabled, true) {
             true => outcome,
@@ -175,23 +271,25 @@ impl Tables {
         if self.is_enabled {
             self.rows.settle(part);
             self.rows.recovered();
+        } else {
+            self.rows.history = Events::inferred(part);
         }
         self
     }
 
     /// Replaces all rows by recovered ones. The format never falls.
     pub(crate) fn replace(&mut self, state: &mut State, recovered: Tables) {
-        self.rows = recovered.rows;
         if self.is_enabled || recovered.is_enabled {
             self.enable(state);
+            self.rows = recovered.rows;
         }
     }
 
     /// Adds the rows of tenants that an earlier recovery left out.
     pub(crate) fn absorb(&mut self, state: &mut State, recovered: Tables) {
-        if recovered.is_enabled {
-            self.rows.absorb(recovered.rows);
+        if self.is_enabled || recovered.is_enabled {
             self.enable(state);
+            self.rows.absorb(recovered.rows);
         }
     }
 
@@ -226,6 +324,21 @@ impl Tables {
                 rows,
             },
         ))
+    }
+}
+
+/// The command that an entry carries, alone or as the effect of an operation.
+fn command_of(entry: &LogEntry) -> Option<&Command> {
+    match entry {
+        LogEntry::Command(stamped) => Some(&stamped.command),
+        LogEntry::Tables {
+            change: TableChange::Operation(change),
+            ..
+        } => match change.effect.as_ref()? {
+            Effect::Command(command) => Some(command),
+            _ => None,
+        },
+        _ => None,
     }
 }
 

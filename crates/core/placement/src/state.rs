@@ -242,7 +242,7 @@ pub struct Timeline {
     /// Deletion and expiry are refused.
     #[serde(default, skip_serializing_if = "is_default")]
     pub protected: bool,
-    /// Its branch is deleted, but the nodes keep it so that it can be restored.
+    /// Its branch is deleted, but the nodes keep it so that it can be restored, or [for its descendants](Self::is_retained).
     #[serde(default, skip_serializing_if = "is_default")]
     pub deleted: Option<DeletedBranch>,
     /// An operator has chosen its safekeepers, so only failures and drains change them automatically.
@@ -256,12 +256,12 @@ pub struct Timeline {
     pub endpoints: BTreeMap<EndpointName, Endpoint>,
 }
 
-/// A branch in its grace period.
+/// A deleted branch whose timeline the nodes keep.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedBranch {
     /// The name that it had.
     pub name: Name,
-    /// When the grace period ends, in microseconds since 1970.
+    /// When the grace period ends, in microseconds since 1970. 0: the branch is purged.
     pub purge_unix_micros: i64,
 }
 
@@ -294,6 +294,20 @@ pub struct Joining {
 const FIRST_GENERATION: Generation = Generation(1);
 
 impl Timeline {
+    /// Whether its branch is deleted and can still be undeleted.
+    pub fn is_restorable(&self) -> bool {
+        self.state != TimelineState::Deleting && self.deleted.is_some() && !self.is_retained()
+    }
+
+    /// Whether its branch is purged, and it [stays only for its descendants](crate::ancestry).
+    pub fn is_retained(&self) -> bool {
+        self.state != TimelineState::Deleting
+            && self
+                .deleted
+                .as_ref()
+                .is_some_and(|deleted| deleted.purge_unix_micros == 0)
+    }
+
     /// Whether the present generation of its safekeepers is known to be in force: a quorum of every set has it. The
     /// first one is from the beginning.
     pub fn has_settled(&self) -> bool {
@@ -438,7 +452,7 @@ impl Tenant {
         let kept = self
             .timelines
             .iter()
-            .filter(|(_, timeline)| timeline.state != TimelineState::Deleting);
+            .filter(|(_, timeline)| timeline.is_restorable());
         kept.filter_map(|(id, timeline)| Some((*id, timeline.deleted.as_ref()?)))
     }
 

@@ -72,6 +72,9 @@ pub enum BranchCommand {
         /// Keep its previous state as a branch of this name.
         #[arg(long, value_name = "NAME")]
         keep_as: Option<String>,
+        /// Keep the previous state unprotected, and let it expire after this long.
+        #[arg(long, value_name = "DURATION")]
+        keep_for: Option<Seconds>,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -119,15 +122,19 @@ pub enum BranchCommand {
     /// Delete a branch.
     ///
     /// Its compute stops and its name is free at once. It can be restored for a grace period, seven days by
-    /// default. A branch with child branches, or a tenant's only branch, cannot be deleted.
+    /// default. A tenant's only branch cannot be deleted.
     #[command(after_help = examples(&[
         "branch delete dev",
         "branch delete dev --purge --yes",
+        "branch delete old-main --keep-children",
     ]))]
     Delete {
         /// The branch, as BRANCH or TENANT/BRANCH.
         #[arg(value_name = "BRANCH")]
         name: String,
+        /// Delete it although it has children or snapshots. They keep their data and history, and nothing is copied.
+        #[arg(long)]
+        keep_children: bool,
         #[command(flatten)]
         how: DeleteArgs,
         #[command(flatten)]
@@ -167,7 +174,7 @@ pub enum BranchCommand {
     Expire {
         /// Name of the branch.
         branch: String,
-        /// Delete the branch permanently this long from now, once it has no compute and no children; `none` keeps it.
+        /// Delete the branch this long from now, once it is unused and, unless it is a backup, has no children; `none` keeps it.
         #[arg(long, value_name = "DURATION")]
         ttl: Bound<Seconds>,
         #[command(flatten)]
@@ -207,6 +214,9 @@ pub struct UpgradeArgs {
     /// Name of the branch that preserves the previous state. Default: BRANCH-before-TIMESTAMP.
     #[arg(long, value_name = "NAME", requires = "switch")]
     pub keep_as: Option<String>,
+    /// Keep the previous state unprotected, and let it expire after this long.
+    #[arg(long, value_name = "DURATION", requires = "switch")]
+    pub keep_for: Option<Seconds>,
     /// Only report obstacles and what would not carry over.
     #[arg(long)]
     pub check: bool,
@@ -255,6 +265,9 @@ pub struct RestoreArgs {
     /// Name of the branch that preserves the previous state. Default: BRANCH-before-TIMESTAMP.
     #[arg(long, value_name = "NAME")]
     pub keep_as: Option<String>,
+    /// Keep the previous state unprotected, and let it expire after this long.
+    #[arg(long, value_name = "DURATION")]
+    pub keep_for: Option<Seconds>,
     /// Turn subscriptions, synchronous standbys and job schedulers on again.
     #[arg(long)]
     pub activate: bool,

@@ -10,7 +10,7 @@ use lakebed_input::Seconds;
 use lakebed_input::rfc3339;
 use lakebed_proto::reason::Topic;
 use lakebed_proto::v1::{self, create_branch_request::At};
-use lakebed_types::{Lsn, TimelineId};
+use lakebed_types::TimelineId;
 use serde_json::{Value, json};
 
 use super::tenant::window_text;
@@ -79,8 +79,9 @@ pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
             name,
             from,
             keep_as,
+            keep_for,
             client,
-        } => super::restore::reset(&client, &name, from, keep_as, as_json).await?,
+        } => super::restore::reset(&client, &name, from, keep_as, keep_for.map(|it| it.0), as_json).await?,
         BranchCommand::Show(target) => super::show::branch(target, as_json).await?,
         BranchCommand::Restore(args) => super::restore::run(args, as_json).await?,
         BranchCommand::List {
@@ -115,9 +116,12 @@ pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
         BranchCommand::Diff(args) => super::diff::run(args, as_json).await?,
         BranchCommand::Activate(target) => super::config::set_isolated(target, false, as_json).await?,
         BranchCommand::Isolate(target) => super::config::set_isolated(target, true, as_json).await?,
-        BranchCommand::Delete { name, how, client } => {
-            deletion::delete_branch(&client, &name, how, as_json).await?
-        }
+        BranchCommand::Delete {
+            name,
+            keep_children,
+            how,
+            client,
+        } => deletion::delete_branch(&client, &name, how, keep_children, as_json).await?,
         BranchCommand::Rename { branch, name, client } => {
             super::branch_update::run(&client, &branch, Some(name), None, as_json).await?
         }
@@ -245,13 +249,10 @@ pub fn json_of(branch: &v1::BranchInfo) -> Value {
     if let Some(fields) = row.as_object_mut() {
         fields.retain(|name, _| !["tenant", "parent_timeline", "safekeepers"].contains(&name.as_str()));
     }
-    // While all history is retained, it begins where the branch does.
-    let (history_lsn, history_since) = match branch.horizon_lsn {
-        0 => (branch.start_lsn, branch.created_unix_micros),
-        horizon => (horizon, branch.horizon_unix_micros),
-    };
-    row["history_lsn"] = json!(Lsn(history_lsn).to_string());
-    row["history_since"] = json!(rfc3339::format(history_since));
+    // An earlier release reports no time while all history is retained.
+    if row["history_since"].is_null() {
+        row["history_since"] = json!(rfc3339::format(branch.created_unix_micros));
+    }
     row["created"] = json!(rfc3339::format(branch.created_unix_micros));
     row["window"] = json!(window_text(branch.retention.as_ref()));
     row

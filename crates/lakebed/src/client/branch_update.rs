@@ -63,7 +63,7 @@ pub async fn run(
             rfc3339::format(at)
         ),
         at => eprintln!(
-            "branch {branch} expires at {}: it is then deleted for good, once it has no compute, children or snapshots",
+            "branch {branch} expires at {}: it is then deleted once it is unused and, unless it is a backup, has no children or snapshots",
             rfc3339::format(at)
         ),
     }

@@ -5,10 +5,11 @@ use std::io::{self, IsTerminal};
 use anyhow::{Context, ensure};
 use lakebed_controller::http::shapes;
 use lakebed_input::rfc3339;
-use lakebed_proto::v1;
+use lakebed_proto::v1::{self, branch_lifetimes_client::BranchLifetimesClient};
 use serde_json::json;
 
-use super::{Tier, controller, lake, tier_of, told};
+use super::branch_update::refused;
+use super::{Tier, channel, controller, lake, tier_of, told};
 use crate::cli::{ClientArgs, DeleteArgs};
 use crate::output;
 
@@ -83,6 +84,7 @@ pub async fn delete_branch(
     client: &ClientArgs,
     given: &str,
     how: DeleteArgs,
+    keep_children: bool,
     as_json: bool,
 ) -> anyhow::Result<()> {
     let (
@@ -105,7 +107,13 @@ pub async fn delete_branch(
         purge: how.purge,
         ..Default::default()
     };
-    let deleted = controller.delete_branch(request).await.map_err(told)?;
+    let deleted = match keep_children {
+        true => BranchLifetimesClient::new(channel(client).await?)
+            .delete_branch_keeping_children(request)
+            .await
+            .map_err(refused)?,
+        false => controller.delete_branch(request).await.map_err(told)?,
+    };
     match (as_json, until(deleted.get_ref().purge_unix_micros)) {
         (true, until) => output::one(
             shapes::deletion(deleted.get_ref().purge_unix_micros),

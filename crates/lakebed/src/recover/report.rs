@@ -40,9 +40,12 @@ impl Branch {
             .branches
             .iter()
             .map(|(name, timeline)| (*timeline, name, false));
-        let deleted = tenant
-            .deleted_branches()
-            .map(|(timeline, deleted)| (timeline, &deleted.name, true));
+        // Including the purged ones that their descendants still read.
+        let kept = tenant
+            .timelines
+            .iter()
+            .filter(|(_, found)| found.state != TimelineState::Deleting);
+        let deleted = kept.filter_map(|(id, found)| Some((*id, &found.deleted.as_ref()?.name, true)));
         live.chain(deleted)
             .filter(|(timeline, ..)| tenant.timelines[timeline].state != TimelineState::Importing)
             .map(|(timeline, name, deleted)| Branch {

@@ -40,7 +40,7 @@ struct Check {
 pub struct Horizons(BTreeMap<TimelineId, Check>);
 
 impl Horizons {
-    /// The timelines to check now, and how soon more are due. What is deleted keeps all its history.
+    /// The timelines to check now, and how soon more are due. What can be undeleted keeps all its history.
     pub fn due(&mut self, state: &State, writers: &mut Writers) -> (Vec<(TenantId, TimelineId)>, Duration) {
         let tenants = state.tenants.values();
         let all: BTreeSet<&TimelineId> = tenants.flat_map(|tenant| tenant.timelines.keys()).collect();
@@ -60,7 +60,7 @@ impl Horizons {
                 let age = last.map_or(step, |last| now.saturating_sub(last.at));
                 let is_idle =
                     last.is_some_and(|last| last.at_end) && !writers.was_seen(timeline, age + INGEST_TIME);
-                if found.state != TimelineState::Active || found.deleted.is_some() || is_idle {
+                if found.state != TimelineState::Active || found.is_restorable() || is_idle {
                     continue;
                 }
                 next = next.min(if age < step { step - age } else { step });

@@ -70,6 +70,7 @@ pub struct Leader {
     pub snapshots: snapshots::Attempts,
     /// The operations that are [not replicated](operations::compat).
     pub operations: lakebed_placement::operation::Operations,
+    uses: expiry::Uses,
     /// The epoch of recovery for which the background work runs.
     managed_epoch: Option<u64>,
 }
@@ -88,6 +89,7 @@ impl Leader {
             index: Default::default(),
             snapshots: Default::default(),
             operations: Default::default(),
+            uses: Default::default(),
             managed_epoch: None,
         }
     }

@@ -49,6 +49,11 @@ impl<K: Ord + Clone, V> Peers<K, V> {
         }
     }
 
+    /// The time since the election or the leader's last stall.
+    pub fn listening_for(&self) -> Duration {
+        self.now - self.resumed
+    }
+
     pub fn now(&self) -> Duration {
         self.now
     }

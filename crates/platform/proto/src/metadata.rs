@@ -19,6 +19,8 @@ pub const CALLER: &str = "lakebed-caller";
 pub const EPOCH: &str = "lakebed-epoch";
 /// See [`fence`](crate::fence). A refusal has it too.
 pub const FENCING_TOKEN: &str = "lakebed-fencing-token";
+/// `ResolveBranch`: the caller reads the branch's data, so the branch must not expire.
+pub const IN_USE: &str = "lakebed-in-use";
 /// `ResolveBranch`: the assignment under which an agent started this compute. The request fails if that has ended.
 pub const ASSIGNMENT: &str = "lakebed-assignment";
 /// Enlarges a health probe.

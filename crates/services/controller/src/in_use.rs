@@ -9,7 +9,7 @@ use futures::stream::FuturesUnordered;
 use lakebed_placement::{State, Timeline};
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{convert, v1};
-use lakebed_types::{NodeId, TenantId, Term, TimelineId};
+use lakebed_types::{Lsn, NodeId, TenantId, Term, TimelineId};
 
 use crate::nodes::Nodes;
 use crate::reconciler::PEER_PATIENCE;
@@ -89,31 +89,38 @@ impl Members {
         false
     }
 
+    /// The highest commit LSN, if a quorum responds and none has a proposer.
+    pub async fn final_lsn(&self, nodes: &Nodes) -> Option<Lsn> {
+        self.commit_unless_written(nodes).await.ok()?
+    }
+
     /// True when one of them has a proposer, false when a quorum has none: a compute is connected to more than the others.
     ///
     /// # Errors
     /// Too few answer to tell; what each said.
     pub async fn have_proposer(&self, nodes: &Nodes) -> Result<bool, String> {
+        Ok(self.commit_unless_written(nodes).await?.is_none())
+    }
+
+    async fn commit_unless_written(&self, nodes: &Nodes) -> Result<Option<Lsn>, String> {
         let asked = self.addresses.iter().map(async |(node, address)| {
             let request = self.name.clone();
             let said = nodes.call(address, PEER_PATIENCE, async |channel| {
                 SafekeeperClient::new(channel).get_timeline_status(request).await
             });
-            (*node, said.await.map(|status| status.proposers))
+            (*node, said.await)
         });
         let said = join_all(asked).await;
-        if said
-            .iter()
-            .any(|(_, proposers)| matches!(proposers, Ok(count) if *count > 0))
-        {
-            return Ok(true);
+        let statuses = || said.iter().filter_map(|(_, status)| status.as_ref().ok());
+        if statuses().any(|status| status.proposers > 0) {
+            return Ok(None);
         }
         let silent = |node: NodeId| {
             let answered = said.iter().find(|(who, _)| *who == node);
-            answered.is_some_and(|(_, proposers)| proposers.is_ok())
+            answered.is_some_and(|(_, status)| status.is_ok())
         };
         match self.set.is_quorum(silent) {
-            true => Ok(false),
+            true => Ok(statuses().map(|status| Lsn(status.commit_lsn)).max()),
             false => {
                 let errors = said.iter().filter_map(|(_, said)| said.as_ref().err());
                 let errors: Vec<String> = errors.map(ToString::to_string).collect();

@@ -4,7 +4,9 @@
 //! does it manage the cluster: the reconciler, [`repair`], [`residents`], [`maintenance`], [`endpoints`], [`lake`], [`keys`] and [`history`] run until it loses
 //! the leadership or learns that it is outdated.
 
+mod ancestors;
 pub(crate) mod backup;
+mod deletions;
 pub(crate) mod endpoints;
 mod health;
 mod history;
@@ -109,6 +111,7 @@ async fn lead(controller: &Arc<Controller>, task: Task, work: &mut JoinSet<()>) 
                 work.spawn(task(controller.clone()));
                 work.spawn(lake::run(controller.clone()));
                 work.spawn(history::run(controller.clone()));
+                work.spawn(ancestors::run(controller.clone()));
                 work.spawn(set_aside::run(controller.clone()));
                 work.spawn(takeovers::run(controller.clone()));
                 work.spawn(archive::run(controller.clone()));

@@ -123,9 +123,8 @@ pub(crate) fn branch_by_any_name<'a>(
             Some(_) => Ok((id, found)),
             None => {
                 let undo = found
-                    .deleted
-                    .as_ref()
-                    .map(|_| format!("lakebed branch undelete {}/{id}", tenant.name));
+                    .is_restorable()
+                    .then(|| format!("lakebed branch undelete {}/{id}", tenant.name));
                 Err(missing(
                     &Rejection::NoBranch {
                         tenant: tenant.name.clone(),

@@ -16,6 +16,10 @@ pub trait Directory: Send + Sync + 'static {
     async fn resolve(&self, name: &str) -> Result<v1::EndpointInfo, Status>;
     /// `RegisterGateway`.
     async fn register(&self, gateway: v1::GatewayInfo) -> Result<v1::RegisterGatewayResponse, Status>;
+    /// `ReportParkedSessions`.
+    async fn report_parked(&self, _report: v1::ParkedSessions) -> Result<(), Status> {
+        Ok(())
+    }
 }
 
 /// The controllers of a cluster.
@@ -68,6 +72,10 @@ impl Directory for Controllers {
             async move { client.register_gateway(request).await }
         })
         .await
+    }
+
+    async fn report_parked(&self, report: v1::ParkedSessions) -> Result<(), Status> {
+        self.0.report_parked(&report).await
     }
 }
 

@@ -33,6 +33,7 @@ pub struct Environment {
     /// Whether the last registration succeeded. If not, cached routes are used without waiting.
     pub controllers_answer: AtomicBool,
     pub metrics: Metrics,
+    pub parked: crate::parked::Parked,
     pub network: Option<String>,
     pub stopping: CancellationToken,
     pub waking: Semaphore,
@@ -58,6 +59,7 @@ impl Environment {
             waking: Semaphore::new(config.max_waking as usize),
             wakes: Mutex::new(Bucket::new(config.wakes_per_second, SECOND)),
             avoided: Mutex::default(),
+            parked: Default::default(),
             agents: Mutex::default(),
             config,
         }

@@ -24,6 +24,7 @@ mod link;
 mod login;
 mod metrics;
 mod networks;
+mod parked;
 mod pin;
 mod refusal;
 mod relay;

@@ -177,6 +177,7 @@ impl Gateway {
                 tokio::join!(
                     self.accept(&tasks),
                     shared.keep_registered(),
+                    shared.keep_reporting_parked(),
                     shared.keep_reloading(),
                     shared.keep_sweeping()
                 )
@@ -405,6 +406,16 @@ impl Shared {
             })
             .await;
             self.register(REGISTER_TIMEOUT).await;
+        }
+    }
+
+    async fn keep_reporting_parked(&self) {
+        loop {
+            sleep(REGISTER_INTERVAL).await;
+            for report in self.environment.parked.reports() {
+                // The registration reports an outage.
+                let _ = timeout(REGISTER_TIMEOUT, self.environment.directory.report_parked(report)).await;
+            }
         }
     }
 

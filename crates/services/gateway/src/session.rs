@@ -456,6 +456,11 @@ impl Session {
     async fn park(&mut self, link: &Link, probe: Option<&Probe>) -> Result<Backend, Option<Refusal>> {
         let environment = self.shared.environment.clone();
         let parked = Counted::new(&environment.metrics.parked);
+        let _reported = link
+            .route()
+            .timeline
+            .clone()
+            .map(|timeline| environment.parked.add(timeline));
         let waiting = async {
             if !self.relay.holds_request() {
                 self.relay.client.wire.fill().await.map_err(|_| None)?;

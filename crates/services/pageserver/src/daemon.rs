@@ -162,7 +162,9 @@ impl Pageserver {
                 tasks: TaskTracker::new(),
             };
             let connections = door.admit(self.listener, move |socket| readers.clone().take(socket));
-            let more = more.add_service(crate::standby_feedback::service());
+            let more = more
+                .add_service(crate::standby_feedback::service())
+                .add_service(crate::service::trim::service(&self.node));
             let served = GrpcServer::with_connections(connections)
                 .serve(protect(more.add_service(service), MAX_MESSAGE_BYTES));
             // Calls of others may have no end, so there is nothing to wait for.

@@ -537,10 +537,23 @@ impl Node {
         generation: Generation,
         timeline: TimelineId,
     ) -> Result<Detached, NodeError> {
-        self.table.check_owned(key, generation)?;
-        let timeline = self.timeline(key.0, key.1, timeline)?;
+        let timeline = self.owned_timeline(key, generation, timeline)?;
         timeline.detach();
         Ok(timeline.detached())
+    }
+
+    /// A timeline of a shard that this node owns at `generation`.
+    pub(crate) fn owned_timeline(
+        &self,
+        key: ShardKey,
+        generation: Generation,
+        timeline: TimelineId,
+    ) -> Result<Arc<Timeline>, NodeError> {
+        self.table.check_owned(key, generation)?;
+        let found = self.timeline(key.0, key.1, timeline)?;
+        // Generations only rise, so the lookup has found this one's timeline.
+        self.table.check_owned(key, generation)?;
+        Ok(found)
     }
 
     /// Ends all tasks and stores what is in memory.

@@ -35,6 +35,7 @@ mod inspect;
 pub(crate) mod page_stream;
 mod pages;
 mod read_point;
+pub(crate) mod trim;
 
 use read_point::{check_consistent, read_point};
 

@@ -8,7 +8,7 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use lakebed_types::PageKey;
+use lakebed_types::{Lsn, PageKey};
 
 use super::inputs::Inputs;
 use super::output::{Output, put, put_history};
@@ -29,6 +29,8 @@ pub struct PartitionMerge<R, S> {
     from: PageKey,
     /// Size of the current layer at which the next cut is made.
     cut_bytes: u64,
+    /// Later values are dropped.
+    pub(super) keep_until: Lsn,
     pub(super) count: MergeCount,
 }
 
@@ -46,6 +48,7 @@ impl<R: ReadAt, S: Write> PartitionMerge<R, S> {
             current: None,
             history: None,
             from,
+            keep_until: Lsn::MAX,
             count: MergeCount::default(),
         }
     }
@@ -94,6 +97,10 @@ impl<R: ReadAt, S: Write> PartitionMerge<R, S> {
         while let Some(piece) = self.inputs.piece_of(&key)? {
             self.count.values += piece.values.len() as u64;
             for (lsn, value) in piece.values {
+                if lsn > self.keep_until {
+                    self.count.dropped += 1;
+                    continue;
+                }
                 let rules = (&self.rules.images, &self.rules.points);
                 let cut = segments.push((&key, lsn, value), rules, images);
                 self.old_values(key, cut.map_err(failed)?, layers)?;

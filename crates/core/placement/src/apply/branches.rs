@@ -99,6 +99,11 @@ impl State {
                 state: parent.state,
             });
         }
+        if parent.is_retained() {
+            return Err(Rejection::Invalid(
+                "the branch that held this state has been purged",
+            ));
+        }
         if let Some(deleted) = &parent.deleted {
             return Err(Rejection::ParentDeleted(deleted.name.clone()));
         }

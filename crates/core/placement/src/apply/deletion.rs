@@ -1,10 +1,12 @@
 //! Deletion with a grace period, and protection from it.
 //!
-//! A deleted tenant or branch loses only its name; the nodes keep it as before. The ancestors of a live branch are live.
+//! A deleted tenant or branch loses only its name; the nodes keep it as before. Before format 9, the ancestors of a live
+//! branch are live, so what these commands do about [deleted ancestors](crate::ancestry) changes no earlier log.
 
 use lakebed_types::{TenantId, TimelineId};
 
 use super::Applied;
+use crate::ancestry::Ancestry;
 use crate::command::{Outcome, Rejection};
 use crate::name::Name;
 use crate::state::{DeletedBranch, State, Tenant, TenantState, TimelineState};
@@ -40,13 +42,7 @@ impl State {
             .ok_or(Rejection::NoTimeline(timeline))?
             .clone();
         check_deletable(tenant, timeline, &name)?;
-        tenant.branches.remove(&name);
-        let deleted = self.timeline_mut(id, timeline)?;
-        deleted.request = None;
-        deleted.deleted = Some(DeletedBranch {
-            name,
-            purge_unix_micros,
-        });
+        remove_name(tenant, &name, purge_unix_micros);
         Ok(Outcome::Applied)
     }
 
@@ -79,17 +75,16 @@ impl State {
         if tenant.branches.contains_key(&name) {
             return Err(Rejection::BranchExists(name));
         }
-        let parent = tenant
-            .timelines
-            .get(&timeline)
-            .and_then(|found| tenant.timelines.get(&found.parent?));
-        if let Some(deleted) = parent.and_then(|parent| parent.deleted.as_ref()) {
+        if let Some(parent) = tenant.timelines.get(&timeline).and_then(|found| found.parent)
+            && let Some((_, deleted)) = tenant.deleted_branches().find(|(id, _)| *id == parent)
+            && !Ancestry::default().needed(tenant).contains(&parent)
+        {
             return Err(Rejection::ParentDeleted(deleted.name.clone()));
         }
         self.give_name(id, name, timeline)?;
         let restored = self.timeline_mut(id, timeline)?;
         restored.deleted = None;
-        // It would otherwise expire at once, and for good.
+        // It would otherwise expire again at once.
         restored.expires_unix_micros.take_if(|expires| *expires <= now);
         self.rename_displaced_endpoints(id, Some(timeline));
         Ok(Outcome::Applied)
@@ -104,16 +99,58 @@ impl State {
         let tenant = self.tenant_mut(id)?;
         match timeline {
             None if tenant.purge_unix_micros == Some(seen_unix_micros) => self.delete_tenant(id),
-            Some(timeline)
-                if tenant.deleted_branches().any(|(found, deleted)| {
-                    (found, deleted.purge_unix_micros) == (timeline, seen_unix_micros)
-                }) =>
-            {
-                purge_subtree(tenant, timeline);
-                Ok(Outcome::Applied)
-            }
-            _ => Ok(Outcome::Unchanged),
+            None => Ok(Outcome::Unchanged),
+            Some(timeline) => self.purge_branch((id, timeline), seen_unix_micros, &Ancestry::default()),
         }
+    }
+
+    /// Ends a grace period, or deletes a retained timeline that has no child left.
+    pub(crate) fn purge_branch(
+        &mut self,
+        (id, timeline): (TenantId, TimelineId),
+        seen_unix_micros: i64,
+        ancestry: &Ancestry,
+    ) -> Applied {
+        self.tenant_mut(id)?;
+        let tenant = &self.tenants[&id];
+        let is_due = tenant.timelines.get(&timeline).is_some_and(|found| {
+            found
+                .deleted
+                .as_ref()
+                .is_some_and(|deleted| deleted.purge_unix_micros == seen_unix_micros)
+                && (found.is_restorable()
+                    || found.is_retained()
+                        && !ancestry.last_branch_points(self, tenant).contains_key(&timeline))
+        });
+        if is_due {
+            purge_or_retain(self.tenant_mut(id)?, timeline, ancestry);
+        }
+        Ok(super::changed(is_due))
+    }
+}
+
+/// Begins a branch's grace period.
+pub(crate) fn remove_name(tenant: &mut Tenant, name: &Name, purge_unix_micros: i64) {
+    if let Some((name, id)) = tenant.branches.remove_entry(name)
+        && let Some(timeline) = tenant.timelines.get_mut(&id)
+    {
+        timeline.request = None;
+        timeline.deleted = Some(DeletedBranch {
+            name,
+            purge_unix_micros,
+        });
+    }
+}
+
+/// Purges a deleted branch. Its timeline stays if a live branch descends from it.
+pub(crate) fn purge_or_retain(tenant: &mut Tenant, id: TimelineId, ancestry: &Ancestry) {
+    if !ancestry.needed(tenant).contains(&id) {
+        purge_subtree(tenant, id);
+    } else if let Some(timeline) = tenant.timelines.get_mut(&id)
+        && let Some(deleted) = &mut timeline.deleted
+    {
+        deleted.purge_unix_micros = 0;
+        timeline.endpoints.clear();
     }
 }
 
@@ -142,17 +179,27 @@ fn check_branch_unprotected(tenant: &Tenant, timeline: TimelineId, name: &Name) 
     Ok(())
 }
 
-/// Refuses a branch that is protected, has live children or is the tenant's last.
+/// Refuses a branch that is protected, has live descendants or is the tenant's last.
 pub(super) fn check_deletable(tenant: &Tenant, timeline: TimelineId, name: &Name) -> Result<(), Rejection> {
+    check_deletable_with(
+        tenant,
+        timeline,
+        name,
+        Ancestry::default()
+            .live_children(tenant, timeline)
+            .map(|(name, _)| name),
+    )
+}
+
+/// As [`check_deletable`], where only these children count.
+pub(crate) fn check_deletable_with<'a>(
+    tenant: &Tenant,
+    timeline: TimelineId,
+    name: &Name,
+    children: impl Iterator<Item = &'a Name>,
+) -> Result<(), Rejection> {
     check_branch_unprotected(tenant, timeline, name)?;
-    let is_child = |id: &TimelineId| {
-        tenant
-            .timelines
-            .get(id)
-            .is_some_and(|child| child.parent == Some(timeline))
-    };
-    let children = tenant.branches.iter().filter(|(_, id)| is_child(id));
-    let children: Vec<String> = children.map(|(child, _)| child.to_string()).collect();
+    let children: Vec<String> = children.map(Name::to_string).collect();
     if !children.is_empty() {
         return Err(Rejection::HasChildren {
             branch: name.clone(),

@@ -402,7 +402,8 @@ impl State {
         let is_purged = |job: &Job| {
             let timeline = self.tenants.get(&job.tenant);
             let timeline = timeline.and_then(|tenant| tenant.timelines.get(&job.timeline));
-            timeline.is_none_or(|timeline| timeline.state == TimelineState::Deleting)
+            timeline
+                .is_none_or(|timeline| timeline.state == TimelineState::Deleting || timeline.is_retained())
         };
         let is_cut_off = |job: &Job| matches!(job.copy, CopyState::Running(_)) && self.is_branch_deleted(job);
         let affected = self.jobs().filter(|(_, job)| is_purged(job) || is_cut_off(job));

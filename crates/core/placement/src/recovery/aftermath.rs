@@ -39,7 +39,11 @@ pub fn hold(state: &mut State, until_unix_micros: i64) {
 /// Restarts the grace periods that are over: the backup may have missed an undelete.
 pub fn restart_grace_periods(state: &mut State, now_unix_micros: i64, until_unix_micros: i64) {
     for tenant in state.tenants.values_mut() {
-        let branches = tenant.timelines.values_mut();
+        // What is retained may be trimmed already.
+        let branches = tenant
+            .timelines
+            .values_mut()
+            .filter(|timeline| !timeline.is_retained());
         let branches =
             branches.filter_map(|timeline| Some(&mut timeline.deleted.as_mut()?.purge_unix_micros));
         for end in branches.chain(&mut tenant.purge_unix_micros) {

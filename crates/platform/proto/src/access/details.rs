@@ -23,6 +23,14 @@ macro_rules! shown {
     )*};
 }
 
+/// A word, and the listed fields of a nested request.
+macro_rules! nested {
+    ($word:expr, $request:ident $(, $field:ident)*) => {{
+        let fields = [$($request.$field.shown().map(|value| format!(" {}={value}", stringify!($field)))),*];
+        Some(format!("{}{}", $word, fields.into_iter().flatten().collect::<String>()))
+    }};
+}
+
 shown! {
     String => |text| (!text.is_empty()).then(|| format!("{text:?}"));
     bool => |flag| Some(flag.to_string());
@@ -37,6 +45,13 @@ shown! {
     v1::ImageBounds => |limit| Some(format!("deltas:{},bytes:{}", or_default(limit.deltas), or_default(limit.bytes)));
     v1::NewLimit => |limit| Some(limit.value.map_or_else(|| "none".to_owned(), |value| value.to_string()));
     v1::StateVersion => |state| Some(format!("{}.{}", state.epoch, state.revision));
+    v1::UpgradeBranchRequest => |it| nested!("switch", it, branch, version, keep_as, check, pg_bin);
+    v1::replace_branch_request::Change => |change| match change {
+        Self::Restore(it) => nested!("restore", it, branch, at, keep_as),
+        Self::Reset(it) => nested!("reset", it, branch, from, keep_as),
+        Self::Snapshot(it) => nested!("snapshot", it, name, keep_as),
+        Self::Switch(it) => nested!("switch", it, branch, to, keep_as),
+    };
     v1::create_branch_request::At => |at| Some(match at {
         Self::AtLsn(lsn) => Lsn(*lsn).to_string(),
         Self::AtUnixMicros(micros) => time(*micros),

@@ -201,13 +201,36 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
         ListOperations(ListOperationsRequest) -> OperationList
             { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
         GetOperation(OperationRef) -> OperationInfo { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
+        ReplaceBranch(ReplaceBranchRequest) -> RestoreBranchResponse
+            { Once, MANAGERS, Before, |r| named(&r.tenant, "")
+                .only_if(matches!(r.change, Some(v1::replace_branch_request::Change::Switch(_))), ADMINS),
+              tenant, change, keep_for_seconds }
+        UpgradeAndSwitch(UpgradeAndSwitchRequest) -> BranchUpgrade
+            { Once, MANAGERS, Before, |r| named(&r.tenant, "")
+                .only_if(r.upgrade.as_ref().is_some_and(|upgrade| !upgrade.pg_bin.is_empty()), ADMINS),
+              tenant, upgrade, keep_for_seconds }
         CancelOperation(OperationRef) -> OperationInfo
             { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, id }
+    }
+    BranchLifetimes {
+        DeleteBranchKeepingChildren(DeleteBranchRequest) -> DeleteBranchResponse
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, name, purge }
+        ReportParkedSessions(ParkedSessions) -> ReportParkedSessionsResponse { Resend, &[Gateway] }
+    }
+    BranchHistories {
+        ResolveTime(ResolveTimeRequest) -> ResolvedTime
+            { Resend, BRANCH_USERS, Never, |r| named(&r.tenant, &r.branch), tenant, branch }
+        GetBranchHistory(GetBranchHistoryRequest) -> BranchHistory
+            { Resend, VIEWERS, Never, |r| named(&r.tenant, ""), tenant, branch }
     }
     LakeErasure {
         EraseLakeJob(LakeJobRef) -> LakeJobInfo { Once, MANAGERS, Before, |r| job(&r.name), name }
         DeleteMaskKey(DeleteMaskKeyRequest) -> DeleteMaskKeyResponse
             { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant }
+    }
+    UnknownTimelines {
+        DiscardWal(DiscardWalRequest) -> DiscardWalResponse
+            { Once, ADMINS, Before, |r| cluster(), tenant_id, timeline_id }
     }
     NodeHealth {
         ReportHealth(HealthReport) -> HealthOrders

@@ -111,6 +111,7 @@ pub fn rule(path: &str) -> Option<Rule> {
                 &r.timeline
             )))
         }
+        ("TimelineTrims", "TrimTimeline") => Some(rule!(CONTROLLERS)),
         ("Agent", "Attach" | "GetVerifier") => Some(rule!(TUNNELS)),
         ("Agent", "Control" | "InspectCompute") | ("Raft", "Deliver") => Some(rule!(CONTROLLERS)),
         ("ComputeRestarts", "ReplaceCompute") | ("ComputeLogs", "ReadComputeLog") => Some(rule!(CONTROLLERS)),

@@ -198,11 +198,11 @@ function undeleteBranch(branch, done) {
  * @param {Done} done
  */
 function deleteBranch(branch, done) {
-  const submit = async () => {
+  const submit = async (/** @type {Record<string, string>} */ { keep }) => {
     // With the timeline, a branch that has taken the name meanwhile is safe.
     /** @type {Api.Deletion} */
     const { restorable_until: until } = await change("DELETE", branchRoute(branch), {
-      query: { timeline: branch.timeline },
+      query: { timeline: branch.timeline, ...(keep ? { keep_children: true } : {}) },
     });
     if (!until) return toast(`Deleted ${branch.name}`);
     const action = button("Undo", () => undelete(branch, undefined, done), { kind: "link" });
@@ -213,6 +213,7 @@ function deleteBranch(branch, done) {
   openForm(
     { title: `Delete ${branch.tenant}/${branch.name}`, verb: "Delete branch", isDangerous: true, submit },
     h("p", {}, text),
+    checkbox("keep", "Even if it has children or snapshots, which keep their data"),
   );
 }
 
@@ -227,13 +228,11 @@ async function protect(branch, isProtected) {
 
 /**
  * @param {Api.Branch} branch
- * @param {{ point?: Point, hasChildren?: boolean, done?: Done }} context `point` is what the user has picked
+ * @param {{ point?: Point, done?: Done }} context `point` is what the user has picked
  */
-export function branchActions(branch, { point, hasChildren = false, done = () => {} } = {}) {
+export function branchActions(branch, { point, done = () => {} } = {}) {
   if (branch.state === "deleted") return button("Undelete", () => undeleteBranch(branch, done), { kind: "primary" });
-  const undeletable = branch.protected
-    ? "A protected branch cannot be deleted."
-    : hasChildren && "Other branches start from this one. Delete them first.";
+  const undeletable = branch.protected && "A protected branch cannot be deleted.";
   return [
     button("Restore", () => restoreBranch(branch, point, done)),
     button("Reset", () => resetBranch(branch, done)),

@@ -35,9 +35,6 @@ export function branchDetails(node, { time, endpoint, mayManage, done }) {
   if (!node) return empty("branch", "No branch selected", "Select one in the tree.");
   const { branch, storage } = node;
   const isDeleted = branch.state === "deleted";
-  const hasChildren = node.children.some(
-    (child) => child.branch.state !== "deleted" && child.branch.parent_timeline === branch.timeline,
-  );
   const point = pointAt(time);
   const lookBack = () => {
     new SqlSession(branch, AbortSignal.abort()).choose({ at: point });
@@ -90,7 +87,7 @@ export function branchDetails(node, { time, endpoint, mayManage, done }) {
       !isDeleted && h("div", { class: "field" }, h("h3", {}, "Connection string"), connection(branch, endpoint)),
       rows,
       time && notice("info", "Picked ", h("strong", {}, dateTime(time)), atPoint),
-      mayManage && h("div", { class: "tools" }, branchActions(branch, { point, hasChildren, done })),
+      mayManage && h("div", { class: "tools" }, branchActions(branch, { point, done })),
     ),
   ];
 }

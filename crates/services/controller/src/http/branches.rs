@@ -4,7 +4,10 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use lakebed_control_client::listing;
+use lakebed_control_client::operations::replace;
+use lakebed_proto::v1::branch_lifetimes_client::BranchLifetimesClient;
 use lakebed_proto::v1::branches_client::BranchesClient;
+use lakebed_proto::v1::replace_branch_request::Change;
 use lakebed_proto::v1::{self, create_branch_request, restore_branch_request};
 use lakebed_types::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
@@ -60,7 +63,7 @@ pub struct Branch {
     start_lsn: String,
     /// The oldest LSN of its own history that is retained.
     history_lsn: String,
-    /// The time of that LSN; null while all of its history is retained.
+    /// Every time from this one on can be read, even if it precedes that LSN. Null if the response does not report it.
     #[schema(format = DateTime)]
     history_since: Option<String>,
     /// Size of its relations; only in lists, and null if its pageserver did not answer in time.
@@ -95,8 +98,7 @@ impl From<v1::BranchInfo> for Branch {
             detaching: info.detaching,
             start_lsn: Lsn(info.start_lsn).to_string(),
             history_lsn: Lsn(info.horizon_lsn.max(info.start_lsn)).to_string(),
-            history_since: values::time(info.horizon_unix_micros)
-                .filter(|_| info.horizon_lsn > info.start_lsn),
+            history_since: values::start_time(info.horizon_unix_micros),
             parent_timeline: values::text(values::hex(&info.parent)),
             logical_bytes: info.logical_bytes,
             protected: info.protected,
@@ -272,6 +274,8 @@ async fn update_branch(
 struct BranchDeletion {
     /// Delete the data at once, also of a branch that is deleted already and of deleted branches that start from it.
     purge: Option<bool>,
+    /// Delete it although it has children or snapshots. They keep their data and history.
+    keep_children: Option<bool>,
     /// Refuse unless the branch has this timeline, so that a retry cannot delete a new branch of the same name.
     #[param(pattern = "^[0-9a-f]{32}$")]
     timeline: Option<String>,
@@ -301,7 +305,15 @@ async fn delete_branch(
         purge: query.purge.unwrap_or_default(),
         timeline,
     };
-    let deleted = api.client().await?.delete_branch(request).await?.into_inner();
+    let deleted = match query.keep_children.unwrap_or_default() {
+        true => {
+            BranchLifetimesClient::new(api.channel().await?)
+                .delete_branch_keeping_children(request)
+                .await?
+        }
+        false => api.client().await?.delete_branch(request).await?,
+    };
+    let deleted = deleted.into_inner();
     Ok(Json(Deletion {
         restorable_until: values::time(deleted.purge_unix_micros),
     }))
@@ -339,6 +351,9 @@ struct Restore {
     at: Point,
     /// Name of the branch that preserves the previous state. Default: BRANCH-before-TIMESTAMP.
     keep_as: Option<NewName>,
+    /// Keep the previous state unprotected, and let it expire after this long.
+    #[schema(minimum = 1, maximum = 3153600000u64)]
+    keep_for_seconds: Option<u64>,
     /// Turn the restored branch's subscriptions, synchronous standbys and job schedulers on.
     #[serde(default)]
     activate: bool,
@@ -386,7 +401,8 @@ async fn restore_branch(
         keep_as: NewName::or_default(restore.keep_as),
         request_id: values::request_id(&headers)?,
     };
-    let restored = api.client().await?.restore_branch(request).await?;
+    let change = Change::Restore(request);
+    let restored = replace(api.channel().await?, change, restore.keep_for_seconds, "").await?;
     let (notices, restored) = (crate::notices::of(&restored), restored.into_inner());
     let info = restored.branch.unwrap_or_default();
     // A retry returns the first request's timeline, which a later restore may have turned into a backup.
@@ -408,6 +424,9 @@ struct Reset {
     from: Option<NewName>,
     /// Keep the previous state as a branch of this name. Default: delete it, unless it is protected, or has children or a fixed endpoint.
     keep_as: Option<NewName>,
+    /// Keep the previous state unprotected, and let it expire after this long.
+    #[schema(minimum = 1, maximum = 3153600000u64)]
+    keep_for_seconds: Option<u64>,
 }
 
 /// The result of a reset.
@@ -437,11 +456,8 @@ async fn reset_branch(
         from: NewName::or_default(reset.from),
         keep_as: NewName::or_default(reset.keep_as),
     };
-    let done = api
-        .client()
-        .await?
-        .reset_branch(values::idempotent(request, &headers)?)
-        .await?;
+    let (change, id) = (Change::Reset(request), values::request_id(&headers)?);
+    let done = replace(api.channel().await?, change, reset.keep_for_seconds, &id).await?;
     let (notices, done) = (crate::notices::of(&done), done.into_inner());
     Ok(Json(ResetResult {
         branch: done.branch.unwrap_or_default().into(),

@@ -7,9 +7,9 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 use futures::StreamExt;
-use lakebed_controller_core::expiry::{self, Due};
+use lakebed_controller_core::expiry;
 use lakebed_controller_core::horizons::Horizons;
 use lakebed_placement::recovery::aftermath;
 use lakebed_placement::{Command, Horizon, Retention, Tenant, TimelineState};
@@ -17,8 +17,8 @@ use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, TenantId, TimelineId};
 
+use super::deletions;
 use crate::controller::{Controller, PROPOSE_TIMEOUT};
-use crate::in_use::Members;
 use crate::lock;
 use crate::nodes::NodeError;
 use crate::raft_node::unix_micros;
@@ -63,6 +63,9 @@ pub(super) async fn run(controller: Arc<Controller>) {
         if aftermath::held_until(&controller.raft.state(), clock.now()).is_some() {
             continue;
         }
+        let tables = controller.raft.tables();
+        expiry::forget(&mut controller.core(), &tables);
+        drop(tables);
         let inputs = Some((
             controller.raft_status().applied,
             controller.core().writers.arrivals(),
@@ -92,13 +95,22 @@ pub(super) async fn run(controller: Arc<Controller>) {
                 Err(error) => tracing::debug!(%error, "could not advance a retention horizon"),
             }
         }
-        let (due, first) = expiry::permitted(
+        let (due, first) = expiry::permitted_with(
             &controller.raft.state(),
+            controller.raft.tables().ancestry(),
             round.now_unix_micros,
             clock.began.elapsed(),
         );
         for due in due {
-            if let Err(error) = round.delete(&due).await {
+            let confirm = async {
+                let found = round.find(due.tenant, None, Retention::default()).await?;
+                ensure!(
+                    due.unix_micros <= found.now_unix_micros,
+                    "it is not due by the pageserver's clock"
+                );
+                Ok(())
+            };
+            if let Err(error) = deletions::advance(&controller, &due, confirm).await {
                 tracing::debug!(?due, %error, "a deletion has to wait");
             }
         }
@@ -145,47 +157,6 @@ impl Round<'_> {
             tracing::debug!(%tenant, %timeline, horizon = %horizon.lsn, "advanced the retention horizon");
         }
         Ok(found.at_end.then_some(timeline))
-    }
-
-    async fn delete(&self, due: &Due) -> anyhow::Result<()> {
-        let (controller, tenant) = (self.controller, due.tenant);
-        let (action, expired) = match due.command {
-            Command::ExpireBranch { timeline, .. } => ("ExpireBranch", Some(timeline)),
-            _ => ("Purge", None),
-        };
-        let running = due.must_be_unused(&controller.raft.state());
-        let found = self.find(tenant, running, Retention::default()).await?;
-        ensure!(
-            due.unix_micros <= found.now_unix_micros,
-            "it is not due by the pageserver's clock"
-        );
-        // Another leader would not know the operations that only this one has.
-        let term = controller.raft_status().term;
-        if let Some(timeline) = running {
-            let settled = || controller.operations(|view| view.settled(timeline));
-            let before = settled().context("an operation runs on it")?;
-            let members = Members::find(&controller.raft.state(), tenant, timeline).context("it is gone")?;
-            let is_used = members.have_proposer(&controller.nodes).await;
-            ensure!(
-                !is_used.map_err(|reasons| anyhow!(reasons))?,
-                "a compute is connected"
-            );
-            // Otherwise the branch may have looked unused only because its computes were stopped.
-            ensure!(settled() == Some(before), "an operation has run on it");
-        }
-        controller
-            .raft
-            .propose_in(Some(term), due.command.clone(), PROPOSE_TIMEOUT)
-            .await?;
-        match expired {
-            Some(timeline) => tracing::info!(%tenant, %timeline, "deleting an expired branch"),
-            None => tracing::info!(%tenant, timeline = ?due.timeline, "the grace period has ended; purging"),
-        }
-        let details = due.timeline.map(|timeline| format!("timeline={timeline}"));
-        controller
-            .audit_own(action, &details.unwrap_or_default(), Some(tenant))
-            .await;
-        Ok(())
     }
 
     /// Asks shard 0 where the window of a timeline, or of any, begins, and what time it is by both clocks.

@@ -119,6 +119,7 @@ pub async fn claim_endpoint(
         Ok((controller.describe(found), found.timeline.0, members))
     });
     let (info, timeline, members) = found.await?;
+    super::uses::admit(controller, info.timeline.as_ref()).await?;
     let Some(members) = members else { return Ok(info) };
     // Ends the leader's own maintenance, whose proposer would look like a compute.
     yield_to_compute(controller, timeline);

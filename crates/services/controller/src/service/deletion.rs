@@ -1,5 +1,7 @@
 //! Deleting tenants and branches, undoing that, and refusing it.
 
+use lakebed_placement::ancestry::AncestryChange;
+use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Change, Command, Rejection, State, TenantState};
 use lakebed_proto::v1;
 use lakebed_types::TimelineId;
@@ -81,6 +83,18 @@ pub async fn delete_branch(
     config: &ControllerConfig,
     request: v1::DeleteBranchRequest,
 ) -> Result<v1::DeleteBranchResponse> {
+    delete(log, views, calls, config, request, false).await
+}
+
+/// Deletes or purges a branch. With `keep_children`, it may have children and snapshots.
+pub async fn delete(
+    log: Log<'_>,
+    views: Views<'_>,
+    calls: AgentCalls<'_>,
+    config: &ControllerConfig,
+    request: v1::DeleteBranchRequest,
+    keep_children: bool,
+) -> Result<v1::DeleteBranchResponse> {
     if request.name.parse::<TimelineId>().is_err() {
         wire::name(&request.name)?;
     }
@@ -121,14 +135,26 @@ pub async fn delete_branch(
                 name: wire::name(&request.name)?,
             },
         };
+        let change = match &known.deleted {
+            Some(deleted) => AncestryChange::Purge(deleted.purge_unix_micros),
+            None => AncestryChange::Delete {
+                name: wire::name(&request.name)?,
+                purge_unix_micros: until,
+                keep_children,
+            },
+        };
         Ok((
+            TableChange::Ancestry(tenant, timeline, change),
             command,
             until,
             views.hosted_endpoints(state, tenant, Some(timeline)),
         ))
     });
-    let (command, until, endpoints) = decided.await?;
-    log.commit(command).await?;
+    let (change, compatible, until, endpoints) = decided.await?;
+    match keep_children || log.has_tables() {
+        true => log.commit_table(change).await?,
+        false => log.commit(compatible).await?,
+    };
     calls.forget(endpoints).await;
     tracing::info!(
         tenant = request.tenant,
@@ -190,6 +216,7 @@ pub async fn undelete_branch(
         ))
     });
     let (tenant, timeline, name) = found.await?;
+    crate::operations::isolation::before_undeletion(views, tenant, timeline, &name).await?;
     log.commit(Change::UndeleteBranch {
         tenant,
         timeline,

@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 use tonic::service::Routes;
 use tonic::{Request, Response};
 
+use super::replacements::KeepFor;
 use super::*;
 use crate::access::{caller, with_audit_result};
 use crate::config::ControllerConfig;
@@ -69,17 +70,19 @@ macro_rules! handle {
     (abort_branch_import, $c:tt, $r:tt) => { branch_import::abort_branch_import($c.log, $r).await? };
     (begin_branch_import, $c:tt, $r:tt) => { branch_import::begin_branch_import($c.log, $c.views, $c.points, $r).await? };
     (finish_branch_import, $c:tt, $r:tt) => { branch_import::finish_branch_import($c.log, $c.views, $r).await? };
-    (switch_branch, $c:tt, $r:tt) => { branch_import::switch_branch($c.controller, $r).await? };
+    (switch_branch, $c:tt, $r:tt) => { branch_import::switch_branch($c.controller, $r, KeepFor::default()).await? };
     (update_branch, $c:tt, $r:tt) => { branch_update::update_branch($c.controller, $r).await? };
     (change_settings, $c:tt, $r:tt) => { branches::change_settings($c.controller, $r).await? };
-    (create_branch, $c:tt, $r:tt) => { branches::create_branch($c.log, $c.views, $c.points, $r).await? };
+    (create_branch, $c:tt, $r:tt) => { branches::create_branch($c.controller, $r).await? };
     (detach_branch, $c:tt, $r:tt) => { branches::detach_branch($c.log, $r).await? };
     (resolve_branch, $c:tt, $r:tt) => {
-        branches::resolve_branch($c.controller, $r.1).await
+        uses::resolve_branch($c.controller, $r.2, $r.1).await
             .and_then(|branch| agents::confirm_start($c.log, branch, $r.0))
             .map(|branch| crate::ancestry::respond(&$c.log.state(), branch))?
     };
     (delete_branch, $c:tt, $r:tt) => { deletion::delete_branch($c.log, $c.views, $c.calls, $c.config, $r).await? };
+    (delete_branch_keeping_children, $c:tt, $r:tt) => { deletion::delete($c.log, $c.views, $c.calls, $c.config, $r, true).await? };
+    (report_parked_sessions, $c:tt, $r:tt) => { uses::report_parked_sessions($c.controller, $r).await? };
     (delete_tenant, $c:tt, $r:tt) => { deletion::delete_tenant($c.log, $c.views, $c.calls, $c.config, $r).await? };
     (protect_branch, $c:tt, $r:tt) => { deletion::protect_branch($c.log, $c.views, $r).await? };
     (undelete_branch, $c:tt, $r:tt) => { deletion::undelete_branch($c.log, $c.views, $r).await? };
@@ -110,6 +113,8 @@ macro_rules! handle {
     (list_branch_tree, $c:tt, $r:tt) => { lists::list_branch_tree($c.log, $c.nodes, $r).await? };
     (list_branches, $c:tt, $r:tt) => { lists::list_branches($c.log, $c.nodes, $r).await? };
     (list_tenants, $c:tt, $r:tt) => { lists::list_tenants($c.log, $c.views, &$c.caller.principal, $r).await? };
+    (get_branch_history, $c:tt, $r:tt) => { history::get_branch_history($c.controller, $r).await? };
+    (resolve_time, $c:tt, $r:tt) => { history::resolve_time($c.log, $c.views, $c.points, $r).await? };
     (delete_mask_key, $c:tt, $r:tt) => { mask_keys::delete_mask_key($c.log, $r).await? };
     (add_controller, $c:tt, $r:tt) => { members::add_controller($c.controller, $r).await? };
     (get_member, $c:tt, $r:tt) => { members::get_member($c.controller, &$c.caller.principal) };
@@ -124,8 +129,10 @@ macro_rules! handle {
     (cancel_operation, $c:tt, $r:tt) => { operations::cancel_operation($c.controller, &$c.caller.principal, $r).await? };
     (get_operation, $c:tt, $r:tt) => { operations::get_operation($c.log, &$c.caller.principal, $r).await? };
     (list_operations, $c:tt, $r:tt) => { operations::list_operations($c.log, &$c.caller.principal, $r).await? };
-    (reset_branch, $c:tt, $r:tt) => { restore::reset_branch($c.controller, $r).await? };
-    (restore_branch, $c:tt, $r:tt) => { restore::restore_branch($c.controller, $r).await? };
+    (replace_branch, $c:tt, $r:tt) => { replacements::replace_branch($c.controller, $r).await? };
+    (upgrade_and_switch, $c:tt, $r:tt) => { replacements::upgrade_and_switch($c.controller, $r).await? };
+    (reset_branch, $c:tt, $r:tt) => { restore::reset_branch($c.controller, $r, KeepFor::default()).await? };
+    (restore_branch, $c:tt, $r:tt) => { restore::restore_branch($c.controller, $r, KeepFor::default()).await? };
     (abort_safekeeper_change, $c:tt, $r:tt) => { safekeepers::abort_safekeeper_change($c.log, $c.nodes, $r).await? };
     (change_safekeepers, $c:tt, $r:tt) => { safekeepers::change_safekeepers($c.log, $c.views, $c.nodes, $r).await? };
     (get_safekeepers, $c:tt, $r:tt) => { safekeepers::get_safekeepers($c.log, $c.nodes, (&$r.tenant, &$r.branch)).await? };
@@ -142,7 +149,7 @@ macro_rules! handle {
     (delete_snapshot, $c:tt, $r:tt) => { snapshots::delete_snapshot($c.log, $c.views, $c.calls, $c.config, $r).await? };
     (get_snapshot_schedule, $c:tt, $r:tt) => { snapshots::get_snapshot_schedule($c.log, $r).await? };
     (list_snapshots, $c:tt, $r:tt) => { snapshots::list_snapshots($c.log, $r).await? };
-    (restore_snapshot, $c:tt, $r:tt) => { snapshots::restore_snapshot($c.controller, $r).await? };
+    (restore_snapshot, $c:tt, $r:tt) => { snapshots::restore_snapshot($c.controller, $r, KeepFor::default()).await? };
     (set_snapshot_schedule, $c:tt, $r:tt) => { snapshots::set_snapshot_schedule($c.log, $c.views, $r).await? };
     (get_status, $c:tt, $r:tt) => { status::get_status($c.controller, &$c.caller.principal, $r).await };
     (create_tenant, $c:tt, $r:tt) => { tenants::create_tenant($c.controller, $r).await? };
@@ -162,8 +169,9 @@ macro_rules! handle {
     (rotate_token_key, $c:tt, $r:tt) => { tokens::rotate_token_key($c.log, $c.signing, $r).await? };
     (abort_branch_upgrade, $c:tt, $r:tt) => { upgrades::abort_branch_upgrade($c.controller, $r).await? };
     (get_branch_upgrade, $c:tt, $r:tt) => { upgrades::get_branch_upgrade($c.controller, $r).await? };
-    (upgrade_branch, $c:tt, $r:tt) => { upgrades::upgrade_branch($c.controller, $r).await? };
+    (upgrade_branch, $c:tt, $r:tt) => { upgrades::upgrade_branch($c.controller, $r, KeepFor::default()).await? };
     (get_tenant, $c:tt, $r:tt) => { $c.views.get_tenant(&$r.tenant).await? };
+    (discard_wal, $c:tt, $r:tt) => { unknown::discard_wal($c.log, $c.nodes, $r).await? };
     (list_agents, $c:tt, $r:tt) => { $c.views.list_agents($r).await? };
     (advance_lake_copy, $c:tt, $r:tt) => { workers::advance_copy($c.controller, &$c.caller, $r).await? };
     (register_lake_worker, $c:tt, $r:tt) => { workers::register_worker($c.controller, $r).await? };
@@ -184,12 +192,18 @@ fn with_id<T>(request: Request<T>) -> Result<(T, Option<RequestId>)> {
 #[rustfmt::skip]
 macro_rules! unpack {
     (hand_over_endpoint, $r:tt) => { with_id($r)? };
+    (replace_branch, $r:tt) => { with_id($r)? };
+    (upgrade_and_switch, $r:tt) => { with_id($r)? };
     (reset_branch, $r:tt) => { with_id($r)? };
     (restore_snapshot, $r:tt) => { with_id($r)? };
     (switch_branch, $r:tt) => { with_id($r)? };
     (update_branch, $r:tt) => { with_id($r)? };
     (upgrade_branch, $r:tt) => { with_id($r)? };
-    (resolve_branch, $r:tt) => { ($r.metadata().get(lakebed_proto::metadata::ASSIGNMENT).cloned(), $r.into_inner()) };
+    (resolve_branch, $r:tt) => {(
+        $r.metadata().get(lakebed_proto::metadata::ASSIGNMENT).cloned(),
+        $r.metadata().contains_key(lakebed_proto::metadata::IN_USE),
+        $r.into_inner(),
+    )};
     (register_agent, $r:tt) => {{
         let capacity = Resources::read_capacity($r.metadata());
         (Heartbeat::decode($r), capacity)

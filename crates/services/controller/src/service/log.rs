@@ -11,6 +11,7 @@ use lakebed_placement::records::{RECORD_FORMAT, RecordChange};
 use lakebed_placement::replicated::{TABLE_FORMAT, TableChange};
 use lakebed_placement::versions::BRANCH_VERSION_FORMAT;
 use lakebed_placement::{Command, Outcome, Rejection, State};
+use lakebed_proto::{convert, v1};
 use lakebed_transport::version::BRANCH_VERSION_PROTOCOL;
 use lakebed_types::{TenantId, TimelineId};
 use tonic::{Code, Status};
@@ -30,6 +31,16 @@ impl<'a> Log<'a> {
     /// The applied state, which may be stale.
     pub fn state(self) -> impl Deref<Target = State> + 'a {
         self.0.raft.state()
+    }
+
+    /// Adds the start of a branch's history, for which the state alone does not suffice. The caller holds `state`.
+    pub fn with_history(self, state: &State, mut info: v1::BranchInfo) -> v1::BranchInfo {
+        if let Ok((tenant, timeline)) = convert::timeline(info.timeline.as_ref())
+            && let Some(since) = self.0.raft.tables().history_since(state, tenant, timeline)
+        {
+            info.horizon_unix_micros = since;
+        }
+        info
     }
 
     pub async fn audit(self, record: AuditRecord) -> Result<()> {
@@ -199,6 +210,36 @@ impl<'a> Log<'a> {
             change,
         };
         let outcome = self.append(entry).await?;
+        self.0.backed_up().await;
+        Ok(outcome)
+    }
+
+    pub fn has_tables(self) -> bool {
+        self.0.raft.tables().is_enabled()
+    }
+
+    /// As [`propose`](Self::propose). The state must have tables already.
+    pub async fn propose_table(self, change: TableChange) -> Result<Outcome> {
+        self.0.active().await?;
+        let entry = |at_unix_micros| LogEntry::Tables {
+            at_unix_micros,
+            change,
+        };
+        self.0
+            .raft
+            .propose_entry(None, entry, PROPOSE_TIMEOUT)
+            .await
+            .map_err(wire::not_proposed)
+    }
+
+    /// As [`commit`](Self::commit). Refuses until every controller reads tables.
+    pub async fn commit_table(self, change: TableChange) -> Result<Outcome> {
+        if !self.begin_tables_if_possible().await? {
+            return Err(Status::failed_precondition(
+                "not every controller is known to support this operation; upgrade, start or remove each, and try again",
+            ));
+        }
+        let outcome = self.propose_table(change).await?;
         self.0.backed_up().await;
         Ok(outcome)
     }

@@ -423,6 +423,11 @@ impl Timeline {
         self.retention.allow(kept);
     }
 
+    /// Where the controllers say that the retained history begins; zero until they do.
+    pub(crate) fn watch_committed_horizon(&self) -> watch::Receiver<Lsn> {
+        self.retention.watch_committed_horizon()
+    }
+
     /// Expires leases and durably raises the horizon. After an error no history is removed.
     pub async fn advance_history(self: &Arc<Self>) -> Result<(), TimelineError> {
         self.layers.advance_history(false).await
@@ -558,6 +563,14 @@ impl Timeline {
     /// Has the compaction task detach the branch. Idempotent.
     pub fn detach(&self) {
         self.detacher.detach();
+    }
+
+    /// Has the compaction task remove the page versions after `lsn`, and returns whether it has. No manifest records this, so
+    /// the caller must ensure that no later LSN is ever read again.
+    pub async fn trim(self: &Arc<Self>, lsn: Lsn) -> Result<bool, TimelineError> {
+        self.ensure_claimed().await?;
+        self.flush().await?;
+        Ok(self.layers.trim_after(lsn).await)
     }
 
     /// The progress of the detach.

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use lakebed_layer::format::{IndexCache, LayerReader, ReadCount, Sought};
 use lakebed_layer::{
     Chain, Compaction, DeadBytes, Edit, Finished, Job, LayerDesc, LayerId, MakeImage, MapError, Merge,
-    MergeCount, MergeError, MergeRules, PageRange, Plan, ReadLayer, ReadPoints, Rewrite, Rewritten, Step,
-    Value, next_compaction, until_late,
+    MergeCount, MergeError, MergeRules, PageRange, PartitionJob, Plan, ReadLayer, ReadPoints, Rewrite,
+    Rewritten, Step, Value, next_compaction, until_late,
 };
 use lakebed_redo::PageBytes;
 use lakebed_types::{Lsn, PageKey};
@@ -204,6 +204,16 @@ impl Compactor {
         self.thin_catalogue(&points).await;
         loop {
             let layers = self.common.layers();
+            if let Some(lsn) = self.layers.trim()
+                && let Some(job) = PartitionJob::trim(&layers.map, &points, lsn)
+            {
+                let (inputs, pages) = (job.inputs.clone(), Some(job.pages));
+                let work = |rules, readers| Work::Merge(Merge::trim(job, lsn, rules, readers));
+                return self
+                    .begin((&inputs, pages), &layers, points, work)
+                    .await
+                    .map(Next::Merge);
+            }
             let dead = self.count_dead(&layers, &points).await;
             let replayed = self.reader.replays().by_partition().clone();
             let policy = &self.common.thresholds.plan;

@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 use lakebed_layer::ReadPoints;
 use lakebed_types::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use super::{Common, TimelineError};
 use crate::catalogue::Catalogue;
@@ -58,6 +59,8 @@ pub(super) struct History {
     /// Nothing is given up before.
     quiet_until: Option<Instant>,
     deleted: bool,
+    /// Compaction removes the page versions after it.
+    trim: Option<Lsn>,
 }
 
 /// Why a lease is not granted.
@@ -102,6 +105,21 @@ impl History {
         self.deleted = true;
     }
 
+    /// Gives up what follows `lsn`, unless a branch starts there or a compute may still read the timeline.
+    pub fn begin_trim(&mut self, lsn: Lsn, now: Instant) {
+        let mut points = self.branches.values().chain(self.pending_branches.values());
+        if points.all(|point| *point <= lsn)
+            && !self.is_quiet(now)
+            && self.leases.values().all(|until| *until <= now)
+        {
+            self.trim = Some(lsn.min(self.trim.unwrap_or(Lsn::MAX)));
+        }
+    }
+
+    pub fn trim(&self) -> Option<Lsn> {
+        self.trim
+    }
+
     fn not_kept(&self, asked: Lsn) -> TimelineError {
         let horizon = self.horizon;
         TimelineError::NotKept { asked, horizon }
@@ -133,7 +151,7 @@ impl History {
 
     /// Grants or renews a lease.
     pub fn grant(&mut self, lsn: Lsn, holder: &str, until: Instant) -> Result<(), NoLease> {
-        if !self.is_readable(lsn) {
+        if !self.is_readable(lsn) || self.trim.is_some_and(|end| lsn > end) {
             return Err(NoLease::NotKept);
         }
         let lease = (lsn, holder.to_owned());
@@ -246,12 +264,15 @@ pub struct KeptHistory {
 pub(super) struct Retention {
     common: Arc<Common>,
     history: RwLock<History>,
+    /// The highest horizon that the controllers are known to have committed. No branch starts before it.
+    committed_horizon: watch::Sender<Lsn>,
 }
 
 impl Retention {
     pub fn new(common: &Arc<Common>, history: History) -> Arc<Self> {
         Arc::new(Retention {
             common: common.clone(),
+            committed_horizon: watch::Sender::new(history.horizon),
             history: RwLock::new(history),
         })
     }
@@ -293,7 +314,16 @@ impl Retention {
         Ok(())
     }
 
+    pub fn watch_committed_horizon(&self) -> watch::Receiver<Lsn> {
+        self.committed_horizon.subscribe()
+    }
+
     pub fn allow(&self, kept: Kept) {
+        self.committed_horizon.send_if_modified(|known| {
+            let rises = kept.horizon > *known;
+            *known = kept.horizon.max(*known);
+            rises
+        });
         let comes_into_force = self.common.layers().map.is_of_split();
         let quiet_until = Instant::now() + self.common.thresholds.lease;
         let mut history = self.write();

@@ -399,6 +399,9 @@ impl LayerSet {
             return Ok(());
         }
         self.retention.check_kept(lsn)?;
+        if self.trim().is_some_and(|end| lsn > end) {
+            return Err(TimelineError::Deleted(self.common.identity.timeline));
+        }
         let mut header = manifests.header().clone();
         header.branches.insert(branch, lsn);
         self.store_branches(&mut manifests, header).await
@@ -451,6 +454,22 @@ impl LayerSet {
     pub async fn read_points(&self) -> ReadPoints {
         let manifests = self.lock().await;
         self.retention.read_points(manifests.header().horizon)
+    }
+
+    /// Has compaction remove the page versions after `lsn`, and returns whether none is left.
+    pub async fn trim_after(&self, lsn: Lsn) -> bool {
+        // The lock excludes a branch that is half added.
+        let _manifests = self.lock().await;
+        self.retention.write().begin_trim(lsn, std::time::Instant::now());
+        self.common.compaction_due.notify_one();
+        self.map()
+            .layers()
+            .all(|desc| desc.kind == LayerKind::Catalogue || desc.last <= lsn)
+    }
+
+    /// The LSN after which compaction removes all page versions.
+    pub fn trim(&self) -> Option<Lsn> {
+        self.retention.read().trim()
     }
 
     /// Replaces a plaintext object by its encrypted copy.

@@ -1,9 +1,12 @@
 //! Requests about imports, snapshots and the cluster's administration.
 
+use lakebed_placement::ancestry::AncestryChange;
 use lakebed_placement::encryption::{EncryptionChange, WrappedTenantKey};
 use lakebed_placement::entry::{LogEntry, TenantUpdate, UpgradeStep};
+use lakebed_placement::expiry::ExpiryChange;
 use lakebed_placement::records::names::BranchUpdate;
 use lakebed_placement::records::snapshots::{NewSnapshot, Period};
+use lakebed_placement::records::succession::NewBranch;
 use lakebed_placement::records::{BranchRef, RecordChange};
 use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Change, ClusterIdentity, Command, Member, Name, Retention, State, TimelineState};
@@ -94,10 +97,53 @@ pub fn upgrade(clients: &mut Clients, log: &Log, tenant: TenantId, store: &mut S
     })
 }
 
+/// Expires, flattens or deletes a branch, whatever descends from it.
+fn deletion(
+    log: &Log,
+    BranchRef {
+        tenant,
+        name,
+        timeline,
+    }: BranchRef,
+) -> TableChange {
+    let (found, until) = (&log.state.tenants[&tenant], log.unix_micros() + 5_000_000);
+    let overdue = found.branches.values().find(|id| {
+        found.timelines[id]
+            .expires_unix_micros
+            .is_some_and(|at| at < log.unix_micros())
+    });
+    let change = match (log.now.as_secs() % 4, overdue) {
+        (0 | 1, Some(id)) => {
+            let complete = |announcement| ExpiryChange::Complete {
+                announcement,
+                purge_unix_micros: until,
+            };
+            return TableChange::Expiry(
+                tenant,
+                *id,
+                log.state
+                    .0
+                    .tables()
+                    .expiries()
+                    .announcement(*id)
+                    .map_or(ExpiryChange::Announce, complete),
+            );
+        }
+        (0, _) => AncestryChange::Flatten,
+        (choice, _) => AncestryChange::Delete {
+            name,
+            purge_unix_micros: (choice == 2).then_some(until),
+            keep_children: true,
+        },
+    };
+    TableChange::Ancestry(tenant, timeline, change)
+}
+
 pub fn records(clients: &mut Clients, log: &Log, tenant: TenantId) -> Option<LogEntry> {
     let (branch, (id, name)) = (any_branch(clients, log, tenant)?, clients.fresh());
     let has_room = log.state.tenants[&tenant].timelines.len() < super::MAX_TIMELINES;
     Some(log.records(match clients.random.random_range(0..8) {
+        0 if log.state.0.tables().is_enabled() => return Some(log.tables(deletion(log, branch))),
         0 => return Some(log.tables(TableChange::Begin)),
         1 => RecordChange::DrainAgent {
             agent: agents::name(*AGENTS.choose(&mut clients.random)?),
@@ -109,6 +155,19 @@ pub fn records(clients: &mut Clients, log: &Log, tenant: TenantId) -> Option<Log
             branch,
             [(Period::Daily, clients.random.random_range(0..3))].into(),
         ),
+        7 if has_room && clients.random.random() => {
+            let create = Command::CreateBranch {
+                tenant,
+                name,
+                timeline: TimelineId(id),
+                parent: any_branch(clients, log, tenant)?.timeline,
+                lsn: Lsn(log.unix_micros() as u64),
+                last_record: Lsn(1),
+                safekeepers: Some(clients.safekeepers()),
+                expires_unix_micros: None,
+            };
+            return Some(log.tables(TableChange::Branch(NewBranch::new(create, branch).into())));
+        }
         4..7 if has_room => {
             // A second counts as a day, so that schedules come due.
             let day = log.now.as_secs() as i64 * DAY_MICROS;

@@ -12,7 +12,7 @@ use lakebed_pgtest::{Cluster, temp_dir};
 use lakebed_types::{Lsn, PageKey, TimelineId};
 
 use crate::timelines::records::{BLOCKS, Expected, Numbers, ingest, make};
-use crate::timelines::toy::{REL, imported, managers, taken_over};
+use crate::timelines::toy::{REL, imported, imported_pages, managers, record, taken_over};
 
 const BRANCH: TimelineId = TimelineId([3; 16]);
 const ROUNDS: usize = 12;
@@ -174,4 +174,111 @@ async fn what_is_not_read_any_more_goes_and_nothing_else() {
         matches!(refused, Err(TimelineError::Deleted(BRANCH))),
         "{refused:?}"
     );
+}
+
+async fn branch_of(
+    parent: &Arc<Timeline>,
+    timeline: TimelineId,
+    lsn: Lsn,
+    storage: Storage,
+) -> Arc<Timeline> {
+    parent.add_branch(timeline, lsn).await.unwrap();
+    let identity = Identity {
+        timeline,
+        start: lsn,
+        consistent: lsn,
+        ..parent.identity.clone()
+    };
+    let branch = Timeline::create(identity, Some((parent.clone(), lsn)), storage);
+    branch.flush().await.unwrap();
+    branch
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_trim_removes_what_follows_the_last_branch_point_and_nothing_else() {
+    let (cluster, local) = (Cluster::init(), temp_dir());
+    // The last branch point is in history layers, below the horizon, or in level 0.
+    for (last, horizon) in [(4, 2), (3, 8), (ROUNDS - 2, 0)] {
+        let store = BlobStore::open("memory:").unwrap();
+        let place = |name: &str| storage(&local.path().join(format!("{name}{last}")), &store, LONG);
+        let parent = imported_pages(&cluster.data_dir(), place("a"), |key| *key == PageKey::Control).await;
+        let (mut numbers, mut expected, mut lsns) = (Numbers(last as u64), Expected::default(), Vec::new());
+        for round in 0..ROUNDS {
+            let new = make(&mut numbers, parent.last_record(), &mut expected);
+            lsns.push(new[new.len() / 2].end);
+            ingest(&parent, &new);
+            parent.flush().await.unwrap();
+            if round < ROUNDS - 2 {
+                parent.compact().await.unwrap();
+            }
+        }
+        let early = branch_of(&parent, TimelineId([4; 16]), lsns[1], place("b")).await;
+        let late = branch_of(&parent, BRANCH, lsns[last], place("c")).await;
+        assert!(!parent.trim(lsns[1]).await.unwrap(), "a branch starts later");
+        parent.lease(lsns[0], "compute").unwrap();
+        assert!(!parent.trim(lsns[last]).await.unwrap(), "a compute runs");
+        if horizon > 0 {
+            allow(&parent, lsns[horizon], &[]);
+            parent.compact().await.unwrap();
+        }
+        same(&parent, &expected, &lsns[horizon..]);
+        parent.release(lsns[0], "compute");
+
+        assert!(!parent.trim(lsns[last]).await.unwrap());
+        parent.compact().await.unwrap();
+        assert!(parent.trim(lsns[last]).await.unwrap());
+        assert!(parent.lease(lsns[ROUNDS - 1], "late").is_err());
+        assert!(
+            parent
+                .add_branch(TimelineId([9; 16]), lsns[ROUNDS - 1])
+                .await
+                .is_err()
+        );
+        same(&early, &expected, &lsns[1..2]);
+        same(&late, &expected, &lsns[last..=last]);
+        let moved = taken_over(&parent, &store, place("d")).await;
+        moved.compact().await.unwrap();
+        assert!(moved.trim(lsns[last]).await.unwrap());
+        moved.control(moved.last_record()).expect("ingest can start");
+        same(&moved, &expected, &lsns[horizon.min(last)..=last]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn detaching_a_backup_shortens_the_reads_of_the_restored_branch() {
+    let (cluster, local, store) = (Cluster::init(), temp_dir(), BlobStore::open("memory:").unwrap());
+    let place = |number: u8| storage(&local.path().join(number.to_string()), &store, LONG);
+    let mut branch = imported_pages(&cluster.data_dir(), place(0), |key| *key == PageKey::Control).await;
+    for number in 10..28 {
+        // Only the first timeline changes block 1.
+        let blocks: &[(u32, &[u8])] = &[(0, b"a"), (2, b"b"), (1, b"c")];
+        ingest(
+            &branch,
+            &[record(
+                branch.last_record(),
+                100,
+                &blocks[..if number == 10 { 3 } else { 2 }],
+                false,
+            )],
+        );
+        branch.flush().await.unwrap();
+        branch = branch_of(
+            &branch,
+            TimelineId([number; 16]),
+            branch.last_record(),
+            place(number),
+        )
+        .await;
+    }
+    let read = || {
+        let (page, cost) = branch
+            .page_and_cost(&PageKey::Rel { rel: REL, block: 1 }, branch.last_record())
+            .unwrap();
+        (page[100], cost.layers.layers)
+    };
+    assert_eq!(read(), (b'c', 18));
+    let backup = branch.parent().unwrap().timeline.clone();
+    backup.detach();
+    backup.compact().await.unwrap();
+    assert_eq!(read(), (b'c', 2));
 }
