@@ -3,6 +3,8 @@
 use anyhow::{Context, bail};
 use lakebed_blobstore::BlobStore;
 use lakebed_control_client::backups;
+use lakebed_placement::history::Period;
+use lakebed_placement::replicated::Replicated;
 use lakebed_placement::{NodeRole, State};
 use lakebed_proto::v1;
 use lakebed_types::{TenantId, TimelineId};
@@ -113,7 +115,7 @@ pub fn safekeeper(state: &State, name: &str) -> anyhow::Result<u64> {
 /// The names in a store: the newest backup of each of its clusters. They are read only if a name is given.
 pub struct Stored<'a> {
     store: &'a BlobStore,
-    states: Option<Vec<State>>,
+    states: Option<Vec<Replicated>>,
 }
 
 impl<'a> Stored<'a> {
@@ -122,7 +124,7 @@ impl<'a> Stored<'a> {
         Stored { store, states: None }
     }
 
-    async fn states(&mut self) -> anyhow::Result<&[State]> {
+    async fn states(&mut self) -> anyhow::Result<&[Replicated]> {
         if self.states.is_none() {
             // A running controller deletes old backups, so one may vanish after it was listed.
             let states = match read_states(self.store).await {
@@ -140,7 +142,7 @@ impl<'a> Stored<'a> {
         if let Ok(id) = name.parse() {
             return Ok(id);
         }
-        let states = self.states().await?.iter();
+        let states = self.states().await?.iter().map(Replicated::state);
         let found = states.filter_map(|state| {
             state
                 .find_tenant(name)
@@ -161,11 +163,15 @@ impl<'a> Stored<'a> {
 
     /// The state of the cluster that has a tenant.
     pub async fn cluster_of(&mut self, tenant: TenantId) -> anyhow::Result<&State> {
+        Ok(self.backup_of(tenant).await?.state())
+    }
+
+    async fn backup_of(&mut self, tenant: TenantId) -> anyhow::Result<&Replicated> {
         let found = self
             .states()
             .await?
             .iter()
-            .find(|state| state.tenants.contains_key(&tenant));
+            .find(|backup| backup.state().tenants.contains_key(&tenant));
         found.with_context(|| format!("the store's backup has no tenant {tenant}; give IDs instead of names"))
     }
 
@@ -187,6 +193,27 @@ impl<'a> Stored<'a> {
         })
     }
 
+    /// The timeline that served a branch at a time, and that period of its history. An ID names that timeline at any time.
+    pub async fn timeline_at(
+        &mut self,
+        tenant: TenantId,
+        name: &str,
+        micros: i64,
+    ) -> anyhow::Result<(TimelineId, Option<Period>)> {
+        if let Ok(id) = name.parse() {
+            return Ok((id, None));
+        }
+        let present = self.timeline(tenant, name).await?;
+        let backup = self.backup_of(tenant).await?;
+        let period = backup
+            .tables()
+            .history(backup.state(), tenant, present)
+            .resolve(micros)
+            .cloned();
+        let period = period.with_context(|| format!("cannot find that time in the history of {name}; to search the WAL of one timeline anyway, give its ID, such as {present}"))?;
+        Ok((period.timeline, Some(period)))
+    }
+
     /// A safekeeper in the cluster of a tenant.
     pub async fn safekeeper(&mut self, tenant: TenantId, name: &str) -> anyhow::Result<u64> {
         match name.parse() {
@@ -197,11 +224,11 @@ impl<'a> Stored<'a> {
 }
 
 /// An older backup is no substitute for a corrupt one: a restore since then may have given a name to another timeline.
-async fn read_states(store: &BlobStore) -> anyhow::Result<Vec<State>> {
+async fn read_states(store: &BlobStore) -> anyhow::Result<Vec<Replicated>> {
     let (versions, mut states) = (backups::list(store).await?, Vec::new());
     anyhow::ensure!(!versions.is_empty(), "the store has none");
     for version in backups::newest(&versions) {
-        states.push(backups::read(store, version).await?);
+        states.push(backups::read_whole(store, version).await?);
     }
     Ok(states)
 }

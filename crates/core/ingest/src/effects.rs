@@ -287,6 +287,17 @@ pub fn reaches_every_shard(change: &CatalogueChange) -> bool {
 }
 
 impl Effects {
+    /// When the record committed, aborted or prepared a transaction, in microseconds since 1970. A time resolves to such a record.
+    ///
+    /// Aborts count because clients see their effects too: a prepared transaction is gone, and sequences have advanced.
+    pub fn transaction_time(&self) -> Option<i64> {
+        self.catalogue.iter().find_map(|change| match change {
+            CatalogueChange::TransactionEnd { time_micros, .. } => Some(*time_micros),
+            CatalogueChange::TwoPhasePrepared { file, .. } => crate::prepared_at(file),
+            _ => None,
+        })
+    }
+
     /// The SLRU changes that take place on a server whose commit timestamps are on or off.
     pub fn slru_changes(&self, commit_ts_active: bool) -> impl Iterator<Item = &(PageKey, SlruDelta)> {
         self.slru

@@ -60,4 +60,4 @@ pub use interpret::{interpret, interpret_into};
 pub use relmap::relation_map_bytes;
 pub use route::{Route, ShardSet, route};
 pub use slru::SlruCut;
-pub use twophase::two_phase_path;
+pub use twophase::{prepared_at, two_phase_path};

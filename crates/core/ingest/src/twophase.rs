@@ -19,6 +19,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use lakebed_types::data_directory::two_phase_file;
 use lakebed_types::{Lsn, PgVersion};
+use lakebed_wal::commit_time::unix_micros;
 use lakebed_wal::record::DecodedRecord;
 
 use crate::effects::{CatalogueChange, Effects};
@@ -28,6 +29,7 @@ use crate::xact::{advance_origin, stats_item_bytes};
 
 const MAGIC: u32 = 0x57f9_4534;
 const CRC_BYTES: usize = 4;
+const TIME_OFFSET: usize = 16;
 
 /// What the tier needs to know of a prepare record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,6 +108,12 @@ pub fn two_phase_path(version: PgVersion, xid: u32, next_xid: u64) -> String {
     let back = u64::from(xid > next_xid as u32);
     let epoch = (next_xid >> 32).saturating_sub(back);
     two_phase_file(version, epoch << 32 | u64::from(xid))
+}
+
+/// When the transaction of a two-phase file was prepared, in microseconds since 1970.
+pub fn prepared_at(file: &[u8]) -> Option<i64> {
+    let time = file.get(TIME_OFFSET..)?.first_chunk()?;
+    Some(unix_micros(i64::from_le_bytes(*time)))
 }
 
 /// `RecreateTwoPhaseFile`.

@@ -166,6 +166,9 @@ pub struct SessionArgs {
 pub struct PsqlArgs {
     #[command(flatten)]
     pub session: SessionArgs,
+    /// Read the branch as of this time or LSN, on a temporary read-only endpoint. The passwords of that moment apply.
+    #[arg(long, value_name = "TIME|LSN", conflicts_with_all = ["endpoint", "pooled"])]
+    pub at: Option<String>,
     /// Arguments for psql, after `--`.
     #[arg(last = true, value_name = "ARGUMENTS")]
     pub arguments: Vec<OsString>,

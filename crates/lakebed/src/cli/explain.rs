@@ -1,7 +1,7 @@
 //! Arguments of `lakebed explain`.
 
 use clap::{Args, Subcommand, ValueEnum};
-use lakebed_types::{ForkNumber, Lsn};
+use lakebed_types::ForkNumber;
 
 use super::{ClientArgs, examples};
 use crate::client::explain::Relation;
@@ -18,6 +18,7 @@ pub enum ExplainCommand {
     /// Show the layers read and the WAL records replayed for one page, with timings.
     #[command(after_help = examples(&[
         "explain page acme/main base/5/16384 0",
+        "explain page acme/main base/5/16384 0 --at '1 hour ago'",
     ]))]
     Page(ExplainPageArgs),
 }
@@ -37,18 +38,11 @@ pub struct ExplainPageArgs {
     /// Fork of the relation.
     #[arg(long, value_enum, default_value_t = Fork::Main)]
     pub fork: Fork,
-    /// Read the page at this LSN. Default: the latest ingested LSN.
-    #[arg(long, alias = "at", value_parser = lsn)]
-    pub lsn: Option<Lsn>,
+    /// Read the page as of this time or LSN. Default: the latest ingested LSN. `--lsn` is an alias.
+    #[arg(long, aliases = ["lsn", "at-lsn", "at-time"], value_name = "TIME|LSN")]
+    pub at: Option<String>,
     #[command(flatten)]
     pub client: ClientArgs,
-}
-
-fn lsn(text: &str) -> anyhow::Result<Lsn> {
-    crate::client::point::lsn_only(
-        text,
-        "run `lakebed branch create NAME --at TIME`, and explain that branch's page",
-    )
 }
 
 impl ExplainPageArgs {

@@ -130,6 +130,7 @@ pub enum Command {
     /// Open psql on a branch, waking it if necessary.
     #[command(after_help = examples(&[
         "psql dev",
+        "psql main --at '10 minutes ago'",
         "psql --endpoint reports -- -c 'select count(*) from orders'",
     ]))]
     Psql(PsqlArgs),

@@ -194,7 +194,7 @@ async fn hand_over(client: &ClientArgs, request: v1::HandOverRequest, as_json: b
 }
 
 /// The gateway of a local tier is known even while a new leader has not heard from it.
-fn with_gateway(mut endpoint: v1::EndpointInfo, client: &ClientArgs) -> v1::EndpointInfo {
+pub(super) fn with_gateway(mut endpoint: v1::EndpointInfo, client: &ClientArgs) -> v1::EndpointInfo {
     if endpoint.gateway.is_none() && client.connect.is_none() {
         let layout = layout::directory(client.dir.as_deref()).and_then(|directory| layout::read(&directory));
         let address = layout.ok().and_then(|layout| layout.gateway());

@@ -5,12 +5,15 @@ use std::time::Duration;
 use anyhow::Context;
 pub use lakebed_page_client::explain::Relation;
 use lakebed_page_client::explain::{Explanation, Query};
+use lakebed_proto::v1::branch_histories_client::BranchHistoriesClient;
+use lakebed_proto::v1::create_branch_request::At;
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{connect, v1};
+use lakebed_types::Lsn;
 use serde_json::json;
 
-use super::{controller, table, told};
-use crate::cli::ExplainCommand;
+use super::{controller, point, table, told};
+use crate::cli::{ClientArgs, ExplainCommand};
 
 /// Longer than a pageserver waits for WAL.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -19,15 +22,10 @@ const PATIENCE: Duration = Duration::from_secs(30);
 pub async fn run(command: ExplainCommand, as_json: bool) -> anyhow::Result<()> {
     let ExplainCommand::Page(args) = command;
     let (given, relation, block) = args.page()?;
+    let at = point::optional(args.at.as_deref())?;
     let (tenant, name) = super::qualify(&args.client, &given).await?;
-    let (_, mut client) = controller(&args.client).await?;
-    let request = v1::ResolveBranchRequest {
-        tenant: tenant.clone(),
-        branch: name.clone(),
-        ..Default::default()
-    };
-    let branch = client.resolve_branch(request).await.map_err(told)?.into_inner();
-    let query = Query::new(&branch, relation.page(args.fork.into(), block), args.lsn)?;
+    let (branch, lsn) = locate(&args.client, (tenant.clone(), name.clone()), at).await?;
+    let query = Query::new(&branch, relation.page(args.fork.into(), block), lsn)?;
     let channel = connect(&query.address)
         .await
         .with_context(|| format!("cannot connect to pageserver {} (is it running?)", query.address))?;
@@ -47,6 +45,32 @@ pub async fn run(command: ExplainCommand, as_json: bool) -> anyhow::Result<()> {
         false => print(&explanation),
     }
     Ok(())
+}
+
+/// The timeline and LSN to read. At a past time, another timeline may have served the branch.
+async fn locate(
+    client: &ClientArgs,
+    (tenant, branch): (String, String),
+    at: Option<At>,
+) -> anyhow::Result<(v1::BranchInfo, Option<Lsn>)> {
+    let lsn = match at {
+        None | Some(At::AtHead(_)) => None,
+        Some(At::AtLsn(lsn)) => Some(Lsn(lsn)),
+        Some(At::AtUnixMicros(micros)) => {
+            let mut request = v1::ResolveTimeRequest::default();
+            (request.tenant, request.branch, request.unix_micros) = (tenant, branch, micros);
+            let mut histories = BranchHistoriesClient::new(super::channel(client).await?);
+            let resolved = histories.resolve_time(request).await.map_err(told)?.into_inner();
+            return Ok((resolved.holder.unwrap_or_default(), Some(Lsn(resolved.lsn))));
+        }
+    };
+    let request = v1::ResolveBranchRequest {
+        tenant,
+        branch,
+        ..Default::default()
+    };
+    let found = controller(client).await?.1.resolve_branch(request).await;
+    Ok((found.map_err(told)?.into_inner(), lsn))
 }
 
 fn print(page: &Explanation) {

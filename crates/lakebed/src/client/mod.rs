@@ -20,6 +20,7 @@ pub mod login;
 pub mod logs;
 pub mod node;
 pub mod operation;
+mod past;
 pub mod point;
 #[cfg(test)]
 mod released_json;

@@ -29,15 +29,6 @@ pub fn optional(text: Option<&str>) -> anyhow::Result<Option<At>> {
         .transpose()
 }
 
-/// Parses the point of a command that cannot resolve a time. A time is refused with `advice`.
-pub fn lsn_only(text: &str, advice: &str) -> anyhow::Result<Lsn> {
-    anyhow::ensure!(
-        is_lsn(text) || unix_micros(text).is_err(),
-        "this command takes an LSN and no time; {advice}"
-    );
-    Ok(text.parse()?)
-}
-
 /// The time that `--since` selects. A bare duration counts back from now.
 pub fn since(text: &str) -> anyhow::Result<i64> {
     match duration(text) {
@@ -62,17 +53,6 @@ mod tests {
         for bad in ["", "0/G", "12345", "2026-11-21 10:30"] {
             assert!(optional(Some(bad)).is_err(), "{bad}");
         }
-    }
-
-    #[test]
-    fn a_time_in_place_of_an_lsn_gets_advice() {
-        assert_eq!(lsn_only("0/8", "advice").unwrap(), Lsn(8));
-        assert!(
-            lsn_only("1 hour ago", "advice")
-                .unwrap_err()
-                .to_string()
-                .ends_with("advice")
-        );
     }
 
     #[test]

@@ -1,8 +1,10 @@
 //! `lakebed connection-string` and `lakebed psql`.
 
+use std::io;
 use std::os::unix::process::CommandExt;
+use std::process::Command;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 use lakebed_control_client::endpoint::{Login, connection_string};
 use lakebed_pghost::installed;
 use lakebed_placement::endpoint::POOLER_SUFFIX;
@@ -10,8 +12,8 @@ use lakebed_proto::v1;
 use serde_json::json;
 use tonic::Code;
 
-use super::controller;
 use super::endpoint::{self, NO_GATEWAY};
+use super::{controller, past};
 use crate::cli::{ClientArgs, PsqlArgs, SessionArgs};
 use crate::output::{failure, invalid};
 
@@ -83,14 +85,25 @@ pub async fn print_for_new(client: &ClientArgs, branch: &v1::BranchInfo) -> anyh
     Ok(())
 }
 
-/// Replaces this process by psql.
+/// Runs psql. Without `--at`, it replaces this process.
 pub async fn psql(args: PsqlArgs) -> anyhow::Result<()> {
-    let PsqlArgs {
-        session: args,
-        arguments,
-    } = args;
-    let endpoint = find(&args).await?;
-    let (admin, connection) = (Login::admin(&endpoint), url(&endpoint, &args)?);
+    match &args.at {
+        None => launch(&find(&args.session).await?, &args, |mut psql| Err(psql.exec())),
+        Some(at) => {
+            let spawn = |psql| tokio::process::Command::from(psql).spawn();
+            past::session(&args.session, at, |endpoint| launch(endpoint, &args, spawn)).await
+        }
+    }
+}
+
+/// Finds psql, and starts it on an endpoint with `start`.
+fn launch<T>(
+    endpoint: &v1::EndpointInfo,
+    args: &PsqlArgs,
+    start: impl Fn(Command) -> io::Result<T>,
+) -> anyhow::Result<T> {
+    let (arguments, args) = (&args.arguments, &args.session);
+    let (admin, connection) = (Login::admin(endpoint), url(endpoint, args)?);
     let gateway = endpoint.gateway.as_ref().context(NO_GATEWAY)?;
     let (host, port) = gateway
         .public_address
@@ -103,7 +116,7 @@ pub async fn psql(args: PsqlArgs) -> anyhow::Result<()> {
     );
     // In the environment, so that psql's own -d and -U override them and still reach the endpoint.
     let run = |program: &std::path::Path| {
-        let mut psql = std::process::Command::new(program);
+        let mut psql = Command::new(program);
         psql.env_remove("PGHOSTADDR")
             .env_remove("PGSERVICE")
             .env("PGHOST", host.trim_matches(['[', ']']));
@@ -118,12 +131,12 @@ pub async fn psql(args: PsqlArgs) -> anyhow::Result<()> {
             .env("PGOPTIONS", &options)
             .env("PGDATABASE", &args.database);
         psql.env("PGUSER", args.role.as_deref().unwrap_or(admin.role))
-            .args(&arguments)
-            .exec()
+            .args(arguments);
+        start(psql)
     };
-    let mut error = run("psql".as_ref());
-    if error.kind() == std::io::ErrorKind::NotFound {
-        error = run(&installed::default().join("psql"));
-    }
-    bail!("cannot run psql ({error}); install it, or connect to {connection}")
+    let started = match run("psql".as_ref()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => run(&installed::default().join("psql")),
+        started => started,
+    };
+    started.map_err(|error| anyhow!("cannot run psql ({error}); install it, or connect to {connection}"))
 }

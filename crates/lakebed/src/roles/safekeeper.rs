@@ -112,6 +112,9 @@ pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
     let peers = safekeeper.peers().clone();
     if !node.controllers.is_empty() {
         safekeeper.set_tier_protocol(OLDEST_PROTOCOL);
+        if let Some(backup) = safekeeper.backup() {
+            backup.require_horizons();
+        }
     }
     let negotiating = safekeeper.clone();
     let on_protocol = move |version| negotiating.set_tier_protocol(version);

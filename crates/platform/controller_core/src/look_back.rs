@@ -1,7 +1,7 @@
 //! The temporary endpoints on which queries read a past state.
 //!
 //! They are ordinary fixed endpoints with a mark, so any leader finds and removes them. A tenant has a fixed set of names for
-//! them, and names are unique, so no race between controllers exceeds the limit.
+//! them, and names are unique, so no race between controllers exceeds the limit. A `lakebed psql` session has its own.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,11 +25,22 @@ pub fn names(tenant: TenantId) -> impl Iterator<Item = String> {
     (0..MAX_PER_TENANT).map(move |slot| format!("past-{tenant}-{slot}"))
 }
 
+/// The name of the endpoint of one `lakebed psql` session. It accepts the passwords of the past, so the name must not be guessable.
+pub fn session_name(tenant: TenantId, random: u64) -> String {
+    format!("{}{random:016x}", session_prefix(tenant))
+}
+
+/// Sorts after [`names`], which are found on one page of a listing.
+fn session_prefix(tenant: TenantId) -> String {
+    format!("past-{tenant}-s")
+}
+
 /// Whether this is one.
 pub fn is_temporary(found: &Located<'_>) -> bool {
     matches!(found.endpoint.mode, Mode::Fixed(_))
         && LookBackMark::decode(|name| found.endpoint.options.as_ref()?.settings.get(name)).is_some()
-        && names(found.tenant.0).any(|name| name == found.name.as_str())
+        && (names(found.tenant.0).any(|name| name == found.name.as_str())
+            || found.name.as_str().starts_with(&session_prefix(found.tenant.0)))
 }
 
 /// When one leader first saw each of them, and last saw it awake, by ID.

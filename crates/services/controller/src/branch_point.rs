@@ -1,13 +1,14 @@
-//! Where a new branch starts: a record boundary of the parent or of one of its ancestors.
+//! Where a new branch starts: a record boundary in the history of another branch.
 //!
 //! * **head**: what a quorum of the parent's safekeepers has committed, so that a branch made after a commit was
 //!   acknowledged has it; also if that quorum's other half does not answer now;
 //! * **LSN**: moved down to the last record boundary by a safekeeper that holds it committed;
-//! * **time**: the last commit at or before it, by the index of the pageserver that keeps shard 0, after that has
-//!   ingested the head.
+//! * **time**: on the timeline that [served the branch then](lakebed_placement::history), by the index of the pageserver that
+//!   keeps shard 0, after that has ingested the head.
 //!
 //! Nothing is changed here. The result goes into a command, and the state machine checks it once more.
 
+mod alternatives;
 mod ask;
 mod error;
 
@@ -16,12 +17,14 @@ use std::time::Duration;
 
 use futures::future::{Either, select};
 use lakebed_placement::branch_point::{Awaited, Head, history_start, holder};
+use lakebed_placement::history::History;
 use lakebed_placement::{State, Tenant, Timeline};
 use lakebed_types::{Lsn, TenantId, TimelineId};
 use lakebed_wal::page::boundary_before;
 use tokio::time::timeout;
 
 use crate::nodes::Nodes;
+pub(crate) use alternatives::explain;
 use ask::{Ask, Reports};
 pub(crate) use error::BranchPointError;
 
@@ -48,7 +51,7 @@ pub(crate) enum At {
 /// Where a branch starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BranchPoint {
-    /// The timeline whose own WAL holds it: the one asked for, or an ancestor.
+    /// The timeline whose own WAL holds it: the one asked for, an ancestor, or a previous state of the branch.
     pub parent: TimelineId,
     /// A record boundary.
     pub lsn: Lsn,
@@ -61,7 +64,7 @@ pub(crate) async fn find(
     nodes: &Nodes,
     state: &State,
     (tenant_id, tenant): (TenantId, &Tenant),
-    timeline: TimelineId,
+    (timeline, history): (TimelineId, &History),
     at: At,
     now_unix_micros: i64,
 ) -> Result<BranchPoint, BranchPointError> {
@@ -87,7 +90,7 @@ pub(crate) async fn find(
         At::Time(micros) if micros > now_unix_micros.saturating_add(CLOCK_TOLERANCE_MICROS) => {
             return Err(BranchPointError::Future);
         }
-        At::Time(micros) => by_time(&ask, timeline, micros).await?,
+        At::Time(micros) => return by_time(&ask, history, micros).await,
     };
     if let Some((from, to)) = state.gap_around(tenant, timeline, lsn) {
         return Err(BranchPointError::InUpgrade { lsn, from, to });
@@ -96,6 +99,11 @@ pub(crate) async fn find(
         lsn,
         start: history_start(tenant, timeline),
     })?;
+    if let (At::Lsn(_), Some(previous)) = (at, history.rival(parent, lsn))
+        && lsn <= ask.head(previous).await?.0.possible
+    {
+        return Err(BranchPointError::Ambiguous { lsn });
+    }
     // Who told the head need not be asked for it again.
     let seen = seen.and_then(|(of, seen)| (of == parent).then_some(seen));
     boundary(&ask, parent, lsn, seen).await
@@ -235,37 +243,19 @@ async fn boundary(
     })
 }
 
-/// End of the last commit at or before a time, in this timeline's history.
-async fn by_time(ask: &Ask<'_>, timeline: TimelineId, micros: i64) -> Result<Lsn, BranchPointError> {
-    let (head, _) = told_head(ask, timeline, None).await?;
-    ask.ingested(timeline, head.known).await?;
-    // What counts of an ancestor ends where the branch toward us begins.
-    let (mut id, mut end) = (timeline, head.known);
-    // Bounded by the number of timelines, so that even a cycle in damaged data ends.
-    for _ in 0..=ask.tenant.timelines.len() {
-        let this = get(ask.tenant, id)?;
-        // With the copy of what it read from its parent, a shard may have commits before the start: those are not its own.
-        let own = ask.lsn_by_time(id, micros).await?;
-        if let Some(found) = own.filter(|found| *found >= this.start_lsn) {
-            return Ok(found.min(end));
+/// What the branch's clients saw at a time.
+async fn by_time(ask: &Ask<'_>, history: &History, micros: i64) -> Result<BranchPoint, BranchPointError> {
+    let lsn_on = async |timeline| {
+        let (head, _) = told_head(ask, timeline, None).await?;
+        ask.at_time(timeline, micros, head.known).await
+    };
+    for period in history.contenders(micros) {
+        let lsn = lsn_on(period.timeline).await?;
+        if lsn > get(ask.tenant, period.timeline)?.start_lsn {
+            return boundary(ask, period.timeline, period.point(lsn)?, None).await;
         }
-        let Some(parent) = this.parent else {
-            // Nothing was committed yet, but the cluster was there. Of one that was detached: what it was at times before
-            // it was made only its former parent could tell.
-            return if micros >= this.created_unix_micros {
-                Ok(this.start_lsn)
-            } else {
-                Err(BranchPointError::TimeBeforeHistory {
-                    created_unix_micros: this.created_unix_micros,
-                })
-            };
-        };
-        let branch_lsn = ask.state.branch_lsn(id, this);
-        // An upgrade counts as a commit.
-        if branch_lsn < this.start_lsn && micros >= this.created_unix_micros {
-            return Ok(this.start_lsn);
-        }
-        (id, end) = (parent, end.min(branch_lsn));
     }
-    Err(BranchPointError::NoTimeline(id))
+    let period = history.resolve(micros)?;
+    let lsn = period.point(lsn_on(period.timeline).await?)?;
+    boundary(ask, period.timeline, lsn, None).await
 }

@@ -10,7 +10,7 @@
 //! created by copying files. They answer [`Catalogue::life`] only.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, Range, RangeInclusive};
+use std::ops::{Bound, RangeInclusive};
 
 use bytes::Bytes;
 use lakebed_layer::PageRange;
@@ -22,6 +22,7 @@ mod extent;
 mod kept_files;
 mod size_history;
 pub mod thin;
+mod times;
 
 use below::Below;
 pub use codec::{Encoded, read};
@@ -64,7 +65,7 @@ pub enum Entry {
     File(String, Option<Bytes>),
     /// An SLRU page came or went.
     SlruPage(SlruKind, u64, bool),
-    /// A transaction ended at this time, in microseconds since 1970.
+    /// An entry of the time index, in microseconds since 1970: a transaction ended or was prepared, or a quiet branch stopped.
     Time(i64),
 }
 
@@ -526,7 +527,7 @@ impl Catalogue {
         }
     }
 
-    /// End and time of the last transaction that ended at or before an LSN.
+    /// The last entry of the time index at or before an LSN.
     pub fn commit_at(&self, lsn: Lsn) -> Option<(Lsn, i64)> {
         match version_at(&self.times, lsn) {
             Some(commit) => Some(*commit),
@@ -534,49 +535,22 @@ impl Catalogue {
         }
     }
 
-    /// End of the last transaction that ended at or before a time; `None` if all known ones ended later.
+    /// End of the last commit, abort or prepare at or before a time; `None` if all known ones are later.
     ///
     /// Commits carry their computes' clocks, of which one may be wrong for a while. So what comes after the first commit that is
     /// later than `micros` counts as later, whatever its own clock says, and times after `now` say nothing.
     pub fn lsn_at(&self, micros: i64, now: i64) -> Option<Lsn> {
-        self.passed(micros..now, Lsn::MAX).last
+        let passed = times::passed(self, micros..now, Lsn::MAX);
+        passed.last.max(times::last_prepared(self, micros, passed.next))
     }
 
     /// As [`Catalogue::lsn_at`], for giving up what is before it: a commit is not believed that claims to be older than one
     /// before it.
     pub fn horizon_at(&self, micros: i64, now: i64) -> Option<Lsn> {
-        self.passed(micros..now, Lsn::MAX).latest.map(|(_, end)| end)
+        times::passed(self, micros..now, Lsn::MAX)
+            .latest
+            .map(|(_, end)| end)
     }
-
-    /// Commits up to `lsn` before the first one whose time is after the window's start and not after its end.
-    fn passed(&self, window: Range<i64>, lsn: Lsn) -> Passed {
-        let below = self.ask_below(lsn, |below, lsn| below.passed(window.clone(), lsn));
-        let mut passed = below.unwrap_or_default();
-        if passed.is_over {
-            return passed;
-        }
-        for (end, time) in self.times.iter().take_while(|(end, _)| *end <= lsn) {
-            if *time <= window.start {
-                passed.last = Some(*end);
-                passed.latest = passed.latest.max(Some((*time, *end)));
-            } else if *time <= window.end {
-                passed.is_over = true;
-                break;
-            }
-        }
-        passed
-    }
-}
-
-/// See [`Catalogue::passed`].
-#[derive(Clone, Copy, Debug, Default)]
-struct Passed {
-    /// End of the last one.
-    last: Option<Lsn>,
-    /// Time and end of the one with the latest time.
-    latest: Option<(i64, Lsn)>,
-    /// The first one in the window was found.
-    is_over: bool,
 }
 
 /// What is there: what was `below`, and own values that are known instead of it (`None` within: it is gone).

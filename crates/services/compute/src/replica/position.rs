@@ -9,6 +9,7 @@ use lakebed_control_client::unanswered::Unanswered;
 use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_page_client::pages::Placement;
 use lakebed_proposer::quorum::Safekeepers;
+use lakebed_proto::convert;
 use lakebed_proto::v1::BranchInfo;
 use lakebed_types::{Lsn, TimelineId};
 use lakebed_wal::page::boundary_before;
@@ -29,7 +30,7 @@ pub enum Target {
     Head,
     /// The state at an LSN, rounded down to the end of a record.
     Lsn(Lsn),
-    /// The state after the last commit at or before a time, in microseconds since 1970.
+    /// What the branch's clients saw at a time, in microseconds since 1970.
     Time(i64),
 }
 
@@ -61,18 +62,35 @@ impl Position {
     }
 }
 
-async fn find(mut named: Named, target: Target) -> anyhow::Result<Position> {
+async fn find(mut named: Named, mut target: Target) -> anyhow::Result<Position> {
     let began = Instant::now();
+    let mut holder = None;
+    if let Target::Time(micros) = target {
+        let (present, _) = named.first_answer_as(true).await?;
+        if let Some(resolved) = named.resolve_time(micros).await? {
+            let (_, timeline) = convert::timeline(resolved.holder.unwrap_or_default().timeline.as_ref())?;
+            if timeline != present.timeline {
+                named.name = timeline.to_string();
+            }
+            (target, holder) = (Target::Lsn(Lsn(resolved.lsn)), Some(timeline));
+        }
+    }
     // An ancestor's history counts only up to the start of the branch that descends from it.
     let mut limit = Lsn::MAX;
     loop {
         let (branch, info) = named.first_answer_as(true).await?;
+        ensure!(
+            holder.is_none_or(|holder| holder == branch.timeline),
+            "branch {} was restored or reset during startup: start again",
+            branch.name
+        );
         let members = Members::new(&branch, watch::channel(Safekeepers::from(&branch)).1);
         let mut commits = members.first_commits().await;
         let parent = TimelineId::from_slice(&info.parent).ok();
         let lsn = match target {
             Target::Head => Some(commits.highest()),
             Target::Lsn(lsn) => Some(boundary_before(lsn, branch.segment_bytes)),
+            // Only with controllers of an earlier release.
             Target::Time(micros) => {
                 let found = lsn_by_time(&branch, commits.highest().min(limit), micros).await?;
                 let own = found.filter(|found| *found >= branch.start);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use lakebed_placement::branch_point::{Head, Report, head};
-use lakebed_placement::{State, Tenant};
+use lakebed_placement::{Horizon, State, Tenant};
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{convert, v1};
@@ -167,8 +167,21 @@ impl Ask<'_> {
         Ok(())
     }
 
-    /// End of the last commit at or before a time; `None` when this timeline's own history begins later.
-    pub async fn lsn_by_time(&self, id: TimelineId, micros: i64) -> Result<Option<Lsn>, BranchPointError> {
+    /// The boundary in a timeline's own WAL, up to `head`, that its clients saw at a time.
+    pub async fn at_time(&self, id: TimelineId, micros: i64, head: Lsn) -> Result<Lsn, BranchPointError> {
+        let timeline = get(self.tenant, id)?;
+        self.ingested(id, head).await?;
+        // Before the timeline's first transaction, the index has only its ancestors' entries.
+        let indexed = self.lsn_by_time(id, micros).await?.unwrap_or_default();
+        retained(
+            indexed.min(head).max(timeline.start_lsn),
+            micros,
+            timeline.horizon,
+        )
+    }
+
+    /// End of the last commit, abort or prepare at or before a time; `None` when this timeline's own history begins later.
+    async fn lsn_by_time(&self, id: TimelineId, micros: i64) -> Result<Option<Lsn>, BranchPointError> {
         let request = v1::GetLsnByTimeRequest {
             timeline: Some(self.name(id)),
             unix_micros: micros,
@@ -179,5 +192,38 @@ impl Ask<'_> {
         });
         let found = found.await?;
         Ok((!found.before_history).then_some(Lsn(found.lsn)))
+    }
+}
+
+/// Checks the index's answer for a time. Entries before the horizon are incomplete, and thinning may have removed the horizon's own.
+fn retained(lsn: Lsn, micros: i64, horizon: Horizon) -> Result<Lsn, BranchPointError> {
+    if lsn < horizon.lsn && micros < horizon.unix_micros {
+        return Err(BranchPointError::NotKept {
+            lsn,
+            horizon: horizon.lsn,
+            horizon_unix_micros: horizon.unix_micros,
+        });
+    }
+    Ok(lsn.max(horizon.lsn))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_time_from_the_horizon_on_is_retained() {
+        let horizon = Horizon {
+            lsn: Lsn(50),
+            unix_micros: 500,
+        };
+        for (indexed, micros, expected) in [
+            (10, 499, None),
+            (10, 500, Some(50)),
+            (50, 500, Some(50)),
+            (60, 600, Some(60)),
+        ] {
+            assert_eq!(retained(Lsn(indexed), micros, horizon).ok(), expected.map(Lsn));
+        }
     }
 }

@@ -57,7 +57,7 @@ impl ThinnedTimes {
     pub fn of(mut times: Vec<(Lsn, i64)>, points: &ReadPoints) -> ThinnedTimes {
         let of = times.len();
         thin(&mut times, points);
-        thin_times(&mut times);
+        super::times::coarsen(&mut times, crate::clock::unix_micros());
         ThinnedTimes { left: times, of }
     }
 }
@@ -327,26 +327,6 @@ fn slice<T>(
 ) -> impl Iterator<Item = (&RelTag, &mut T)> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
     map.range_mut((from, Bound::Unbounded)).take(most)
-}
-
-/// See [`RESOLUTIONS`].
-fn thin_times(times: &mut Versions<i64>) {
-    let Some(newest) = times.iter().map(|(_, micros)| *micros).max() else {
-        return;
-    };
-    let resolution = |micros: i64| {
-        let age = newest.saturating_sub(micros);
-        let rule = RESOLUTIONS.iter().find(|(from, _)| age >= *from);
-        rule.map(|(_, resolution)| *resolution)
-    };
-    let is_kept = |pair: &[(Lsn, i64)]| match pair {
-        [(_, micros), (_, next)] => resolution(*micros)
-            .is_none_or(|resolution| micros.div_euclid(resolution) != next.div_euclid(resolution)),
-        _ => true,
-    };
-    let mut kept: Vec<bool> = times.windows(2).map(is_kept).collect();
-    kept.push(true);
-    retain(times, kept);
 }
 
 #[cfg(test)]

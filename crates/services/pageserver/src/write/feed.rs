@@ -179,6 +179,7 @@ impl Feed<'_> {
     /// safekeeper that has answered, and returns the commit LSN if one is known.
     async fn wait_for_wal(&mut self, subscription: &Subscription) -> Lsn {
         let mut flushed = self.timeline.watch_disk_consistent();
+        let mut horizon = self.timeline.watch_committed_horizon();
         let watch = || subscription.watch(feed_start(self.timeline), progress(self.timeline));
         watch();
         let mut deadline = None;
@@ -199,6 +200,10 @@ impl Feed<'_> {
                 () = self.timeline.complaint() => break,
                 // The safekeepers need the new progress, and the replication slots that came with the flush.
                 Ok(()) = flushed.changed() => {
+                    watch();
+                    deadline = None;
+                }
+                Ok(()) = horizon.changed(), if self.timeline.identity.shard.keeps_catalogue() => {
                     watch();
                     deadline = None;
                 }
@@ -348,7 +353,23 @@ fn progress(timeline: &Timeline) -> v1::ShardProgress {
         last_record_lsn: timeline.last_record().0,
         disk_consistent_lsn: flushed,
         remote_consistent_lsn: flushed,
-        slots_lsn: replication_slots::oldest_wal(timeline).0,
+        slots_lsn: oldest_needed_wal(timeline).0,
+    }
+}
+
+/// The LSN from which safekeepers keep archived WAL at any age: for replication slots and, on shard 0, for the retained history.
+fn oldest_needed_wal(timeline: &Timeline) -> Lsn {
+    let slots = replication_slots::oldest_wal(timeline);
+    if !timeline.identity.shard.keeps_catalogue() {
+        return slots;
+    }
+    // A branch at the horizon needs the record that ends there.
+    let horizon = *timeline.watch_committed_horizon().borrow();
+    let history = Lsn(horizon.0.saturating_sub(1)).max(timeline.identity.start);
+    if slots.is_valid() {
+        slots.min(history)
+    } else {
+        history
     }
 }
 

@@ -224,6 +224,9 @@ impl Ingestor {
         }
         if self.timeline.identity.shard.keeps_catalogue() {
             self.slru_pages(record.end, effects, commit_ts);
+            if let Some(time) = effects.transaction_time() {
+                self.entry(record.end, Entry::Time(time));
+            }
         }
         for change in &effects.catalogue {
             self.catalogue(record.end, change);
@@ -597,15 +600,6 @@ impl Ingestor {
                     }
                 }
             }
-            CatalogueChange::TransactionEnd {
-                time_micros,
-                committed,
-                ..
-            } => {
-                if keeps && *committed {
-                    self.entry(lsn, Entry::Time(*time_micros));
-                }
-            }
             CatalogueChange::LogicalRewriteMapping {
                 file_name,
                 offset,
@@ -621,8 +615,10 @@ impl Ingestor {
             CatalogueChange::ParametersChanged(logged) => {
                 self.set_file(lsn, parameters::FILE.to_owned(), Some(parameters::encode(logged)));
             }
-            // In the control state, or nothing that is kept.
-            CatalogueChange::FullPageWrites { .. } | CatalogueChange::RestorePoint { .. } => {}
+            // In the control state or the time index, or nothing that is kept.
+            CatalogueChange::TransactionEnd { .. }
+            | CatalogueChange::FullPageWrites { .. }
+            | CatalogueChange::RestorePoint { .. } => {}
         }
     }
 

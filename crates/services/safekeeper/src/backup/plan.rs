@@ -5,7 +5,7 @@
 //! * [`next_upload`]: which stretch goes next.
 //! * [`superfluous`] and [`expired`]: which objects may go.
 //! * [`consumed`]: up to where every pageserver shard has the WAL in its own layers in object storage.
-//! * [`unneeded`]: the same, and no replication slot reads it any more.
+//! * [`unneeded`]: the same, and neither a replication slot nor the retained history needs it.
 //! * [`flushed_by_all`], [`removable`] and [`archived`]: up to where a member may remove its own copy.
 
 use std::cmp::Ordering;
@@ -44,7 +44,7 @@ pub struct ShardReport {
     pub remote_consistent: Lsn,
     /// It has a feed or a watch at this member now.
     pub fed: bool,
-    /// Replication slots read on from here, if this is valid.
+    /// Replication slots or the retained history need the WAL from here on, if this is valid.
     pub slots: Lsn,
 }
 
@@ -218,8 +218,8 @@ pub fn flushed_by_all(members: &BTreeSet<NodeId>, reports: &[Report]) -> Lsn {
     members.iter().map(commit).min().unwrap_or(Lsn::INVALID)
 }
 
-/// Below here nothing is needed in object storage: every shard has it in layers, and replication slots read on from
-/// later. Postgres reads the segment where a slot is from its start.
+/// Below here nothing is needed in object storage: every shard has it in layers, and replication slots and the retained history
+/// begin later. Postgres reads the segment where a slot is from its start.
 pub fn unneeded(members: &BTreeSet<NodeId>, reports: &[Report], segment_bytes: u64) -> Option<Lsn> {
     let told = shards(members, reports)?;
     let slots = told
@@ -231,6 +231,12 @@ pub fn unneeded(members: &BTreeSet<NodeId>, reports: &[Report], segment_bytes: u
         .map(|shard| shard.remote_consistent)
         .chain(slots)
         .min()
+}
+
+/// Whether the newest owner of shard 0 has reported which WAL it needs. One of an earlier release does so only for replication slots.
+pub(super) fn knows_horizon(members: &BTreeSet<NodeId>, reports: &[Report]) -> bool {
+    let has_reported = |report: &ShardReport| report.shard.1 != 0 || report.slots.is_valid();
+    shards(members, reports).is_some_and(|shards| !shards.is_empty() && shards.iter().all(has_reported))
 }
 
 /// The lowest LSN from which a working member may fetch WAL again: one whose log predates a folded term history keeps only
@@ -296,4 +302,37 @@ pub fn archived(truncate: Lsn, objects: &[WalObject]) -> Lsn {
     let wholes = objects.iter().filter(|object| object.whole);
     let oldest = wholes.clone().map(|object| object.begin).min();
     covered(oldest.map_or(truncate, |oldest| oldest.max(truncate)), wholes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_horizon_is_unknown_until_the_newest_owner_of_shard_0_reports_it() {
+        let knows = |shards: &[(u8, u64, u64)]| {
+            let shards = shards.iter().map(|&(index, generation, needed)| ShardReport {
+                shard: (2, index),
+                generation: Generation(generation),
+                remote_consistent: Lsn(90),
+                fed: true,
+                slots: Lsn(needed),
+            });
+            let report = Report {
+                node: NodeId(1),
+                works: true,
+                commit: Lsn(90),
+                backup: Lsn(90),
+                shards: shards.collect(),
+            };
+            knows_horizon(&[NodeId(1)].into(), &[report])
+        };
+        assert!(knows(&[(0, 1, 8), (1, 1, 0)]));
+        assert!(!knows(&[]));
+        assert!(!knows(&[(0, 1, 0), (1, 1, 8)]));
+        assert!(
+            !knows(&[(0, 1, 8), (0, 2, 0), (1, 1, 0)]),
+            "moved to an older release"
+        );
+    }
 }

@@ -27,8 +27,28 @@ impl Ingestor {
             StopChange::Complete(stop) => {
                 let content = StopRecord::Complete(stop).encode();
                 self.set_file(lsn, LAST_STOP.to_owned(), Some(content.into()));
+                self.index_quiet_stop(lsn);
                 self.timeline.flush_schedule().request(lsn);
             }
+        }
+    }
+
+    /// Adds a stop to the time index if a segment of WAL has passed without an entry. The retention horizon only moves from entry to
+    /// entry, so a branch that is only read would otherwise keep the WAL of all its starts and stops.
+    ///
+    /// Other stops are left out, because a checkpoint's time is in whole seconds.
+    fn index_quiet_stop(&mut self, lsn: Lsn) {
+        let Some(control) = &self.control else { return };
+        let stopped = control.state().to_checkpoint().time.saturating_mul(1_000_000);
+        let unpublished = self.changes.entries.iter().rev().find_map(|entry| match entry {
+            (lsn, Entry::Time(time)) => Some((*lsn, *time)),
+            _ => None,
+        });
+        let last = unpublished.or_else(|| self.timeline.catalogue(|catalogue| catalogue.commit_at(lsn)));
+        let ((indexed, time), identity) = (last.unwrap_or_default(), &self.timeline.identity);
+        let quiet_bytes = lsn.0.saturating_sub(indexed.max(identity.start).0);
+        if stopped > time && quiet_bytes >= u64::from(identity.cluster.wal_segment_bytes) {
+            self.entry(lsn, Entry::Time(stopped));
         }
     }
 
