@@ -99,7 +99,8 @@ async function restoresASnapshot(page, main) {
   await confirm(page, "Done");
   assert.equal(sql(main, "select count(*) from orders"), "1500");
   await region(page, "Previous states").getByRole("link", { name: "main-before-" }).waitFor();
-  const snapshot = page.getByRole("row", { name: "release" });
+  await region(page, "History").getByRole("row", { name: "restore to release" }).waitFor();
+  const snapshot = region(page, "Snapshots").getByRole("row", { name: "release" });
   await button(snapshot, "Branch").click();
   await confirm(page, "Create branch", { Name: "hotfix" });
   await page.getByRole("heading", { name: "hotfix", exact: true }).waitFor();

@@ -268,6 +268,63 @@ fn the_past_is_read_with_present_passwords_on_temporary_computes() {
 }
 
 #[test]
+fn a_time_before_a_reset_or_restore_gives_the_rows_of_that_time() {
+    let cluster = Hosted::start(&["a1"]);
+    let (api, dev) = (api(&cluster), "/v1/tenants/acme/branches/dev");
+    let write = |text: &str| {
+        cluster.sql("acme-dev", &format!("update t set v = '{text}'"));
+        cluster.sql("acme-dev", "select to_json(now()) #>> '{}'")
+    };
+    cluster.sql(MAIN, "create table t as select 'main' v");
+    cluster.run(&["branch", "create", "acme/dev"]);
+    let first = write("first");
+    let lsn = cluster.sql("acme-dev", "select pg_current_wal_flush_lsn()");
+    cluster.sql(MAIN, "create table filler as select generate_series(1, 50000)");
+    cluster.run(&["branch", "reset", "acme/dev"]);
+    let second = write("second");
+    let refusal = |at: &str| {
+        let created = cluster.try_run(&["branch", "create", "acme/x", "--from=dev", "--at", at]);
+        created.unwrap_err().to_string()
+    };
+    assert!(refusal(&lsn).contains("ambiguous"));
+
+    // The reset has deleted that state.
+    let query = body("table t", &json!({ "at": { "time": first } }));
+    let outcome = api.expect(200, &format!("POST {dev}/query"), query);
+    assert_eq!(outcome["results"][0]["rows"], json!([["first"]]), "{outcome}");
+    for name in api
+        .names("/v1/endpoints", "name")
+        .iter()
+        .filter_map(Value::as_str)
+    {
+        if name.starts_with("past-") {
+            cluster.run(&["endpoint", "delete", name]);
+        }
+    }
+    assert_eq!(api.names("/v1/tenants/acme/branches", "name"), ["dev", "main"]);
+
+    cluster.run(&["restore", "acme/dev", "--at", &first, "--keep-as=wrong"]);
+    assert_eq!(cluster.sql("acme-dev", "table t"), "first");
+    cluster.run(&["endpoint", "create", "then", "--branch=acme/dev", "--at", &second]);
+    assert_eq!(cluster.sql("then", "table t"), "second");
+    let history = api.get(&format!("{dev}/history"));
+    assert_eq!(history["events"][0]["previous"], "wrong");
+    assert_eq!(
+        history["since"],
+        api.get("/v1/tenants/acme/branches/main")["history_since"]
+    );
+    let shown = cluster.run(&["branch", "show", "acme/dev"]);
+    assert!(
+        shown.contains("reset to main (previous state: deleted, still readable)"),
+        "{shown}"
+    );
+
+    cluster.run(&["branch", "delete", "acme/wrong", "--purge"]);
+    let refused = refusal(&second);
+    assert!(refused.contains("purged; use a time since"), "{refused}");
+}
+
+#[test]
 fn a_follower_runs_queries_but_not_for_other_web_pages() {
     let settings = Settings {
         controller: "default_safekeepers = 1".to_owned(),

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use lakebed_control_client::listing::branch_tree_page;
+use lakebed_controller::http::HistoryEvent;
 use lakebed_proto::v1;
+use lakebed_proto::v1::branch_histories_client::BranchHistoriesClient;
 use lakebed_transport::connect_lazy;
 
 use super::{controller, told};
@@ -78,4 +80,53 @@ pub async fn entry_of(client: &ClientArgs, branch: &v1::BranchInfo) -> anyhow::R
 pub async fn source_of(client: &ClientArgs, branch: &v1::BranchInfo) -> anyhow::Result<String> {
     let source = Some(entry_of(client, branch).await?.source).filter(|source| !source.is_empty());
     Ok(source.unwrap_or_else(|| branch.parent_name.clone()))
+}
+
+/// A branch's restores, resets and upgrades, newest first. A leader of an earlier release reports none.
+pub async fn events_of(client: &ClientArgs, branch: &v1::BranchInfo) -> anyhow::Result<Vec<HistoryEvent>> {
+    let mut request = v1::GetBranchHistoryRequest::default();
+    (request.tenant, request.branch) = (branch.tenant_name.clone(), branch.name.clone());
+    let mut histories = BranchHistoriesClient::new(connect_lazy(&controller(client).await?.0)?);
+    match histories.get_branch_history(request).await {
+        Ok(history) => Ok(history.into_inner().events.into_iter().map(Into::into).collect()),
+        // A compute's token may show its branch, but not other branches' names.
+        Err(status)
+            if matches!(
+                status.code(),
+                tonic::Code::Unimplemented | tonic::Code::PermissionDenied
+            ) =>
+        {
+            Ok(Vec::new())
+        }
+        Err(status) => Err(told(status)),
+    }
+}
+
+/// Whether `child` starts on the timeline that served `branch` at a time.
+pub async fn is_child_at(
+    client: &ClientArgs,
+    child: &v1::BranchInfo,
+    branch: &str,
+    unix_micros: i64,
+) -> anyhow::Result<bool> {
+    let mut request = v1::ResolveTimeRequest::default();
+    (request.tenant, request.branch, request.unix_micros) =
+        (child.tenant_name.clone(), branch.to_owned(), unix_micros);
+    let mut histories = BranchHistoriesClient::new(connect_lazy(&controller(client).await?.0)?);
+    match histories.resolve_time(request).await {
+        Ok(resolved) => {
+            let holder = resolved.into_inner().holder.and_then(|holder| holder.timeline);
+            Ok(holder.is_some_and(|holder| holder.timeline == child.parent))
+        }
+        // The child outlives the retention period.
+        Err(status)
+            if matches!(
+                status.code(),
+                tonic::Code::Unimplemented | tonic::Code::OutOfRange
+            ) =>
+        {
+            Ok(child.parent_name == branch)
+        }
+        Err(status) => Err(told(status)),
+    }
 }

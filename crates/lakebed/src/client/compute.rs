@@ -196,7 +196,13 @@ async fn branch_at(branch: &str, at: At, ttl: Seconds, client: &ClientArgs) -> a
                 .await
                 .map_err(told)?
                 .into_inner();
-            if found.parent_name != target.branch() {
+            let is_child = match at {
+                At::AtUnixMicros(micros) => {
+                    super::branch_tree::is_child_at(client, &found, target.branch(), micros).await?
+                }
+                _ => found.parent_name == target.branch(),
+            };
+            if !is_child {
                 bail!(
                     "branch {name} already exists and is not a child of {branch}: delete it or choose \
                      another time or LSN"

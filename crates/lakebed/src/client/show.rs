@@ -11,6 +11,8 @@ use crate::output;
 
 /// The most names on one line.
 const MAX_NAMES: usize = 20;
+/// The most lines of a branch's history.
+const MAX_EVENTS: usize = 20;
 
 /// Prints a branch.
 pub async fn branch(target: BranchTarget, as_json: bool) -> anyhow::Result<()> {
@@ -25,8 +27,13 @@ pub async fn branch(target: BranchTarget, as_json: bool) -> anyhow::Result<()> {
     }
     let entry = super::branch_tree::entry_of(&target.client, &info).await?;
     let row = branch::json_of(&info);
+    let events = super::branch_tree::events_of(&target.client, &info).await?;
     if as_json {
-        output::one(Branch::from(entry), row);
+        let mut shown = output::shape(Branch::from(entry), row);
+        if !events.is_empty() {
+            shown["history"] = json!(events);
+        }
+        println!("{shown}");
         return Ok(());
     }
     let (_, mut controller) = controller(&target.client).await?;
@@ -55,6 +62,15 @@ pub async fn branch(target: BranchTarget, as_json: bool) -> anyhow::Result<()> {
         ("endpoints", abridged(endpoints.iter().map(describe))),
         ("connection", connection.unwrap_or_default()),
     ]);
+    if !events.is_empty() {
+        println!("history:");
+    }
+    for event in events.iter().take(MAX_EVENTS) {
+        println!("  {event}");
+    }
+    if events.len() > MAX_EVENTS {
+        println!("  and {} earlier ones; see --json", events.len() - MAX_EVENTS);
+    }
     Ok(())
 }
 

@@ -13,6 +13,7 @@ mod console;
 mod encryption;
 mod endpoints;
 mod guard;
+mod history;
 mod inspect;
 mod lake;
 mod look_back;
@@ -50,6 +51,7 @@ pub use crate::wire::endpoints::options::EndpointOptions;
 pub use agents::AgentLoad;
 pub use branches::Branch;
 pub use endpoints::Endpoint;
+pub use history::HistoryEvent;
 pub use lake::view::{CreatedLakeJob, LakeJob, LakeTable};
 use problem::Problem;
 use rules::Rules;
@@ -119,6 +121,7 @@ fn all_routes() -> impl Iterator<Item = rules::Route> {
         tenants::routes(),
         encryption::routes(),
         branches::routes(),
+        history::routes(),
         snapshots::routes(),
         upgrades::routes(),
         endpoints::routes(),

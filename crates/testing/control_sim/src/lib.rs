@@ -9,6 +9,8 @@
 mod agents;
 mod checks;
 mod clients;
+#[cfg(test)]
+mod history;
 mod leader;
 mod log;
 mod network;

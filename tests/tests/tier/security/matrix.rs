@@ -24,13 +24,13 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Their responses show only what the caller may see.
 const FILTERED: &str = "GetMember GetStatus ListTenants";
-const TENANT_READS: &str = "ListBranchTree ListSnapshots GetSnapshotSchedule ListOperations GetOperation \
+const TENANT_READS: &str = "GetBranchHistory ResolveTime ListBranchTree ListSnapshots GetSnapshotSchedule ListOperations GetOperation \
     GetTenant ListBranches GetSafekeepers ResolveBranch GetEndpoint ListEndpoints ListAudit GetLakeJob ListLakeJobs";
 const TENANT_CHANGES: &str = "SetRetention CreateBranch RestoreBranch ResetBranch DetachBranch DeleteBranch UndeleteBranch \
-    UpdateBranch CreateSnapshot DeleteSnapshot RestoreSnapshot SetSnapshotSchedule CancelOperation \
+    UpdateBranch CreateSnapshot DeleteSnapshot RestoreSnapshot SetSnapshotSchedule ReplaceBranch UpgradeAndSwitch CancelOperation DeleteBranchKeepingChildren \
     ProtectBranch ChangeSettings CreateEndpoint UpdateEndpoint DeleteEndpoint ControlEndpoint ControlLakeJob DeleteLakeJob EraseLakeJob \
     UpdateTenant HandOverEndpoint UpgradeBranch GetBranchUpgrade AbortBranchUpgrade ReadEndpointLog";
-const BRANCH_READS: &str = "GetMember ResolveBranch GetTimelineStatus ReadWal FollowWal FindBoundary GetRelation ListRelations \
+const BRANCH_READS: &str = "GetMember ResolveBranch ResolveTime GetTimelineStatus ReadWal FollowWal FindBoundary GetRelation ListRelations \
     GetLsnByTime LeaseHistory GetConfiguration GetKeyCondition ReportXmin PAGES";
 const BRANCH_WRITES: &str =
     "Basebackup PutFile ChangeConfiguration ReportSettled ReportCaughtUp CollectXmins PROPOSE";
@@ -148,8 +148,13 @@ impl Victim {
             // One of them forwards to the leader.
             "AgentPlacement" | "BranchImports" | "BranchUpgrades" | "Controller" | "EndpointRestarts"
             | "NodeHealth" | "TenantSettings" => &["c1", "c2"],
-            "BranchOperations" | "Branches" | "EndpointLogs" | "LakeErasure" => &["c1", "c2"],
+            "BranchOperations" | "Branches" | "EndpointLogs" | "LakeErasure" | "UnknownTimelines" => {
+                &["c1", "c2"]
+            }
             "ComputeLogs" | "ComputeUsage" | "SettingChecks" | "UpgradeSteps" => &["a1"],
+            "BranchLifetimes" => &["c1", "c2"],
+            "TimelineTrims" => &["p101"],
+            "BranchHistories" => &["c1", "c2"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],
             "Pageserver" | "StandbyFeedback" => &["p101"],
@@ -404,7 +409,7 @@ fn nothing_opens_without_the_right_credential() {
             "a gateway",
             &cluster.credentials("gateway", "g1"),
             &["GetMember GetTrust GetVerifier TUNNEL"],
-            "RegisterGateway ReportHealth ResolveEndpoint Attach",
+            "RegisterGateway ReportParkedSessions ReportHealth ResolveEndpoint Attach",
         ),
         case(
             "a lake worker",

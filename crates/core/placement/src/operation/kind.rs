@@ -31,7 +31,7 @@ pub enum Kind {
     },
     /// Replaces the compute of an endpoint.
     Handover(handover::Handover),
-    /// Finishes a restore or rename of which an earlier leader recorded only the activation.
+    /// Activates a tenant's first branch, or finishes a restore or rename of which an earlier leader recorded only the activation.
     Activation,
 }
 
@@ -60,8 +60,8 @@ impl Kind {
             Kind::Rename(_) => &[Pausing, Stopping, Preparing, Changing, Activating, Starting],
             Kind::Upgrade(upgrade) if upgrade.check => &[Rehearsing],
             Kind::Upgrade(upgrade) if upgrade.name.is_some() => &[Upgrading, Starting, Analyzing],
-            Kind::Upgrade(_) => &[Rehearsing, Pausing, Stopping, Fencing, Upgrading, Preparing, Changing, Starting, Analyzing],
-            Kind::Switch { .. } => &[Pausing, Stopping, Fencing, Preparing, Changing, Starting],
+            Kind::Upgrade(_) => &[Rehearsing, Pausing, Stopping, Fencing, Upgrading, Preparing, Changing, Inheriting, Starting, Analyzing],
+            Kind::Switch { .. } => &[Pausing, Stopping, Fencing, Preparing, Changing, Inheriting, Starting],
             Kind::Handover(_) => handover::PHASES,
             Kind::Activation => &[Creating, Activating, Starting],
         }
@@ -111,6 +111,9 @@ pub struct Replacement {
     pub settings_from: TimelineId,
     /// The previous state is deleted.
     pub discard: bool,
+    /// The time that was asked for, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub as_of_unix_micros: Option<i64>,
 }
 
 impl Replacement {
@@ -130,6 +133,7 @@ impl Replacement {
             keep_as,
             settings_from: timeline,
             discard: false,
+            as_of_unix_micros: None,
         }
     }
 }

@@ -140,7 +140,11 @@ fn an_unknown_table_or_field_is_refused_at_any_depth() {
         .filter(|(at, _)| *at == 3 || *at > tables)
     {
         let error = Replicated::decode(with_field(&text, at).as_bytes()).unwrap_err();
-        assert!(error.to_string().contains("`later`"), "{error}");
+        // In a table that is keyed by IDs, it is an invalid key.
+        assert!(
+            error.to_string().replace('\'', "`").contains("`later`"),
+            "{error}"
+        );
     }
     let text = String::from_utf8(entry.encode().unwrap()).unwrap();
     for (at, _) in text.match_indices("{\"") {
@@ -170,9 +174,9 @@ fn a_recovery_in_two_parts_installs_each_tenants_rows_once() {
     );
 
     let (mut whole, mut alone) = (cluster(), cluster().state);
-    let both = [(2, Phase::Ended), (1, Phase::CopyingPasswords)];
+    let both = [(1, Phase::CopyingPasswords), (2, Phase::Ended)];
     for (entry, expected) in [
-        (&install, &both[..1]),
+        (&install, &both[1..]),
         (&add, &both),
         (&add, &both),
         (&install, &both),
@@ -185,6 +189,8 @@ fn a_recovery_in_two_parts_installs_each_tenants_rows_once() {
             .all()
             .map(|found| (found.id.0, found.phase));
         assert_eq!(rows.collect::<Vec<_>>(), expected);
+        let events = whole.tables.events().of(tenant_id(1), timeline_id(11));
+        assert_eq!(events.len(), expected.len() - 1);
         assert_eq!((whole.format(), &whole.state), (9, &alone));
     }
 }

@@ -35,6 +35,8 @@ export function backupsPage(visit) {
     const schedule = new Watch(signal, 30_000, () => get(scheduleRoute(branch), signal));
     /** @type {Watch<Api.Branch[]>} */
     const branches = new Watch(signal, 30_000, () => getAll(path`/tenants/${branch.tenant}/branches`, signal));
+    /** @type {Watch<Api.BranchHistory>} */
+    const history = new Watch(signal, 10_000, () => get(`${branchRoute(branch)}/history`, signal));
     const restore =
       mayManage &&
       mirror(current, (it) =>
@@ -42,10 +44,17 @@ export function backupsPage(visit) {
       );
     const create = mayManage && button("New snapshot", () => createSnapshot(branch), { icon: "plus" });
     return [
-      card("History", {
-        hint: `Retention: ${retention(tenant)}. To find the right moment first, use Look back in the SQL editor or the tables.`,
-        tools: restore,
-      }),
+      card(
+        "History",
+        {
+          hint: `Retention: ${retention(tenant)}. To find the right moment first, use Look back in the SQL editor or the tables.`,
+          tools: restore,
+        },
+        live(history, ({ since, events }) => [
+          setting("Readable since", since ? dateTime(since) : UNKNOWN, false),
+          events.length > 0 && eventTable(events),
+        ]),
+      ),
       card(
         "Snapshots",
         { hint: "Read-only points that outlive the retention period.", tools: create },
@@ -57,6 +66,25 @@ export function backupsPage(visit) {
       live(branches, (all) => previousStates(all.filter((it) => it.backup_of === branch.name))),
     ];
   });
+}
+
+/** @param {Api.HistoryEvent[]} events */
+function eventTable(events) {
+  const target = (/** @type {Api.HistoryEvent} */ it) =>
+    it.kind === "upgrade" ? `Postgres ${it.postgres_version}` : (it.source ?? (it.as_of ? dateTime(it.as_of) : it.lsn));
+  return table(
+    [
+      { title: "Time", cell: (it) => dateTime(it.time) },
+      { title: "Change", class: "wrap", cell: (it) => `${it.kind} to ${target(it)}` },
+      {
+        title: "State before",
+        class: "wrap",
+        cell: (it) => it.previous ?? (it.previous_readable ? "Deleted, still readable" : "Gone"),
+      },
+    ],
+    events,
+    (it) => it.previous_timeline,
+  );
 }
 
 /** @param {Api.Branch[]} backups */

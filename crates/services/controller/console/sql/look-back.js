@@ -68,8 +68,10 @@ export function lookBackBanner(session) {
   const banner = () => {
     const { at, lsn } = session;
     if (!at) return null;
-    // The LSN that was read: a time may resolve to another one later.
-    const point = { lsn: lsn ?? "" };
+    // The LSN that was read, because a time may resolve to another one later. But before the last restore or reset,
+    // that LSN belongs to another timeline. `created` is rounded down to a second.
+    const isEarlier = at.time && Date.parse(at.time) < Date.parse(session.branch.created ?? "") + 1000;
+    const point = isEarlier ? at : { lsn: lsn ?? "" };
     const disabledBecause = !lsn && "This moment has not been read yet.";
     return h(
       "section",

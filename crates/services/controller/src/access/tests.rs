@@ -72,8 +72,10 @@ async fn rpcs_keep_their_rules() {
         include_str!("../../../../../proto/lake.proto"),
         include_str!("../../../../../proto/branch_import.proto"),
         include_str!("../../../../../proto/upgrade.proto"),
+        include_str!("../../../../../proto/unknown.proto"),
         include_str!("../../../../../proto/branches.proto"),
         include_str!("../../../../../proto/operations.proto"),
+        include_str!("../../../../../proto/history.proto"),
     ];
     for line in schemas.into_iter().flat_map(str::lines) {
         match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {

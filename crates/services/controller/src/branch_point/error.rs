@@ -1,5 +1,6 @@
 //! Why there is no branch point.
 
+use lakebed_placement::history::Unavailable;
 use lakebed_types::{Lsn, TimelineId};
 use tonic::Status;
 
@@ -75,14 +76,16 @@ pub(crate) enum BranchPointError {
         /// Up to where it is committed.
         end: Lsn,
     },
-    /// Before the oldest ancestor was created: the tenant, or a branch that was detached.
+    /// The branch's state at a time is gone or unknown.
+    #[error(transparent)]
+    NoState(#[from] Unavailable),
+    /// Both the state before a reset and the source of that reset have the LSN.
     #[error(
-        "the time lies before the history of this branch, which starts at {}",
-        rfc3339::format(*.created_unix_micros)
+        "{lsn} is ambiguous: both this branch before its reset and the branch that it was reset from have that LSN; use a time, or name one of those"
     )]
-    TimeBeforeHistory {
-        /// When that was.
-        created_unix_micros: i64,
+    Ambiguous {
+        /// Asked for.
+        lsn: Lsn,
     },
     /// After now.
     #[error("the time lies in the future")]
@@ -119,7 +122,8 @@ impl From<BranchPointError> for Status {
             | InUpgrade { .. }
             | NotKept { .. }
             | BeyondEnd { .. }
-            | TimeBeforeHistory { .. }
+            | NoState(_)
+            | Ambiguous { .. }
             | Future => Status::out_of_range(text),
             Nonsense { .. } => Status::internal(text),
         }

@@ -220,6 +220,11 @@ pub(super) fn time(unix_micros: i64) -> Option<String> {
     (unix_micros != 0).then(|| rfc3339::format(unix_micros))
 }
 
+/// The first whole second of a span, so that the printed time lies within it.
+pub fn start_time(unix_micros: i64) -> Option<String> {
+    time(unix_micros.saturating_add(999_999)).filter(|_| unix_micros != 0)
+}
+
 pub(super) fn hex(id: &[u8]) -> String {
     TenantId::from_slice(id)
         .map(|id| id.to_string())

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use lakebed_placement::history::History;
 use lakebed_placement::{Rejection, State, choose};
 use lakebed_types::{NodeId, TenantId, TimelineId};
 
@@ -42,17 +43,39 @@ impl<'a> BranchPoints<'a> {
                 last_record: found.start_last_record,
             });
         }
-        let find = || branch_point::find(&self.0.nodes, lineage, (id, tenant), timeline, at, unix_micros());
-        let found = find().await;
-        if let Err(BranchPointError::CommitNotTold { timeline, .. }) = found {
+        let (copy, history) = {
+            let state = self.0.raft.state();
+            let tables = self.0.raft.tables();
+            let history = tables.history(&state, id, timeline);
+            let mut copy = tables.ancestry().lineage(&state, id, timeline);
+            add_previous_states(&mut copy, &state, id, &history);
+            (copy, history)
+        };
+        let tenant = (id, copy.tenants.get(&id).unwrap_or(tenant));
+        let find = || {
+            branch_point::find(
+                &self.0.nodes,
+                &copy,
+                tenant,
+                (timeline, &history),
+                at,
+                unix_micros(),
+            )
+        };
+        let mut found = find().await;
+        // A time involves up to three timelines.
+        let mut recovered = BTreeSet::new();
+        while let Err(BranchPointError::CommitNotTold { timeline, .. }) = found
+            && recovered.insert(timeline)
+        {
             match recover_commits(self.0, (id, timeline)).await {
-                Ok(()) => return Ok(find().await?),
+                Ok(()) => found = find().await,
                 Err(error) => {
                     tracing::info!(%timeline, error = format!("{error:#}"), "could not establish the last commits")
                 }
             }
         }
-        Ok(found?)
+        found.map_err(|error| branch_point::explain(error, &self.0.raft.state(), (id, timeline), &history))
     }
 
     /// Who is to keep a branch of a timeline, as things are now: finding where it begins may have taken long.
@@ -68,5 +91,18 @@ impl<'a> BranchPoints<'a> {
                 choose::branch_safekeepers(state, found, there).map_err(wire::cannot_place)
             })
             .await
+    }
+}
+
+/// Adds the timelines of a history to a copy of the state that has only the branch's ancestors.
+fn add_previous_states(copy: &mut State, state: &State, id: TenantId, history: &History) {
+    if let Some((to, from)) = copy.tenants.get_mut(&id).zip(state.tenants.get(&id)) {
+        for period in history.periods() {
+            if let Some(found) = from.timelines.get(&period.timeline) {
+                to.timelines
+                    .entry(period.timeline)
+                    .or_insert_with(|| found.clone());
+            }
+        }
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod drain;
 pub(crate) mod logs;
 pub(crate) mod look_back;
+mod past;
 pub(crate) mod restart;
 
 use std::time::Duration;
@@ -79,11 +80,10 @@ pub async fn create_endpoint(
             let point = BranchPoints::of(controller)
                 .find(&lineage, tenant, timeline, at)
                 .await?;
-            // A query can look back beyond a restore or the branch point.
-            if LookBackMark::decode(|name| options.settings.get(name)).is_some() {
-                timeline = point.parent;
-            }
-            if point.parent != timeline {
+            let is_temporary = LookBackMark::decode(|name| options.settings.get(name)).is_some();
+            if point.parent != timeline && (is_temporary || matches!(at, At::Time(_))) {
+                timeline = past::host(controller, (tenant, &branch), point, is_temporary).await?;
+            } else if point.parent != timeline {
                 return Err(Status::invalid_argument(format!(
                     "{} is before the start of branch '{branch}'; create the endpoint on the ancestor that has this history",
                     point.lsn
@@ -201,12 +201,18 @@ pub async fn delete_endpoint(
     name: &str,
 ) -> Result<()> {
     let info = views.endpoint_info(name).await?;
+    let release = past::release(&log.state(), name);
     log.commit(EndpointChange::Delete {
         name: endpoints::name(name)?,
     })
     .await?;
     tracing::info!(endpoint = name, "endpoint deleted");
     calls.forget(vec![info]).await;
+    if let Some(release) = release
+        && let Err(status) = log.propose(release).await
+    {
+        tracing::debug!(error = status.message(), "a temporary branch is left to expire");
+    }
     Ok(())
 }
 

@@ -140,10 +140,9 @@ async fn branch_page(
         let render = |timeline| {
             let source = as_tree.then(|| state.reset_source(id, timeline).ok()).flatten();
             let found = (timeline, &tenant.timelines[&timeline]);
+            let info = wire::named_branch_info(state, (id, tenant), found, |of| names.get(&of).copied());
             v1::BranchTreeEntry {
-                branch: Some(wire::named_branch_info(state, (id, tenant), found, |of| {
-                    names.get(&of).copied()
-                })),
+                branch: Some(log.with_history(state, info)),
                 source: source
                     .and_then(|of| names.get(&of))
                     .map(ToString::to_string)

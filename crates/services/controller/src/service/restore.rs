@@ -15,6 +15,7 @@ use tonic::Status;
 
 use super::branch_import::active;
 use super::branches::{earlier, request_tag};
+use super::replacements::KeepFor;
 use super::{Answer, BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
 use crate::controller::Controller;
@@ -26,6 +27,7 @@ use crate::{notices, wire};
 pub async fn restore_branch(
     controller: &Controller,
     mut request: v1::RestoreBranchRequest,
+    keep_for: KeepFor,
 ) -> Answer<v1::RestoreBranchResponse> {
     // No default here: what is changed has to be named.
     let Target {
@@ -39,7 +41,7 @@ pub async fn restore_branch(
         None => return Err(Status::invalid_argument("a restore needs a target time or LSN")),
     };
     let (log, tenant) = (Log::of(controller), std::mem::take(&mut request.tenant));
-    let tag = request_tag(&request.request_id, &request);
+    let tag = request_tag(&request.request_id, &request).map(|tag| keep_for.in_stored_tag(tag));
     if let Some((id, timeline, Some(previous))) = earlier(log, &tenant, tag.as_ref()).await? {
         operations::await_turn(controller, timeline).await;
         // The timeline remembers its request for longer than the table of operations does.
@@ -75,7 +77,7 @@ pub async fn restore_branch(
     };
     replaced(
         controller,
-        operations::run(controller, &tenant, tag.as_ref(), plan).await?,
+        operations::run(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await?,
     )
     .await
 }
@@ -83,13 +85,14 @@ pub async fn restore_branch(
 pub async fn reset_branch(
     controller: &Controller,
     (mut request, request_id): (v1::ResetBranchRequest, Option<RequestId>),
+    keep_for: KeepFor,
 ) -> Answer<v1::RestoreBranchResponse> {
     let tenant = std::mem::take(&mut request.tenant);
-    let tag = operations::tag("reset", request_id, &request);
+    let tag = keep_for.in_tag(operations::tag("reset", request_id, &request));
     let plan = plan_reset(controller, &tenant, &request, tag.clone());
     replaced(
         controller,
-        operations::run(controller, &tenant, tag.as_ref(), plan).await?,
+        operations::run(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await?,
     )
     .await
 }
@@ -182,12 +185,16 @@ async fn replacement(
     let ((keep_as, lineage), points) = (found.await?, BranchPoints::of(controller));
     let point = points.find(&lineage, branch.tenant, source, at).await?;
     let safekeepers = points.safekeepers(branch.tenant, point.parent).await?;
-    Ok(Replacement::new(
+    let mut new = Replacement::new(
         TimelineId(random_id()?),
         (point.parent, point.lsn, point.last_record),
         safekeepers,
         keep_as,
-    ))
+    );
+    if let At::Time(micros) = at {
+        new.as_of_unix_micros = Some(micros);
+    }
+    Ok(new)
 }
 
 /// The response to a restore, reset or switch.

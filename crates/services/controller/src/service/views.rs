@@ -90,7 +90,10 @@ impl<'a> Views<'a> {
                 .ok_or_else(gone)?;
             match found.state {
                 TimelineState::Importing | TimelineState::Creating => Ok(None),
-                TimelineState::Active => Ok(Some(wire::branch_info(state, (id, tenant), (timeline, found)))),
+                TimelineState::Active => Ok(Some(
+                    Log::of(self.0)
+                        .with_history(state, wire::branch_info(state, (id, tenant), (timeline, found))),
+                )),
                 TimelineState::Deleting => Err(gone()),
             }
         });
@@ -106,7 +109,10 @@ impl<'a> Views<'a> {
                     .get(&tenant)
                     .and_then(|found| Some((found, found.timelines.get(&timeline)?)));
                 let (found, known) = found.ok_or_else(|| wire::rejected(&Rejection::NoTimeline(timeline)))?;
-                Ok(wire::branch_info(state, (tenant, found), (timeline, known)))
+                Ok(Log::of(self.0).with_history(
+                    state,
+                    wire::branch_info(state, (tenant, found), (timeline, known)),
+                ))
             })
             .await
     }
