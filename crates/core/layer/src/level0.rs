@@ -12,6 +12,8 @@ use crate::{LayerDesc, LayerId, LayerMap, Partition};
 
 /// A layer is merged with newer ones that together have one byte for so many of its own.
 const ALIKE: u64 = 2;
+/// A compaction's output is cut where it skips more than one partition in so many, and thus less often than that.
+const GAPS: usize = 8;
 
 /// Level-0 layers that follow each other and are to become one, or if that would be large, several, each of other pages.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +27,18 @@ pub struct Level0Job {
 }
 
 impl Level0Job {
+    /// Whether an output ends between two consecutive pages because many partitions lie between them. A layer is attributed to all
+    /// partitions that it spans, so a gap would hide which of them are due. A job that fills no layer is not worth more requests.
+    pub fn cuts_between(
+        &self,
+        (page, next): (&PageKey, &PageKey),
+        input_bytes: u64,
+        layer_bytes: u64,
+    ) -> bool {
+        let partition = |key| self.through.partition_point(|(from, _)| from <= key);
+        input_bytes >= layer_bytes && partition(next) > partition(page) + 1 + self.through.len() / GAPS
+    }
+
     /// Up to where the page's partition has taken over level 0.
     pub(crate) fn taken(&self, key: &PageKey) -> Lsn {
         let after = self.through.partition_point(|(from, _)| from <= key);
@@ -79,6 +93,26 @@ impl<'a> Level0<'a> {
             true => (count, true),
             false => (count.min(self.alike.len()), false),
         }
+    }
+
+    /// The index of a partition that should take over level 0 before [`Level0::job`] copies its values once more.
+    ///
+    /// When busy partitions have taken their part of a tier, the rest is small, and so joins every later compaction of level 0. The
+    /// ratio of the LSN ranges estimates how often it has, at half its present size on average. It moves once those copies have
+    /// cost as much as new current layers, which minimises the sum of both.
+    pub(crate) fn left_behind(&self) -> Option<usize> {
+        let newest = self.alike.last()?.layers.first()?.last;
+        let (oldest, newer) = self.alike.split_first()?;
+        let newer_bytes: u64 = newer.iter().map(|tier| tier.bytes).sum();
+        oldest.layers.iter().find_map(|desc| {
+            // Images for reads fill layers without WAL. Counting them keeps the rewrite smaller than the tier's WAL.
+            let step = (newest.0 - desc.last.0).max(newer_bytes);
+            let copies = (desc.last.0 - desc.first.0).checked_div(step)?;
+            let current = |at| self.map.current_bytes(self.map.partition(at).1);
+            let rewritten: u64 = self.map.waiting_for(desc).map(current).sum();
+            let is_due = copies > ALIKE && desc.bytes.saturating_mul(copies) / 2 >= rewritten;
+            self.map.waiting_for(desc).next().filter(|_| is_due)
+        })
     }
 
     /// Makes one of the newest layers, if at least so many have grown alike.

@@ -550,3 +550,83 @@ fn expired_history_is_reclaimed_however_little_it_is() {
         assert_eq!(first.number, 20, "{what}");
     }
 }
+
+fn next(map: &LayerMap, points: &ReadPoints, policy: &PlanPolicy) -> Option<Compaction> {
+    next_compaction(map, points, policy, (&DeadBytes::default(), &Replayed::default()))
+}
+
+#[test]
+fn a_rest_of_level0_moves_once_copying_it_has_cost_a_current_layer() {
+    let policy = PlanPolicy { rewrite: 8, ..POLICY };
+    // The WAL of the rest and of the flush after it. Both have 20 bytes, and a current layer has 1000.
+    for (old, new, moves) in [(9_999, 100, false), (10_000, 100, true), (1_000, 1, false)] {
+        let layers = [
+            desc(10, LayerKind::Level0, (20, 20 + old), Some((0, 1))),
+            desc(11, LayerKind::Level0, (20 + old, 20 + old + new), Some((0, 9))),
+        ];
+        let flush = Edit::Flush(layers.map(|desc| LayerDesc { bytes: 20, ..desc }).to_vec());
+        let map = merged_twice().apply(&flush).unwrap().0;
+        match next(&map, &ReadPoints::since(Lsn(0)), &policy) {
+            Some(Compaction::Absorb(job)) if moves => assert_eq!(job.pages.to, Some(key(5))),
+            Some(Compaction::Run(Plan::Merge(Job::Level0(_)))) if !moves => {}
+            other => panic!("{old}, {new}: {other:?}"),
+        }
+    }
+}
+
+/// How many history layers the next rewrite reads, with a horizon of 400. Each has values from LSN 5 to `last`, and an equal part
+/// for each of `readers`, the last LSN that reads that part.
+fn rewritten_layers(layers: u64, last: u64, readers: &[u64], points: &[u64]) -> usize {
+    let mut superseded = crate::Superseded::default();
+    readers.iter().for_each(|lsn| superseded.add(Lsn(lsn + 1), 100));
+    let mut map = LayerMap::default();
+    for number in 0..layers {
+        let (pages, of) = map.partition(0);
+        let history = desc(number, LayerKind::History, (5, last), Some((0, 9)));
+        let merged = Merged {
+            pages,
+            of: of.clone(),
+            through: Lsn(500),
+            current: None,
+            history: Some(LayerDesc { bytes: 25, ..history }),
+            superseded: Some(superseded.clone()),
+            pinned: Vec::new(),
+            reclaimed: None,
+        };
+        map = map.apply(&Edit::Merge(Box::new(merged))).unwrap().0;
+    }
+    let points = ReadPoints::new(points.iter().map(|lsn| (Lsn(*lsn), Lsn(*lsn))));
+    match next(&map, &points.and_since(Lsn(400)), &POLICY) {
+        Some(Compaction::Rewrite(job)) => job.inputs.len(),
+        None => 0,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_layer_that_a_snapshot_reads_whole_is_not_thinned() {
+    assert_eq!(rewritten_layers(1, 20, &[90], &[20]), 0);
+    assert_eq!(rewritten_layers(1, 20, &[90], &[19]), 1);
+    assert_eq!(rewritten_layers(1, 20, &[29, 90], &[30]), 1);
+    let merged_steps: Vec<u64> = (29..46).collect();
+    assert_eq!(rewritten_layers(1, 20, &merged_steps, &[30]), 1);
+}
+
+#[test]
+fn the_more_snapshots_remain_the_more_a_thinning_must_free() {
+    let all = [10, 20, 30, 40, 50, 60, 70, 80];
+    assert_eq!(rewritten_layers(1, 80, &all, &all[4..]), 0);
+    assert_eq!(rewritten_layers(1, 80, &all, &all[6..]), 1);
+    assert_eq!(rewritten_layers(1, 80, &[70, 80], &[80]), 1);
+    // An older snapshot may need what one deleted snapshot did, but not what many did.
+    assert_eq!(rewritten_layers(1, 80, &[70, 80], &[6, 80]), 0);
+    assert_eq!(rewritten_layers(1, 80, &all, &[6, 80]), 1);
+}
+
+#[test]
+fn the_layers_of_a_snapshot_are_thinned_together_and_concatenated_late() {
+    assert_eq!(rewritten_layers(5, 80, &[80], &[6]), 5);
+    assert_eq!(rewritten_layers(50, 80, &[80], &[6]), 40, "a full layer");
+    assert_eq!(rewritten_layers(16, 80, &[80], &[80]), 0);
+    assert_eq!(rewritten_layers(17, 80, &[80], &[80]), 3);
+}

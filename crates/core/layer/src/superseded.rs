@@ -60,6 +60,19 @@ impl Superseded {
         self.steps.first().map(|(lsn, _)| *lsn)
     }
 
+    /// Whether one read point needs every value of a layer whose newest value is at `last`. Merged steps cannot show that.
+    pub(crate) fn is_all_read(&self, last: Lsn, points: &ReadPoints) -> bool {
+        let first = self.first().filter(|_| self.steps.len() < MOST);
+        first.is_some_and(|first| points.newest_in(last, first).is_some())
+    }
+
+    /// The bytes of each step, with the last LSN that reads them.
+    pub(crate) fn last_readers(&self) -> impl Iterator<Item = (Lsn, u64)> {
+        self.steps
+            .iter()
+            .map(|(lsn, bytes)| (Lsn(lsn.0.saturating_sub(1)), *bytes))
+    }
+
     /// Both.
     pub(crate) fn add_all(&mut self, other: &Superseded) {
         other.steps.iter().for_each(|(lsn, bytes)| self.add(*lsn, *bytes));

@@ -144,6 +144,7 @@ impl<'a> Compactor<'a> {
         lsns: (Lsn, Lsn),
         ranges: impl IntoIterator<Item = (PageRange, Lsn)>,
         limit: f64,
+        is_gap: impl Fn(&PageKey, &PageKey) -> bool,
     ) -> Vec<LayerDesc> {
         let (mut layers, mut output) = (Vec::new(), Output::default());
         for (range, taken) in ranges {
@@ -153,7 +154,9 @@ impl<'a> Compactor<'a> {
             {
                 let parts = extent.level0_bytes(&during, flushes) / limit * EXTENTS;
                 for part in extent.split(parts) {
-                    if output.bytes >= limit {
+                    if output.bytes >= limit
+                        || output.span.is_some_and(|(_, last)| is_gap(&last, &part.span().0))
+                    {
                         layers.extend(self.finish(&std::mem::take(&mut output), LayerKind::Level0, lsns));
                     }
                     output.add(
@@ -260,7 +263,14 @@ impl<'a> Compactor<'a> {
             .versions
             .iter()
             .map(|(extent, during)| self.clock.lsn(extent.oldest(during.start)));
-        let lsns = (oldest.min()?, Lsn(output.superseded.until()?.0 - 1));
+        let newest = output
+            .versions
+            .iter()
+            .map(|(extent, _)| self.clock.lsn(extent.last_change()));
+        let lsns = (
+            oldest.min()?,
+            newest.max()?.min(Lsn(output.superseded.until()?.0 - 1)),
+        );
         let desc = self.finish(&output, LayerKind::History, (lsns.0.min(lsns.1), lsns.1))?;
         self.history.insert(
             desc.id,

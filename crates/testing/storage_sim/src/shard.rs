@@ -84,7 +84,9 @@ impl<'a> Shard<'a> {
     fn flush(&mut self, lsns: (Lsn, Lsn)) {
         self.flushed = self.now;
         self.compactor.flushes.push(self.now);
-        let mut new = self.compactor.level0(lsns, [(ALL_PAGES, Lsn(0))], f64::INFINITY);
+        let mut new = self
+            .compactor
+            .level0(lsns, [(ALL_PAGES, Lsn(0))], f64::INFINITY, |_, _| false);
         new.push(self.metadata(lsns));
         self.commit(self.map.apply(&Edit::Flush(new.clone())), &new);
     }
@@ -151,9 +153,17 @@ impl<'a> Shard<'a> {
                     .map
                     .partitions()
                     .map(|(range, partition)| (range, partition.through));
+                let inputs = of.inputs.iter().filter_map(|id| self.map.get(*id));
+                let (bytes, limit) = (
+                    inputs.map(|desc| desc.bytes).sum(),
+                    self.scenario.plan.layer_bytes,
+                );
+                let is_released = self.now <= self.scenario.released_planner_until;
                 let with = self
                     .compactor
-                    .level0(of.lsns, ranges, self.scenario.plan.layer_bytes as f64);
+                    .level0(of.lsns, ranges, limit as f64, |page, next| {
+                        !is_released && of.cuts_between((page, next), bytes, limit)
+                    });
                 let new = with.clone();
                 self.commit(self.map.apply(&Edit::Join(Box::new(Joined { of, with }))), &new);
             }

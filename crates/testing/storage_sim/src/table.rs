@@ -201,6 +201,14 @@ impl<'a> Extent<'a> {
             .max(0.0)
     }
 
+    /// The time after which it gets no new value.
+    pub fn last_change(&self) -> f64 {
+        match self.table.rate > 0.0 {
+            true => self.table.dropped,
+            false => self.table.loaded.end,
+        }
+    }
+
     /// Of the versions that were superseded during this time, the bytes that stay readable, by the last time that reads them.
     pub fn history(&self, during: &Range<f64>, retained: &Retained) -> Vec<(f64, f64)> {
         let table = self.table;

@@ -1,3 +1,5 @@
+use lakebed_layer::PlanPolicy;
+
 use crate::{DAY, Period, Scenario, Workload};
 
 fn small(workload: Workload, days: u32) -> Scenario {
@@ -6,6 +8,22 @@ fn small(workload: Workload, days: u32) -> Scenario {
 
 fn mean(days: &[Period], of: fn(&Period) -> u64) -> f64 {
     days.iter().map(of).sum::<u64>() as f64 / days.len() as f64
+}
+
+/// The limit for random updates that take more than a day to reach an eighth of the database. Day 1 then pays for few compactions
+/// of partitions, or none. In the long run each byte costs a flush and `rewrite` bytes of current layers, which alone exceeds the ratio.
+fn assert_level_after_a_cheap_first_day(days: &[Period]) {
+    let (wal, uploaded) = (mean(days, |day| day.wal), |days| mean(days, |day| day.uploaded));
+    let least = (1 + PlanPolicy::default().rewrite) as f64 * wal;
+    let (first, middle, late) = (
+        uploaded(&days[..1]),
+        uploaded(&days[30..60]),
+        uploaded(&days[60..]),
+    );
+    let what = format!("{first}, {middle} and {late} bytes for {wal} of WAL");
+    assert!(least > 1.5 * first, "the ratio to day 1 applies: {what}");
+    assert!((least..=2.0 * least).contains(&late), "{what}");
+    assert!(late <= 1.1 * middle, "{what}");
 }
 
 #[test]
@@ -17,17 +35,22 @@ fn equal_work_costs_the_same_at_any_age() {
                 ..small(workload, 90)
             }
             .run(90, DAY);
-            // A trickle takes days to cause its first compaction of a partition.
-            let span = if workload == Workload::Trickle { 7 } else { 1 };
-            let (early, late) = (&days[..span], &days[83..]);
+            let late = &days[83..];
             let what = format!(
                 "{workload:?}, branches {has_branches}: {:?} {:?}",
                 days[0], days[89]
             );
-            let counts: [fn(&Period) -> u64; 2] = [|day| day.uploaded, |day| day.writes];
-            for count in counts {
-                assert!(mean(late, count) <= 1.5 * mean(early, count), "{what}");
+            let ratio = |late, early, count| mean(late, count) / mean(early, count);
+            assert!(ratio(late, &days[..1], |day| day.writes) <= 1.5, "{what}");
+            if workload == Workload::Trickle {
+                assert_level_after_a_cheap_first_day(&days);
+                assert!(ratio(late, &days[..7], |day| day.uploaded) <= 1.5, "{what}");
+            } else {
+                for late in [&days[34..], late, &days[89..]] {
+                    assert!(ratio(late, &days[..1], |day| day.uploaded) <= 1.5, "{what}");
+                }
             }
+            assert!(days.iter().all(|day| day.pinned_writes <= 4), "{what}");
             assert!(days.iter().all(|day| day.history_writes <= 4), "{what}");
             if workload != Workload::Appends {
                 // By then snapshots expire as fast as they are made.
@@ -42,6 +65,24 @@ fn equal_work_costs_the_same_at_any_age() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn a_database_of_twenty_days_of_wal_levels_off() {
+    assert_level_after_a_cheap_first_day(&Scenario::of(Workload::Uniform, 1, (2e9, 0.1e9), 90).run(90, DAY));
+}
+
+#[test]
+fn loads_beside_many_idle_partitions_keep_their_cost() {
+    for (workload, most) in [(Workload::Appends, 1.2), (Workload::Reload, 1.5)] {
+        let scenario = Scenario {
+            has_branches: true,
+            ..Scenario::of(workload, 4, (10e9, 5e9), 38)
+        };
+        let days = scenario.run(38, DAY);
+        let ratio = mean(&days[14..], |day| day.uploaded) / days[0].uploaded as f64;
+        assert!(ratio <= most, "{workload:?}: {ratio}");
     }
 }
 

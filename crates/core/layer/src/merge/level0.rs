@@ -23,7 +23,10 @@ pub struct Level0Merge<R, S> {
     job: Level0Job,
     rules: MergeRules,
     pub(super) inputs: Inputs<R>,
+    input_bytes: u64,
     output: Option<LayerWriter<S>>,
+    /// The last page in `output`.
+    last_page: Option<PageKey>,
     /// All finished outputs: pages ascend from one to the next.
     finished: Vec<LayerDesc>,
     /// Those that the caller has not taken yet.
@@ -35,10 +38,12 @@ impl<R: ReadAt, S: Write> Level0Merge<R, S> {
     /// Begins a job. `readers` are those of the job's inputs, in that order.
     pub fn new(job: Level0Job, rules: MergeRules, readers: Vec<Arc<LayerReader<R>>>) -> Self {
         Level0Merge {
+            input_bytes: readers.iter().map(|reader| reader.desc().bytes).sum(),
             inputs: Inputs::new(readers, PageKey::LOWEST),
             job,
             rules,
             output: None,
+            last_page: None,
             finished: Vec::new(),
             sinks: Vec::new(),
             count: MergeCount::default(),
@@ -68,7 +73,9 @@ impl<R: ReadAt, S: Write> Level0Merge<R, S> {
             })));
         };
         let bytes = self.output.as_ref().map_or(0, LayerWriter::bytes);
-        if bytes >= self.rules.layer_bytes {
+        let limit = self.rules.layer_bytes;
+        let is_gap = |last| self.job.cuts_between((&last, &key), self.input_bytes, limit);
+        if bytes >= limit || self.last_page.is_some_and(is_gap) {
             self.end_output()?;
         } else if self.rules.shard.owns(&key) {
             self.page(key, layers, images)?;
@@ -119,10 +126,12 @@ impl<R: ReadAt, S: Write> Level0Merge<R, S> {
             Some(writer) => writer,
             None => self.output.insert(new_layer(layers, LayerKind::Level0)?),
         };
+        self.last_page = Some(key);
         Ok(writer.value(&key, lsn, value)?)
     }
 
     fn end_output(&mut self) -> Result<(), WriteError> {
+        self.last_page = None;
         if let Some(writer) = self.output.take() {
             let (first, last) = self.job.lsns;
             let (sink, desc) = writer.finish(first, last, &[])?;

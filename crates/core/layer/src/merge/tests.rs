@@ -503,3 +503,46 @@ fn partitions_that_keep_growing_stay_in_proportion_to_their_size() {
         "{sizes:?}"
     );
 }
+
+#[test]
+fn a_large_compaction_of_level0_is_cut_where_it_skips_many_partitions() {
+    let store = Store::new();
+    let bytes: u64 = store.map.layers().map(|desc| desc.bytes).sum();
+    // Each of 20 partitions has five pages. All but one in `every` have taken over level 0, so the output skips them.
+    let rows = [
+        (19, bytes, vec![(0, 4), (95, 99)]),
+        (19, bytes + 1, vec![(0, 99)]),
+        (3, bytes, vec![(0, 94)]),
+    ];
+    for (every, layer_bytes, expected) in rows {
+        let through = |at: u64| (key(5 * at), Lsn(if at.is_multiple_of(every) { 0 } else { 30 }));
+        let job = crate::Level0Job {
+            inputs: vec![id(1), id(2)],
+            lsns: (Lsn(10), Lsn(30)),
+            through: (0..20).map(through).collect(),
+        };
+        let rules = MergeRules {
+            images: ImagePolicy::default(),
+            points: ReadPoints::since(Lsn(0)),
+            layer_bytes,
+            shard: ShardIdentity::new(0, ShardCount::new(1).unwrap()).unwrap(),
+        };
+        let mut merge = Level0Merge::new(job, rules, store.readers.values().cloned().collect());
+        let (mut layers, mut images) = (Numbered(2), NoImages::default());
+        let finished = loop {
+            if let Step::Done(finished) = merge.step(&mut layers, &mut images).unwrap() {
+                break finished;
+            }
+        };
+        let spans: Vec<_> = finished
+            .sinks
+            .iter()
+            .filter_map(|(_, desc)| desc.pages_span)
+            .collect();
+        let expected: Vec<_> = expected
+            .iter()
+            .map(|(low, high)| (key(*low), key(*high)))
+            .collect();
+        assert_eq!(spans, expected, "{every}, {layer_bytes}");
+    }
+}

@@ -3,8 +3,8 @@
 //! A layer is written once, and usually *expires* whole, without being read. Two things rewrite it:
 //! - Small neighbours are *concatenated*, but only into a layer of a higher size class. There are four classes, so a byte is written
 //!   at most four times within the retention period.
-//! - A layer that branch points keep beyond the retention period is *thinned* to what they read, and again whenever deleted
-//!   branch points have freed half of it.
+//! - A layer that branch points keep beyond the retention period is *thinned* to what they read, unless they read all of it.
+//!   It is thinned again when its newest branch point is deleted, or when older ones have freed most of it.
 
 use lakebed_types::Lsn;
 
@@ -15,6 +15,10 @@ use crate::{
 /// For each size class but the last: its limit as a fraction of [`PlanPolicy::layer_bytes`], and the multiple of
 /// [`PlanPolicy::history`] that a partition must exceed. Large layers are left alone until reads of the past would suffer.
 const CLASSES: [(u64, usize); 3] = [(512, 1), (32, 1), (2, 8)];
+/// The same multiple for the layers of one branch point, in any class. Thinning has already rewritten those.
+const POINT_CROWD: usize = 8;
+/// A layer is thinned at the latest when deleted branch points have freed so many bytes for each that remains.
+const MOST_FREED: u64 = 3;
 /// The least and the most inputs of a concatenation.
 const INPUTS: (usize, usize) = (3, 256);
 /// A layer expires with its newest value, so a concatenation spans at most this fraction of the retained WAL.
@@ -26,7 +30,7 @@ const SPAN_DIVISOR: u64 = 4;
 pub enum RewriteKind {
     /// Copies history layers into one.
     Concatenate,
-    /// Drops the values of a history layer that no read needs.
+    /// Drops the values of history layers that no read needs.
     Thin,
     /// Copies the current layers of two partitions into one.
     Join,
@@ -123,17 +127,38 @@ impl<'a> Window<'a> {
     }
 
     /// Whether enough of a layer has expired, and the rest will not follow soon.
-    fn wants_thinning(&self, superseded: &Superseded) -> bool {
+    fn wants_thinning(&self, desc: &LayerDesc, superseded: &Superseded) -> bool {
         let quarters = || superseded.expired(4, self.points);
         match superseded.until() {
             _ if superseded.first() > Some(self.horizon) => false,
+            _ if superseded.is_all_read(desc.last, self.points) => false,
             // After thinning, the last step is that of a branch point.
             Some(until) if until <= self.horizon => {
-                !self.points.contains(Lsn(until.0.saturating_sub(1))) || quarters() >= 2
+                !self.points.contains(Lsn(until.0.saturating_sub(1)))
+                    || self.is_mostly_freed(desc, superseded)
             }
             Some(until) => until.0 - self.horizon.0 > self.span && quarters() >= 3,
             None => false,
         }
+    }
+
+    /// Whether deleted branch points have freed enough of a layer. Each remaining point can cause another rewrite, so the more
+    /// there are, the more must be freed.
+    fn is_mostly_freed(&self, desc: &LayerDesc, superseded: &Superseded) -> bool {
+        let (mut points, mut kept, mut freed, mut inherited) = (0, 0u64, 0u64, 0);
+        for (reader, bytes) in superseded.last_readers() {
+            if self.points.contains(reader) {
+                (points, kept) = (points + 1, kept.saturating_add(bytes));
+                continue;
+            }
+            freed = freed.saturating_add(bytes);
+            // An older point may read the same versions. Assume that it needs as much as one deleted point did.
+            if self.points.newest_in(desc.first, reader).is_some() {
+                inherited = inherited.max(bytes);
+            }
+        }
+        let kept = kept.saturating_add(inherited).max(1);
+        (freed - inherited) / kept >= points.clamp(1, MOST_FREED)
     }
 
     /// Whether layers that are read until these LSNs expire at about the same time, or with the same branch point.
@@ -155,8 +180,11 @@ pub(super) fn rewrite(
         let superseded = map
             .superseded(*id)
             .filter(|superseded| superseded.until().is_some())?;
-        match window.wants_thinning(superseded) {
-            true => Some((RewriteKind::Thin, at..at + 1)),
+        match window.wants_thinning(map.get(*id)?, superseded) {
+            true => Some((
+                RewriteKind::Thin,
+                at..at + thinned_together(map, &history[at..], window, policy),
+            )),
             // Any rewrite leaves out the pages of other shards.
             false => map.is_copy(*id).then_some((RewriteKind::Concatenate, at..at + 1)),
         }
@@ -182,6 +210,20 @@ pub(super) fn rewrite(
     })
 }
 
+/// How many of these layers, from the first on, are thinned into one. A deleted branch point makes all of its layers due at
+/// once, and separate outputs would have to be concatenated later.
+fn thinned_together(map: &LayerMap, layers: &[LayerId], window: &Window<'_>, policy: &PlanPolicy) -> usize {
+    let (until, mut bytes) = (map.read_until(layers[0]), 0u64);
+    let layers = layers
+        .iter()
+        .map_while(|id| map.get(*id).zip(map.superseded(*id)));
+    let due = layers.take(INPUTS.1).take_while(|(desc, superseded)| {
+        bytes = bytes.saturating_add(desc.bytes);
+        bytes <= policy.layer_bytes && superseded.until() == until && window.wants_thinning(desc, superseded)
+    });
+    due.count().max(1)
+}
+
 /// Neighbours in a partition's history that together reach a higher size class than each.
 fn small_run(
     map: &LayerMap,
@@ -205,6 +247,10 @@ fn small_run(
         // Only the layers of the retention period, or only those of one branch point, can become fewer together.
         let group = |until: Lsn| until.min(Lsn(window.horizon.0.saturating_add(1)));
         let own = group(layers[first]?.1);
+        let crowd = match own > window.horizon {
+            true => crowd,
+            false => policy.history.saturating_mul(POINT_CROWD),
+        };
         let is_crowded = || {
             layers
                 .iter()
