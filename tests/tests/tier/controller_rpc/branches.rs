@@ -250,6 +250,7 @@ async fn a_branch_that_was_detached_outlives_its_parent() {
     let expected = v1::BranchInfo {
         parent: Default::default(),
         parent_name: String::new(),
+        horizon_unix_micros: child.created_unix_micros,
         ..child
     };
     assert_eq!(done, expected);
