@@ -12,10 +12,13 @@ use lakebed_controller_core::repairs::Repairs;
 use lakebed_controller_core::residents::{Residents, Visit};
 use lakebed_controller_core::standing::{Standing, foreign_backup, newer_backup};
 use lakebed_controller_core::{Leader as Core, endpoints, expiry, snapshots};
+use lakebed_placement::Command;
+use lakebed_placement::ancestry::AncestryChange;
 use lakebed_placement::liveness::Timeouts;
 use lakebed_placement::plan::PlacedShard;
 use lakebed_placement::reconcile::{Scheduler, due};
 use lakebed_placement::records::RecordChange;
+use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Conditions, Observed};
 use lakebed_types::TenantId;
 
@@ -152,8 +155,34 @@ impl Leader {
         );
         commands.extend(repairs.commands(&mut self.core, !network.is_up(Link::Store, log.now)));
         commands.extend(endpoints::plan(&mut self.core, state).into_iter().map(Into::into));
-        let (deletions, _) = expiry::permitted(state, log.unix_micros(), log.now - self.active_since);
-        commands.extend(deletions.into_iter().map(|due| due.command));
+        let (tables, now) = (log.state.0.tables(), log.unix_micros());
+        let (deletions, _) =
+            expiry::permitted_with(state, tables.ancestry(), now, log.now - self.active_since);
+        for due in deletions {
+            let change = match (due.must_be_unused(state), due.timeline, due.command) {
+                (Some(id), ..) if tables.is_enabled() => {
+                    expiry::next_step(&mut self.core, (state, tables), (due.tenant, id), now)
+                        .map(|step| TableChange::Expiry(due.tenant, id, step))
+                }
+                (Some(_), _, command) => {
+                    // The released command stands for a rolling upgrade that is just ending.
+                    commands.push(command);
+                    Some(TableChange::Begin)
+                }
+                (_, Some(id), Command::Change(_)) if tables.is_enabled() => Some(TableChange::Ancestry(
+                    due.tenant,
+                    id,
+                    AncestryChange::Purge(due.unix_micros),
+                )),
+                (.., command) => {
+                    commands.push(command);
+                    None
+                }
+            };
+            if let Some(change) = change {
+                network.deliver(Message::Entry(log.tables(change).into()), log.now);
+            }
+        }
         for command in commands {
             network.deliver(Message::Request(command), log.now);
         }

@@ -155,7 +155,7 @@ pub fn records(clients: &mut Clients, log: &Log, tenant: TenantId) -> Option<Log
             branch,
             [(Period::Daily, clients.random.random_range(0..3))].into(),
         ),
-        7 if has_room && clients.random.random() => {
+        7 if has_room && log.state.0.tables().is_enabled() && clients.random.random() => {
             let create = Command::CreateBranch {
                 tenant,
                 name,
