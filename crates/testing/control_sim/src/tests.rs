@@ -116,7 +116,7 @@ fn every_mutant_is_caught() {
         (UnconfirmedRelease, OwnersKeepShards, 0),
         (DeposedLeaderAnswers, AgentsKeepOwnComputes, 0),
         (StartIgnoresWriter, OnlyTakeoverFences, 0),
-        (StartIgnoresAssignment, TakeoverFencesPredecessors, 59),
+        (StartIgnoresAssignment, TakeoverFencesPredecessors, 115),
         (DeletesBeforeBackup, BackupPrecedesDeletion, 2),
         (IgnoresObjections, OutdatedLeaderRests, 0),
         (RecoveryTrustsBackup, QuorumsHaveCommits, 50),
