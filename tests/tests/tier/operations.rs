@@ -4,9 +4,11 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
 use lakebed_pgtest::wait_until;
+use lakebed_proto::v1::{self, compute_restarts_client::ComputeRestartsClient};
 use lakebed_tests::deployment::{Deployment, Settings};
 use serde_json::{Value, json};
 
+use crate::endpoints::Hosted;
 use crate::http_api::Api;
 
 fn spawn(cluster: &Deployment, arguments: &[&str]) -> Child {
@@ -141,4 +143,51 @@ fn a_decommission_outlives_its_client_and_the_leader() {
         });
     }
     cluster.run(&["safekeeper", "decommission", "1"]);
+}
+
+#[test]
+fn an_abandoned_move_restarts_its_compute_with_the_previous_options() {
+    let cluster = Hosted::start(&["a1"]);
+    // All that the agent sees of a move that is cancelled too late.
+    cluster.update("acme-main", &["--set=shared_preload_libraries=/dev/null"]);
+    let request = v1::HandOverRequest {
+        endpoint: "acme-main".into(),
+        to_agent: "a2".into(),
+        force: true,
+        ..Default::default()
+    };
+    let stopped = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let agent = lakebed_transport::connect(&cluster.address("a1")).await.unwrap();
+        ComputeRestartsClient::new(agent)
+            .replace_compute(request)
+            .await
+            .unwrap()
+    });
+    assert!(stopped.get_ref().previous.is_some());
+
+    wait_until("the compute", || cluster.show("acme-main")["state"] == "running");
+}
+
+#[test]
+fn a_slow_creation_shows_an_obstacle_while_its_request_still_waits() {
+    let controller = "default_safekeepers = 1\nnode_timeout_ms = 600000".to_owned();
+    let settings = Settings {
+        controllers: 1,
+        controller,
+        ..Settings::default()
+    };
+    let mut cluster = Deployment::start(settings, &["s1", "p101", "p102"]);
+    cluster.create_tenant("acme", 2);
+    cluster.run(&["branch", "create", "acme/dev"]);
+    // Shard 1, which the branch point does not need.
+    cluster.stop("p102");
+    let reset = spawn(&cluster, &["branch", "reset", "acme/dev"]);
+    wait_until("the obstacle", || {
+        cluster
+            .run(&["operation", "list"])
+            .contains("has yet to create it")
+    });
+    cluster.up("p102");
+    let output = reset.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }

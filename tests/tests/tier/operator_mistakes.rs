@@ -121,7 +121,7 @@ fn a_restore_reports_what_it_rewinds_besides_the_data() {
     compute.stop();
     let (restored, said) = attempt(&["restore", "test/ci", "--at", &before, &tierwide]);
     assert!(
-        restored && said.contains("pg_hba.conf") && said.contains("does not expire"),
+        restored && said.contains("pg_hba.conf") && said.contains("ci still expires"),
         "{said}"
     );
     assert!(!said.contains("pg_ident.conf"), "{said}");

@@ -3,9 +3,14 @@
 use lakebed_proto::metadata::{REPLAY_ONLY, REQUEST_ID};
 use lakebed_proto::v1;
 use lakebed_proto::v1::branch_operations_client::BranchOperationsClient;
+use lakebed_proto::v1::branch_upgrades_client::BranchUpgradesClient;
+use lakebed_proto::v1::branches_client::BranchesClient;
+use lakebed_proto::v1::replace_branch_request::Change;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Response, Status};
+
+use crate::controller::Client;
 
 /// Operations in a summary of the cluster.
 const MAX_IN_SUMMARY: u32 = 10;
@@ -48,6 +53,74 @@ pub fn with_request_id<T>(message: T, id: impl Into<RequestId>) -> Result<Reques
             .insert(REPLAY_ONLY, MetadataValue::from_static("1"));
     }
     Ok(request)
+}
+
+/// Restores, resets or switches a branch. Its previous state expires after `keep_for_seconds`.
+///
+/// # Errors
+/// The controller's. One of an earlier release refuses the expiry.
+pub async fn replace(
+    channel: Channel,
+    change: Change,
+    keep_for_seconds: Option<u64>,
+    id: impl Into<RequestId>,
+) -> Result<Response<v1::RestoreBranchResponse>, Status> {
+    let mut request = v1::ReplaceBranchRequest::default();
+    request.tenant = match (change.clone(), keep_for_seconds) {
+        (Change::Restore(it), None) => return Client::new(channel).restore_branch(it).await,
+        (Change::Reset(it), None) => {
+            let reset = with_request_id(it, id)?;
+            return Client::new(channel).reset_branch(reset).await;
+        }
+        (Change::Snapshot(it), None) => {
+            let restore = with_request_id(it, id)?;
+            return BranchesClient::new(channel).restore_snapshot(restore).await;
+        }
+        (Change::Restore(it), _) => it.tenant,
+        (Change::Reset(it), _) => it.tenant,
+        (Change::Snapshot(it), _) => it.tenant,
+        (Change::Switch(it), _) => it.tenant,
+        _ => return Err(Status::invalid_argument("this kind of change is unknown")),
+    };
+    (request.change, request.keep_for_seconds) = (Some(change), keep_for_seconds);
+    let (mut client, request) = (
+        BranchOperationsClient::new(channel),
+        with_request_id(request, id)?,
+    );
+    client.replace_branch(request).await.map_err(explain_expiry)
+}
+
+/// Begins an upgrade. The previous state of a switch expires after `keep_for_seconds`.
+///
+/// # Errors
+/// As [`replace`].
+pub async fn upgrade(
+    channel: Channel,
+    upgrade: v1::UpgradeBranchRequest,
+    keep_for_seconds: Option<u64>,
+    id: impl Into<RequestId>,
+) -> Result<Response<v1::BranchUpgrade>, Status> {
+    if keep_for_seconds.is_none() {
+        let request = with_request_id(upgrade, id)?;
+        return BranchUpgradesClient::new(channel).upgrade_branch(request).await;
+    }
+    let mut request = v1::UpgradeAndSwitchRequest::default();
+    request.tenant.clone_from(&upgrade.tenant);
+    (request.upgrade, request.keep_for_seconds) = (Some(upgrade), keep_for_seconds);
+    let (mut client, request) = (
+        BranchOperationsClient::new(channel),
+        with_request_id(request, id)?,
+    );
+    client.upgrade_and_switch(request).await.map_err(explain_expiry)
+}
+
+fn explain_expiry(status: Status) -> Status {
+    match status.code() {
+        Code::Unimplemented => Status::failed_precondition(
+            "the controllers are too old to give a backup an expiry; upgrade them",
+        ),
+        _ => status,
+    }
 }
 
 /// The selected operations; `None` if the leader's release records none.

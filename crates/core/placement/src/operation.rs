@@ -175,6 +175,9 @@ pub struct Operation {
     pub activate_as: Option<Name>,
     /// The target gets the passwords of the previous state.
     pub keeps_passwords: bool,
+    /// The previous state is not protected, and expires this long after the change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_for_seconds: Option<u64>,
     /// Warnings for the user.
     pub notices: Vec<String>,
     /// Why the last attempt at this phase failed. It is tried again.
@@ -206,6 +209,7 @@ impl Operation {
             primary: Primary::Suspended,
             activate_as: None,
             keeps_passwords: kind.replacement().is_some(),
+            keep_for_seconds: None,
             notices: Vec::new(),
             obstacle: None,
             failure: None,

@@ -1,6 +1,7 @@
 //! Arguments of `lakebed snapshot`.
 
 use clap::{Args, Subcommand};
+use lakebed_input::Seconds;
 
 use super::{ClientArgs, examples};
 
@@ -45,6 +46,9 @@ pub enum SnapshotCommand {
         /// Name of the branch that preserves the previous state. Default: BRANCH-before-TIMESTAMP.
         #[arg(long, value_name = "NAME")]
         keep_as: Option<String>,
+        /// Keep the previous state unprotected, and let it expire after this long.
+        #[arg(long, value_name = "DURATION")]
+        keep_for: Option<Seconds>,
     },
     /// Delete a snapshot.
     ///

@@ -1,9 +1,9 @@
 //! `lakebed restore` and `lakebed branch reset`: a branch with other contents under the same name.
 
-use lakebed_control_client::controller::Client;
-use lakebed_control_client::operations::with_request_id;
+use lakebed_control_client::operations::replace;
 use lakebed_controller::http::Branch;
 use lakebed_controller::restored::{Target, effects};
+use lakebed_proto::v1::replace_branch_request::Change;
 use lakebed_proto::v1::{self, restore_branch_request::At};
 use lakebed_types::Lsn;
 use serde_json::json;
@@ -64,12 +64,13 @@ pub async fn run(args: RestoreArgs, as_json: bool) -> anyhow::Result<()> {
     // A cluster with nodes of the first release refuses request IDs. It has no state version, and no limited credentials.
     let status = super::status::get(&mut controller).await?;
     let takes_id = status.state.is_some() || status.limited;
+    let keep_for = args.keep_for.map(|it| it.0);
     let restored = repeat::until_answered(&args.client, async |channel, id| {
         let request = v1::RestoreBranchRequest {
             request_id: if takes_id { id.text } else { String::new() },
             ..request.clone()
         };
-        Client::new(channel).restore_branch(request).await
+        replace(channel, Change::Restore(request), keep_for, "").await
     });
     let restored = in_time(restored).await??;
     let (v1::RestoreBranchResponse { branch, before }, notices) = print_notices(restored.map_err(told)?);
@@ -112,6 +113,7 @@ pub async fn reset(
     name: &str,
     from: Option<String>,
     keep_as: Option<String>,
+    keep_for: Option<u64>,
     as_json: bool,
 ) -> anyhow::Result<()> {
     let (Tier { tenant, .. }, name) = tier_of(client, name).await?;
@@ -124,9 +126,7 @@ pub async fn reset(
         keep_as,
     };
     let reset = repeat::until_answered(client, async |channel, id| {
-        Client::new(channel)
-            .reset_branch(with_request_id(request.clone(), id)?)
-            .await
+        replace(channel, Change::Reset(request.clone()), keep_for, id).await
     });
     let reset = in_time(reset).await??;
     let (v1::RestoreBranchResponse { branch, before }, notices) = print_notices(reset.map_err(told)?);
@@ -179,8 +179,17 @@ pub(super) fn print_notices<T>(response: tonic::Response<T>) -> (T, Vec<String>)
 /// Reports what the restored branch lacks besides later data. The restore itself has succeeded.
 async fn report_side_effects(client: &ClientArgs, restored: &v1::BranchInfo, before: &v1::BranchInfo) {
     let (name, previous) = (&restored.name, &before.name);
-    if before.expires_unix_micros != 0 {
-        eprintln!("notice: {name} does not expire; its TTL stays with {previous}");
+    let time = lakebed_input::rfc3339::format;
+    match (restored.expires_unix_micros, before.expires_unix_micros) {
+        (0, 0) => {}
+        (0, at) => eprintln!(
+            "notice: {name} does not expire; {previous} expires at {}",
+            time(at)
+        ),
+        (at, _) => eprintln!(
+            "notice: {name} still expires at {}; `lakebed branch expire` changes that",
+            time(at)
+        ),
     }
     match super::config::differing_files(client, restored, before).await {
         Ok(files) if files.is_empty() => {}

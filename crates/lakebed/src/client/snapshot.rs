@@ -1,8 +1,9 @@
 //! `lakebed snapshot …`.
 
-use lakebed_control_client::operations::with_request_id;
+use lakebed_control_client::operations::replace;
 use lakebed_controller::http::{Snapshot, SnapshotRestored, SnapshotSchedule};
-use lakebed_proto::v1::{self, branches_client::BranchesClient};
+use lakebed_proto::v1;
+use lakebed_proto::v1::replace_branch_request::Change;
 use serde_json::{Value, json};
 
 use super::branch_update::{refused, service};
@@ -34,7 +35,11 @@ pub async fn run(command: SnapshotCommand, as_json: bool) -> anyhow::Result<()> 
                 false => print_table(&rows),
             }
         }
-        SnapshotCommand::Restore { target, keep_as } => restore(&target, keep_as, as_json).await?,
+        SnapshotCommand::Restore {
+            target,
+            keep_as,
+            keep_for,
+        } => restore(&target, keep_as, keep_for.map(|it| it.0), as_json).await?,
         SnapshotCommand::Delete(target) => {
             let (Tier { tenant, .. }, name) = tier_of(&target.client, &target.snapshot).await?;
             if !target.yes && !as_json {
@@ -117,7 +122,12 @@ async fn list(
     }
 }
 
-async fn restore(target: &SnapshotTarget, keep_as: Option<String>, as_json: bool) -> anyhow::Result<()> {
+async fn restore(
+    target: &SnapshotTarget,
+    keep_as: Option<String>,
+    keep_for: Option<u64>,
+    as_json: bool,
+) -> anyhow::Result<()> {
     let (Tier { tenant, .. }, name) = tier_of(&target.client, &target.snapshot).await?;
     let keep_as = within(&tenant, &keep_as.unwrap_or_default())?;
     if !target.yes && !as_json {
@@ -130,9 +140,7 @@ async fn restore(target: &SnapshotTarget, keep_as: Option<String>, as_json: bool
         keep_as,
     };
     let response = repeat::until_answered(&target.client, async |channel, id| {
-        BranchesClient::new(channel)
-            .restore_snapshot(with_request_id(request.clone(), id)?)
-            .await
+        replace(channel, Change::Snapshot(request.clone()), keep_for, id).await
     });
     let response = in_time(response).await??.map_err(refused)?;
     if as_json {

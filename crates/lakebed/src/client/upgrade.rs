@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use lakebed_control_client::operations::with_request_id;
+use lakebed_control_client::operations::upgrade;
 use lakebed_controller::http::Upgrade;
 use lakebed_proto::v1;
 use lakebed_proto::v1::branch_upgrades_client::BranchUpgradesClient;
@@ -59,12 +59,10 @@ pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
         pg_bin: pg_bin.display().to_string(),
         timeout_seconds: timeout.unwrap_or(0).try_into().unwrap_or(u32::MAX),
     };
+    let keep_for = args.keep_for.map(|it| it.0);
     let interrupted = shutdown_on_signals()?;
     let begun = repeat::until_begun(&args.client, async |channel, id| {
-        let mut client = BranchUpgradesClient::new(channel);
-        let begun = client
-            .upgrade_branch(with_request_id(request.clone(), id)?)
-            .await?;
+        let begun = upgrade(channel, request.clone(), keep_for, id).await?;
         Ok(begun.into_inner().id)
     });
     let id = begun.await?.map_err(told)?;

@@ -44,6 +44,16 @@ pub fn options_of(state: &State, tenant: TenantId, timeline: TimelineId) -> Opti
         .unwrap_or_default()
 }
 
+/// As [`options_of`], also for a source that was deleted after a request had named it.
+pub(crate) fn last_options_of(state: &State, tenant: TenantId, timeline: TimelineId) -> Options {
+    let options = || {
+        let donor = state.endpoint_donor(tenant, timeline)?;
+        let found = state.tenants.get(&tenant)?.timelines.get(&donor)?;
+        Some(found.endpoints[found.primary()?].options())
+    };
+    options().unwrap_or_default()
+}
+
 /// Adds the Postgres settings that `own` does not have.
 pub fn settings(mut own: Options, source: Options) -> Options {
     for (name, value) in source.settings {
@@ -87,3 +97,22 @@ pub fn edit_primary(
         options,
     })
 }
+
+/// The change that gives the primary of a branch that is being created the behaviour of its source's.
+pub fn for_new_branch(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<EndpointChange> {
+    let found = state.tenants.get(&tenant)?.timelines.get(&timeline)?;
+    // The endpoint that is created with a timeline takes its ID from it, unlike one that a restore has moved there.
+    let is_new = found
+        .endpoints
+        .values()
+        .any(|endpoint| timeline.0.starts_with(&endpoint.id.to_be_bytes()));
+    let source = state
+        .created_from(tenant, timeline)
+        .filter(|_| is_new && found.state == TimelineState::Creating)?;
+    edit_primary(state, tenant, timeline, |options| {
+        *options = behaviour(options.clone(), last_options_of(state, tenant, source))
+    })
+}
+
+#[cfg(test)]
+mod tests;

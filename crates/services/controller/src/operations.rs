@@ -3,7 +3,7 @@
 mod computes;
 pub(crate) mod driver;
 mod handover;
-mod isolation;
+pub(crate) mod isolation;
 mod journal;
 mod passwords;
 pub(crate) mod upgrade;
@@ -16,17 +16,20 @@ use lakebed_placement::operation::{Kind, Operation, OperationId, Phase};
 use lakebed_placement::records::BranchRef;
 use lakebed_placement::{Name, RequestTag};
 use lakebed_types::TimelineId;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::controller::Controller;
 use crate::raft_node::unix_micros;
 use crate::service::deletion::purge_time;
+use crate::service::start_checks::check_operation;
 use crate::service::{Log, Result};
 use crate::{random, rfc3339};
 use journal::Journal;
 
 /// How long a request waits for an earlier operation on its branch.
 const TURN_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long it waits for the nodes to create a timeline, unless `wait_ms` is shorter.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How a request relates to earlier ones.
 #[derive(Clone)]
@@ -88,9 +91,13 @@ pub(crate) async fn begin(
             "the controllers no longer remember the result of this request; it was not repeated",
         ));
     }
-    let begun = async { journal.begin(plan.await?).await }.await;
+    let begun = async {
+        let operation = plan.await?;
+        check_operation(controller, &operation).await?;
+        journal.begin(operation, None).await
+    };
     // A concurrent repetition may have come first.
-    begun.or_else(|status| repeated()?.ok_or(status))
+    begun.await.or_else(|status| repeated()?.ok_or(status))
 }
 
 /// As [`begin`], and [waits](finish).
@@ -128,17 +135,30 @@ pub(crate) async fn finish(controller: &Controller, id: OperationId) -> Result<O
 /// Waits until an operation has ended, or has made its change and failed another attempt at the rest.
 async fn await_attempt(controller: &Controller, id: OperationId, sees_notices: bool) -> Result<Operation> {
     let _waiting = controller.waiters.add(id, sees_notices);
-    let found = Journal::of(controller).wait_for(|| match get(controller, id) {
-        Ok(found) => {
-            let is_stuck = found.is_changed
-                && found.target.is_some()
-                && found.obstacle.is_some()
-                && !controller.waiters.want_attempt(id);
-            (is_stuck || !found.is_running()).then_some(Ok(found))
-        }
-        unknown => Some(unknown),
-    });
-    found.await.unwrap_or_else(|| {
+    let settled = |awaits_nodes: bool| {
+        Journal::of(controller).wait_for(move || match get(controller, id) {
+            Ok(found) => {
+                // Slow nodes are shown as an obstacle long before the request gives up.
+                let is_slow = found.phase == Phase::Creating
+                    && found
+                        .obstacle
+                        .as_ref()
+                        .is_some_and(|it| it.code == Code::DeadlineExceeded as i32);
+                let is_stuck = found.is_stuck()
+                    && found.target.is_some()
+                    && !(is_slow && awaits_nodes)
+                    && !controller.waiters.want_attempt(id);
+                (is_stuck || !found.is_running()).then_some(Ok(found))
+            }
+            unknown => Some(unknown),
+        })
+    };
+    let limit = CREATION_TIMEOUT.min(Duration::from_millis(controller.config.wait_ms));
+    let found = match tokio::time::timeout(limit, settled(true)).await {
+        Ok(found) => found,
+        Err(_) => settled(false).await,
+    };
+    found.unwrap_or_else(|| {
         Err(Status::unavailable(format!(
             "the controllers' leader has changed, and the next one finishes or undoes the request; see `lakebed operation show {id}`"
         )))

@@ -37,13 +37,16 @@ const GRACE_MICROS: i64 = 20_000_000;
 #[rustfmt::skip]
 fn aims() -> impl Iterator<Item = (&'static str, Phase)> + Clone {
     use Phase::*;
-    let kinds: [(_, &[Phase]); 6] = [
+    let kinds: [(_, &[Phase]); 8] = [
         ("restore", &[Pausing, Stopping, Fencing, Preparing, Changing, Inheriting, Creating, Activating, CopyingPasswords, Undoing, Starting]),
         ("reset", &[Pausing, Stopping, Fencing, Preparing, Changing, Inheriting, Creating, CopyingPasswords, Discarding, Undoing, Starting]),
         ("rename", &[Pausing, Stopping, Preparing, Changing, Activating, Undoing, Starting]),
         ("upgrade", &[Rehearsing, Pausing, Stopping, Fencing, Upgrading, Preparing, Changing, Undoing, Starting, Analyzing]),
         ("switch", &[Pausing, Stopping, Fencing, Preparing, Changing, Undoing, Starting]),
         ("handover", &[Replacing, Moving, Resuming, Recalling, Returning, Retrying, Reverting, Restarting, Undoing]),
+        // Further aims go last, so that recorded seeds keep theirs.
+        ("upgrade", &[Inheriting]),
+        ("switch", &[Inheriting]),
     ];
     kinds.into_iter().flat_map(|(kind, phases)| phases.iter().map(move |phase| (kind, *phase)))
 }
@@ -290,7 +293,10 @@ mod tests {
     #[test]
     fn seeds_that_have_found_faults_pass() {
         for seed in [1349, 2443, 4529, 5052, 10_762, 13_663, 47_327] {
-            assert_eq!(Scenario::new(seed, None, false).run().err(), None, "seed {seed}");
+            let mut scenario = Scenario::new(seed, None, false);
+            // They were found with the first 55 aims.
+            scenario.aim = aims().nth(seed as usize / 2 % 55).unwrap();
+            assert_eq!(scenario.run().err(), None, "seed {seed}");
         }
     }
 

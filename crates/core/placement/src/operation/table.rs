@@ -192,6 +192,13 @@ impl Operations {
         if let Some(effect) = change.effect {
             effect.into_entry(state.clock_unix_micros).apply(state)?;
         }
+        if change.operation.is_changed
+            && self
+                .get(change.operation.id)
+                .is_some_and(|known| !known.is_changed)
+        {
+            crate::records::succession::set_expiries(state, &change.operation);
+        }
         self.put(change.operation, state.clock_unix_micros);
         Ok(Outcome::Applied)
     }

@@ -11,7 +11,7 @@ use crate::{Name, Outcome, Rejection, State, Tenant, TimelineState};
 /// Older ones are forgotten.
 const MAX_FORMER_NAMES: usize = 8;
 /// A hundred years, which keeps an expiry within RFC 3339.
-const MAX_TTL_SECONDS: u64 = 3_153_600_000;
+pub const MAX_TTL_SECONDS: u64 = 3_153_600_000;
 
 /// Newest first.
 #[derive(Default, Serialize, Deserialize)]

@@ -5,9 +5,12 @@
 use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
+use super::BranchRef;
 use super::snapshots::Snapshot;
 use crate::compat::{BACKUP_OF, FORMER_NAMES, SCHEDULE, SNAPSHOT, SOURCE};
-use crate::{Name, State};
+use crate::endpoint::{Mode, Options};
+use crate::operation::{Kind, Operation};
+use crate::{Change, Command, Name, Outcome, Rejection, State};
 
 /// The branch that a branch was created from, or last reset to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +29,80 @@ pub(crate) enum Source {
 /// Marks a previous state with the present timeline of its branch.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct BackupOf(TimelineId);
+
+/// Creates a branch at a point that is not in its source's present timeline.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NewBranch {
+    /// A [`Command::CreateBranch`], with or without a request ID.
+    pub create: Command,
+    /// The branch that the request named.
+    pub source: BranchRef,
+}
+
+impl NewBranch {
+    /// See the type.
+    pub fn new(create: Command, source: BranchRef) -> NewBranch {
+        NewBranch { create, source }
+    }
+
+    pub(crate) fn apply(
+        self,
+        state: &mut State,
+        execute: impl FnOnce(&mut State, Command) -> Result<Outcome, Rejection>,
+    ) -> Result<Outcome, Rejection> {
+        let untagged = match &self.create {
+            Command::Change(Change::Tagged { command, .. }) => command,
+            command => command,
+        };
+        let (tenant, timeline) = match *untagged {
+            Command::CreateBranch { tenant, timeline, .. } if tenant == self.source.tenant => {
+                (tenant, timeline)
+            }
+            _ => {
+                return Err(Rejection::Invalid(
+                    "only a new branch of the same tenant has a source",
+                ));
+            }
+        };
+        self.source.check(state)?;
+        if execute(state, self.create)? == Outcome::Unchanged {
+            return Ok(Outcome::Unchanged);
+        }
+        let from = self.source.timeline;
+        let source = state
+            .backup_of(from)
+            .map_or(Source::Branch(from), |_| Source::Uncertain(from));
+        SOURCE.set(state, timeline, &source);
+        let rules = state.access_rules(tenant, from);
+        let mut endpoints = state.timeline_mut(tenant, timeline)?.endpoints.values_mut();
+        if let Some(primary) = endpoints.find(|endpoint| endpoint.mode == Mode::Primary) {
+            primary.options = (rules != Options::default()).then(|| Box::new(rules));
+        }
+        Ok(Outcome::Applied)
+    }
+}
+
+/// Sets the expiries in the entry that makes a stored operation's change. The released commands cannot do that, because earlier
+/// releases replay them.
+pub(crate) fn set_expiries(state: &mut State, operation: &Operation) {
+    let (tenant, now) = (operation.branch.tenant, state.clock_unix_micros);
+    let Ok(previous) = state.timeline_mut(tenant, operation.branch.timeline) else {
+        return;
+    };
+    let expires = previous.expires_unix_micros;
+    if let Some(seconds) = operation.keep_for_seconds {
+        previous.expires_unix_micros = Some(now.saturating_add_unsigned(seconds.saturating_mul(1_000_000)));
+        previous.protected = false;
+    }
+    if let Kind::Restore(new) = &operation.kind
+        && let Ok(restored) = state.timeline_mut(tenant, new.timeline)
+    {
+        // As after an undeletion, the recovered data must not expire at once.
+        restored.expires_unix_micros = expires.filter(|at| *at > now);
+    }
+}
 
 fn source(state: &State, id: TenantId, timeline: TimelineId) -> Source {
     let found = state
@@ -98,6 +175,29 @@ impl State {
     /// The present timeline of the branch whose previous state this is. That branch may be deleted.
     pub fn backup_of(&self, timeline: TimelineId) -> Option<TimelineId> {
         BACKUP_OF.get(self, timeline).map(|BackupOf(branch)| branch)
+    }
+
+    /// The timeline from whose endpoint a branch that is being created inherits.
+    pub fn created_from(&self, tenant: TenantId, timeline: TimelineId) -> Option<TimelineId> {
+        match source(self, tenant, timeline) {
+            Source::Nothing => None,
+            Source::Branch(id) | Source::Upgrade(id) | Source::Uncertain(id) => Some(id),
+        }
+    }
+
+    /// The allowed networks and the admin role that a branch or snapshot passes on to new branches.
+    pub fn access_rules(&self, tenant: TenantId, timeline: TimelineId) -> Options {
+        self.endpoint_donor(tenant, timeline)
+            .and_then(|donor| {
+                Some(
+                    self.tenants
+                        .get(&tenant)?
+                        .timelines
+                        .get(&donor)?
+                        .inherited_options(),
+                )
+            })
+            .unwrap_or_default()
     }
 
     /// The timeline that a reset takes by default.

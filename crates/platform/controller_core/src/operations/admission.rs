@@ -152,7 +152,8 @@ pub fn cancel(operation: &Operation) -> Result<Option<Operation>, Status> {
     } else if operation.is_cancellable() {
         next.failure = Some(Failure::new(Code::Cancelled as i32, aborted.message()));
         Ok(Some(failed(next, &aborted)))
-    } else if operation.is_running() && operation.is_changed && operation.kind.upgrade().is_some() {
+    } else if (Phase::Starting..Phase::Ended).contains(&operation.phase) && operation.kind.upgrade().is_some()
+    {
         results::note_missing_statistics(&mut next, aborted.message());
         Ok(Some(entered(next, Phase::Ended)))
     } else {

@@ -62,9 +62,7 @@ pub fn next(context: Context<'_>, operation: &Operation) -> Step {
             }
         },
         (Phase::Changing, _) => return change(context, operation),
-        (Phase::Inheriting, Kind::Restore(new) | Kind::Reset(new)) => {
-            return inherit(context, operation, new);
-        }
+        (Phase::Inheriting, _) => return inherit(context, operation, target),
         (Phase::Creating, _) => Some(Action::AwaitTimeline(target)),
         (Phase::Activating, _) => operation
             .activate_as
@@ -103,8 +101,8 @@ pub fn interruption(context: Context<'_>, operation: &Operation) -> Option<Step>
                 later.id
             ))),
             _ if context.is_live(operation, target) => None,
-            // If it is undeleted, it still needs its settings and passwords.
-            (_, Some(_)) if operation.phase <= Phase::CopyingPasswords => {
+            // If it is undeleted, it still needs its settings and passwords. The result of a switch has both.
+            (_, Some(_)) if operation.phase <= Phase::CopyingPasswords && operation.head.is_none() => {
                 let next = super::results::obstructed(operation.clone(), &deleted());
                 Some(if next == *operation {
                     Step::Wait
@@ -298,16 +296,19 @@ pub(super) fn changed(context: Context<'_>, operation: &Operation) -> Operation 
 }
 
 /// The previous state gets the options of the endpoint that has left it, and that endpoint then the settings of its new source.
-fn inherit(context: Context<'_>, operation: &Operation, new: &Replacement) -> Step {
+fn inherit(context: Context<'_>, operation: &Operation, target: TimelineId) -> Step {
     let (state, tenant) = (context.state, operation.branch.tenant);
     let keep = |options: &mut Options| {
-        *options = inheritance::behaviour(options.clone(), options_of(state, tenant, new.timeline))
+        *options = inheritance::behaviour(options.clone(), options_of(state, tenant, target))
     };
     if let Some(change) = edit_primary(state, tenant, operation.branch.timeline, keep) {
         return Step::Propose(Box::new(Effect::of(change)));
     }
     let next = advanced(operation.clone());
-    let change = edit_primary(state, tenant, new.timeline, |options| {
+    let Some(new) = operation.kind.replacement() else {
+        return Step::store(next);
+    };
+    let change = edit_primary(state, tenant, target, |options| {
         *options = inheritance::settings(options.clone(), source_options(context, operation, new));
         compat::record(context, &next, options);
     });
@@ -320,7 +321,7 @@ fn inherit(context: Context<'_>, operation: &Operation, new: &Replacement) -> St
 /// The options of a reset's source. A concurrent operation may have moved its endpoint, and left a default one behind.
 fn source_options(context: Context<'_>, operation: &Operation, new: &Replacement) -> Options {
     let (state, tenant) = (context.state, operation.branch.tenant);
-    let own = options_of(state, tenant, new.settings_from);
+    let own = inheritance::last_options_of(state, tenant, new.settings_from);
     let Some(successor) = state
         .backup_of(new.settings_from)
         .filter(|_| own.settings.is_empty())
@@ -330,6 +331,7 @@ fn source_options(context: Context<'_>, operation: &Operation, new: &Replacement
     let has_moved = |other: &Operation| match other.kind.replacement() {
         _ if !other.is_changed || other.branch.timeline != new.settings_from => false,
         Some(_) => other.phase == Phase::Inheriting,
+        None if other.phase == Phase::Inheriting => true,
         None => other.head.is_some() && other.phase_unix_micros >= operation.began_unix_micros,
     };
     // The recorded source follows a move that came after the change, even if that operation ended with its leader.

@@ -334,15 +334,46 @@ async fn replace(
     if is_move {
         lock(&slot.state).succession.leaving = Some((endpoint.generation, Instant::now()));
     } else if let Some(previous) = &replacement.previous {
-        replacement.failure = start(&agent, name, &slot).await;
-        // The controller reverts the stored options, but the sessions must not depend on its survival.
-        if replacement.failure.is_some() {
-            lock(&slot.state).succession.fallback = Some(previous.clone());
-            start(&agent, name, &slot).await;
-            lock(&slot.state).succession.fallback = None;
-        }
+        replacement.failure = start_or_fall_back(&agent, name, &slot, previous).await;
     }
     Ok(replacement)
+}
+
+/// As [`start`]. The controller reverts the stored options, but the sessions must not depend on its survival.
+async fn start_or_fall_back(
+    agent: &Arc<Agent>,
+    name: &str,
+    slot: &Arc<Slot>,
+    previous: &v1::EndpointOptions,
+) -> Option<String> {
+    let failure = start(agent, name, slot).await?;
+    lock(&slot.state).succession.fallback = Some(previous.clone());
+    start(agent, name, slot).await;
+    lock(&slot.state).succession.fallback = None;
+    Some(failure)
+}
+
+/// Starts the compute again if its move does not happen. The record of a cancelled move may end before the compute has stopped,
+/// and lacks the previous options.
+async fn resume_unless_moved(
+    agent: Arc<Agent>,
+    name: String,
+    slot: Arc<Slot>,
+    previous: v1::EndpointOptions,
+) {
+    let leaving = || lock(&slot.state).succession.leaving;
+    let Some(own @ (generation, _)) = leaving() else {
+        return;
+    };
+    sleep(REASSIGN_TIME).await;
+    let endpoint = agent.controllers.resolve(&name).await;
+    if endpoint.is_ok_and(|now| now.generation == generation) {
+        let _changing = slot.changing.lock().await;
+        // Any start, stop or further attempt since then has changed this.
+        if leaving() == Some(own) {
+            start_or_fall_back(&agent, &name, &slot, &previous).await;
+        }
+    }
 }
 
 /// A new leader repeats a request whose reply was lost, and needs the previous options for a rollback.
@@ -360,9 +391,13 @@ async fn replace_once(
         // A move stops the compute again, because its sessions may have woken it since.
         earlier => earlier.unwrap_or_default().1,
     };
-    let new = replace(agent, slot.clone(), request, abandoned).await?;
+    let moving = (!request.to_agent.is_empty()).then(|| request.endpoint.clone());
+    let new = replace(agent.clone(), slot.clone(), request, abandoned).await?;
     (result.previous, result.failure) = (result.previous.or(new.previous), new.failure);
     result.ended.extend(new.ended);
+    if let Some((name, previous)) = moving.zip(result.previous.clone()) {
+        tokio::spawn(resume_unless_moved(agent, name, slot.clone(), previous));
+    }
     // A late request of an earlier handover finds the compute stopped, and must not displace this one's options.
     if result.previous.is_some() {
         *last = id.map(|id| (id, result.clone()));

@@ -3,6 +3,8 @@
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
+use lakebed_control_client::operations::replace;
+use lakebed_proto::v1::replace_branch_request::Change;
 use lakebed_proto::v1::{self, branches_client::BranchesClient};
 use lakebed_types::Lsn;
 use serde::{Deserialize, Serialize};
@@ -147,6 +149,9 @@ async fn delete_snapshot(State(api): State<Api>, Path(path): Path<SnapshotPath>)
 struct SnapshotRestore {
     /// Name of the branch that preserves the previous state. Default: BRANCH-before-TIMESTAMP.
     keep_as: Option<NewName>,
+    /// Keep the previous state unprotected, and let it expire after this long.
+    #[schema(minimum = 1, maximum = 3153600000u64)]
+    keep_for_seconds: Option<u64>,
 }
 
 /// The result of restoring a snapshot. Both branches are isolated.
@@ -179,18 +184,15 @@ async fn restore_snapshot(
     headers: HeaderMap,
     body: Option<Json<SnapshotRestore>>,
 ) -> Answer<SnapshotRestored> {
+    let keep_for = body.as_ref().and_then(|body| body.keep_for_seconds);
     let request = v1::RestoreSnapshotRequest {
         tenant: values::existing(path.tenant)?,
         name: values::existing(path.snapshot)?,
         keep_as: NewName::or_default(body.and_then(|Json(body)| body.keep_as)),
     };
-    let mut client = BranchesClient::new(api.channel().await?);
-    Ok(Json(
-        client
-            .restore_snapshot(values::idempotent(request, &headers)?)
-            .await?
-            .into(),
-    ))
+    let (change, id) = (Change::Snapshot(request), values::request_id(&headers)?);
+    let restored = replace(api.channel().await?, change, keep_for, &id).await?;
+    Ok(Json(restored.into()))
 }
 
 /// How many snapshots of each period are kept. With 0, none is taken and the existing ones stay.

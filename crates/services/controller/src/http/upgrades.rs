@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
+use lakebed_control_client::operations::upgrade;
 use lakebed_proto::v1;
 use lakebed_proto::v1::branch_upgrades_client::BranchUpgradesClient;
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,9 @@ struct NewUpgrade {
     switch: bool,
     /// The branch that keeps the previous state of a switch. Default: BRANCH-before-TIMESTAMP.
     keep_as: Option<NewName>,
+    /// Keep the previous state unprotected, and let it expire after this long.
+    #[schema(minimum = 1, maximum = 3153600000u64)]
+    keep_for_seconds: Option<u64>,
     /// Only report obstacles and what would not carry over.
     #[serde(default)]
     check: bool,
@@ -129,9 +133,8 @@ async fn upgrade_branch(
         pg_bin: String::new(),
         timeout_seconds: new.timeout_seconds.unwrap_or(0),
     };
-    let mut client = BranchUpgradesClient::new(api.channel().await?);
-    let begun = client
-        .upgrade_branch(values::idempotent(request, &headers)?)
+    let id = values::request_id(&headers)?;
+    let begun = upgrade(api.channel().await?, request, new.keep_for_seconds, &id)
         .await?
         .into_inner();
     let location = format!("/v1/tenants/{tenant}/upgrades/{}", begun.id);

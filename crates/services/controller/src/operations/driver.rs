@@ -8,6 +8,9 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use lakebed_controller_core::operations::{self as core, Action, Report, Step};
 use lakebed_placement::operation::{Operation, OperationId};
+use lakebed_placement::records::BranchRef;
+use lakebed_proto::v1::BranchState;
+use lakebed_types::TimelineId;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
@@ -22,6 +25,8 @@ use crate::wire;
 const POLL: Duration = Duration::from_millis(100);
 /// An undeleted branch may bring back what an earlier leader left unfinished.
 const ADOPTION_INTERVAL: Duration = Duration::from_secs(1);
+/// Nodes that take longer to create a timeline are reported as an obstacle.
+const SLOW_CREATION: Duration = Duration::from_secs(5);
 
 /// Runs while this member manages the cluster.
 pub(crate) async fn run(controller: Arc<Controller>) {
@@ -176,9 +181,7 @@ async fn act(
         Action::Place(endpoint) => drop(controller.place_endpoint(endpoint.as_str()).await?),
         Action::KeepIsolation(name) => return isolation::keep(journal, branch, &name).await,
         Action::PrepareSwitch(target) => return upgrade::prepare_switch(journal, operation, target).await,
-        Action::AwaitTimeline(target) => {
-            drop(Views::of(controller).active_branch(branch.tenant, target).await?)
-        }
+        Action::AwaitTimeline(target) => await_timeline(controller, branch, target).await?,
         Action::Activate(target, name) => isolation::activate(journal, branch.tenant, target, &name).await?,
         Action::CopyPasswords(endpoint) => {
             return passwords::copy(controller, branch, &endpoint)
@@ -191,4 +194,20 @@ async fn act(
         action => return Err(Status::internal(format!("no code carries out {action:?}"))),
     }
     Ok(Report::Done)
+}
+
+async fn await_timeline(controller: &Controller, branch: &BranchRef, target: TimelineId) -> Result<()> {
+    let views = Views::of(controller);
+    if let Ok(result) = timeout(SLOW_CREATION, views.active_branch(branch.tenant, target)).await {
+        return result.map(drop);
+    }
+    // Only the backup of the state may be slow, and later steps wait for that.
+    if views.timeline_info(branch.tenant, target).await?.state() == BranchState::Active {
+        return Ok(());
+    }
+    Err(Status::deadline_exceeded(format!(
+        "branch '{}' is recorded but not ready, because a pageserver or a quorum of safekeepers has yet to create it; \
+         work continues in the background, see `lakebed status`",
+        branch.name
+    )))
 }

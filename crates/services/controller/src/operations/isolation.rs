@@ -3,12 +3,15 @@
 use lakebed_controller_core::inheritance::options_of;
 use lakebed_controller_core::operations::Report;
 use lakebed_page_client::configuration::{Stored, is_active};
-use lakebed_placement::Name;
+use lakebed_placement::operation::{Effect, Kind};
 use lakebed_placement::records::BranchRef;
+use lakebed_placement::{Command, Name, State, TimelineState};
+use lakebed_proto::v1::BranchState;
 use lakebed_types::{TenantId, TimelineId};
 
 use super::journal::Journal;
-use crate::service::{Result, Views};
+use crate::controller::Controller;
+use crate::service::{Log, Result, Views};
 
 const PRELOADED: &str = "shared_preload_libraries";
 
@@ -79,4 +82,55 @@ pub(super) async fn copy(journal: Journal<'_>, branch: &BranchRef, target: Timel
         .activate_as(if is_active { name } else { "" })
         .await?;
     Ok(is_active)
+}
+
+/// The branch that a tenant's import creates, if it would be isolated without an activation.
+fn isolated_import(state: &State, tenant: TenantId) -> Option<BranchRef> {
+    // Pageservers of the first release store no activation.
+    let found = state.tenants.get(&tenant).filter(|_| state.cluster.is_some())?;
+    let (name, &timeline) = found.branches.first_key_value()?;
+    let first = found.timelines.get(&timeline)?;
+    let is_import = first.state == TimelineState::Importing && first.parent.is_none();
+    (is_import && !is_active(name.as_str(), &Default::default())).then(|| BranchRef {
+        tenant,
+        name: name.clone(),
+        timeline,
+    })
+}
+
+/// Proposes the end of a tenant's import, so that its first branch is active before any endpoint starts.
+pub(crate) async fn finish_import(controller: &Controller, tenant: TenantId, finish: Command) -> Result<()> {
+    let log = Log::of(controller);
+    let find = || log.look(|state| Ok(isolated_import(state, tenant)));
+    if let Some(branch) = find().await? {
+        let mut operation = super::new(branch.clone(), Kind::Activation, None)?;
+        (operation.is_changed, operation.activate_as) = (true, Some(branch.name));
+        let effect = Effect::of(finish.clone());
+        let begun = Journal::of(controller).begin(operation, Some(effect)).await;
+        // Otherwise a repetition of the request has come first.
+        if begun.is_ok() || find().await?.is_some() {
+            return begun.map(drop);
+        }
+    }
+    log.propose(finish).await.map(drop)
+}
+
+/// Keeps a deleted branch from becoming active by the name under which it is undeleted.
+pub(crate) async fn before_undeletion(
+    views: Views<'_>,
+    tenant: TenantId,
+    timeline: TimelineId,
+    name: &Name,
+) -> Result<()> {
+    let deleted = views.timeline_info(tenant, timeline).await?;
+    if deleted.name == name.as_str() || deleted.state() != BranchState::Active {
+        return Ok(());
+    }
+    let stored = views
+        .stored_configuration(&tenant.to_string(), &timeline.to_string())
+        .await?;
+    if stored.is_isolated() && is_active(name.as_str(), &stored.configuration) {
+        stored.change(&[], &[], Some(true)).await?;
+    }
+    Ok(())
 }

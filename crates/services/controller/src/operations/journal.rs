@@ -28,7 +28,8 @@ impl<'a> Journal<'a> {
         }
     }
 
-    pub async fn begin(self, mut operation: Operation) -> Result<OperationId> {
+    /// `effect` is the change of an operation that begins with it.
+    pub async fn begin(self, mut operation: Operation, effect: Option<Effect>) -> Result<OperationId> {
         let is_stored = Log::of(self.controller).begin_tables_if_possible().await?;
         self.adopt();
         // Limits, and conflicts with unstored operations, are checked only here.
@@ -38,10 +39,15 @@ impl<'a> Journal<'a> {
         let id = operation.id;
         let is_begun = match is_stored || self.controller.raft.tables().is_enabled() {
             true => self
-                .replicate(OperationChange::new(operation, None))
+                .replicate(OperationChange::new(operation, effect))
                 .await
                 .map_err(wire::not_proposed)?,
-            false => self.remember(operation),
+            false => {
+                if let Some(effect) = effect {
+                    self.propose(effect).await.map_err(wire::not_proposed)?;
+                }
+                self.remember(operation)
+            }
         };
         is_begun
             .then_some(id)

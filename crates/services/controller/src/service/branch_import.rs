@@ -9,6 +9,7 @@ use lakebed_types::{Generation, Lsn, TenantId, TimelineId};
 use tonic::Status;
 
 use super::branches::expires;
+use super::replacements::KeepFor;
 use super::restore::{branch_in_turn, keep_as, replaced};
 use super::{Answer, BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
@@ -85,9 +86,10 @@ pub async fn abort_branch_import(
 pub async fn switch_branch(
     controller: &Controller,
     (mut request, request_id): (v1::SwitchBranchRequest, Option<RequestId>),
+    keep_for: KeepFor,
 ) -> Answer<v1::RestoreBranchResponse> {
     let (log, tenant) = (Log::of(controller), std::mem::take(&mut request.tenant));
-    let tag = operations::tag("switch", request_id, &request);
+    let tag = keep_for.in_tag(operations::tag("switch", request_id, &request));
     let plan = async {
         let branch = branch_in_turn(controller, &tenant, &request.branch).await?;
         let kind = log.look(|state| {
@@ -111,7 +113,7 @@ pub async fn switch_branch(
     };
     replaced(
         controller,
-        operations::run(controller, &tenant, tag.as_ref(), plan).await?,
+        operations::run(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await?,
     )
     .await
 }

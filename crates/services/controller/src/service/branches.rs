@@ -1,5 +1,9 @@
 //! Creating and detaching a branch, resolving its name, and changing its settings.
 
+use lakebed_placement::entry::LogEntry;
+use lakebed_placement::records::BranchRef;
+use lakebed_placement::records::succession::NewBranch;
+use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Change, Command, Outcome, Rejection, RequestTag, TenantState, TimelineState};
 use lakebed_proto::v1;
 use lakebed_proto::v1::create_branch_request::At as WireAt;
@@ -7,9 +11,10 @@ use lakebed_types::{Lsn, TenantId, TimelineId};
 use tonic::Status;
 
 use super::setting_checks::check_branch_settings;
+use super::start_checks::check_new_branch;
 use super::{BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
-use crate::controller::Controller;
+use crate::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::leader::maintenance::yield_to_compute;
 use crate::raft_node::unix_micros;
 use crate::{operations, wire};
@@ -27,7 +32,10 @@ pub async fn detach_branch(log: Log<'_>, request: v1::DetachBranchRequest) -> Re
     }
     let info = log.look(|state| {
         let tenant = wire::tenant(state, &request.tenant)?;
-        Ok(wire::branch_info(state, tenant, wire::branch(tenant.1, &name)?))
+        Ok(log.with_history(
+            state,
+            wire::branch_info(state, tenant, wire::branch(tenant.1, &name)?),
+        ))
     });
     info.await
 }
@@ -78,11 +86,14 @@ pub async fn change_settings(
 }
 
 pub async fn create_branch(
-    log: Log<'_>,
-    views: Views<'_>,
-    points: BranchPoints<'_>,
+    controller: &Controller,
     request: v1::CreateBranchRequest,
 ) -> Result<v1::BranchInfo> {
+    let (log, views, points) = (
+        Log::of(controller),
+        Views::of(controller),
+        BranchPoints::of(controller),
+    );
     let (name, from) = (wire::name(&request.name)?, wire::branch_name(&request.from)?);
     let at = match request.at {
         None | Some(WireAt::AtHead(_)) => At::Head,
@@ -130,9 +141,12 @@ pub async fn create_branch(
     let point = points.find(&state, id, parent, at).await?;
     let safekeepers = points.safekeepers(id, point.parent).await?;
     let timeline = TimelineId(random_id()?);
-    if !log.state().is_main(id, point.parent) {
-        log.begin_records_if_possible().await?;
-    }
+    let source = BranchRef {
+        tenant: id,
+        name: from,
+        timeline: parent,
+    };
+    check_new_branch(controller, &source, point.parent).await?;
     let command = Command::CreateBranch {
         tenant: id,
         name: name.clone(),
@@ -143,7 +157,18 @@ pub async fn create_branch(
         safekeepers: Some(safekeepers),
         expires_unix_micros,
     };
-    let timeline = propose_once(log, command, (id, timeline), tag).await?;
+    let command = match tag.clone() {
+        Some(tag) => Change::Tagged {
+            tag,
+            command: Box::new(command),
+        }
+        .into(),
+        None => command,
+    };
+    propose_creation(controller, command, source, point.parent).await?;
+    // A concurrent repetition may have come first.
+    let first = earlier(log, &id.to_string(), tag.as_ref()).await?;
+    let timeline = first.map_or(timeline, |(_, created, _)| created);
     tracing::info!(tenant = %id, branch = %name, %timeline, parent = %point.parent, lsn = %point.lsn, "branch recorded");
     views.active_branch(id, timeline).await
 }
@@ -167,26 +192,35 @@ pub async fn earlier(
     .await
 }
 
-/// Proposes the creation of a timeline. Returns it, or the one of a concurrent request with the same tag.
-pub async fn propose_once(
-    log: Log<'_>,
-    command: Command,
-    (tenant, timeline): (TenantId, TimelineId),
-    tag: Option<RequestTag>,
-) -> Result<TimelineId> {
-    match &tag {
-        Some(tag) => {
-            log.propose(Change::Tagged {
-                tag: tag.clone(),
-                command: Box::new(command),
-            })
-            .await?
+/// Uses the oldest format that records the new branch's source.
+async fn propose_creation(
+    controller: &Controller,
+    create: Command,
+    source: BranchRef,
+    parent: TimelineId,
+) -> Result<()> {
+    let (log, tenant) = (Log::of(controller), source.tenant);
+    if source.timeline != parent {
+        if log.begin_tables_if_possible().await? {
+            let change = TableChange::Branch(Box::new(NewBranch::new(create, source)));
+            let entry = |at_unix_micros| LogEntry::Tables {
+                at_unix_micros,
+                change,
+            };
+            let proposed = controller.raft.propose_entry(None, entry, PROPOSE_TIMEOUT).await;
+            return proposed.map(drop).map_err(wire::not_proposed);
         }
-        None => log.propose(command).await?,
-    };
-    Ok(earlier(log, &tenant.to_string(), tag.as_ref())
-        .await?
-        .map_or(timeline, |(_, created, _)| created))
+        let [wanted, inherited] = [source.timeline, parent].map(|id| log.state().access_rules(tenant, id));
+        if wanted != inherited {
+            return Err(Status::failed_precondition(format!(
+                "a branch from this point cannot get the access rules of '{}' until every controller is upgraded and running",
+                source.name
+            )));
+        }
+    } else if !log.state().is_main(tenant, parent) {
+        log.begin_records_if_possible().await?;
+    }
+    log.propose(create).await.map(drop)
 }
 
 pub async fn resolve_branch(
@@ -210,7 +244,7 @@ pub async fn resolve_branch(
             controller.operations(|view| view.check_unsealed(branch.0))?;
             yield_to_compute(controller, branch.0);
         }
-        Ok(wire::branch_info(state, tenant, branch))
+        Ok(log.with_history(state, wire::branch_info(state, tenant, branch)))
     });
     let (resolved, now) = (resolved.await?, controller.raft_status());
     // A deposed leader can still read the state, but does not know its successor's seals.

@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use lakebed_controller_core::inheritance;
 use lakebed_page_client::configuration::Stored;
 use lakebed_pgconf::syntax::boolean;
@@ -13,7 +15,7 @@ use lakebed_pghost::{installed, settings};
 use lakebed_placement::endpoint::Options;
 use lakebed_proto::v1;
 use lakebed_proto::v1::setting_checks_client::SettingChecksClient;
-use lakebed_types::{TenantId, TimelineId};
+use lakebed_types::{PgVersion, TenantId, TimelineId};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
@@ -183,4 +185,38 @@ async fn ask_agents(controller: &Controller, request: v1::CheckSettingsRequest) 
         }
     }
     refusal.map(Err)
+}
+
+/// Whether any agent has this version. None if one that might have it does not respond.
+pub async fn agents_have(controller: &Controller, version: PgVersion) -> Option<bool> {
+    let agents = controller.core().agents.list();
+    let mut answers: FuturesUnordered<_> = agents
+        .into_iter()
+        .map(|agent| agent_has(controller, agent, version))
+        .collect();
+    let mut verdict = Some(false);
+    while let Some(answer) = answers.next().await {
+        match answer {
+            Some(true) => return answer,
+            Some(false) => {}
+            None => verdict = None,
+        }
+    }
+    verdict
+}
+
+async fn agent_has(controller: &Controller, agent: v1::AgentInfo, version: PgVersion) -> Option<bool> {
+    if !agent.alive {
+        return None;
+    }
+    let request = v1::CheckSettingsRequest {
+        postgres_major: version.into(),
+        ..Default::default()
+    };
+    let call = |channel| async move { SettingChecksClient::new(channel).check_settings(request).await };
+    let connections = &controller.endpoints.connections;
+    match connections.call(&agent.address, TIMEOUT, call).await {
+        Ok(_) => Some(true),
+        Err(error) => (error.code() == Some(Code::NotFound)).then_some(false),
+    }
 }

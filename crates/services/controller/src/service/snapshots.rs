@@ -14,6 +14,7 @@ use tonic::Status;
 
 use super::deletion::{delete_branch, purge_time};
 use super::lists::{check_token, page};
+use super::replacements::KeepFor;
 use super::restore::{plan_reset, replaced};
 use super::{AgentCalls, Answer, BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
@@ -193,9 +194,10 @@ pub async fn delete_snapshot(
 pub async fn restore_snapshot(
     controller: &Controller,
     (mut request, request_id): (v1::RestoreSnapshotRequest, Option<RequestId>),
+    keep_for: KeepFor,
 ) -> Answer<v1::RestoreBranchResponse> {
     let (log, tenant) = (Log::of(controller), std::mem::take(&mut request.tenant));
-    let tag = operations::tag("snapshot", request_id, &request);
+    let tag = keep_for.in_tag(operations::tag("snapshot", request_id, &request));
     let plan = async {
         let (name, mut keep_as) = (request.name, request.keep_as);
         let branch = find_snapshot(log, &tenant, &name).await?.1.branch;
@@ -224,7 +226,7 @@ pub async fn restore_snapshot(
     };
     replaced(
         controller,
-        operations::run(controller, &tenant, tag.as_ref(), plan).await?,
+        operations::run(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await?,
     )
     .await
 }

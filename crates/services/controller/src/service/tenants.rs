@@ -15,7 +15,7 @@ use tonic::Status;
 use super::encryption::new_key;
 use super::{Log, Result, Views, encryption, random_id};
 use crate::controller::{Controller, PROPOSE_TIMEOUT};
-use crate::wire;
+use crate::{operations, wire};
 
 pub async fn create_tenant(
     controller: &Controller,
@@ -100,7 +100,7 @@ pub async fn create_tenant_as(
         }
         let attached = |(shard, placed)| observed.is_attached(id, shard, &placed);
         let ready = tenant.state == TenantState::Deleting || tenant.shards_in_force().all(attached);
-        Ok(ready.then(|| answer(state, (id, tenant), existed)))
+        Ok(ready.then(|| answer(state, (id, tenant), &branch, existed)))
     });
     wait.await
 }
@@ -236,14 +236,14 @@ pub async fn finish_import_as(
     let log = Log::of(controller);
     let cluster = wire::cluster(request.cluster.as_ref())?;
     let tenant = log.tenant_id(&request.tenant).await?;
-    log.propose(wrap(Command::FinishImport {
+    let finish = wrap(Command::FinishImport {
         tenant,
         start_lsn: Lsn(request.start_lsn),
         start_last_record: Lsn(request.last_record_start),
         cluster,
         consistent_lsn: Lsn(request.consistent_lsn),
-    }))
-    .await?;
+    });
+    operations::isolation::finish_import(controller, tenant, finish).await?;
     let what = format!("the import of tenant {tenant}");
     let wait = controller.wait_until(&what, |state, _| {
         let found = state.tenants.get(&tenant);
@@ -258,6 +258,11 @@ pub async fn finish_import_as(
         }
     });
     let info = wait.await?;
+    // A compute without an agent does not wait for the activation.
+    operations::await_others(controller, |other| {
+        other.branch.tenant == tenant && other.activate_as.is_some()
+    })
+    .await;
     controller.backed_up().await;
     Ok(info)
 }
@@ -295,7 +300,12 @@ fn merge(state: &State, request: &v1::UpdateTenantRequest) -> Result<(TenantId, 
     Ok((id, update))
 }
 
-fn answer(state: &State, tenant: (TenantId, &Tenant), existed: bool) -> v1::CreateTenantResponse {
+fn answer(
+    state: &State,
+    tenant: (TenantId, &Tenant),
+    branch: &lakebed_placement::Name,
+    existed: bool,
+) -> v1::CreateTenantResponse {
     // Branches that were detached have no parent either, and are younger.
     let roots = tenant
         .1
@@ -306,9 +316,17 @@ fn answer(state: &State, tenant: (TenantId, &Tenant), existed: bool) -> v1::Crea
         let leaving = timeline.state == TimelineState::Deleting;
         (leaving, timeline.created_unix_micros, **id)
     });
+    // The first branch may have been renamed, and its first timeline may be a backup by now.
+    let successor = root
+        .and_then(|(id, _)| state.backup_of(*id))
+        .filter(|id| tenant.1.name_of(*id).is_some());
+    let present = tenant.1.branches.get(branch).copied().or(successor);
+    let first = present
+        .and_then(|id| tenant.1.timelines.get_key_value(&id))
+        .or(root);
     v1::CreateTenantResponse {
         tenant: Some(wire::tenant_info(state, tenant.0, tenant.1)),
-        branch: root.map(|(id, timeline)| wire::branch_info(state, tenant, (*id, timeline))),
+        branch: first.map(|(id, timeline)| wire::branch_info(state, tenant, (*id, timeline))),
         existed,
     }
 }

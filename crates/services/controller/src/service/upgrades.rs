@@ -12,6 +12,7 @@ use lakebed_types::{PgVersion, TimelineId};
 use tonic::{Code, Status};
 
 use super::branch_import::active;
+use super::replacements::KeepFor;
 use super::restore::branch_in_turn;
 use super::{Log, Result};
 use crate::controller::Controller;
@@ -100,12 +101,13 @@ fn losses(state: &State, source: TimelineId, endpoints: &[v1::EndpointInfo]) -> 
 pub async fn upgrade_branch(
     controller: &Controller,
     (mut request, request_id): (v1::UpgradeBranchRequest, Option<RequestId>),
+    keep_for: KeepFor,
 ) -> Result<v1::BranchUpgrade> {
     check_request(&request)?;
     let tenant = std::mem::take(&mut request.tenant);
-    let tag = operations::tag("upgrade", request_id, &request);
+    let tag = keep_for.in_tag(operations::tag("upgrade", request_id, &request));
     let plan = plan(controller, &tenant, &request, tag.clone());
-    let id = operations::begin(controller, &tenant, tag.as_ref(), plan).await?;
+    let id = operations::begin(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await?;
     Ok(view(controller, operations::get(controller, id)?).await)
 }
 

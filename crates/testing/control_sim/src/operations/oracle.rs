@@ -19,6 +19,7 @@ pub struct Expected {
     /// The user was warned, or has deleted the previous state.
     may_lack_password: bool,
     previous: Option<TimelineId>,
+    switched_from: Option<TimelineId>,
     pub settings: BTreeSet<String>,
     pub is_active: bool,
 }
@@ -85,7 +86,10 @@ impl Oracle {
         let pairs: Vec<_> = self
             .timelines
             .iter()
-            .filter_map(|(id, expected)| Some([expected.previous?, *id]))
+            .flat_map(|(id, expected)| {
+                [expected.previous, expected.switched_from].map(|old| Some([old?, *id]))
+            })
+            .flatten()
             .collect();
         for [previous, _] in pairs
             .into_iter()
@@ -193,8 +197,12 @@ fn changed(site: &mut Site, hosts: &mut Hosts, id: OperationId) -> Checked {
                 fork == hosts.head(site, old) && !hosts.can_commit(old),
                 &operation,
             )?;
-            // A switch promises the previous state no settings, and leaves a user's target as it is.
-            site.oracle.expected(old).settings.clear();
+            // An unstored switch may end with its leader before the previous state has its settings.
+            if site.oracle.requests[&id].key.1.is_some() {
+                site.oracle.expected(old).settings.clear();
+            }
+            expected.switched_from = Some(old);
+            // A user's target stays as it is.
             if kind.upgrade().is_none() {
                 (expected.password, expected.is_active) =
                     (None, hosts.data(new).activated_as.as_ref() == Some(name));
