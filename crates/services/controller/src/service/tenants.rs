@@ -100,7 +100,7 @@ pub async fn create_tenant_as(
         }
         let attached = |(shard, placed)| observed.is_attached(id, shard, &placed);
         let ready = tenant.state == TenantState::Deleting || tenant.shards_in_force().all(attached);
-        Ok(ready.then(|| answer(state, (id, tenant), &branch, existed)))
+        Ok(ready.then(|| answer(Log::of(controller), state, (id, tenant), &branch, existed)))
     });
     wait.await
 }
@@ -301,6 +301,7 @@ fn merge(state: &State, request: &v1::UpdateTenantRequest) -> Result<(TenantId, 
 }
 
 fn answer(
+    log: Log<'_>,
     state: &State,
     tenant: (TenantId, &Tenant),
     branch: &lakebed_placement::Name,
@@ -326,7 +327,8 @@ fn answer(
         .or(root);
     v1::CreateTenantResponse {
         tenant: Some(wire::tenant_info(state, tenant.0, tenant.1)),
-        branch: first.map(|(id, timeline)| wire::branch_info(state, tenant, (*id, timeline))),
+        branch: first
+            .map(|(id, timeline)| log.with_history(state, wire::branch_info(state, tenant, (*id, timeline)))),
         existed,
     }
 }
