@@ -284,7 +284,7 @@ async fn a_branch_that_was_detached_outlives_its_parent() {
     assert_eq!(again.parent_name, "child");
     let made = api.bootstrap("acme", &data).await.unwrap();
     assert!(made.existed);
-    assert_eq!(made.branch.timeline, done.timeline);
+    assert_eq!(made.branch.timeline, again.timeline);
 }
 
 /// A tier with the branch `main`, and WAL for it that no safekeeper has yet.
