@@ -6,6 +6,7 @@ use std::{env, fs};
 use super::*;
 use crate::RequestTag;
 use crate::entry::UpgradeStep;
+use crate::fixture::{branch, make_ready};
 use crate::operation::handover::{Handover, Previous};
 use crate::operation::{Failure, Primary, Upgrade};
 use crate::records::RecordChange;
@@ -107,6 +108,7 @@ fn entries() -> Vec<LogEntry> {
             }),
             supersedes: Some(OperationId(99)),
             head: Some(Lsn(2000)),
+            keep_for_seconds: Some(60),
             is_changed: true,
             primary: if id == 1 {
                 Primary::Pinned
@@ -165,4 +167,56 @@ fn format_9_keeps_its_bytes_and_its_effect() {
             .map(|line| LogEntry::decode(line.as_bytes()).unwrap())
             .eq(entries)
     );
+}
+
+#[test]
+fn the_other_tables_keep_their_bytes() {
+    let mut whole = cluster();
+    let (tenant, old, dev) = (tenant_id(1), timeline_id(2), timeline_id(3));
+    let mut lines = Vec::new();
+    let mut apply = |whole: &mut Replicated, change| {
+        let entry = entry(change);
+        assert_eq!(whole.apply(&entry), Ok(Outcome::Applied), "{entry:?}");
+        let (command, state) = (entry.encode().unwrap(), whole.encode().unwrap());
+        assert_eq!(LogEntry::decode(&command).unwrap(), entry);
+        assert_eq!(Replicated::decode(&state).unwrap(), *whole);
+        lines.extend([command, serde_json::to_vec(&whole.tables.rows).unwrap()]);
+    };
+    for (name, id) in [("old", 2), ("dev", 3)] {
+        let new = NewBranch::new(branch(name, id, id - 1, 2000), main_of(1));
+        apply(&mut whole, TableChange::Branch(Box::new(new)));
+        make_ready(&mut whole.state, id);
+    }
+    let delete = AncestryChange::Delete {
+        name: name("old"),
+        purge_unix_micros: Some(50),
+        keep_children: true,
+    };
+    let trimmed = AncestryChange::Trimmed {
+        lsn: Lsn(2000),
+        shards: whole.state.tenants[&tenant].shards.len(),
+    };
+    for change in [
+        AncestryChange::Flatten,
+        delete,
+        AncestryChange::Purge(50),
+        trimmed,
+    ] {
+        apply(&mut whole, TableChange::Ancestry(tenant, old, change));
+    }
+    whole.state.timeline_mut(tenant, dev).unwrap().expires_unix_micros = Some(50);
+    for change in [
+        ExpiryChange::Announce,
+        ExpiryChange::Cancel,
+        ExpiryChange::Announce,
+    ] {
+        apply(&mut whole, TableChange::Expiry(tenant, dev, change));
+    }
+    let announcement = whole.tables.expiries().announcement(dev).unwrap();
+    let complete = ExpiryChange::Complete {
+        announcement,
+        purge_unix_micros: 900,
+    };
+    apply(&mut whole, TableChange::Expiry(tenant, dev, complete));
+    golden("controller-tables-9.jsonl", lines.into_iter());
 }
