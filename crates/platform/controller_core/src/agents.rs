@@ -32,8 +32,10 @@ pub(crate) struct Agent {
     active: BTreeMap<String, Resources>,
     claims: BTreeMap<String, (Duration, Resources)>,
     capacity: Resources,
-    /// The endpoints that were active when it fell silent.
+    /// The endpoints that were active when it fell silent, or whose start its last heartbeat may have missed.
     stranded: BTreeSet<String>,
+    /// The endpoints whose computes have confirmed their assignment since its last heartbeat.
+    confirmed: BTreeSet<String>,
 }
 
 impl Agent {
@@ -151,7 +153,13 @@ impl Agents {
                 .get(name)
                 .map_or(Resources::NONE, |known| known.capacity),
             claims,
-            stranded: BTreeSet::new(),
+            // This heartbeat may have been sent before those starts.
+            stranded: self
+                .peers
+                .get(name)
+                .map(|known| known.confirmed.clone())
+                .unwrap_or_default(),
+            confirmed: BTreeSet::new(),
         };
         let own = name;
         for v1::EndpointReport { name, status } in request.endpoints {
@@ -301,6 +309,13 @@ impl Agents {
         }
     }
 
+    /// The endpoint's compute may serve. Its claim may have expired, and its agent may freeze before reporting it.
+    pub fn confirmed(&mut self, agent: &Name, endpoint: &str) {
+        if let Some(agent) = self.peers.get_mut(agent) {
+            agent.confirmed.insert(endpoint.to_owned());
+        }
+    }
+
     /// Whether agents may exist that this leader has yet to hear from.
     pub fn is_new(&self) -> bool {
         self.peers.is_new()
@@ -326,7 +341,7 @@ impl Agents {
             || self
                 .peers
                 .get(agent)
-                .is_some_and(|agent| agent.stranded.contains(endpoint))
+                .is_some_and(|agent| agent.stranded.contains(endpoint) || agent.confirmed.contains(endpoint))
     }
 
     /// Whether an agent is alive, and runs the endpoint or has room for it.
@@ -468,6 +483,25 @@ mod tests {
         }
         beat(&mut agents, "a", 1, &[]).unwrap();
         assert!(!agents.needs_fencing(&name("a"), "main"));
+    }
+
+    #[test]
+    fn a_compute_that_starts_after_its_claim_has_expired_needs_fencing() {
+        for (heartbeats, expected) in [(0, true), (1, true), (2, false)] {
+            let mut agents = Agents::new(TIMEOUTS);
+            beat(&mut agents, "a", 1, &[]).unwrap();
+            agents.claimed(&name("a"), "main", Resources::NONE);
+            wait(&mut agents.peers, 4);
+            beat(&mut agents, "a", 1, &[]).unwrap();
+            assert!(!agents.needs_fencing(&name("a"), "main"));
+            agents.confirmed(&name("a"), "main");
+            for _ in 0..heartbeats {
+                beat(&mut agents, "a", 1, &[]).unwrap();
+            }
+            wait(&mut agents.peers, 600);
+            agents.orphans();
+            assert_eq!(agents.needs_fencing(&name("a"), "main"), expected, "{heartbeats}");
+        }
     }
 
     #[test]

@@ -139,7 +139,7 @@ pub async fn claim_endpoint(
 
 /// Refuses a branch that was just resolved to a compute whose assignment has ended.
 pub fn confirm_start(
-    log: Log<'_>,
+    controller: &Controller,
     branch: v1::BranchInfo,
     assignment: Option<AsciiMetadataValue>,
 ) -> Result<v1::BranchInfo> {
@@ -148,7 +148,15 @@ pub fn confirm_start(
         let assignment = assignment.ok_or_else(|| Status::invalid_argument("the assignment is malformed"))?;
         let timeline = convert::timeline(branch.timeline.as_ref());
         let timeline = timeline.map_err(|error| Status::internal(error.to_string()))?;
-        endpoints::confirm(&log.state(), timeline, &assignment)?;
+        controller.decide(|core, state| {
+            endpoints::confirm(state, timeline, &assignment)?;
+            if let Ok(found) = core.index.find(state, &branch.endpoint)
+                && let Some(agent) = &found.endpoint.agent
+            {
+                core.agents.confirmed(agent, found.name.as_str());
+            }
+            Ok::<_, Status>(())
+        })?;
     }
     Ok(branch)
 }

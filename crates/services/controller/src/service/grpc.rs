@@ -77,7 +77,7 @@ macro_rules! handle {
     (detach_branch, $c:tt, $r:tt) => { branches::detach_branch($c.log, $r).await? };
     (resolve_branch, $c:tt, $r:tt) => {
         uses::resolve_branch($c.controller, $r.2, $r.1).await
-            .and_then(|branch| agents::confirm_start($c.log, branch, $r.0))
+            .and_then(|branch| agents::confirm_start($c.controller, branch, $r.0))
             .map(|branch| crate::ancestry::respond(&$c.log.state(), branch))?
     };
     (delete_branch, $c:tt, $r:tt) => { deletion::delete_branch($c.log, $c.views, $c.calls, $c.config, $r).await? };
