@@ -147,7 +147,11 @@ impl PageserverLimits {
         ] {
             if (1..peak).contains(&bytes) {
                 warnings.push(format!(
-    "the memory budget is {} MiB, so the process may use {} MiB, but {source} provides {} MiB; provide more memory", budget >> 20, peak >> 20, bytes >> 20));
+                    "the memory budget is {} MiB, so the process may use {} MiB, but {source} provides {} MiB; provide more memory",
+                    budget >> 20,
+                    peak >> 20,
+                    bytes >> 20
+                ));
             }
         }
         let least = (config.flush_bytes as u64).saturating_mul(8);

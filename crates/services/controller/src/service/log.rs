@@ -221,15 +221,7 @@ impl<'a> Log<'a> {
     /// As [`propose`](Self::propose). The state must have tables already.
     pub async fn propose_table(self, change: TableChange) -> Result<Outcome> {
         self.0.active().await?;
-        let entry = |at_unix_micros| LogEntry::Tables {
-            at_unix_micros,
-            change,
-        };
-        self.0
-            .raft
-            .propose_entry(None, entry, PROPOSE_TIMEOUT)
-            .await
-            .map_err(wire::not_proposed)
+        self.append_table_change(change).await
     }
 
     /// As [`commit`](Self::commit). Refuses until every controller reads tables.

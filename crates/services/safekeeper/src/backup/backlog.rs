@@ -31,10 +31,10 @@ pub(super) fn batch(
 ) -> Result<Vec<Stretch>, BackupError> {
     let mut batch = Vec::from_iter(plan::next_upload(segment_at(wal.start)?, archived, wal.end));
     while let Some(&Stretch { end: at, whole: true, .. }) = batch.last()
-  && batch.len() < limit
-  && !archived.iter().any(|object| object.whole && (object.begin..object.end).contains(&at))
-  // Corrupt WAL must not block the segments before it. The next batch reports the error.
-  && let Ok(Segment { begin, end: Some(end) }) = segment_at(at)
+        && batch.len() < limit
+        && !archived.iter().any(|object| object.whole && (object.begin..object.end).contains(&at))
+        // Corrupt WAL must not block the segments before it. The next batch reports the error.
+        && let Ok(Segment { begin, end: Some(end) }) = segment_at(at)
     {
         batch.push(Stretch {
             begin,
