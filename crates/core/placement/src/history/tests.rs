@@ -2,7 +2,8 @@ use super::*;
 use crate::entry::LogEntry;
 use crate::fixture::{self, tenant_id, timeline_id};
 use crate::operation::Effect;
-use crate::records::RecordChange;
+use crate::records::succession::NewBranch;
+use crate::records::{BranchRef, RecordChange};
 use crate::replicated::{Replicated, TableChange};
 use crate::{Change, Command, RequestTag};
 use lakebed_types::NodeId;
@@ -177,6 +178,27 @@ fn the_request_of_an_earlier_restore_tells_what_it_replaced() {
         cluster.history("main").resolve(150).unwrap().point(Lsn(5000)),
         Ok(Lsn(5000))
     );
+}
+
+#[test]
+fn a_branch_for_reading_the_past_never_has_a_writable_endpoint() {
+    for omits_endpoint in [false, true] {
+        let mut cluster = Cluster::of_format(9);
+        let source = BranchRef {
+            tenant: tenant_id(1),
+            name: "main".parse().unwrap(),
+            timeline: timeline_id(1),
+        };
+        let mut new = NewBranch::new(fixture::branch("past", 2, 1, 1500), source);
+        new.omits_endpoint = omits_endpoint;
+        let entry = LogEntry::Tables {
+            at_unix_micros: 200,
+            change: TableChange::Branch(new.into()),
+        };
+        cluster.0.apply(&entry).unwrap();
+        let created = &cluster.0.state().tenants[&tenant_id(1)].timelines[&timeline_id(2)];
+        assert_eq!(created.primary().is_none(), omits_endpoint);
+    }
 }
 
 #[test]

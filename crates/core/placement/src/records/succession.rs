@@ -39,12 +39,19 @@ pub struct NewBranch {
     pub create: Command,
     /// The branch that the request named.
     pub source: BranchRef,
+    /// It gets no default endpoint.
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    pub omits_endpoint: bool,
 }
 
 impl NewBranch {
     /// See the type.
     pub fn new(create: Command, source: BranchRef) -> NewBranch {
-        NewBranch { create, source }
+        NewBranch {
+            create,
+            source,
+            omits_endpoint: false,
+        }
     }
 
     pub(crate) fn apply(
@@ -76,8 +83,14 @@ impl NewBranch {
             .map_or(Source::Branch(from), |_| Source::Uncertain(from));
         SOURCE.set(state, timeline, &source);
         let rules = state.access_rules(tenant, from);
-        let mut endpoints = state.timeline_mut(tenant, timeline)?.endpoints.values_mut();
-        if let Some(primary) = endpoints.find(|endpoint| endpoint.mode == Mode::Primary) {
+        let endpoints = &mut state.timeline_mut(tenant, timeline)?.endpoints;
+        if self.omits_endpoint {
+            endpoints.clear();
+        }
+        if let Some(primary) = endpoints
+            .values_mut()
+            .find(|endpoint| endpoint.mode == Mode::Primary)
+        {
             primary.options = (rules != Options::default()).then(|| Box::new(rules));
         }
         Ok(Outcome::Applied)

@@ -1,6 +1,5 @@
 //! Creating and detaching a branch, resolving its name, and changing its settings.
 
-use lakebed_placement::entry::LogEntry;
 use lakebed_placement::records::BranchRef;
 use lakebed_placement::records::succession::NewBranch;
 use lakebed_placement::replicated::TableChange;
@@ -14,7 +13,7 @@ use super::setting_checks::check_branch_settings;
 use super::start_checks::check_new_branch;
 use super::{BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
-use crate::controller::{Controller, PROPOSE_TIMEOUT};
+use crate::controller::Controller;
 use crate::leader::maintenance::yield_to_compute;
 use crate::raft_node::unix_micros;
 use crate::{operations, wire};
@@ -203,12 +202,7 @@ async fn propose_creation(
     if source.timeline != parent {
         if log.begin_tables_if_possible().await? {
             let change = TableChange::Branch(Box::new(NewBranch::new(create, source)));
-            let entry = |at_unix_micros| LogEntry::Tables {
-                at_unix_micros,
-                change,
-            };
-            let proposed = controller.raft.propose_entry(None, entry, PROPOSE_TIMEOUT).await;
-            return proposed.map(drop).map_err(wire::not_proposed);
+            return log.propose_table(change).await.map(drop);
         }
         let [wanted, inherited] = [source.timeline, parent].map(|id| log.state().access_rules(tenant, id));
         if wanted != inherited {

@@ -13,6 +13,7 @@ use lakebed_controller_core::endpoints::resize;
 use lakebed_controller_core::hidden_settings::LookBackMark;
 use lakebed_controller_core::inheritance;
 use lakebed_placement::endpoint::{EndpointChange, Mode};
+use lakebed_placement::records::BranchRef;
 use lakebed_placement::{Rejection, TimelineState};
 use lakebed_proto::reason::Reason;
 use lakebed_proto::resources::Resources;
@@ -82,7 +83,12 @@ pub async fn create_endpoint(
                 .await?;
             let is_temporary = LookBackMark::decode(|name| options.settings.get(name)).is_some();
             if point.parent != timeline && (is_temporary || matches!(at, At::Time(_))) {
-                timeline = past::host(controller, (tenant, &branch), point, is_temporary).await?;
+                let source = BranchRef {
+                    tenant,
+                    name: branch.clone(),
+                    timeline,
+                };
+                timeline = past::host(controller, source, point, is_temporary).await?;
             } else if point.parent != timeline {
                 return Err(Status::invalid_argument(format!(
                     "{} is before the start of branch '{branch}'; create the endpoint on the ancestor that has this history",

@@ -1,10 +1,12 @@
 //! Chooses the branch of an endpoint at a point that precedes the present timeline of the requested branch.
 
 use lakebed_controller_core::look_back::is_temporary;
-use lakebed_placement::endpoint::EndpointChange;
-use lakebed_placement::{Change, Command, Name, Rejection, State};
-use lakebed_types::{Lsn, TenantId, TimelineId};
-use tonic::{Code, Status};
+use lakebed_placement::records::BranchRef;
+use lakebed_placement::records::succession::NewBranch;
+use lakebed_placement::replicated::TableChange;
+use lakebed_placement::{Change, Command, Rejection, State};
+use lakebed_types::TimelineId;
+use tonic::Status;
 
 use crate::branch_point::BranchPoint;
 use crate::controller::Controller;
@@ -18,14 +20,21 @@ const TTL_SECONDS: u64 = 600;
 /// The timeline that holds the point. A deleted one or a snapshot can have no endpoint, so a branch is created there instead.
 pub(super) async fn host(
     controller: &Controller,
-    (tenant, branch): (TenantId, &Name),
+    source: BranchRef,
     point: BranchPoint,
     is_temporary: bool,
 ) -> Result<TimelineId> {
     let log = Log::of(controller);
-    let ttl_seconds = if is_temporary { TTL_SECONDS } else { 0 };
-    let suffix = suffix(is_temporary, point.parent, point.lsn);
-    let name = branch
+    let (tenant, timeline) = (source.tenant, TimelineId(random_id()?));
+    let (suffix, ttl_seconds) = match is_temporary {
+        true => (temporary_suffix(timeline), TTL_SECONDS),
+        false => (
+            format!("-at-{:.8}-{:x}", point.parent.to_string(), point.lsn.0),
+            0,
+        ),
+    };
+    let name = source
+        .name
         .with_suffix(&suffix)
         .map_err(|error| Status::internal(error.to_string()))?;
     let existing = log.look(|state| {
@@ -45,7 +54,6 @@ pub(super) async fn host(
         Some(holder) if holder == point.parent => return Ok(holder),
         Some(timeline) => timeline,
         None => {
-            let timeline = TimelineId(random_id()?);
             let safekeepers = BranchPoints::of(controller)
                 .safekeepers(tenant, point.parent)
                 .await?;
@@ -59,42 +67,30 @@ pub(super) async fn host(
                 safekeepers: Some(safekeepers),
                 expires_unix_micros: expires(ttl_seconds),
             };
-            log.propose(create).await?;
+            let mut new = NewBranch::new(create, source);
+            // A default endpoint would let clients write with the passwords of the past.
+            new.omits_endpoint = true;
+            log.commit_table(TableChange::Branch(new.into())).await?;
             timeline
         }
     };
-    // Its default endpoint would admit clients with the passwords of the past.
-    let primary = log.look(|state| {
-        let found = wire::tenant(state, &tenant.to_string())?
-            .1
-            .timelines
-            .get(&timeline);
-        Ok(found.and_then(|found| found.primary().cloned()))
-    });
-    if let Some(name) = primary.await?
-        && let Err(status) = log.propose(EndpointChange::Delete { name }).await
-        && status.code() != Code::NotFound
-    {
-        return Err(status);
-    }
     Views::of(controller).active_branch(tenant, timeline).await?;
     Ok(timeline)
 }
 
-fn suffix(is_temporary: bool, parent: TimelineId, lsn: Lsn) -> String {
-    let word = if is_temporary { "past" } else { "at" };
-    format!("-{word}-{:.8}-{:x}", parent.to_string(), lsn.0)
+/// Temporary endpoints share no branch, because the end of one would race with the start of another.
+fn temporary_suffix(timeline: TimelineId) -> String {
+    format!("-past-{:.12}", timeline.to_string())
 }
 
 /// The deletion of a branch that exists only for this temporary endpoint. It can be undone, in case a user has adopted the branch.
 pub(super) fn release(state: &State, endpoint: &str) -> Option<Change> {
     let found = state.find_endpoint(endpoint).filter(is_temporary)?;
     let ((tenant, owner), (timeline, host)) = (found.tenant, found.timeline);
-    let is_generated =
-        owner
-            .name_of(timeline)?
-            .as_str()
-            .ends_with(&suffix(true, host.parent?, host.start_lsn));
+    let is_generated = owner
+        .name_of(timeline)?
+        .as_str()
+        .ends_with(&temporary_suffix(timeline));
     (is_generated && host.endpoints.len() == 1 && host.expires_unix_micros.is_some()).then_some(
         Change::SoftDeleteBranch {
             tenant,
