@@ -3,6 +3,7 @@
 mod deletions;
 mod drill;
 mod incomplete;
+pub mod manual;
 mod sites;
 mod snapshots;
 
@@ -16,6 +17,8 @@ use lakebed_s3test::S3Server;
 use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::{Compute, lakebed};
 use serde_json::{Value, json};
+
+use manual::Manual;
 
 const NODES: [&str; 5] = ["s1", "s2", "s3", "p101", "p102"];
 const SMALL: [&str; 3] = ["c1", "s1", "p101"];
@@ -58,7 +61,7 @@ pub fn forget_pulse(cluster: &Deployment) {
 
 pub fn recover(cluster: &Deployment, more: &[&str]) -> Value {
     cluster
-        .json(&[&["recover", "--from", &cluster.store()], more].concat())
+        .json(&Manual::of(cluster, &[]).recover.and(more))
         .remove(0)
 }
 
@@ -211,9 +214,10 @@ fn everything_comes_back_from_the_bucket_alone() {
         &["recover", "--from", &S3Server::store(&s3.address, "mistyped")],
         "has no backup",
     );
-    let recover = ["recover", "--from", &store, "--lost=3"];
+    let manual = Manual::of(&cluster, &[]);
+    let recover = manual.recover.and(&["--lost=3"]);
     assert_eq!(
-        cluster.json(&[&recover[..], &["--dry-run"]].concat())[0]["branches"],
+        cluster.json(&manual.plan.and(&["--lost=3"]))[0]["branches"],
         offline["branches"]
     );
     wait_until_it_refuses(&cluster);
@@ -432,9 +436,14 @@ fn a_loss_right_after_a_split_and_a_detach_is_recovered_and_a_broken_tenant_can_
     all.iter().for_each(|name| cluster.up(name));
     let store = cluster.store();
     cluster.refuses(&["recover", "--from", &store], "--without broken");
-    cluster.run(&["recover", "--from", &store, "--without=broken"]);
+    let manual = Manual::of(&cluster, &[("acme", "broken"), ("TENANT_ID", &broken)]);
+    cluster.run(&manual.leave_out.and(&[]));
     assert_eq!(cluster.wait_until_healthy()["tenants"][0]["shards"], 2);
-    recover(&cluster, &["--abandon=broken"]);
+    cluster.run(&manual.abandon.and(&[]));
+    cluster.run(&manual.end_hold.and(&[]));
+    cluster.run(&manual.delete_abandoned.and(&["--grace-s=0"]));
+    let left = files(&cluster.path(&format!("objects/tenants/{broken}")));
+    assert!(left.is_empty(), "{left:?}");
     assert_eq!(recover(&cluster, &[])["result"], "not_needed");
     for branch in ["acme/dev", "acme/flush"] {
         assert_eq!(digest(&cluster.compute(branch)), rows, "{branch}");

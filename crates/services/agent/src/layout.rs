@@ -326,13 +326,12 @@ fn wait_for_orphans(computes: &Path) {
     }
 }
 
-/// Left by an interrupted first start, present on any new file system, or an object store to recover from.
+/// Left by an interrupted first start, present on any new file system, or an object store to recover from and its key.
 fn is_ignorable(entry: std::io::Result<fs::DirEntry>) -> bool {
-    entry.is_ok_and(|entry| {
-        matches!(
-            entry.file_name().to_str(),
-            Some("lock" | "lakebed.json.new" | "lost+found")
-        ) || entry.file_name() == "objects" && entry.path().join("control").is_dir()
+    entry.is_ok_and(|entry| match entry.file_name().to_str() {
+        Some("lock" | "lakebed.json.new" | "lost+found") => true,
+        Some("objects" | "mask.key") => entry.path().with_file_name("objects").join("control").is_dir(),
+        _ => false,
     })
 }
 

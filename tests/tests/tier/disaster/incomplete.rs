@@ -6,7 +6,7 @@ use lakebed_pgtest::wait_until;
 use lakebed_tests::lakebed;
 use serde_json::{Value, json};
 
-use super::{digest, files, insert, lose_all, recover, small_cluster, start_all, tenant_directory};
+use super::{Manual, digest, files, insert, lose_all, recover, small_cluster, start_all, tenant_directory};
 
 #[test]
 fn a_gap_needs_consent_and_does_not_block_other_tenants() {
@@ -54,7 +54,9 @@ fn a_gap_needs_consent_and_does_not_block_other_tenants() {
 
     cluster.refuses(&["tenant", "create", "acme"], "not recovered yet");
 
-    let report = recover(&cluster, &["--accept-loss=acme"]);
+    let to = cluster.path("discarded");
+    let manual = Manual::of(&cluster, &[("discarded", to.to_str().unwrap())]);
+    let report = cluster.json(&manual.accept_loss.and(&[])).remove(0);
     assert_eq!(report["branches"], json!([branch]));
     assert_eq!(digest(&cluster.compute("acme/main")), sound);
     insert(&other, 1, 1);
@@ -66,19 +68,9 @@ fn a_gap_needs_consent_and_does_not_block_other_tenants() {
         .iter()
         .filter(|path| fs::read(path).unwrap() == b"corrupt")
         .for_each(|path| fs::remove_file(path).unwrap());
-    let to = format!("--to={}", cluster.path("discarded").display());
-    let extract = [
-        "wal",
-        "restore",
-        "--from",
-        &store,
-        "--tenant=acme",
-        "--branch=main",
-        "--epoch=0",
-        &to,
-    ];
+    let extract = manual.read_earlier_epoch.and(&[]);
     assert_eq!(cluster.json(&extract)[0]["end_lsn"], branch["discarded_to_lsn"]);
-    recover(&cluster, &["--end-hold"]);
+    cluster.run(&manual.end_hold.and(&[]));
     wait_until("the earlier epoch and the holds to be deleted", || {
         ["objects/tenants", "objects/holds"]
             .iter()
@@ -140,18 +132,11 @@ fn an_interrupted_recovery_is_completed_and_the_cluster_works_in_its_epoch() {
 
     // A restore by hand, although the old site uploaded the newest object.
     cluster.destroy("s1");
-    let to = format!("--to={}", cluster.path("s1").display());
-    cluster.run(&[
-        "wal",
-        "restore",
-        "--from",
-        &store,
-        "--tenant=acme",
-        "--branch=main",
-        "--safekeeper=1",
-        &to,
-    ]);
-    cluster.up("s1");
+    cluster.destroy("p101");
+    let to = cluster.path("s1");
+    let manual = Manual::of(&cluster, &[("/var/lib/lakebed/safekeeper", to.to_str().unwrap())]);
+    cluster.run(&manual.rebuild_safekeeper.and(&[]));
+    cluster.up_all(&["s1", "p101"]);
     cluster.run(&["branch", "create", "acme/dev"]);
     cluster.run(&["tenant", "split", "acme", "2"]);
     for branch in ["acme/main", "acme/dev"] {

@@ -2,13 +2,15 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 
-use lakebed_pgtest::{free_port, temp_dir, wait_until};
+use lakebed_pgtest::{free_port, run, temp_dir, wait_until};
 use lakebed_tests::lakebed;
 use lakebed_types::Lsn;
 use serde_json::Value;
 
 use super::{Up, up_command};
+use crate::disaster::manual::Manual;
 
 #[test]
 fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
@@ -38,11 +40,9 @@ fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
     });
     up.interrupt();
 
-    let objects = home.path().join("objects");
-    fs::rename(directory.join("objects"), &objects).unwrap();
-    fs::remove_dir_all(&directory).unwrap();
-    fs::create_dir(&directory).unwrap();
-    fs::rename(&objects, directory.join("objects")).unwrap();
+    let manual = Manual::with(&[("/srv/tier", directory.to_str().unwrap())]);
+    let key = fs::read(directory.join("mask.key")).unwrap();
+    run(Command::new("find").args(manual.clear_local.and(&[])));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             wait_until("up to name the command", || {
@@ -56,12 +56,13 @@ fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
                     .unwrap()
                     .contains("not recovered yet")
             });
-            lakebed(&["recover", &store, &dir]);
+            lakebed(&manual.recover_local.and(&[]));
         });
         let up = Up::start(&directory, port);
         assert_eq!(up.sql("table t"), "7");
         up.interrupt();
     });
+    assert_eq!(fs::read(directory.join("mask.key")).unwrap(), key);
 
     let mut command = up_command(&directory, port);
     command.arg("--controllers=3");
