@@ -4,8 +4,8 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use lakebed_pgtest::wait_until;
-use lakebed_tests::build_dir;
 use lakebed_tests::deployment::{Deployment, Settings};
+use lakebed_tests::{Compute, build_dir};
 
 use crate::endpoints::{Hosted, value};
 
@@ -137,6 +137,26 @@ fn a_parked_session_or_a_replica_keeps_a_branch_from_expiring_and_an_expiry_can_
     assert!(exists("acme/read"));
     assert_eq!(value(&mut session, "select n from t"), "42");
     assert!(cluster.json(&["branch", "undelete", "acme/unused"])[0]["expires"].is_null());
+}
+
+#[test]
+fn a_purged_parent_has_no_writer_and_no_reader_at_its_head() {
+    let cluster = start("");
+    let mut compute = cluster.compute("acme/main");
+    let id = cluster.json(&["branch", "show", "acme/main"])[0]["timeline"].take();
+    cluster.run(&["branch", "create", "acme/child"]);
+    cluster.run(&["branch", "delete", "acme/main", "--keep-children", "--purge"]);
+    assert!(!compute.sidecar.wait().success() && compute.sidecar.log().contains("was deleted"));
+    cluster.run(&["branch", "rename", "acme/child", "main"]);
+    let by_id = cluster.connect(&format!("acme/{}", id.as_str().unwrap()));
+    let replica = Compute::try_start(
+        &cluster.settings.postgres,
+        &by_id,
+        &cluster.path("refused"),
+        &["--replica"],
+    );
+    let error = replica.expect_err("its pages may be trimmed");
+    assert!(error.contains("was purged"), "{error}");
 }
 
 #[test]

@@ -215,6 +215,14 @@ fn tenants_branches_shards_and_nodes_are_managed_over_http() {
         "1\n'it's' # \\"
     );
     assert_eq!(create("k1", "dev").0, 201, "a deletion frees the key");
+    cluster.run(&["branch", "create", "acme/heir", "--from=back"]);
+    for (status, keep) in [(409, false), (200, true)] {
+        api.expect(
+            status,
+            &format!("DELETE /v1/tenants/acme/branches/back?keep_children={keep}"),
+            Value::Null,
+        );
+    }
     assert_eq!(
         api.get("/v1/cluster")["leader"].to_string(),
         cluster.leader()[1..]

@@ -36,6 +36,8 @@ pub enum AncestryChange {
     },
     /// As [`Change::Purge`], with the end of the grace period that the leader has seen.
     Purge(i64),
+    /// As `Purge`, but its deleted children keep their grace periods.
+    PurgeKeepingChildren(i64),
     /// Detaches a backup, and remembers its parent.
     Flatten,
     /// The shards have removed what follows an LSN.
@@ -221,10 +223,13 @@ impl Ancestry {
                 let tenant = state.tenant_mut(id)?;
                 deletion::remove_name(tenant, &name, purge_unix_micros.unwrap_or_default());
                 if purge_unix_micros.is_none() {
-                    deletion::purge_or_retain(tenant, timeline, self);
+                    deletion::purge_or_retain(tenant, timeline, self, keep_children);
                 }
             }
-            AncestryChange::Purge(seen) => return state.purge_branch((id, timeline), seen, self),
+            AncestryChange::Purge(seen) => return state.purge_branch((id, timeline), seen, self, false),
+            AncestryChange::PurgeKeepingChildren(seen) => {
+                return state.purge_branch((id, timeline), seen, self, true);
+            }
             AncestryChange::Flatten => {
                 let found = state.timeline_mut(id, timeline)?;
                 if found.state != TimelineState::Active || found.parent.is_none() || found.detaching {

@@ -71,7 +71,16 @@ fn missing(rejection: &Rejection, undo: Option<String>) -> Status {
     let Some(undo) = undo else {
         return rejected(rejection);
     };
-    let mut status = Status::not_found(format!("{rejection}; it was deleted, and `{undo}` restores it"));
+    deleted(format!("{rejection}; it was deleted, and `{undo}` restores it"))
+}
+
+/// The safekeepers still accept WAL for a retained timeline, so only this error stops its compute.
+fn purged(rejection: &Rejection) -> Status {
+    deleted(format!("{rejection}; it was purged"))
+}
+
+fn deleted(message: String) -> Status {
+    let mut status = Status::not_found(message);
     status
         .metadata_mut()
         .insert(DELETED, MetadataValue::from_static("1"));
@@ -100,13 +109,17 @@ pub fn branch<'a>(tenant: &'a Tenant, branch: &Name) -> Result<(TimelineId, &'a 
         let hint = tenant
             .find_deleted_branch(branch.as_str())
             .map(|_| format!("lakebed branch undelete {}/{branch}", tenant.name));
-        missing(
-            &Rejection::NoBranch {
-                tenant: tenant.name.clone(),
-                branch: branch.to_string(),
-            },
-            hint,
-        )
+        let rejection = Rejection::NoBranch {
+            tenant: tenant.name.clone(),
+            branch: branch.to_string(),
+        };
+        let had_name = |found: &Timeline| {
+            found.is_retained() && found.deleted.as_ref().is_some_and(|was| was.name == *branch)
+        };
+        match hint {
+            None if tenant.timelines.values().any(had_name) => purged(&rejection),
+            hint => missing(&rejection, hint),
+        }
     })
 }
 
@@ -125,13 +138,14 @@ pub(crate) fn branch_by_any_name<'a>(
                 let undo = found
                     .is_restorable()
                     .then(|| format!("lakebed branch undelete {}/{id}", tenant.name));
-                Err(missing(
-                    &Rejection::NoBranch {
-                        tenant: tenant.name.clone(),
-                        branch: name.to_string(),
-                    },
-                    undo,
-                ))
+                let rejection = Rejection::NoBranch {
+                    tenant: tenant.name.clone(),
+                    branch: name.to_string(),
+                };
+                Err(match found.is_retained() {
+                    true => purged(&rejection),
+                    false => missing(&rejection, undo),
+                })
             }
         }
     })

@@ -172,7 +172,7 @@ impl Leader {
                 (_, Some(id), Command::Change(_)) if tables.is_enabled() => Some(TableChange::Ancestry(
                     due.tenant,
                     id,
-                    AncestryChange::Purge(due.unix_micros),
+                    AncestryChange::PurgeKeepingChildren(due.unix_micros),
                 )),
                 (.., command) => {
                     commands.push(command);

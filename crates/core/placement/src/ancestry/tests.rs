@@ -180,6 +180,30 @@ fn a_purged_parent_stays_up_to_its_last_branch_point_until_its_last_child_is_pur
 }
 
 #[test]
+fn a_purge_that_keeps_children_leaves_a_deleted_child_restorable() {
+    for grace in [None, Some(900)] {
+        let mut world = World::new();
+        world.branch(2, 1, 1500).unwrap();
+        world.branch(3, 2, 2000).unwrap();
+        world.delete(3, Some(5000), false).unwrap();
+        world.delete(2, grace, true).unwrap();
+        world
+            .ancestry(2, AncestryChange::PurgeKeepingChildren(900))
+            .unwrap();
+        assert_eq!(world.untrimmed(), [(2, 2000)]);
+        world.undelete(3).unwrap();
+        world.delete(3, None, true).unwrap();
+        world
+            .ancestry(2, AncestryChange::PurgeKeepingChildren(0))
+            .unwrap();
+        assert_eq!(
+            world.tenant().timelines[&timeline_id(2)].state,
+            TimelineState::Deleting
+        );
+    }
+}
+
+#[test]
 fn no_sequence_of_commands_takes_another_branch_or_reads_what_is_trimmed() {
     let mut trims = 0;
     for mut seed in 0..100u64 {

@@ -100,7 +100,9 @@ impl State {
         match timeline {
             None if tenant.purge_unix_micros == Some(seen_unix_micros) => self.delete_tenant(id),
             None => Ok(Outcome::Unchanged),
-            Some(timeline) => self.purge_branch((id, timeline), seen_unix_micros, &Ancestry::default()),
+            Some(timeline) => {
+                self.purge_branch((id, timeline), seen_unix_micros, &Ancestry::default(), false)
+            }
         }
     }
 
@@ -110,6 +112,7 @@ impl State {
         (id, timeline): (TenantId, TimelineId),
         seen_unix_micros: i64,
         ancestry: &Ancestry,
+        keep_children: bool,
     ) -> Applied {
         self.tenant_mut(id)?;
         let tenant = &self.tenants[&id];
@@ -123,7 +126,7 @@ impl State {
                         && !ancestry.last_branch_points(self, tenant).contains_key(&timeline))
         });
         if is_due {
-            purge_or_retain(self.tenant_mut(id)?, timeline, ancestry);
+            purge_or_retain(self.tenant_mut(id)?, timeline, ancestry, keep_children);
         }
         Ok(super::changed(is_due))
     }
@@ -142,9 +145,15 @@ pub(crate) fn remove_name(tenant: &mut Tenant, name: &Name, purge_unix_micros: i
     }
 }
 
-/// Purges a deleted branch. Its timeline stays if a live branch descends from it.
-pub(crate) fn purge_or_retain(tenant: &mut Tenant, id: TimelineId, ancestry: &Ancestry) {
-    if !ancestry.needed(tenant).contains(&id) {
+/// Purges a deleted branch. Its timeline stays if a live branch descends from it, or with `keep_children` a deleted one.
+pub(crate) fn purge_or_retain(tenant: &mut Tenant, id: TimelineId, ancestry: &Ancestry, keep_children: bool) {
+    let stays = match keep_children {
+        true => tenant.timelines.iter().any(|(child, found)| {
+            found.state != TimelineState::Deleting && ancestry.parent(*child, found) == Some(id)
+        }),
+        false => ancestry.needed(tenant).contains(&id),
+    };
+    if !stays {
         purge_subtree(tenant, id);
     } else if let Some(timeline) = tenant.timelines.get_mut(&id)
         && let Some(deleted) = &mut timeline.deleted

@@ -74,6 +74,8 @@ async fn find(mut named: Named, mut target: Target) -> anyhow::Result<Position> 
             }
             (target, holder) = (Target::Lsn(Lsn(resolved.lsn)), Some(timeline));
         }
+    } else if named.name.parse::<TimelineId>().is_ok() {
+        check_not_purged(&named).await?;
     }
     // An ancestor's history counts only up to the start of the branch that descends from it.
     let mut limit = Lsn::MAX;
@@ -138,6 +140,24 @@ async fn find(mut named: Named, mut target: Target) -> anyhow::Result<Position> 
             began,
         });
     }
+}
+
+/// The ID of a purged timeline still resolves, for its children's history, but its later page versions may be gone.
+async fn check_not_purged(by_id: &Named) -> anyhow::Result<()> {
+    let (branch, info) = by_id.first_answer_as(true).await?;
+    // It is whole if it is in its grace period, or still has its name.
+    if info.purge_unix_micros == 0 {
+        let by_name = Named {
+            name: info.name,
+            ..by_id.clone()
+        };
+        ensure!(
+            by_name.first_answer_as(true).await?.0.timeline == branch.timeline,
+            "timeline {} was purged; read its history through a branch that descends from it",
+            branch.timeline
+        );
+    }
+    Ok(())
 }
 
 /// Whether a branch has another Postgres cluster than its parent.

@@ -34,7 +34,8 @@ pub(super) async fn advance(
                 log.propose_table(TableChange::Ancestry(
                     tenant,
                     timeline,
-                    AncestryChange::Purge(due.unix_micros),
+                    // Its last live child may have been deleted since this became due.
+                    AncestryChange::PurgeKeepingChildren(due.unix_micros),
                 ))
                 .await?
             }

@@ -136,6 +136,7 @@ pub async fn delete(
             },
         };
         let change = match &known.deleted {
+            Some(deleted) if keep_children => AncestryChange::PurgeKeepingChildren(deleted.purge_unix_micros),
             Some(deleted) => AncestryChange::Purge(deleted.purge_unix_micros),
             None => AncestryChange::Delete {
                 name: wire::name(&request.name)?,

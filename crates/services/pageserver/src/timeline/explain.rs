@@ -140,7 +140,7 @@ pub(super) fn explain(reader: &Reader, key: &PageKey, lsn: Lsn) -> Result<Explai
         page: reconstruct::zeros(),
         took: Duration::ZERO,
     };
-    reader.if_kept(lsn, || explain_life(reader, key, lsn, &mut explained))?;
+    reader.if_pages_kept(lsn, || explain_life(reader, key, lsn, &mut explained))?;
     explained.took = begin.elapsed();
     Ok(explained)
 }

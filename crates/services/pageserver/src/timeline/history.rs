@@ -314,6 +314,14 @@ impl Retention {
         Ok(())
     }
 
+    /// Fails if a trim may have removed page versions that `lsn` needs.
+    pub fn check_untrimmed(&self, lsn: Lsn) -> Result<(), TimelineError> {
+        match self.read().trim.is_some_and(|end| lsn > end) {
+            true => Err(TimelineError::Deleted(self.common.identity.timeline)),
+            false => Ok(()),
+        }
+    }
+
     pub fn watch_committed_horizon(&self) -> watch::Receiver<Lsn> {
         self.committed_horizon.subscribe()
     }

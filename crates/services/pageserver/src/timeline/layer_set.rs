@@ -399,9 +399,7 @@ impl LayerSet {
             return Ok(());
         }
         self.retention.check_kept(lsn)?;
-        if self.trim().is_some_and(|end| lsn > end) {
-            return Err(TimelineError::Deleted(self.common.identity.timeline));
-        }
+        self.retention.check_untrimmed(lsn)?;
         let mut header = manifests.header().clone();
         header.branches.insert(branch, lsn);
         self.store_branches(&mut manifests, header).await

@@ -211,6 +211,17 @@ impl Reader {
         read
     }
 
+    /// As [`if_kept`](Self::if_kept), and refuses trimmed LSNs, at which a reader whose lease has lapsed would get outdated pages.
+    pub fn if_pages_kept<T>(
+        &self,
+        lsn: Lsn,
+        read: impl FnOnce() -> Result<T, TimelineError>,
+    ) -> Result<T, TimelineError> {
+        let read = self.if_kept(lsn, read);
+        self.retention.check_untrimmed(lsn)?;
+        read
+    }
+
     pub fn page_with(
         &self,
         cache: &PageCache,
@@ -218,7 +229,7 @@ impl Reader {
         lsn: Lsn,
     ) -> Result<(Bytes, Cost), TimelineError> {
         let mut built = None;
-        self.if_kept(lsn, || {
+        self.if_pages_kept(lsn, || {
             self.build_pages(cache, std::slice::from_ref(key), lsn, |page| built = Some(page));
             Ok(())
         })?;
@@ -235,7 +246,7 @@ impl Reader {
         lsn: Lsn,
     ) -> Vec<Result<(Bytes, Cost), TimelineError>> {
         let mut pages = Vec::with_capacity(keys.len());
-        let kept = self.if_kept(lsn, || {
+        let kept = self.if_pages_kept(lsn, || {
             self.build_pages(cache, keys, lsn, |page| pages.push(page));
             Ok(())
         });
@@ -399,7 +410,7 @@ impl Reader {
     pub fn page_and_cost(&self, key: &PageKey, lsn: Lsn) -> Result<(Box<PageBytes>, Cost), TimelineError> {
         self.check_shard(key)?;
         let mut cost = Cost::default();
-        let page = self.if_kept(lsn, || self.page_of_life(key, lsn, &mut cost))?;
+        let page = self.if_pages_kept(lsn, || self.page_of_life(key, lsn, &mut cost))?;
         Ok((page, cost))
     }
 

@@ -388,3 +388,11 @@ fn a_recovery_keeps_jobs_and_skips_the_ids_that_its_backup_may_lack() {
     assert_eq!(*job(&state), before);
     assert!(state.find_job("k").unwrap().1.id > 1 << 32);
 }
+
+#[test]
+fn a_job_keeps_only_its_own_branch_from_expiring() {
+    let mut state = with_dev();
+    run(&mut state, create("j", export("public.t"))).unwrap();
+    let has_work = |id| crate::expiry::has_work(&state, &Default::default(), timeline_id(id));
+    assert_eq!([1, 2].map(has_work), [false, true]);
+}

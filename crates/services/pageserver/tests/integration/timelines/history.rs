@@ -228,6 +228,8 @@ async fn a_trim_removes_what_follows_the_last_branch_point_and_nothing_else() {
         parent.compact().await.unwrap();
         assert!(parent.trim(lsns[last]).await.unwrap());
         assert!(parent.lease(lsns[ROUNDS - 1], "late").is_err());
+        let outdated = parent.page(&PageKey::Rel { rel: REL, block: 0 }, lsns[ROUNDS - 1]);
+        assert!(matches!(outdated, Err(TimelineError::Deleted(_))));
         assert!(
             parent
                 .add_branch(TimelineId([9; 16]), lsns[ROUNDS - 1])
