@@ -76,10 +76,23 @@ pub async fn entry_of(client: &ClientArgs, branch: &v1::BranchInfo) -> anyhow::R
     Ok(lakebed_controller::ancestry::of(resolved.map_err(told)?))
 }
 
-/// The branch that a reset would take, or else the physical parent.
-pub async fn source_of(client: &ClientArgs, branch: &v1::BranchInfo) -> anyhow::Result<String> {
-    let source = Some(entry_of(client, branch).await?.source).filter(|source| !source.is_empty());
-    Ok(source.unwrap_or_else(|| branch.parent_name.clone()))
+/// The branch that a reset would take, or else the physical parent. None if that is deleted: another branch may have its name.
+pub async fn source_of(client: &ClientArgs, branch: &v1::BranchInfo) -> anyhow::Result<Option<String>> {
+    let source = entry_of(client, branch).await?.source;
+    if !source.is_empty() {
+        return Ok(Some(source));
+    }
+    let request = v1::ResolveBranchRequest {
+        tenant: branch.tenant_name.clone(),
+        branch: branch.parent_name.clone(),
+        read_only: true,
+    };
+    let named = match controller(client).await?.1.resolve_branch(request).await {
+        Err(status) if status.code() == tonic::Code::NotFound => return Ok(None),
+        resolved => resolved.map_err(told)?.into_inner(),
+    };
+    let is_parent = named.timeline.is_some_and(|ids| ids.timeline == branch.parent);
+    Ok(is_parent.then_some(named.name))
 }
 
 /// A branch's restores, resets and upgrades, newest first. A leader of an earlier release reports none.

@@ -73,12 +73,16 @@ pub async fn run(args: DiffArgs, as_json: bool) -> anyhow::Result<()> {
 async fn compare(args: DiffArgs, as_json: bool) -> anyhow::Result<bool> {
     let branch = resolve(&args.client, &args.branch).await?;
     let other = match args.other {
-        Some(other) => other,
-        None if branch.parent_name.is_empty() => bail!(
+        None if !branch.parent_name.is_empty() => {
+            super::branch_tree::source_of(&args.client, &branch).await?
+        }
+        other => other,
+    };
+    let Some(other) = other else {
+        bail!(
             "{0} has no parent: name the branch to compare it with, as in `lakebed branch diff {0} OTHER`",
             args.branch
-        ),
-        None => super::branch_tree::source_of(&args.client, &branch).await?,
+        );
     };
     let other = match args.branch.split_once('/') {
         Some((tenant, _)) if !other.contains('/') => format!("{tenant}/{other}"),

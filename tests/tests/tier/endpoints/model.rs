@@ -208,6 +208,11 @@ fn every_name_has_the_rows_that_its_clients_saw() {
             assert_eq!(model.read(at, then), Ok(()), "{} at {then:?}", branch.name);
         }
     }
+    wait_until("those reads to leave no branch", || {
+        !model
+            .run("branch list --tenant=acme --deleted")
+            .contains("-past-")
+    });
 
     // As history expires, a time gives the right rows until it is refused.
     let then = model.branches[0].past.pop().unwrap();

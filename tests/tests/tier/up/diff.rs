@@ -87,8 +87,14 @@ fn compare(postgres: &Installation) {
     assert_eq!(summary.collect::<Vec<_>>(), expected);
     assert_eq!(status, 1);
 
+    // Another branch takes the name of a deleted parent.
+    lakebed(&["branch", "create", "gone", &dir]);
+    lakebed(&["branch", "create", "orphan", "--from=gone", &dir]);
+    lakebed(&["branch", "delete", "gone", "--keep-children", &dir]);
+    lakebed(&["branch", "create", "gone", &dir]);
     for (arguments, code, message) in [
         (&["main"][..], 1, "main has no parent"),
+        (&["orphan"], 1, "orphan has no parent"),
         (&["dev", "nowhere", "--exit-code"], 2, "nowhere"),
         (&["dev", "--database=template0"], 1, "that allows connections"),
         (&["dev", "--pg-bin=/nowhere"], 1, "cannot run /nowhere/pg_dump"),

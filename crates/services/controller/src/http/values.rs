@@ -138,7 +138,7 @@ pub(super) enum Point {
 
 /// Serde would report an enum with two keys as invalid JSON.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "an object with `time` or `lsn`")]
 struct PointFields {
     lsn: Option<String>,
     time: Option<String>,

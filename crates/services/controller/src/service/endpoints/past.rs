@@ -14,7 +14,7 @@ use crate::service::branches::expires;
 use crate::service::{BranchPoints, Log, Result, Views, random_id};
 use crate::wire;
 
-/// The TTL and the grace period of a branch that is created for a temporary endpoint.
+/// The TTL of a branch that is created for a temporary endpoint.
 const TTL_SECONDS: u64 = 600;
 
 /// The timeline that holds the point. A deleted one or a snapshot can have no endpoint, so a branch is created there instead.
@@ -83,7 +83,8 @@ fn temporary_suffix(timeline: TimelineId) -> String {
     format!("-past-{:.12}", timeline.to_string())
 }
 
-/// The deletion of a branch that exists only for this temporary endpoint. It can be undone, in case a user has adopted the branch.
+/// The deletion of a branch that exists only for this temporary endpoint. It is purged at once, or it would keep
+/// its point readable after the purge of its parent.
 pub(super) fn release(state: &State, endpoint: &str) -> Option<Change> {
     let found = state.find_endpoint(endpoint).filter(is_temporary)?;
     let ((tenant, owner), (timeline, host)) = (found.tenant, found.timeline);
@@ -95,7 +96,7 @@ pub(super) fn release(state: &State, endpoint: &str) -> Option<Change> {
         Change::SoftDeleteBranch {
             tenant,
             timeline,
-            purge_unix_micros: expires(TTL_SECONDS)?,
+            purge_unix_micros: state.clock_unix_micros,
         },
     )
 }
