@@ -115,6 +115,24 @@ fn manifest_5() {
 }
 
 #[test]
+fn manifest_6() {
+    let trimmed = manifests("manifest-6").remove(0);
+    assert_eq!(trimmed.format, manifest::TRIM_FORMAT);
+    assert_eq!(trimmed.map.trimmed(), Some(trimmed.consistent));
+    golden(
+        "manifest-6/0000000000000001-0000000000000001",
+        &lakebed_storage_format::manifest::encode("", &trimmed).unwrap(),
+    );
+    let mut lower = trimmed.clone();
+    std::sync::Arc::make_mut(&mut lower.map).mark_trimmed(trimmed.start);
+    assert_eq!(
+        manifest::change::Change::between(&trimmed, &lower),
+        None,
+        "a difference cannot express it"
+    );
+}
+
+#[test]
 fn controller_commands_3() {
     let lines = String::from_utf8(read("controller-commands-3.jsonl")).unwrap();
     assert_eq!(lines.lines().count(), 32);

@@ -67,6 +67,9 @@ pub struct LayerMap {
     /// See [`Merged::superseded`]; of layers that were made before this was noted there is none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     superseded: BTreeMap<LayerId, Superseded>,
+    /// See [`LayerMap::trimmed`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    trimmed: Option<Lsn>,
 }
 
 /// Pages next to each other.
@@ -194,6 +197,7 @@ impl Default for LayerMap {
             partitions: vec![all],
             catalogue: Vec::new(),
             copied: None,
+            trimmed: None,
             superseded: BTreeMap::new(),
         }
     }
@@ -336,6 +340,16 @@ impl LayerMap {
         self
     }
 
+    /// The LSN after which page versions may have been removed, so that later reads would be wrong.
+    pub fn trimmed(&self) -> Option<Lsn> {
+        self.trimmed
+    }
+
+    /// Lowers [`LayerMap::trimmed`] to `lsn`.
+    pub fn mark_trimmed(&mut self, lsn: Lsn) {
+        self.trimmed = Some(lsn.min(self.trimmed.unwrap_or(Lsn::MAX)));
+    }
+
     /// The same map with other IDs for its layers.
     ///
     /// # Errors
@@ -347,6 +361,7 @@ impl LayerMap {
             partitions,
             catalogue,
             copied: _,
+            trimmed: _,
             superseded,
         } = &mut self;
         for (old, desc) in std::mem::take(layers) {

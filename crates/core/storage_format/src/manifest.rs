@@ -20,9 +20,11 @@ use change::Change;
 
 /// The format that this version usually writes. 3: leases; 4: differences.
 pub const FORMAT: u32 = 4;
-/// The format of a branch with a newer Postgres version than its parent, and the newest that this version reads. It has the
+/// The format of a branch with a newer Postgres version than its parent. It has the
 /// fields of format 4, whose readers would replay the parent's records as the wrong version.
 pub const UPGRADE_FORMAT: u32 = 5;
+/// The format of a timeline whose map is [trimmed](LayerMap::trimmed), and the newest that this version reads.
+pub const TRIM_FORMAT: u32 = 6;
 /// Oldest format that this version reads.
 const OLDEST_FORMAT: u32 = 2;
 
@@ -63,7 +65,7 @@ pub struct Gone {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// [`FORMAT`] or [`UPGRADE_FORMAT`].
+    /// [`FORMAT`], [`UPGRADE_FORMAT`] or [`TRIM_FORMAT`].
     pub format: u32,
     /// Whose WAL it is.
     pub cluster: Cluster,
@@ -269,9 +271,9 @@ pub fn parse(path: &str, bytes: &[u8]) -> Result<Object, FormatError> {
     }
     let OnlyFormat { format, follows } =
         serde_json::from_slice(json).map_err(|error| damaged(error.to_string()))?;
-    if format > UPGRADE_FORMAT {
+    if format > TRIM_FORMAT {
         return Err(damaged(format!(
-            "it has format {format}; this version reads {UPGRADE_FORMAT}. Use a newer lakebed"
+            "it has format {format}; this version reads {TRIM_FORMAT}. Use a newer lakebed"
         )));
     }
     if format < OLDEST_FORMAT {

@@ -9,15 +9,18 @@
 //! | 2 | health in heartbeats, controller state format 4, folded term histories |
 //! | 3 | objects in epochs; in use from the first recovery that moves any |
 //! | 4 | branches of another Postgres version; in use while one exists |
+//! | 5 | manifests of trimmed timelines, which the leader asks for once all nodes speak it |
 
 /// The newest version that this program speaks.
-pub const PROTOCOL: u32 = 4;
+pub const PROTOCOL: u32 = 5;
 /// The version that introduced controller state format 4.
 pub const CLUSTER_PROTOCOL: u32 = 2;
 /// The version that introduced epochs in object storage.
 pub const EPOCH_PROTOCOL: u32 = 3;
 /// The version that introduced branches of another Postgres version.
 pub const BRANCH_VERSION_PROTOCOL: u32 = 4;
+/// The version that introduced trimmed timelines.
+pub const TRIM_PROTOCOL: u32 = 5;
 /// The oldest.
 pub const OLDEST_PROTOCOL: u32 = 1;
 

@@ -427,6 +427,7 @@ fn restored_history(identity: &Identity, manifest: &Manifest, storage: &Storage)
         manifest.leases.clone(),
         quiet_until,
     )
+    .with_trim(manifest.map.trimmed())
 }
 
 /// A memtable without a limit of its own, because it cannot end in the middle of a batch. Ingest limits its size.

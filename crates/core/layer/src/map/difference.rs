@@ -139,6 +139,7 @@ impl LayerMap {
             partitions: partitions.into_values().collect(),
             catalogue: change.catalogue,
             copied: self.copied,
+            trimmed: self.trimmed,
             superseded: self.superseded,
         };
         next.check()?;

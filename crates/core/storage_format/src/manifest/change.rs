@@ -37,7 +37,7 @@ impl Change {
     /// From `before` to `after`. `None`: they differ in what seldom changes, as when a branch is detached.
     pub fn between(before: &Manifest, after: &Manifest) -> Option<Change> {
         let fixed = |m: &Manifest| (m.format, m.cluster, m.parent, m.start, m.consistent, m.based);
-        if fixed(before) != fixed(after) {
+        if fixed(before) != fixed(after) || before.map.trimmed() != after.map.trimmed() {
             return None;
         }
         let ids = |gone: &[Gone]| gone.iter().map(|gone| gone.layer).collect::<BTreeSet<_>>();

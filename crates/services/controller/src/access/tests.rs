@@ -76,12 +76,13 @@ async fn rpcs_keep_their_rules() {
         include_str!("../../../../../proto/branches.proto"),
         include_str!("../../../../../proto/operations.proto"),
         include_str!("../../../../../proto/history.proto"),
+        include_str!("../../../../../proto/deletion.proto"),
     ];
     for line in schemas.into_iter().flat_map(str::lines) {
         match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
             ["service", name, ..] => service = name,
-            // Agents serve the steps of an upgrade.
-            ["rpc", method, ..] if service != "UpgradeSteps" => {
+            // Agents serve the steps of an upgrade, and pageservers the trims.
+            ["rpc", method, ..] if !["UpgradeSteps", "TimelineTrims"].contains(&service) => {
                 let path = format!("/lakebed.v1.{service}/{method}");
                 let rule = rule(&path).expect(method);
                 let forwarding = Rpc::from_path(&path).unwrap().forwarding();

@@ -11,6 +11,7 @@ use lakebed_placement::recovery::aftermath;
 use lakebed_placement::replicated::TableChange;
 use lakebed_proto::v1::timeline_trims_client::TimelineTrimsClient;
 use lakebed_proto::{convert, v1};
+use lakebed_transport::version::TRIM_PROTOCOL;
 use lakebed_types::{Lsn, TenantId, TimelineId};
 
 use crate::controller::Controller;
@@ -55,6 +56,10 @@ pub(super) async fn run(controller: Arc<Controller>) {
                     "cannot detach a deeply nested backup; retrying"
                 );
             }
+        }
+        // A shard may move to any pageserver, which must then read its manifest.
+        if controller.decide(|core, state| !core.nodes.older_than(state, TRIM_PROTOCOL).is_empty()) {
+            continue;
         }
         // A recovery from an earlier backup would bring the branch back without its pages.
         if untrimmed.is_empty() || !controller.is_irrevocable().await {

@@ -20,7 +20,8 @@ use bytes::Bytes;
 use lakebed_blobstore::{BlobError, BlobStore, Listed, paths};
 use lakebed_storage_format::manifest::{self as format, FormatError, encode, lost};
 pub use lakebed_storage_format::manifest::{
-    Cluster, FORMAT, Gone, KeptLease, Manifest, Object, Parent, UPGRADE_FORMAT, Version, change, is_fence,
+    Cluster, FORMAT, Gone, KeptLease, Manifest, Object, Parent, TRIM_FORMAT, UPGRADE_FORMAT, Version, change,
+    is_fence,
 };
 use lakebed_types::{Generation, ShardIdentity, TenantId, TimelineId};
 

@@ -565,8 +565,7 @@ impl Timeline {
         self.detacher.detach();
     }
 
-    /// Has the compaction task remove the page versions after `lsn`, and returns whether it has. No manifest records this, so
-    /// the caller must ensure that no later LSN is ever read again.
+    /// Has the compaction task remove the page versions after `lsn`, and returns whether it has. Later LSNs are then refused.
     pub async fn trim(self: &Arc<Self>, lsn: Lsn) -> Result<bool, TimelineError> {
         self.ensure_claimed().await?;
         self.flush().await?;

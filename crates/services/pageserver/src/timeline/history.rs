@@ -90,6 +90,10 @@ impl History {
         }
     }
 
+    pub fn with_trim(self, trim: Option<Lsn>) -> History {
+        History { trim, ..self }
+    }
+
     pub fn set_branches(&mut self, branches: BTreeMap<TimelineId, Lsn>) {
         self.pending_branches
             .retain(|branch, _| !branches.contains_key(branch));

@@ -354,7 +354,11 @@ impl LayerSet {
                         manifests.uploaded(id);
                     }
                 }
-                Durable::Commit(map) => {
+                Durable::Commit(mut map) => {
+                    // The manifest that drops page versions also says so, for every later owner.
+                    if let Some(lsn) = self.trim() {
+                        map.mark_trimmed(lsn);
+                    }
                     let map = Arc::from(map);
                     self.store(manifests, header.clone(), &map, &removed).await?;
                     // Nothing may fail from here on: what the manifest calls gone must not be named again.

@@ -363,7 +363,7 @@ impl ManifestWriter {
             log.end();
         }
         let manifest = Manifest {
-            format: self.format,
+            format: map.trimmed().map_or(self.format, |_| manifest::TRIM_FORMAT),
             cluster: identity.cluster,
             parent: header.parent,
             start: identity.start,

@@ -183,7 +183,8 @@ fn the_other_tables_keep_their_bytes() {
         lines.extend([command, serde_json::to_vec(&whole.tables.rows).unwrap()]);
     };
     for (name, id) in [("old", 2), ("dev", 3)] {
-        let new = NewBranch::new(branch(name, id, id - 1, 2000), main_of(1));
+        let mut new = NewBranch::new(branch(name, id, id - 1, 2000), main_of(1));
+        new.omits_endpoint = id == 2;
         apply(&mut whole, TableChange::Branch(Box::new(new)));
         make_ready(&mut whole.state, id);
     }
@@ -199,7 +200,7 @@ fn the_other_tables_keep_their_bytes() {
     for change in [
         AncestryChange::Flatten,
         delete,
-        AncestryChange::Purge(50),
+        AncestryChange::PurgeKeepingChildren(50),
         trimmed,
     ] {
         apply(&mut whole, TableChange::Ancestry(tenant, old, change));
@@ -218,5 +219,9 @@ fn the_other_tables_keep_their_bytes() {
         purge_unix_micros: 900,
     };
     apply(&mut whole, TableChange::Expiry(tenant, dev, complete));
+    apply(
+        &mut whole,
+        TableChange::Ancestry(tenant, dev, AncestryChange::Purge(900)),
+    );
     golden("controller-tables-9.jsonl", lines.into_iter());
 }

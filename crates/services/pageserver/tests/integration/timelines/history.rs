@@ -239,6 +239,8 @@ async fn a_trim_removes_what_follows_the_last_branch_point_and_nothing_else() {
         same(&early, &expected, &lsns[1..2]);
         same(&late, &expected, &lsns[last..=last]);
         let moved = taken_over(&parent, &store, place("d")).await;
+        let outdated = moved.page(&PageKey::Rel { rel: REL, block: 0 }, lsns[ROUNDS - 1]);
+        assert!(matches!(outdated, Err(TimelineError::Deleted(_))));
         moved.compact().await.unwrap();
         assert!(moved.trim(lsns[last]).await.unwrap());
         moved.control(moved.last_record()).expect("ingest can start");
