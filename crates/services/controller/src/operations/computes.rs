@@ -18,7 +18,7 @@ use crate::controller::Controller;
 use crate::in_use::Members;
 use crate::leader::maintenance::yield_to_compute;
 use crate::service::agent_calls::has_agent;
-use crate::service::endpoints::{CONTROL_TIMEOUT, control_endpoint, get_endpoint};
+use crate::service::endpoints::{CONTROL_TIMEOUT, control_endpoint, current_status};
 use crate::service::{AgentCalls, Log, Result, Views};
 use crate::wire;
 
@@ -34,7 +34,12 @@ pub(super) async fn pause(controller: &Controller, branch: &BranchRef, pause: &m
         return Ok(Primary::Suspended);
     };
     let calls = AgentCalls::of(controller);
-    let info = get_endpoint(Views::of(controller), calls, name.as_str()).await?;
+    let info = Views::of(controller).endpoint_info(name.as_str()).await?;
+    // A stalled Postgres delays the answer, and the last heartbeat may precede its start. A needless start costs less than a missed one.
+    let status = current_status(calls, &info).await;
+    let may_run = status.map_or(has_agent(&info), |status| {
+        status.state() == EndpointState::Running
+    });
     let request = v1::EndpointRef {
         name: info.name.clone(),
     };
@@ -52,10 +57,10 @@ pub(super) async fn pause(controller: &Controller, branch: &BranchRef, pause: &m
             result => result?,
         };
     }
-    Ok(match info.status.unwrap_or_default().state() {
-        _ if pause.is_some() => Primary::Pinned,
-        EndpointState::Running => Primary::Running,
-        _ => Primary::Suspended,
+    Ok(match pause {
+        Some(_) => Primary::Pinned,
+        None if may_run => Primary::Running,
+        None => Primary::Suspended,
     })
 }
 

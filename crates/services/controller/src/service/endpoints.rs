@@ -128,13 +128,17 @@ pub async fn create_endpoint(
 /// With the agent's current status, which may be newer than its last heartbeat.
 pub async fn get_endpoint(views: Views<'_>, calls: AgentCalls<'_>, name: &str) -> Result<v1::EndpointInfo> {
     let mut info = views.endpoint_info(name).await?;
-    let report = Action::Run(EndpointAction::Unspecified.into());
-    if has_agent(&info)
-        && let Ok(status) = calls.tell(&info, report, STATUS_TIMEOUT).await
-    {
-        info.status = Some(status);
-    }
+    info.status = current_status(calls, &info).await.or(info.status);
     Ok(info)
+}
+
+/// `None` if the endpoint has no agent, or that does not answer in time.
+pub async fn current_status(calls: AgentCalls<'_>, info: &v1::EndpointInfo) -> Option<v1::EndpointStatus> {
+    if !has_agent(info) {
+        return None;
+    }
+    let report = Action::Run(EndpointAction::Unspecified.into());
+    calls.tell(info, report, STATUS_TIMEOUT).await.ok()
 }
 
 pub async fn list_endpoints(
