@@ -14,6 +14,7 @@
 //! * A read [`replica`] publishes no WAL and cannot be promoted.
 //! * A compute with a [`user`] ID of its own has a Unix socket in place of its [`loopback`] port.
 //! * The [`programs`] that Postgres executes cannot open managed files.
+//! * [`locales`] that have changed since the start cannot be loaded.
 //! * Everything else goes through untouched, and without `LAKEBED_SHM` in the environment everything does.
 //!
 //! With or without a tier, it also reports the state of each [`session`] to the gateway.
@@ -38,6 +39,7 @@ mod interrupt;
 mod iov;
 mod libraries;
 mod listing;
+mod locales;
 mod log;
 mod loopback;
 mod new_relations;

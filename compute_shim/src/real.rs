@@ -35,6 +35,8 @@ real! {
     setsockopt: fn(c_int, c_int, c_int, *const c_void, libc::socklen_t) -> c_int;
     getpwuid: fn(libc::uid_t) -> *mut libc::passwd;
     getpwuid_r: fn(libc::uid_t, *mut libc::passwd, *mut c_char, size_t, *mut *mut libc::passwd) -> c_int;
+    newlocale: fn(c_int, *const c_char, libc::locale_t) -> libc::locale_t;
+    setlocale: fn(c_int, *const c_char) -> *mut c_char;
     open: fn(*const c_char, c_int; ...) -> c_int;
     openat: fn(c_int, *const c_char, c_int; ...) -> c_int;
     fopen: fn(*const c_char, *const c_char) -> *mut FILE;

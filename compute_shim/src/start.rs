@@ -66,6 +66,7 @@ extern "C" fn start() {
         return;
     }
     crate::user::install();
+    crate::locales::install();
     if crate::loopback::install().is_none() {
         refuse("LAKEBED_LOOPBACK is not the path of a Postgres socket");
     }

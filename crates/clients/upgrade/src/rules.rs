@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use lakebed_catalog::{Change, Collation, DEFAULT_COLLATION, Provider};
-use lakebed_pghost::platform::{C_UTF8, ORDERING, Record};
+use lakebed_pghost::platform::{C_UTF8, Record, is_ordering};
 use lakebed_survey::{change_of, component};
 use lakebed_types::PgVersion;
 
@@ -16,9 +16,15 @@ pub(crate) struct Rules {
 
 impl Rules {
     pub fn new((old, written): (PgVersion, &Record), (new, host): (PgVersion, &Record)) -> Rules {
-        let differs = |name: &&str| written.components.get(*name) != host.components.get(*name);
+        let differs = |name: &&String| {
+            is_ordering(name)
+                && host
+                    .components
+                    .get(*name)
+                    .is_some_and(|own| *own != written.components[*name])
+        };
         let mut replaced = written.suspect.clone();
-        replaced.extend(ORDERING.into_iter().filter(differs).map(str::to_owned));
+        replaced.extend(written.components.keys().filter(differs).cloned());
         Rules { old, new, replaced }
     }
 

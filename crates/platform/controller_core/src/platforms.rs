@@ -24,6 +24,8 @@ const PIN_TIME: Duration = Duration::from_secs(10);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_ANCESTORS: usize = 16;
 const MAX_LISTED_AGENTS: usize = 16;
+/// The version of a component that a host does not have.
+const ABSENT: &str = "none";
 /// Every new tenant needs these, so they alone are worth no row while all agents have them.
 const COMMON: [&str; 2] = ["architecture", "C.UTF-8"];
 
@@ -58,7 +60,7 @@ fn lack(host: &Host, needs: &Needs) -> Option<String> {
     let (name, needed) = needs
         .components
         .iter()
-        .find(|(name, needed)| has.get(*name) != Some(needed))?;
+        .find(|(name, needed)| has.get(*name).map_or(ABSENT, String::as_str) != *needed)?;
     Some(match has.get(name) {
         Some(version) => format!("the branch needs {name} {needed}, and the agent has {version}"),
         None => format!("it lacks the {name}"),

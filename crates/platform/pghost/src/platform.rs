@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context;
+use lakebed_locales::Locales;
 pub use record::{RECORD_FILE, Record};
 
 use crate::programs::major_of;
@@ -26,16 +27,26 @@ pub const GLIBC: &str = "glibc";
 pub const C_UTF8: &str = "C.UTF-8";
 /// Provides the collations of ICU.
 pub const ICU: &str = "ICU";
-/// The components that decide the order of an index. Every host has a version of each.
+/// With the locales, these components decide the order of an index. Every host has a version of each.
 pub const ORDERING: [&str; 4] = [ARCHITECTURE, GLIBC, C_UTF8, ICU];
 /// The version of an extension's library.
 pub const INSTALLED: &str = "installed";
 /// The version of a component that a host lacks.
 pub const ABSENT: &str = "none";
 
+const LOADED: &str = "calling init: ";
+
 /// The component for a library in `$libdir`.
 pub fn library(file: &str) -> String {
     format!("library {}", file.strip_suffix(".so").unwrap_or(file))
+}
+
+/// Starts the component for the rules of an installed libc locale.
+pub const LOCALE: &str = "locale ";
+
+/// Whether a component decides the order of indexes.
+pub fn is_ordering(component: &str) -> bool {
+    ORDERING.contains(&component) || component.starts_with(LOCALE)
 }
 
 /// The platform of one installation of Postgres.
@@ -46,6 +57,8 @@ pub struct Host {
     pub major: u32,
     /// What it has.
     pub components: Components,
+    /// Also among the components.
+    pub locales: Locales,
     /// The files that the versions were taken from.
     sources: Vec<(PathBuf, Option<Identity>)>,
     library_directory: Option<(PathBuf, Option<Identity>)>,
@@ -74,15 +87,20 @@ impl Host {
             .output()
             .with_context(failed)?;
         let trace = String::from_utf8_lossy(&output.stderr);
-        // The last one, because a wrapper script comes first.
-        let traced = |event: &str, name: &str| {
-            let paths = trace
+        // The last one first, because a wrapper script precedes Postgres.
+        let traced = |event: &'static str| {
+            trace
                 .lines()
-                .filter_map(|line| Some(Path::new(line.split_once(event)?.1)));
-            paths.rev().find(|path| file_name(path).starts_with(name))
+                .rev()
+                .filter_map(move |line| Some(Path::new(line.split_once(event)?.1)))
         };
-        let [linker, libc, icu] = ["ld-", "libc.so", "libicui18n"].map(|name| traced("calling init: ", name));
-        let server = traced("initialize program: ", "postgres").unwrap_or(&program);
+        let named = |event, name| traced(event).find(|path| file_name(path).starts_with(name));
+        let [linker, libc, icu] = ["ld-", "libc.so", "libicui18n"].map(|name| named(LOADED, name));
+        let server = named("initialize program: ", "postgres").unwrap_or(&program);
+        let icu = match icu {
+            Some(_) => icu,
+            None => icu::search(server, traced(LOADED)).with_context(failed)?,
+        };
         let watched = |path: &Path| (path.to_owned(), identity(path));
         let sources = [Some(server), libc, icu]
             .into_iter()
@@ -92,7 +110,8 @@ impl Host {
         let glibc = libc
             .and_then(|libc| glibc_version(linker, libc))
             .with_context(failed)?;
-        let mut components = ordering(glibc, &icu::version(server, icu).with_context(failed)?);
+        let locales = lakebed_locales::installed();
+        let mut components = ordering(glibc, &icu::version(icu).with_context(failed)?, &locales);
         let library_directory = server
             .parent()
             .and_then(library_directory)
@@ -108,6 +127,7 @@ impl Host {
         Ok(Host {
             major: major_of(String::from_utf8_lossy(&output.stdout).trim()).with_context(failed)?,
             components,
+            locales,
             sources,
             library_directory,
         })
@@ -150,12 +170,13 @@ fn glibc_version(linker: Option<&Path>, libc: &Path) -> Option<(u32, u32)> {
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
-fn ordering(glibc: (u32, u32), icu: &str) -> Components {
+fn ordering(glibc: (u32, u32), icu: &str, locales: &Locales) -> Components {
     let version = format!("{}.{}", glibc.0, glibc.1);
-    let c_utf8 = if glibc >= (2, 35) {
-        "2.35 or later"
-    } else {
-        &version
+    // Earlier, each distribution had its own.
+    let c_utf8 = match lakebed_locales::resolve(C_UTF8, |name| locales.contains_key(name)) {
+        _ if glibc >= (2, 35) => "2.35 or later".to_owned(),
+        Some(name) => format!("{version} with rules {:08x}", locales[&name][0]),
+        None => version.clone(),
     };
     let versions = [
         (ARCHITECTURE, std::env::consts::ARCH),
@@ -163,9 +184,15 @@ fn ordering(glibc: (u32, u32), icu: &str) -> Components {
         (C_UTF8, &format!("glibc {c_utf8}")),
         (ICU, icu),
     ];
-    versions
-        .map(|(name, version)| (name.to_owned(), version.to_owned()))
-        .into()
+    let locales = locales.iter().map(|(name, [collate, ctype])| {
+        (
+            format!("{LOCALE}{name}"),
+            format!("rules {collate:08x}{ctype:08x}"),
+        )
+    });
+    locales
+        .chain(versions.map(|(name, version)| (name.to_owned(), version.to_owned())))
+        .collect()
 }
 
 #[cfg(test)]
@@ -174,7 +201,7 @@ mod tests {
 
     #[test]
     fn c_utf8_is_the_same_from_glibc_2_35_on() {
-        let [old, first, new] = [31, 35, 41].map(|minor| ordering((2, minor), ABSENT));
+        let [old, first, new] = [31, 35, 41].map(|minor| ordering((2, minor), ABSENT, &Locales::new()));
         assert_ne!(old[C_UTF8], first[C_UTF8]);
         assert_eq!(first[C_UTF8], new[C_UTF8]);
         assert_ne!(first[GLIBC], new[GLIBC]);

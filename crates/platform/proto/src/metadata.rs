@@ -37,12 +37,11 @@ pub const HANDOVER: &str = "lakebed-handover";
 pub const PINNING: &str = "lakebed-pinning";
 /// `RunUpgrade`: the agent only names the indexes that it would rebuild.
 pub const NO_REINDEX: &str = "lakebed-no-reindex";
-/// `RunUpgrade`: the controller allows time for a rebuild, which the agent announces with an empty event. In the response to
-/// `FindBinaries`: the agent rebuilds indexes.
-pub const REBUILDS: &str = "lakebed-rebuilds";
 
 // Responses and statuses.
 
+/// `FindBinaries`: the agent compares the catalogs, and has affected indexes rebuilt.
+pub const REBUILDS: &str = "lakebed-rebuilds";
 /// The server sends [reasons](crate::reason) as codes, so its text must not be interpreted.
 pub const SENDS_REASONS: &str = "lakebed-sends-reasons";
 /// `GetStatus`: [`StatusLabels`](crate::v1::StatusLabels), if the request has this key too.

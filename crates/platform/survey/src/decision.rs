@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use lakebed_pghost::platform::{ABSENT, Components, INSTALLED, ORDERING, Record, library};
+use lakebed_pghost::platform::{ABSENT, Components, GLIBC, INSTALLED, LOCALE, Record, is_ordering, library};
 
 use crate::{MAJOR_VERSION, Uses};
 
@@ -74,7 +74,7 @@ pub struct Transition<'a> {
 }
 
 fn orders(component: &str) -> bool {
-    ORDERING.contains(&component) || component == MAJOR_VERSION
+    is_ordering(component) || component == MAJOR_VERSION
 }
 
 impl<'a> Transition<'a> {
@@ -92,6 +92,7 @@ impl<'a> Transition<'a> {
     pub fn is_harmless(self) -> bool {
         self.record.is_some_and(|record| {
             !record.is_changing
+                && !self.adds_locale()
                 && record
                     .components
                     .iter()
@@ -102,10 +103,17 @@ impl<'a> Transition<'a> {
     /// Whether some index would be ordered differently.
     pub fn reorders(self) -> bool {
         self.record.is_some_and(|record| {
-            ORDERING
-                .iter()
-                .any(|name| record.components.get(*name) != self.host.get(*name))
+            record.components.iter().any(|(name, version)| {
+                is_ordering(name) && self.host.get(name).is_some_and(|own| own != version)
+            })
         })
+    }
+
+    /// A new locale must be in the record before clients can use it. A replica may have other rules for it.
+    fn adds_locale(self) -> bool {
+        let mut locales = self.host.keys().filter(|name| name.starts_with(LOCALE));
+        self.record
+            .is_some_and(|record| locales.any(|name| !record.components.contains_key(name)))
     }
 
     /// See [`Record::suspect`].
@@ -121,8 +129,18 @@ impl<'a> Transition<'a> {
 
     /// The versions that the data was written with.
     pub fn needs(self, uses: &Uses) -> Components {
-        let mut needs = self.record.map_or(self.host, |record| &record.components).clone();
-        needs.retain(|name, _| uses.may_use(name));
+        let written = self.record.map_or(self.host, |record| &record.components);
+        let mut needs = written.clone();
+        needs.retain(|name, _| uses.may_use(name) || uses.may_use_locale(name, written));
+        // A new locale can take over a name that led to another.
+        let added = self.host.keys().filter(|name| !written.contains_key(*name));
+        if needs.keys().any(|name| name.starts_with(LOCALE)) {
+            needs.extend(
+                added
+                    .filter(|name| uses.may_use_locale(name, self.host))
+                    .map(|name| (name.clone(), ABSENT.to_owned())),
+            );
+        }
         for (name, version) in &uses.stale {
             if needs.get(name) == self.host.get(name) && !self.suspect().contains(name) {
                 needs.insert(name.clone(), version.clone());
@@ -142,6 +160,10 @@ impl<'a> Transition<'a> {
     pub fn conflicts(self, uses: &Uses) -> BTreeSet<String> {
         let mut needs = self.needs(uses);
         needs.retain(|name, version| self.host.get(name) != Some(version));
+        // Another glibc has other locales, which need no mention.
+        if needs.contains_key(GLIBC) {
+            needs.retain(|name, _| !(name.starts_with(LOCALE) && self.host.contains_key(name)));
+        }
         let unfinished = self.suspect().into_iter().filter(|_| self.is_interrupted());
         needs.into_keys().chain(unfinished).collect()
     }
@@ -192,6 +214,7 @@ impl<'a> Transition<'a> {
             after.suspect.clear();
         }
         match self.reorders()
+            || self.adds_locale()
             || self.is_interrupted()
             || !conflicts.is_empty()
             || after.suspect != during.suspect
@@ -270,6 +293,37 @@ mod tests {
         let mut record = Record::default();
         record.components = host("72");
         explore(&record, &BTreeSet::new(), 4);
+    }
+
+    #[test]
+    fn only_the_locales_in_use_must_match() {
+        let with = |locales: &str| {
+            let locales = locales.split(' ').map(|word| word.split_once('=').unwrap());
+            let locales = locales.map(|(name, rules)| (format!("{LOCALE}{name}"), rules.to_owned()));
+            Components::from_iter(locales.chain(host("72")))
+        };
+        let mut record = Record::default();
+        record.components = with("en_IN=1 sv_SE.utf8=2");
+        for (used, locales, expected) in [
+            ("sv_SE.UTF-8", "sv_SE.utf8=2", "Note"),
+            ("sv_SE.UTF-8", "en_IN=9 sv_SE.utf8=2", "Change"),
+            ("sv_SE.UTF-8", "de_DE=3 en_IN=1 sv_SE.utf8=2", "Change"),
+            ("sv_SE.UTF-8", "en_IN=1 sv_SE.utf8=9", "Refuse"),
+            ("sv_SE.UTF-8", "en_IN=1", "Refuse"),
+            ("swedish", "en_IN=1 sv_SE.utf8=9", "Refuse"),
+            ("en_IN.UTF-8", "en_IN=1 en_IN.utf8=9 sv_SE.utf8=2", "Refuse"),
+        ] {
+            let (host, mut uses) = (with(locales), uses(&[GLIBC]));
+            let collations =
+                serde_json::json!({ "app": [{ "oid": 1, "name": "", "provider": "c", "locale": used }] });
+            uses.collations = serde_json::from_value(collations).unwrap();
+            let transition = Transition::new(Some(&record), &host);
+            let decision = format!("{:?}", transition.decide(&uses, Mode::Refuse));
+            assert!(
+                decision.starts_with(expected) && !transition.is_harmless(),
+                "{locales}: {decision}"
+            );
+        }
     }
 
     #[test]

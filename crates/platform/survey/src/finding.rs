@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use lakebed_catalog::Affected;
-use lakebed_pghost::platform::{ARCHITECTURE, Components, Host, ORDERING, Record};
+use lakebed_pghost::platform::{ARCHITECTURE, Components, Host, Record, is_ordering};
 use serde::{Deserialize, Serialize};
 
 use crate::{Transition, Uses};
@@ -28,7 +28,7 @@ impl Platform {
     /// The components of a host that decide the order of indexes.
     pub fn running(host: &Host, suspect: BTreeSet<String>) -> Platform {
         let mut components = host.components.clone();
-        components.retain(|name, _| ORDERING.contains(&name.as_str()));
+        components.retain(|name, _| is_ordering(name));
         Platform {
             major: host.major,
             components,

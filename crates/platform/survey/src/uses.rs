@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
 use lakebed_catalog::{self as catalog, Affected, Change, Collation, Query};
-use lakebed_pghost::platform::{ARCHITECTURE, Components, GLIBC, ICU, ORDERING, library};
+use lakebed_pghost::platform::{ARCHITECTURE, Components, GLIBC, ICU, LOCALE, is_ordering, library};
 use serde::de::DeserializeOwned;
 
+use crate::rules::libc_locales;
 use crate::{Server, change_of, component};
 
 /// The creation of a table or index takes such a lock.
@@ -126,7 +127,19 @@ impl Uses {
 
     /// Whether data may depend on this component. A missing library causes errors and no wrong results, so it needs evidence.
     pub fn may_use(&self, component: &str) -> bool {
-        self.components.contains(component) || self.gap.is_some() && ORDERING.contains(&component)
+        self.components.contains(component) || self.gap.is_some() && is_ordering(component)
+    }
+
+    /// Whether data may depend on this component of `platform` as a locale. Sorting by code point does not.
+    pub(crate) fn may_use_locale(&self, component: &str, platform: &Components) -> bool {
+        let Some(locale) = component.strip_prefix(LOCALE) else {
+            return false;
+        };
+        let is_installed = |name: &str| platform.contains_key(&format!("{LOCALE}{name}"));
+        let mut names = self.collations.values().flatten().flat_map(libc_locales);
+        self.components.contains(GLIBC)
+            && names
+                .any(|name| lakebed_locales::resolve(name, is_installed).is_none_or(|found| found == locale))
     }
 
     /// The objects that a change of these components affects, with their databases, in the order of their repair.

@@ -288,6 +288,63 @@ fn a_branch_changes_its_collation_library_only_on_request() {
     );
 }
 
+#[test]
+fn other_rules_for_a_locale_are_refused_although_glibc_is_the_same() {
+    let mut cluster = Hosted::start(&["a1"]);
+    let locales = cluster.home().join("locales");
+    let rules = locales.join("xx_XX.utf8/LC_COLLATE");
+    fs::create_dir(&locales).unwrap();
+    run(Command::new("localedef")
+        .args(["-i", "en_US", "-f", "UTF-8"])
+        .arg(rules.parent().unwrap()));
+    cluster.0.stop("a1");
+    cluster.0.set_variable("a1", "LOCPATH", locales.to_str().unwrap());
+    cluster.0.up("a1");
+    wake(&cluster, "acme-main");
+    let insert = "insert into names select chr(generate_series(48, 122)) on conflict do nothing; select count(*) from names";
+    cluster.sql(
+        "acme-main",
+        "create collation own (locale = 'xx_XX.UTF-8'); create table names (name text collate own primary key);
+        create extension amcheck",
+    );
+    cluster.sql(
+        "acme-main",
+        "create database own template template0 locale 'xx_XX.UTF-8'",
+    );
+    let replace = |content: Vec<u8>| {
+        fs::remove_file(&rules).unwrap();
+        fs::write(&rules, content).unwrap();
+    };
+    // An update that keeps the rules changes nothing.
+    replace(fs::read(&rules).unwrap());
+    let mut session = cluster.client("acme-main");
+    assert_eq!(value(&mut session, insert), "75");
+    let login = || {
+        program("psql")
+            .args(["-c", "\\c own", &cluster.url_at("g1", "acme-main")])
+            .output()
+            .unwrap()
+    };
+    assert!(login().status.success());
+
+    replace(fs::read("/usr/lib/locale/C.utf8/LC_COLLATE").unwrap());
+    assert_eq!(value(&mut session, insert), "75");
+    drop(session);
+    let error = cluster.client("acme-main").simple_query(insert).unwrap_err();
+    assert!(
+        format!("{error:?}").contains("could not create locale"),
+        "{error:?}"
+    );
+    assert!(String::from_utf8_lossy(&login().stderr).contains("locale"));
+    cluster.refuses(
+        &["endpoint", "restart", "acme-main"],
+        "written with locale xx_XX.utf8",
+    );
+    adopt(&cluster, "acme-main", &[]);
+    assert!(is_intact(&cluster, "acme-main") && login().status.success());
+    assert_eq!(cluster.sql("acme-main", insert), "75");
+}
+
 /// Removes the record of `old/main` as a follower's feed does, without a term.
 #[tokio::main(flavor = "current_thread")]
 async fn remove_record(cluster: &Hosted) -> Result<(), tonic::Code> {

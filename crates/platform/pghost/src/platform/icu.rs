@@ -8,28 +8,43 @@ use super::{ABSENT, file_name};
 
 /// An error message that Postgres has only if it was built with ICU.
 const MESSAGE: &[u8] = b"could not open collator for locale";
+const SYMBOL: &[u8] = b"ucol_strcollIter";
 const CHUNK_BYTES: usize = 128 << 10;
 
+/// The file with ICU's collations, if no library has the usual name: another library, or the server itself.
+pub(super) fn search<'a>(
+    server: &'a Path,
+    libraries: impl Iterator<Item = &'a Path>,
+) -> io::Result<Option<&'a Path>> {
+    if !contains(server, MESSAGE)? {
+        return Ok(None);
+    }
+    for library in libraries.filter(|library| library.is_file()) {
+        if contains(library, SYMBOL)? {
+            return Ok(Some(library));
+        }
+    }
+    Ok(Some(server))
+}
+
 /// If no file name tells the release, as with static linking, only an identical file counts as the same ICU.
-pub(super) fn version(server: &Path, library: Option<&Path>) -> io::Result<String> {
-    let file = match library {
-        Some(library) => fs::canonicalize(library)?,
-        None if has_icu(server)? => server.to_owned(),
-        None => return Ok(ABSENT.to_owned()),
+pub(super) fn version(file: Option<&Path>) -> io::Result<String> {
+    let Some(file) = file.map(fs::canonicalize).transpose()? else {
+        return Ok(ABSENT.to_owned());
     };
     Ok(match file_name(&file).split_once(".so.") {
-        Some((_, release)) => release.to_owned(),
-        None => format!("build {:08x}", crc32c::crc32c(&fs::read(file)?)),
+        Some((name, release)) if name.contains("icui18n") => release.to_owned(),
+        _ => format!("build {:08x}", crc32c::crc32c(&fs::read(file)?)),
     })
 }
 
-fn has_icu(server: &Path) -> io::Result<bool> {
-    let (file, mut window) = (File::open(server)?, Vec::with_capacity(2 * CHUNK_BYTES));
+fn contains(path: &Path, text: &[u8]) -> io::Result<bool> {
+    let (file, mut window) = (File::open(path)?, Vec::with_capacity(2 * CHUNK_BYTES));
     while (&file).take(CHUNK_BYTES as u64).read_to_end(&mut window)? > 0 {
-        if memchr::memmem::find(&window, MESSAGE).is_some() {
+        if memchr::memmem::find(&window, text).is_some() {
             return Ok(true);
         }
-        window.drain(..window.len().saturating_sub(MESSAGE.len()));
+        window.drain(..window.len().saturating_sub(text.len()));
     }
     Ok(false)
 }
@@ -46,12 +61,25 @@ mod tests {
             fs::write(&path, [&vec![fill; CHUNK_BYTES - 5], text].concat()).unwrap();
             path
         };
-        let built_in = |fill, text| version(&file("postgres", fill, text), None).unwrap();
+        let built_in =
+            |fill, text| version(search(&file("postgres", fill, text), [].into_iter()).unwrap()).unwrap();
         assert_eq!(built_in(1, &b"ICU is not supported"[..]), ABSENT);
         assert_eq!(built_in(1, MESSAGE), built_in(1, MESSAGE));
         assert_ne!(built_in(1, MESSAGE), built_in(2, MESSAGE));
-        let shared = |name, fill| version(Path::new(""), Some(&file(name, fill, b""))).unwrap();
+        let shared = |name, fill| version(Some(&file(name, fill, b""))).unwrap();
         assert_eq!(shared("libicui18n-vendor.so.72.1", 1), "72.1");
         assert_ne!(shared("libicui18n.so", 1), shared("libicui18n.so", 2));
+        let (server, other) = (file("postgres", 1, MESSAGE), file("libz.so.1", 1, b""));
+        let renamed = |fill| {
+            version(
+                search(
+                    &server,
+                    [&*other, &file("libtext.so.1", fill, SYMBOL)].into_iter(),
+                )
+                .unwrap(),
+            )
+            .unwrap()
+        };
+        assert_ne!(renamed(1), renamed(2));
     }
 }

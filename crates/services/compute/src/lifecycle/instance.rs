@@ -195,7 +195,7 @@ impl Instance {
     }
 
     pub(crate) async fn spawn_postgres(&self, settings: &Settings) -> anyhow::Result<Postgres> {
-        Postgres::spawn(&self.config, settings, self.memory.path(), self.owner()).await
+        Postgres::spawn(self, settings).await
     }
 
     /// Waits until Postgres accepts connections and its shim has connected. Even if that fails, `mark` then writes the

@@ -172,6 +172,22 @@ fn command(
     Ok(command)
 }
 
+/// As [`command`], limited to the locales that the start has checked.
+fn command_of(instance: &Instance, mode: Option<&str>, settings: &Settings) -> anyhow::Result<Command> {
+    let mut command = command(
+        mode,
+        &instance.config,
+        settings,
+        instance.memory.path(),
+        instance.owner(),
+    )?;
+    command.env(
+        lakebed_locales::LOCALES_VARIABLE,
+        lakebed_locales::encode(&instance.host().locales),
+    );
+    Ok(command)
+}
+
 /// Waits until every process that inherited the log has exited, which releases the lock on it. A logging collector
 /// keeps the log open, although it writes to its own files.
 async fn wait_for_log_writers(log: &Path) {
@@ -196,23 +212,13 @@ impl Postgres {
         owner: Owner,
     ) -> anyhow::Result<Postgres> {
         install_shim(config, owner)?;
-        Postgres::spawn(
-            config,
-            &Settings::new(config, version, Isolation::default())?,
-            shm,
-            owner,
-        )
-        .await
+        let settings = Settings::new(config, version, Isolation::default())?;
+        Postgres::execute(config, command(None, config, &settings, shm, owner)?).await
     }
 
     /// Starts the postmaster after [`install_shim`].
-    pub(crate) async fn spawn(
-        config: &ComputeConfig,
-        settings: &Settings,
-        shm: &Path,
-        owner: Owner,
-    ) -> anyhow::Result<Postgres> {
-        Postgres::execute(config, command(None, config, settings, shm, owner)?).await
+    pub(crate) async fn spawn(instance: &Instance, settings: &Settings) -> anyhow::Result<Postgres> {
+        Postgres::execute(&instance.config, command_of(instance, None, settings)?).await
     }
 
     /// Starts a session in single-user mode, which ends with its input or at its first error.
@@ -224,13 +230,7 @@ impl Postgres {
         (input, output): (Stdio, Stdio),
     ) -> anyhow::Result<Postgres> {
         let config = &instance.config;
-        let mut command = command(
-            Some("--single"),
-            config,
-            settings,
-            instance.memory.path(),
-            instance.owner(),
-        )?;
+        let mut command = command_of(instance, Some("--single"), settings)?;
         let own = SINGLE_USER
             .iter()
             .copied()
