@@ -33,7 +33,7 @@ use crate::config::IsolationConfig;
 use crate::endpoints::credentials;
 use crate::exit_report;
 use crate::lock;
-use crate::ports::{Reservation, usual_port};
+use crate::ports::{self, Reservation, usual_port};
 use crate::server_logs::ServerLogs;
 use crate::target::{Target, compute_directory};
 pub(crate) use access::{Access, Stream, as_user};
@@ -356,8 +356,9 @@ impl Computes {
         by_hand: Option<Wanted>,
     ) -> Result<Arc<Process>, Status> {
         let key = endpoint.map_or_else(|| Key::Branch(target.clone()), Key::of);
+        let locales = (lakebed_locales::CACHE_VARIABLE, lakebed_locales::cache());
         let variable = (ADOPT_VARIABLE, mode.as_str().to_owned());
-        let adjust = |recipe: &mut Recipe| recipe.environment.push(variable);
+        let adjust = |recipe: &mut Recipe| recipe.environment.extend([variable, locales]);
         self.start_as(key, target, endpoint, by_hand, adjust).await
     }
 
@@ -400,6 +401,7 @@ impl Computes {
             .as_ref()
             .map(|last| last.port)
             .or_else(|| lock(&self.entries).get(&key)?.expected_port)
+            .or_else(|| ports::recall(&self.log(&key), endpoint?.id))
             .or_else(|| usual.filter(|port| self.claim_port(&key, *port)));
         let reserved = tokio::task::block_in_place(|| match wanted.port {
             0 => Reservation::preferring(preferred.unwrap_or(0)),
@@ -408,6 +410,9 @@ impl Computes {
         let reserved = reserved.map_err(|error| exit_report::status(Code::FailedPrecondition, error))?;
         let directory = self.directory(&key);
         if let Some(endpoint) = endpoint {
+            if wanted.port != 0 {
+                ports::remember(&self.log(&key), endpoint.id, wanted.port);
+            }
             // Before the lease, which may empty the directory.
             tokio::task::block_in_place(|| self.server_logs.assign(&directory, endpoint))
                 .context("cannot prepare the log of Postgres")
@@ -667,6 +672,7 @@ impl Computes {
             path.file_name()
                 .is_some_and(|name| name.to_string_lossy().starts_with("compute-"))
                 && busy.iter().all(|key| self.log(key) != path)
+                && !ports::is_remembered(path)
         })?;
         entries
             .retain(|key, entry| is_busy(entry) || entry.expected_port.is_some() || self.log(key).exists());

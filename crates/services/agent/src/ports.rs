@@ -4,6 +4,7 @@
 //! but the kernel does not assign it to another socket, even while the child restarts.
 
 use std::io::{self, ErrorKind};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -24,6 +25,27 @@ pub(crate) fn usual_port(name: &str, id: u64) -> u16 {
         .bytes()
         .fold(id, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
     FIRST + (mixed % u64::from(u16::MAX - FIRST)) as u16
+}
+
+/// Records a port that the user chose, beside the compute's log and for as long.
+pub(crate) fn remember(log: &Path, endpoint: u64, port: u16) {
+    if let Err(error) = std::fs::write(log.with_extension("port"), format!("{endpoint} {port}\n")) {
+        eprintln!("warning: cannot record port {port} for later starts: {error}");
+    }
+}
+
+/// A new endpoint of the same name has none.
+pub(crate) fn recall(log: &Path, endpoint: u64) -> Option<u16> {
+    let text = std::fs::read_to_string(log.with_extension("port")).ok()?;
+    text.strip_prefix(&format!("{endpoint} "))?
+        .strip_suffix('\n')?
+        .parse()
+        .ok()
+}
+
+/// Whether [`remember`] wrote this file, and its log still exists.
+pub(crate) fn is_remembered(path: &Path) -> bool {
+    path.extension() == Some("port".as_ref()) && path.with_extension("log").exists()
 }
 
 /// A port that is reserved until this is dropped.

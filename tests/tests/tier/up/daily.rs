@@ -127,6 +127,8 @@ fn main_is_an_endpoint_with_one_string_and_keeps_its_released_port() {
     sql(released, "do $$ begin raise log 'row %', (table t); end $$");
     assert_eq!(local.run("logs main --tail=1000").matches("row 7").count(), 1);
 
+    local.run("branch create chosen");
+    let chosen = local.run("compute start chosen --port=25432");
     assert_eq!(local.json("down")["was_running"], true);
     assert!(TcpStream::connect("127.0.0.1:55432").is_err());
     assert_eq!(local.json("stop")["was_running"], false);
@@ -142,6 +144,7 @@ fn main_is_an_endpoint_with_one_string_and_keeps_its_released_port() {
 
     let started: Value = serde_json::from_str(&run(&mut local.up("--json"))).unwrap();
     assert_eq!(started["connection"], released);
+    assert_eq!(local.run("compute start chosen"), chosen);
     let mut psql = program("psql");
     psql.current_dir("/").env("PGOPTIONS", "-c work_mem=7MB");
     assert_eq!(run(psql.args(["-XAtc", "show work_mem", released])).trim(), "7MB");
