@@ -16,7 +16,7 @@ const MAX_EVENTS: usize = 20;
 
 /// Prints a branch.
 pub async fn branch(target: BranchTarget, as_json: bool) -> anyhow::Result<()> {
-    let info = diff::resolve(&target.client, &target.branch).await?;
+    let mut info = diff::resolve(&target.client, &target.branch).await?;
     // Scripts test with this command whether a name is taken. Only computes need a former name to resolve.
     let given = super::split(&target.branch)?.1;
     if given != info.name && given.parse::<lakebed_types::TimelineId>().is_err() {
@@ -25,7 +25,16 @@ pub async fn branch(target: BranchTarget, as_json: bool) -> anyhow::Result<()> {
             format!("branch '{given}' was renamed to '{}'", info.name),
         ));
     }
-    let entry = super::branch_tree::entry_of(&target.client, &info).await?;
+    let mut entry = super::branch_tree::entry_of(&target.client, &info).await?;
+    // A compute's token may not list branches, and a snapshot is not listed.
+    let listed = super::branch_tree::list(&target.client, &info.tenant_name, false).await;
+    let mut listed = super::branch_tree::for_people(listed.unwrap_or_default()).into_iter();
+    let listed = listed
+        .find(|row| row.timeline == info.timeline)
+        .unwrap_or_else(|| info.clone());
+    for shown in entry.branch.iter_mut().chain([&mut info]) {
+        shown.logical_bytes = listed.logical_bytes;
+    }
     let row = branch::json_of(&info);
     let events = super::branch_tree::events_of(&target.client, &info).await?;
     if as_json {
@@ -50,9 +59,17 @@ pub async fn branch(target: BranchTarget, as_json: bool) -> anyhow::Result<()> {
     print(&[
         ("branch", format!("{}/{}", info.tenant_name, info.name)),
         ("state", cell("state")),
-        ("parent", cell("parent")),
+        (
+            "parent",
+            if entry.backup_of.is_empty() {
+                listed.parent_name
+            } else {
+                String::new()
+            },
+        ),
         ("resets to", entry.source),
         ("backup of", entry.backup_of),
+        ("size", cell("logical_bytes")),
         ("start", cell("start_lsn")),
         ("postgres", cell("postgres_version")),
         ("created", cell("created")),
@@ -91,9 +108,7 @@ pub async fn tenant(client: &ClientArgs, name: Option<String>, as_json: bool) ->
         output::one(view, tenant::json_of(&info));
         return Ok(());
     }
-    let branches = listing::branches(&mut tier.controller, &tier.tenant, false)
-        .await
-        .map_err(told)?;
+    let branches = super::branch_tree::list(client, &tier.tenant, false).await?;
     let cell = |column| branch::cell(&view, column);
     print(&[
         ("tenant", cell("name")),
@@ -112,7 +127,7 @@ pub async fn tenant(client: &ClientArgs, name: Option<String>, as_json: bool) ->
         ),
         (
             "branches",
-            abridged(branches.into_iter().map(|branch| branch.name)),
+            abridged(branches.into_iter().filter_map(|entry| Some(entry.branch?.name))),
         ),
     ]);
     Ok(())

@@ -76,6 +76,15 @@ fn a_snapshot_outlives_the_retention_period_and_cannot_be_written() {
     assert_eq!(output("branch list --tenant acme")[3]["backup_of"], "main");
     assert_eq!(output("branch show acme/bad")["backup_of"], "main");
     assert_eq!(output("branch show acme/dev")["source"], "main");
+    assert!(
+        cluster
+            .run(&words("branch show acme/dev"))
+            .contains("parent: main\n")
+    );
+    wait_until("its size", || {
+        output("branch show acme/main")["logical_bytes"].is_u64()
+    });
+    assert!(!cluster.run(&words("tenant show acme")).contains("launch"));
 
     // The head is unknown without the safekeeper.
     cluster.run(&words("endpoint suspend acme-main --force"));

@@ -205,7 +205,10 @@ async fn get_branch(State(api): State<Api>, Path(path): Path<BranchPath>) -> Ans
         read_only: true,
     };
     let resolved = api.client().await?.resolve_branch(request).await?;
-    Ok(Json(crate::ancestry::of(resolved).into()))
+    let mut entry = crate::ancestry::of(resolved);
+    let sizes = crate::service::sizes::add_sizes(&api.controller.nodes, entry.branch.as_mut_slice());
+    lakebed_transport::on_behalf_of(None, sizes).await;
+    Ok(Json(entry.into()))
 }
 
 /// Settings of a branch to replace.
