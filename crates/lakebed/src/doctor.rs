@@ -50,6 +50,11 @@ pub async fn run(args: DoctorArgs, as_json: bool) -> anyhow::Result<()> {
             .iter()
             .flat_map(|status| status.lake_problems(&advice))
             .collect(),
+        refused_hosts: status
+            .iter()
+            .flat_map(|status| &status.labels)
+            .flat_map(|labels| labels.refused_hosts.clone())
+            .collect(),
         status: status.map(|labelled| labelled.status),
         own_version: env!("LAKEBED_VERSION").to_owned(),
         own_clock_micros: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as i64),

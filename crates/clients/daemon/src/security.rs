@@ -15,8 +15,11 @@ use crate::NodeSettings;
 const TRUST_FILE: &str = "trust.json";
 
 impl NodeSettings {
-    /// Installs a daemon's credentials. Call it before the daemon listens or connects.
+    /// Installs a daemon's credentials and names. Call it before the daemon listens or connects.
     pub fn secure(&self, role: Role, listen: SocketAddr) -> anyhow::Result<()> {
+        for address in self.advertise.iter().chain(&self.controllers) {
+            lakebed_admin::hosts::accept(address);
+        }
         let Some(directory) = &self.credentials else {
             ensure!(self.tls.is_none(), "table [node] has `tls` but no `credentials`");
             // A gateway authenticates its clients, so it exposes nothing of a cluster that stays on loopback.

@@ -21,6 +21,8 @@ pub struct Facts {
     pub status: Result<ControllerStatus, String>,
     /// The lake problems that stop no job.
     pub lake_advice: Vec<Problem>,
+    /// Addresses that the leader keeps refusing, with the reason.
+    pub refused_hosts: Vec<(String, String)>,
     pub own_version: String,
     /// This host's time when the response arrived.
     pub own_clock_micros: i64,
@@ -124,6 +126,13 @@ fn judge(topic: Topic, facts: &Facts, out: &mut Findings) -> Clean {
     match topic {
         Topic::Cluster => {
             blocked_operations(facts, out);
+            for (host, reason) in &facts.refused_hosts {
+                out.add(
+                    Warning,
+                    format!("a node or client at {host} is being refused: {reason}"),
+                    "correct its credentials or configuration, or stop it; its log has more",
+                );
+            }
             cluster(inventory, out)
         }
         Topic::Store => storage::store(inventory, facts.layers.as_ref(), out),

@@ -202,7 +202,15 @@ pub fn certificates(inventory: &Inventory, out: &mut Findings) -> Clean {
                 .address
                 .parse::<SocketAddr>()
                 .is_ok_and(|address| address.ip().is_loopback());
-        if !is_local && !vitals.certificates.iter().any(|found| found.purpose == "node") {
+        let lacks = |purpose| !is_local && !vitals.certificates.iter().any(|found| found.purpose == purpose);
+        if process.role == "gateway" && lacks("postgres") {
+            out.add(
+                Warning,
+                format!("{} offers Postgres clients no TLS", process.name),
+                "set `tls_certificate` and `tls_key` in table [gateway]",
+            );
+        }
+        if lacks("node") {
             exposed.push(process.name.as_str());
         }
         for found in &vitals.certificates {

@@ -82,6 +82,7 @@ fn healthy() -> Facts {
         probe: None,
         layers: None,
         lake_advice: Vec::new(),
+        refused_hosts: Vec::new(),
     }
 }
 
@@ -144,6 +145,11 @@ const FAULTS: &[(Topic, Status, &str, Fault)] = &[
     (SharedMemory, Unknown, "there is no agent", |f| f.inventory().processes.retain(|process| process.role != "agent")),
     (Versions, Warning, "0.9 on pageserver-2", |f| f.process("pageserver-2").version = "0.9".to_owned()),
     (Versions, Warning, "this command is 2.0", |f| f.own_version = "2.0".to_owned()),
+    (Cluster, Warning, "192.0.2.1 is being refused: expired", |f| f.refused_hosts.push(("192.0.2.1".to_owned(), "expired".to_owned()))),
+    (Certificates, Warning, "offers Postgres clients no TLS", |f| {
+        let gateway = ProcessInfo { role: "gateway".to_owned(), name: "gateway".to_owned(), ..f.process("agent-1").clone() };
+        f.inventory().processes.push(gateway);
+    }),
     (Certificates, Warning, "expires in 20 days", |f| f.vitals("agent-1").certificates[0].end_unix_s = NOW + 20 * DAY),
     (Certificates, Failed, "expires in 3 days", |f| f.vitals("agent-1").certificates[0].end_unix_s = NOW + 3 * DAY),
     (Certificates, Failed, "expired 5 s ago", |f| f.vitals("agent-1").certificates[0].end_unix_s = NOW - 5),

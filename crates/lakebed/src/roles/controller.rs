@@ -19,6 +19,10 @@ pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
     let (node, config) = read_config::<ControllerConfig>(config, "controller")?;
     telemetry::init(node.log_format, "info")?;
     node.secure(Role::Controller, config.listen)?;
+    config
+        .peers
+        .iter()
+        .for_each(|peer| lakebed_admin::hosts::accept(peer));
     let shutdown = shutdown_on_signals()?;
     let admin = config.admin_listen.unwrap_or_else(any_local_port);
     // Without `peers`, opening an empty directory founds a group under this node ID. A refused start must not do that.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, Request};
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use axum::serve::IncomingStream;
@@ -41,25 +41,28 @@ impl Connected<IncomingStream<'_, Listener>> for Client {
     }
 }
 
-/// Reads need a viewer of the whole cluster, and changes an admin.
 pub(crate) async fn authorize(
     ConnectInfo(Client(peer)): ConnectInfo<Client>,
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let authorization = request
-        .headers()
-        .get(header::AUTHORIZATION)
-        .map(HeaderValue::as_bytes);
+    check(&peer, request.method(), request.headers()).await?;
+    Ok(next.run(request).await)
+}
+
+/// Reads need a viewer of the whole cluster, and changes an admin.
+pub(crate) async fn check(peer: &Peer, method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
+    crate::hosts::check(peer, headers).map_err(|reason| ApiError::new(ErrorCode::Forbidden, reason))?;
+    let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
     let caller = peer.caller_with(authorization).await;
     let caller = caller.map_err(|status| ApiError::new(ErrorCode::Unauthenticated, status.message()))?;
-    let roles: &[Role] = if request.method().is_safe() {
+    let roles: &[Role] = if method.is_safe() {
         &[Role::Admin, Role::Viewer]
     } else {
         &[Role::Admin]
     };
     // A browser sends its client certificate with the requests of any page.
-    if peer.has_tls() && !request.method().is_safe() && request.headers().contains_key(header::ORIGIN) {
+    if peer.has_tls() && !method.is_safe() && headers.contains_key(header::ORIGIN) {
         return Err(ApiError::new(
             ErrorCode::Forbidden,
             "changes from web pages are refused",
@@ -67,5 +70,5 @@ pub(crate) async fn authorize(
     }
     let allowed = caller.require("this admin route", roles, Target::Cluster);
     allowed.map_err(|status| ApiError::new(ErrorCode::Forbidden, status.message()))?;
-    Ok(next.run(request).await)
+    Ok(())
 }

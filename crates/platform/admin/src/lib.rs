@@ -3,7 +3,7 @@
 //! | path | answer |
 //! |---|---|
 //! | `GET /livez` | 200 `ok` while the daemon's runtime responds |
-//! | `GET /readyz` | 200 `ok` while the daemon can take traffic, else 503 with the reason |
+//! | `GET /readyz` | 200 `ok` while the daemon can take traffic, else 503, with the reason for those who may read `/healthz` |
 //! | `GET /healthz` | 200 `ok` while the daemon has no problem at all, else 503 with the reason |
 //! | `GET /metrics` | the daemon's metrics; with `?legacy=false`, only under their conventional names |
 //! | `GET /v1/status` | JSON of the daemon's own making |
@@ -20,6 +20,7 @@
 
 mod access;
 pub mod error;
+pub mod hosts;
 pub mod metrics;
 pub mod server;
 pub mod signals;

@@ -1,11 +1,12 @@
 //! The HTTP service.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, State};
+use axum::extract::{ConnectInfo, Query, State};
+use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -17,7 +18,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::access::{Client, Listener, authorize};
+use crate::access::{Client, Listener, authorize, check};
 use crate::error::{ApiError, ErrorCode};
 use crate::metrics::{Samples, process, render};
 use crate::vitals::Process;
@@ -120,6 +121,8 @@ struct Shared {
     process: Process,
     samplers: Vec<Box<Sampler>>,
     scrapes: Arc<Semaphore>,
+    /// The last reason that `/readyz` has withheld and logged.
+    withheld: Mutex<String>,
 }
 
 type Sampler = dyn Fn(&mut Samples) + Send + Sync;
@@ -157,6 +160,7 @@ impl AdminServer {
                 process: Process::default(),
                 samplers: Vec::new(),
                 scrapes: Arc::new(Semaphore::new(MAX_SCRAPES)),
+                withheld: Mutex::default(),
             },
             more: Router::new(),
             guarded: Router::new(),
@@ -250,8 +254,21 @@ fn reports(shared: &Arc<Shared>) -> Router {
         .with_state(shared.clone())
 }
 
-async fn readyz(State(shared): State<Arc<Shared>>) -> Response {
-    respond(shared.source.readiness())
+async fn readyz(State(shared): State<Arc<Shared>>, request: Parts) -> Response {
+    let mut readiness = shared.source.readiness();
+    // The reason can have addresses and TLS errors.
+    if let (Health::Unavailable(reason), Some(ConnectInfo(Client(peer)))) =
+        (&mut readiness, request.extensions.get())
+        && check(peer, &request.method, &request.headers).await.is_err()
+    {
+        let reason = std::mem::replace(reason, "not ready; the node's log has the reason".to_owned());
+        let mut withheld = shared.withheld.lock().unwrap_or_else(PoisonError::into_inner);
+        if *withheld != reason {
+            tracing::warn!("not ready: {reason}");
+            *withheld = reason;
+        }
+    }
+    respond(readiness)
 }
 
 async fn healthz(State(shared): State<Arc<Shared>>) -> Response {

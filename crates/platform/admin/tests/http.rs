@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lakebed_admin::{AdminServer, Health};
-use lakebed_s3test::http::{Method, request};
+use lakebed_s3test::http::{Method, request, request_with};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use serde_json::json;
@@ -50,6 +50,26 @@ async fn health_metrics_and_status_are_served_until_shutdown() {
         status == 404 && missing.contains(r#""code":"not_found""#),
         "{status} {missing}"
     );
+
+    lakebed_admin::hosts::accept("db1.example.com:7001");
+    for (host, path, status, has_reason) in [
+        ("DB1.example.com.:7101", "/healthz", 503, true),
+        ("db2", "/healthz", 503, true),
+        ("[::1]:7101", "/healthz", 503, true),
+        ("controller.lakebed.svc", "/readyz", 503, true),
+        ("rebound.example", "/readyz", 503, false),
+        ("rebound.example", "/livez", 200, false),
+        ("127.0.0.1.example", "/healthz", 403, false),
+        ("db1.example.com.example", "/v1/status", 403, false),
+    ] {
+        let get = move || request_with(&address.to_string(), Method::GET, path, &[("host", host)], "");
+        let (found, _, body) = tokio::task::spawn_blocking(get).await.unwrap().unwrap();
+        assert_eq!(
+            (found, body.contains("no quorum")),
+            (status, has_reason),
+            "{host}{path}"
+        );
+    }
 
     // An idle connection does not hold up the shutdown.
     let _idle = TcpStream::connect(address).await.unwrap();

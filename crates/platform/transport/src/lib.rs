@@ -9,6 +9,7 @@ mod connect;
 pub mod frame;
 mod listener;
 mod peer;
+pub mod refusals;
 pub mod security;
 pub mod server;
 mod socket;

@@ -90,9 +90,15 @@ impl Listener {
                 continue;
             }
             let handshake = tokio::time::timeout(PATIENCE, security.accept(tcp, address, self.protocol));
+            let serves_nodes = !matches!(self.protocol, Protocol::Http);
             self.handshakes.spawn(async move {
                 let failed = |error: &io::Error| {
-                    warn_of_refusal(address, &format!("the TLS handshake failed: {error}"))
+                    let reason = format!("the TLS handshake failed: {error}");
+                    // A load balancer's probe just closes the connection.
+                    if serves_nodes && error.kind() == io::ErrorKind::InvalidData {
+                        crate::refusals::record(address.ip(), &reason);
+                    }
+                    warn_of_refusal(address, &reason)
                 };
                 handshake.await.ok()?.inspect_err(failed).ok()
             });

@@ -100,7 +100,9 @@ async fn authenticate(
         Ok(caller) => forwarded.map_or(Ok(caller.clone()), |header| original(&caller, &header)),
         refused => refused,
     };
-    match caller {
+    let host = caller.as_ref().map_or(peer.address, |caller| caller.address).ip();
+    let is_registration = method(&request).starts_with("Register");
+    let response = match caller {
         Ok(caller) => {
             request.extensions_mut().insert(caller);
             next.run(request).await
@@ -114,7 +116,24 @@ async fn authenticate(
             }
             status.into_http()
         }
+    };
+    if is_registration
+        && let Some(status) = Status::from_header_map(response.headers())
+        && is_rejection(&status)
+    {
+        lakebed_transport::refusals::record(host, status.message());
     }
+    response
+}
+
+fn is_rejection(status: &Status) -> bool {
+    use tonic::Code::{
+        AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated,
+    };
+    matches!(
+        status.code(),
+        AlreadyExists | FailedPrecondition | InvalidArgument | PermissionDenied | Unauthenticated
+    )
 }
 
 fn original(forwarder: &Caller, header: &HeaderValue) -> Result<Caller, Status> {

@@ -103,9 +103,18 @@ fn nodes_with_rejected_credentials_do_not_become_ready() {
         let explained = expected.map(|(name, cause)| {
             let (code, reason) = cluster.process(name).readiness();
             assert_eq!(code, 503, "{name}: {reason}");
-            reason.contains(cause)
+            // Only a node without TLS tells anybody.
+            assert!(
+                cause == "requires TLS" || !reason.contains(cause),
+                "{name}: {reason}"
+            );
+            reason.contains(cause) || cluster.process(name).log().contains(cause)
         });
         !explained.contains(&false)
+    });
+    wait_until("the doctor to name their host", || {
+        let report = cluster.command(&["doctor", "--json"]).output().unwrap().stdout;
+        String::from_utf8_lossy(&report).contains("is being refused")
     });
 
     for (role, name) in foreign {
@@ -128,8 +137,12 @@ fn a_frozen_or_stopped_controller_is_not_taken_for_a_rejection() {
     cluster.up_all(&["g1", "s2"]);
     for name in ["g1", "s2"] {
         wait_until(&format!("{name} to be ready"), || {
-            let (code, reason) = cluster.process(name).readiness();
-            assert!(code == 200 || reason.contains("starting"), "{name}: {reason}");
+            let (code, log) = (cluster.process(name).readiness().0, cluster.process(name).log());
+            assert!(
+                log.lines()
+                    .all(|line| !line.contains("not ready: ") || line.contains("starting")),
+                "{name}: {log}"
+            );
             code == 200
         });
     }

@@ -29,6 +29,8 @@ pub(super) async fn admit(
     next: Next,
 ) -> Result<Response, Problem> {
     let (mut parts, body) = request.into_parts();
+    lakebed_admin::hosts::check(&peer, &parts.headers)
+        .map_err(|reason| Problem::new(StatusCode::FORBIDDEN, reason))?;
     // Postgres settings can hold passwords, and policies values.
     let path = parts.uri.path();
     let is_policy = path

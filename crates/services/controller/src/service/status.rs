@@ -193,6 +193,7 @@ pub async fn get_status(
     } else if request.inventory && status.leader_id == status.node_id {
         hear_controllers(controller, &status.controllers).await;
         status.inventory = inventory(controller, &status);
+        labels.refused_hosts = lakebed_transport::refusals::persistent();
     }
     LabelledStatus::encode(status, wants_labels.then_some(labels))
 }
