@@ -1,5 +1,4 @@
-//! Things in memory by name, within a bound of bytes. What was not used since the hand passed last makes room: the clock
-//! algorithm.
+//! A size-limited cache in memory. An entry is charged to the [current](Owner::current) owner, and evicted by a [`FairClock`].
 //!
 //! A look takes no lock and counts no reference: between threads that read, what is written at every look goes to and fro, which
 //! cost as much as the search itself. So what made room is freed a little later, some dozens of things at a time by each thread: so
@@ -10,6 +9,7 @@ use std::hash::{BuildHasher, Hash};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use lakebed_fair::{FairClock, Holdings, Owner};
 use papaya::HashMap;
 use rustc_hash::FxBuildHasher;
 
@@ -42,6 +42,10 @@ struct Entry<V> {
 }
 
 impl<V: Kept> Entry<V> {
+    fn take_used(&self) -> bool {
+        self.used.swap(false, Ordering::Relaxed)
+    }
+
     /// Notifies the value, and returns the bytes that are freed.
     fn evicted(&self) -> usize {
         let bytes = self.value.size() + OVERHEAD_BYTES;
@@ -53,9 +57,7 @@ impl<V: Kept> Entry<V> {
 /// Some of the entries.
 #[derive(Debug)]
 struct Part<K> {
-    /// Their names, in the order in which the hand passes them.
-    names: Vec<K>,
-    hand: usize,
+    names: FairClock<K>,
     bytes: usize,
     limit: usize,
 }
@@ -64,8 +66,7 @@ impl<K: Copy + Eq + Hash, V: Kept> Clock<K, V> {
     /// Holds at most so many bytes; 0 holds nothing.
     pub fn new(bytes: usize) -> Clock<K, V> {
         let part = || Part {
-            names: Vec::new(),
-            hand: 0,
+            names: FairClock::default(),
             bytes: 0,
             limit: bytes / PARTS,
         };
@@ -103,7 +104,8 @@ impl<K: Copy + Eq + Hash, V: Kept> Clock<K, V> {
         let entries = self.entries.pin();
         if let Ok(entry) = entries.try_insert(name, Entry { value, used }) {
             entry.value.inserted(bytes);
-            part.names.push(name);
+            part.names
+                .insert(Owner::current().unwrap_or_default(), name, bytes);
             part.bytes += bytes;
             self.make_room(&mut part);
         }
@@ -111,28 +113,45 @@ impl<K: Copy + Eq + Hash, V: Kept> Clock<K, V> {
 
     fn make_room(&self, part: &mut Part<K>) {
         let entries = self.entries.pin();
-        // Ends: what is passed is unused the next time, and one alone fits.
-        while part.bytes > part.limit && !part.names.is_empty() {
-            part.hand %= part.names.len();
-            let name = part.names[part.hand];
-            let used = |entry: &Entry<V>| entry.used.swap(false, Ordering::Relaxed);
-            if entries.get(&name).is_some_and(used) {
-                part.hand += 1;
-                continue;
-            }
-            part.names.swap_remove(part.hand);
+        while part.bytes > part.limit
+            && let Some(name) = part
+                .names
+                .evict(|name| entries.get(name).is_some_and(Entry::take_used))
+        {
             part.bytes -= entries.remove(&name).map_or(0, Entry::evicted);
         }
     }
 
-    /// Evicts the entries that `matches` selects. With `spare_used`, those that were used lately get a second chance.
-    pub(crate) fn evict(&self, spare_used: bool, matches: impl Fn(&K) -> bool) {
+    /// See [`FairClock::age`].
+    pub fn age(&self) {
         let entries = self.entries.pin();
-        let spared = |entry: &Entry<V>| spare_used && entry.used.swap(false, Ordering::Relaxed);
+        for part in &self.parts {
+            let mut part = part.lock().unwrap_or_else(PoisonError::into_inner);
+            part.names
+                .age(|name| entries.get(name).is_some_and(Entry::take_used));
+        }
+    }
+
+    /// The largest owner of the entries that `matches` selects.
+    pub(crate) fn largest_owner(&self, matches: impl Fn(&K) -> bool) -> Option<Owner> {
+        let mut holdings = Holdings::default();
+        for part in &self.parts {
+            let part = part.lock().unwrap_or_else(PoisonError::into_inner);
+            for (owner, _, bytes) in part.names.iter().filter(|(_, name, _)| matches(name)) {
+                holdings.add(owner, bytes);
+            }
+        }
+        holdings.largest()
+    }
+
+    /// Evicts the entries that `matches` selects. With `spare_used`, those that were used lately get a second chance.
+    pub(crate) fn evict(&self, spare_used: bool, matches: impl Fn(Owner, &K) -> bool) {
+        let entries = self.entries.pin();
+        let spared = |entry: &Entry<V>| spare_used && entry.take_used();
         for part in &self.parts {
             let Part { names, bytes, .. } = &mut *part.lock().unwrap_or_else(PoisonError::into_inner);
-            names.retain(|name| {
-                let stays = !matches(name) || entries.get(name).is_some_and(spared);
+            names.retain(|owner, name| {
+                let stays = !matches(owner, name) || entries.get(name).is_some_and(spared);
                 if !stays {
                     *bytes -= entries.remove(name).map_or(0, Entry::evicted);
                 }

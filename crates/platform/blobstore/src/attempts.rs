@@ -9,7 +9,10 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use lakebed_fair::{Owner, Request};
 use tokio::time::Instant;
+
+use crate::{owner_of, paths};
 
 /// Bounds of what one store is asked to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +24,8 @@ pub struct Limits {
     pub attempt: Duration,
     /// Most attempts of one operation, apart from those that a working store throttles.
     pub attempts: u32,
-    /// Most attempts under way at the same time, unless `LAKEBED_STORE_CONCURRENCY` is set.
+    /// Most attempts under way at the same time, unless `LAKEBED_STORE_CONCURRENCY` is set. Up to eight of them
+    /// are reserved for manifests and for branches that make few requests.
     pub concurrency: usize,
 }
 
@@ -31,7 +35,7 @@ impl Default for Limits {
             deadline: Duration::from_secs(60),
             attempt: Duration::from_secs(20),
             attempts: 8,
-            concurrency: 16,
+            concurrency: 24,
         }
     }
 }
@@ -42,6 +46,8 @@ const EXTENSIONS: u32 = 9;
 /// What is left of one operation's limits.
 pub(crate) struct Operation {
     pub name: &'static str,
+    pub owner: Owner,
+    pub request: Request,
     pub deadline: Instant,
     /// Waiting for turns extends the deadline to here at most.
     pub latest: Instant,
@@ -50,13 +56,18 @@ pub(crate) struct Operation {
 }
 
 impl Operation {
-    pub fn new(name: &'static str, time: Duration) -> Operation {
+    pub fn new(name: &'static str, path: &str, time: Duration) -> Operation {
+        let owner = Owner::current().unwrap_or_else(|| owner_of(path));
+        // Flushes, new branches and failovers all wait for manifests.
+        let is_manifest = path.split('/').any(|part| part == paths::MANIFESTS);
         let deadline = Instant::now() + time;
         let latest = deadline
             .checked_add(time.saturating_mul(EXTENSIONS))
             .unwrap_or(deadline);
         Operation {
             name,
+            owner,
+            request: Request::new(owner).urgent(is_manifest),
             deadline,
             latest,
             failed: 0,

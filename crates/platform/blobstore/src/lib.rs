@@ -18,8 +18,10 @@ mod directory;
 mod epochs;
 pub mod file_address;
 mod listing;
+mod metering;
 mod metrics;
 mod outage;
+mod owners;
 mod partial;
 mod parts;
 mod probe;
@@ -43,6 +45,7 @@ pub use metrics::Metrics;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutOptions};
+pub use owners::owner_of;
 pub use partial::PartialUpload;
 pub use parts::PART_BYTES;
 use throttle::{Throttle, Turn};
@@ -345,7 +348,7 @@ impl BlobStore {
     /// [`BlobError::NotFound`], timeout or failure of the store; repeat it.
     pub async fn copy(&self, from: &str, to: &str) -> Result<(), BlobError> {
         let (source, target) = (Path::from(from), Path::from(to));
-        let mut operation = Operation::new("copy", self.limits.deadline);
+        let mut operation = Operation::new("copy", to, self.limits.deadline);
         loop {
             // In each round, because encryption may have replaced the source.
             let bytes = self.size(from).await?;
@@ -470,7 +473,7 @@ impl BlobStore {
     where
         F: Future<Output = Result<T, object_store::Error>>,
     {
-        let mut operation = Operation::new(operation, self.limits.deadline);
+        let mut operation = Operation::new(operation, path, self.limits.deadline);
         loop {
             match self.attempt(&mut operation, attempt()).await {
                 Attempt::Done(value) => return Ok(value),
@@ -489,7 +492,7 @@ impl BlobStore {
     /// Waits for a turn. While the store throttles, the wait does not count towards the deadline.
     async fn turn(&self, operation: &mut Operation) -> Option<Turn<'_>> {
         let left = operation.deadline.saturating_duration_since(Instant::now());
-        let mut waiting = std::pin::pin!(self.throttle.turn());
+        let mut waiting = std::pin::pin!(self.throttle.turn(operation.request));
         loop {
             let turn = tokio::time::timeout_at(operation.deadline, &mut waiting)
                 .await
@@ -512,6 +515,9 @@ impl BlobStore {
         let Some(turn) = self.turn(operation).await else {
             return Attempt::Silent;
         };
+        if let Some(tenant) = operation.owner.tenant() {
+            metering::count(tenant, operation.owner.timeline(), operation.name);
+        }
         let (operation, deadline) = (operation.name, operation.deadline);
         let begin = Instant::now();
         self.outage.waiting().get_or_insert(begin.into_std());

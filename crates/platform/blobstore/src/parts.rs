@@ -123,7 +123,7 @@ impl BlobStore {
                 };
                 if done.is_err() {
                     // The failure above is what counts.
-                    let mut operation = Operation::new("abort_multipart", self.limits.attempt);
+                    let mut operation = Operation::new("abort_multipart", path, self.limits.attempt);
                     let abort = store.abort_multipart(&place, &id);
                     self.attempt(&mut operation, abort).await;
                 }
@@ -157,7 +157,7 @@ impl BlobStore {
             return Ok(());
         };
         let place = Path::from(self.full_path(path));
-        let mut operation = Operation::new("complete_multipart", self.limits.deadline);
+        let mut operation = Operation::new("complete_multipart", path, self.limits.deadline);
         loop {
             let completing = store.complete_multipart(&place, id, parts.clone());
             let attempt = match self.attempt(&mut operation, completing).await {
@@ -243,7 +243,7 @@ impl BlobStore {
         path: &str,
         doing: impl Future<Output = Result<T, object_store::Error>>,
     ) -> Result<T, BlobError> {
-        let mut limits = Operation::new(operation, self.limits.deadline);
+        let mut limits = Operation::new(operation, path, self.limits.deadline);
         match self.attempt(&mut limits, doing).await {
             Attempt::Done(value) => Ok(value),
             Attempt::Final(error) | Attempt::Unclear(error) => Err(self.final_error(operation, path, error)),

@@ -45,7 +45,7 @@ impl BlobStore {
         let place = Path::from(path);
         let id = format!("{:032x}", rand::random::<u128>());
         let began = Instant::now();
-        let mut operation = Operation::new(OPERATION, self.limits.deadline);
+        let mut operation = Operation::new(OPERATION, path, self.limits.deadline);
         loop {
             let options = PutOptions {
                 mode: PutMode::Create,

@@ -1,13 +1,13 @@
 //! Limits the concurrent requests to a store, and lowers the limit while the store answers 503 or 429.
 //!
 //! The limit follows additive increase and multiplicative decrease. It halves once for all requests that were in flight
-//! together, and rises by one after as many successes as it allows.
+//! together, and rises by one after as many successes as it allows. Tenants and branches share it fairly.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use lakebed_fair::{FairQueue, Permit, Request};
 use tokio::time::Instant;
 
 /// Overrides [`Limits::concurrency`](crate::Limits::concurrency).
@@ -15,6 +15,8 @@ const VARIABLE: &str = "LAKEBED_STORE_CONCURRENCY";
 const HIGHEST: usize = 1024;
 /// Throttling lowers the limit no further, so that one stalled request does not block all others.
 const LOWEST: usize = 4;
+/// The most turns that are reserved for manifests and light users.
+const RESERVE: usize = 8;
 /// A store that has served no request for this long is unavailable, not just throttled.
 const SERVING: Duration = Duration::from_secs(10);
 
@@ -31,18 +33,22 @@ pub(crate) fn configured(environment: &[(String, String)]) -> Result<Option<usiz
     }
 }
 
+/// The common and the reserved turns of a limit.
+fn divide(limit: usize) -> (u64, u64) {
+    let reserve = (limit.saturating_sub(LOWEST) / 2).min(RESERVE);
+    ((limit - reserve) as u64, reserve as u64)
+}
+
 #[derive(Debug)]
 pub(crate) struct Throttle {
     most: usize,
-    turns: Semaphore,
+    turns: FairQueue,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     limit: usize,
-    /// Turns in use beyond the limit, which are not passed on.
-    excess: usize,
     successes: usize,
     decreases: u64,
     served: Option<Instant>,
@@ -52,13 +58,15 @@ struct State {
 pub(crate) struct Turn<'a> {
     throttle: &'a Throttle,
     decreases: u64,
+    _permit: Permit,
 }
 
 impl Throttle {
     pub fn new(most: usize) -> Arc<Throttle> {
+        let (common, reserve) = divide(most);
         Arc::new(Throttle {
             most,
-            turns: Semaphore::new(most),
+            turns: FairQueue::with_reserve(common, reserve),
             state: Mutex::new(State {
                 limit: most,
                 ..State::default()
@@ -81,14 +89,9 @@ impl Throttle {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for a turn, in the order of arrival.
-    pub async fn turn(&self) -> Turn<'_> {
-        self.turns
-            .acquire()
-            .await
-            .expect("the semaphore is never closed")
-            .forget();
+    pub async fn turn(&self, request: Request) -> Turn<'_> {
         Turn {
+            _permit: self.turns.acquire(request).await,
             throttle: self,
             decreases: self.state().decreases,
         }
@@ -104,11 +107,10 @@ impl Throttle {
         self.is_serving() && self.state().limit < self.most
     }
 
-    fn release(&self, state: &mut State) {
-        match state.excess {
-            0 => self.turns.add_permits(1),
-            _ => state.excess -= 1,
-        }
+    fn set_limit(&self, limit: usize, state: &mut State) {
+        (state.successes, state.limit) = (0, limit);
+        let (common, reserve) = divide(limit);
+        self.turns.resize(common, reserve);
     }
 }
 
@@ -119,8 +121,7 @@ impl Turn<'_> {
         if state.limit < self.throttle.most {
             state.successes += 1;
             if state.successes >= state.limit {
-                (state.successes, state.limit) = (0, state.limit + 1);
-                self.throttle.release(&mut state);
+                self.throttle.set_limit(state.limit + 1, &mut state);
             }
         }
     }
@@ -128,29 +129,26 @@ impl Turn<'_> {
     pub fn throttled(self) {
         let mut state = self.throttle.state();
         if state.decreases == self.decreases {
-            let fewer = state.limit.saturating_sub(LOWEST.max(state.limit / 2));
-            state.excess += fewer - self.throttle.turns.forget_permits(fewer);
-            state.limit -= fewer;
-            state.successes = 0;
+            let halved = LOWEST.max(state.limit / 2).min(state.limit);
+            self.throttle.set_limit(halved, &mut state);
             state.decreases += 1;
         }
-    }
-}
-
-impl Drop for Turn<'_> {
-    fn drop(&mut self) {
-        self.throttle.release(&mut self.throttle.state());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use lakebed_fair::Owner;
+    use lakebed_types::TenantId;
 
     use super::*;
 
     fn all(throttle: &Throttle) -> Vec<Turn<'_>> {
-        std::iter::from_fn(|| throttle.turn().now_or_never()).collect()
+        let request = |tenant| Request::new(Owner::of_tenant(TenantId([tenant; 16])));
+        (1..)
+            .map_while(|tenant| throttle.turn(request(tenant)).now_or_never())
+            .collect()
     }
 
     #[test]

@@ -112,6 +112,7 @@ impl Pageserver {
         node.keep_encrypted();
         node.make_images();
         node.keep_disk_within_bounds();
+        node.age_caches();
         node.keep_secondaries_warm();
         node.keep_gauges_current();
         node.disk.metrics.register(registry);
@@ -164,6 +165,8 @@ impl Pageserver {
             let connections = door.admit(self.listener, move |socket| readers.clone().take(socket));
             let more = more
                 .add_service(crate::standby_feedback::service())
+                .add_service(crate::service::inventory::service(&self.node))
+                .add_service(crate::service::load::service(&self.node))
                 .add_service(crate::service::trim::service(&self.node));
             let served = GrpcServer::with_connections(connections)
                 .serve(protect(more.add_service(service), MAX_MESSAGE_BYTES));

@@ -10,7 +10,7 @@
 //! * [`layer_handle`]: a layer, wherever it is; [`layer_disk`]: what of them is on local disk.
 //! * [`reconstruct`]: replaying a page's values.
 //! * [`page_cache`]: built pages, kept in memory; [`block_cache`]: blocks of layers.
-//! * `memory`: the node's memory budget.
+//! * `memory`: the node's memory budget; `time_slices`: fair shares of its threads.
 //! * [`image_queue`]: pages whose chains reads found long get images.
 //! * [`fill`]: what a shard begins with that is split off another; [`former_files`]: what it gets at the end.
 //! * [`node`]: the shards that this process owns; `feed`: WAL comes in; [`service`]: gRPC; [`daemon`]: the process.
@@ -31,6 +31,7 @@ pub mod service;
 mod split;
 mod standby_feedback;
 mod storage;
+mod time_slices;
 pub mod timeline;
 mod write;
 

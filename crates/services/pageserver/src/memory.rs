@@ -1,7 +1,7 @@
 //! A node's memory budget.
 //!
 //! The budget is divided into fixed [`Shares`], so that nothing waits for memory that a different kind of work holds: a
-//! flush needs none from the write buffers, and a read needs none at all. Caches evict, transfers wait in arrival order,
+//! flush needs none from the write buffers, and a read needs none at all. Caches evict, transfers wait in fair queues,
 //! and ingest is admitted by the [`ledger`]. WAL that is not admitted stays on the safekeepers.
 
 mod ledger;
@@ -11,11 +11,12 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use lakebed_fair::{FairQueue, Owner, Permit, Request};
 use lakebed_layer::SpareMemory;
 use lakebed_layer::format::IndexCache;
 use serde::Serialize;
+use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 pub(crate) use ledger::Demand;
 use ledger::{Ledger, Usage};
@@ -131,20 +132,21 @@ impl Memory {
     }
 
     /// Reserves the buffers that upload a table. A small table needs none, so it does not queue behind large ones.
-    pub async fn reserve_upload(&self, table_bytes: usize) -> Option<Reservation> {
+    pub async fn reserve_upload(&self, owner: Owner, table_bytes: usize) -> Option<Reservation> {
         match table_bytes < MIB {
             true => None,
-            false => Some(self.uploads.reserve(table_bytes.min(UPLOAD_BYTES)).await),
+            false => Some(self.uploads.reserve(owner, table_bytes.min(UPLOAD_BYTES)).await),
         }
     }
 
     /// Reserves one portion of an import, of at most `max_bytes`, and its upload.
-    pub async fn reserve_import(self: &Arc<Self>, max_bytes: usize) -> ImportPortion {
+    pub async fn reserve_import(self: &Arc<Self>, owner: Owner, max_bytes: usize) -> ImportPortion {
         let bytes = (self.shares.imports / 4).min(max_bytes);
         ImportPortion {
             bytes,
+            owner,
             memory: self.clone(),
-            reservation: Some(self.imports.reserve(2 * bytes).await),
+            reservation: Some(self.imports.reserve(owner, 2 * bytes).await),
         }
     }
 
@@ -157,7 +159,10 @@ impl Memory {
             metadata_bytes: total.metadata,
             index_cache_bytes: self.index_cache.shared_bytes(),
             read_cache_bytes: self.shares.page_cache + self.shares.block_cache,
-            transfer_bytes: pools.iter().map(|pool| pool.mebibytes * MIB - pool.free()).sum(),
+            transfer_bytes: pools
+                .iter()
+                .map(|pool| pool.mebibytes.held() as usize * MIB)
+                .sum(),
             feeds_waiting: self.feeds_waiting.count(),
         }
     }
@@ -166,6 +171,7 @@ impl Memory {
 /// The memory of an import. An import can take hours, so imports take turns by portion.
 pub(crate) struct ImportPortion {
     pub bytes: usize,
+    owner: Owner,
     memory: Arc<Memory>,
     reservation: Option<Reservation>,
 }
@@ -177,7 +183,7 @@ impl ImportPortion {
             return spare;
         }
         drop((spare, self.reservation.take()));
-        self.reservation = Some(self.memory.imports.reserve(2 * self.bytes).await);
+        self.reservation = Some(self.memory.imports.reserve(self.owner, 2 * self.bytes).await);
         SpareMemory::default()
     }
 }
@@ -258,45 +264,37 @@ impl Drop for Account {
 }
 
 /// Memory that returns to its [`Pool`] when this is dropped.
-pub(crate) type Reservation = OwnedSemaphorePermit;
+pub(crate) type Reservation = Permit;
 
-/// A share that is reserved in arrival order. A request for more than the whole share gets the whole share.
+/// A share that is reserved through a fair queue. A request for more than the whole share gets the whole share.
 #[derive(Debug)]
 pub(crate) struct Pool {
-    mebibytes: usize,
-    free: Arc<Semaphore>,
+    mebibytes: FairQueue,
     waiters: Waiters,
     wanted: Notify,
 }
 
 impl Pool {
     fn new(bytes: usize) -> Pool {
-        let mebibytes = (bytes / MIB).max(1);
         Pool {
-            mebibytes,
-            free: Arc::new(Semaphore::new(mebibytes)),
+            mebibytes: FairQueue::new((bytes / MIB) as u64),
             waiters: Waiters::default(),
             wanted: Notify::new(),
         }
     }
 
-    fn permits(&self, bytes: usize) -> u32 {
-        u32::try_from(bytes.div_ceil(MIB).min(self.mebibytes)).unwrap_or(u32::MAX)
+    fn request(owner: Owner, bytes: usize) -> Request {
+        Request::new(owner).units(bytes.div_ceil(MIB) as u64)
     }
 
-    fn free(&self) -> usize {
-        self.free.available_permits() * MIB
+    pub fn try_reserve(&self, owner: Owner, bytes: usize) -> Option<Reservation> {
+        self.mebibytes.try_acquire(Pool::request(owner, bytes))
     }
 
-    pub fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
-        self.free.clone().try_acquire_many_owned(self.permits(bytes)).ok()
-    }
-
-    pub async fn reserve(&self, bytes: usize) -> Reservation {
+    pub async fn reserve(&self, owner: Owner, bytes: usize) -> Reservation {
         let _waiting = self.waiters.enter();
         self.wanted.notify_waiters();
-        let reserved = self.free.clone().acquire_many_owned(self.permits(bytes));
-        reserved.await.expect("the semaphore is never closed")
+        self.mebibytes.acquire(Pool::request(owner, bytes)).await
     }
 
     /// Returns when a task is waiting for a reservation.
@@ -334,7 +332,7 @@ mod tests {
     #[tokio::test]
     async fn a_new_import_waits_for_one_portion_only() {
         let memory = Arc::<Memory>::default();
-        let reserve = || memory.reserve_import(usize::MAX);
+        let reserve = || memory.reserve_import(Owner::default(), usize::MAX);
         let (mut first, second) = (reserve().await, reserve().await);
         let mut third = std::pin::pin!(reserve());
         assert!(futures::FutureExt::now_or_never(&mut third).is_none());

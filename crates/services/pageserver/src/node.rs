@@ -33,6 +33,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use lakebed_blobstore::BlobStore;
 use lakebed_crypto::Keyring;
+use lakebed_fair::FairQueue;
 use lakebed_redo::Managers;
 use lakebed_types::{Generation, Lsn, ShardIdentity, TenantId, TimelineId};
 use tokio::sync::{Notify, Semaphore};
@@ -47,6 +48,7 @@ use crate::read::hot::HotPages;
 use crate::read::page_cache::PageCache;
 use crate::storage::layer_disk::{DiskPolicy, LayerDisk};
 use crate::storage::manifest::{Cluster, Place};
+use crate::time_slices::TimeSlices;
 use crate::timeline::detach::Detached;
 use crate::timeline::{Identity, Timeline, TimelineError};
 use crate::write::feed::lag::Lags;
@@ -91,6 +93,8 @@ pub use turns::Turns;
 const TELL_KEPT: Duration = Duration::from_secs(5);
 /// A reader that sees nothing ingested for this long says so: a safekeeper that has the WAL needs no second to send it.
 const STALL: Duration = Duration::from_secs(1);
+/// How often the caches in memory are aged.
+const CACHE_AGE: Duration = Duration::from_secs(300);
 /// See [`Node::disk_reads`].
 const DISK_READS: usize = 64;
 /// How often a wait for object storage checks for an outage.
@@ -98,7 +102,9 @@ const OUTAGE_POLL: Duration = Duration::from_millis(500);
 /// Timelines that are flushed at a time when the node stops.
 const FINAL_FLUSHES: usize = 16;
 /// Timelines that are swept at a time.
-const SWEEPS: usize = 4;
+const SWEEPS: u64 = 4;
+/// Bytes of WAL that are ingested before other tasks get a turn.
+const INGEST_QUANTUM: usize = 128 << 10;
 
 /// What an import found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,6 +140,9 @@ pub struct Node {
     attachments: Arc<AttachmentFile>,
     /// Reads of pages that wait for the disk at the same time.
     pub disk_reads: Semaphore,
+    /// Orders the waiters for `disk_reads`.
+    pub(crate) disk_queue: FairQueue,
+    pub(crate) ingest: TimeSlices,
     /// Turns of compaction.
     pub turns: Turns,
     fills: Fills,
@@ -143,7 +152,7 @@ pub struct Node {
     pub(crate) lags: Lags,
     pub(crate) watches: Watches,
     /// Turns of sweeps: after an attach, those of all timelines are due together.
-    pub(crate) sweeps: Semaphore,
+    pub(crate) sweeps: FairQueue,
     /// Notified when the gauges of what is kept may be out of date.
     kept_news: Notify,
     tasks: TaskTracker,
@@ -195,6 +204,7 @@ impl Node {
         let disk = Arc::new(disk.with_keyring(keyring).with_memory(Memory::new(shares)));
         let storage = Arc::new(NodeStorage::new(&config, disk.clone(), store, managers));
         let table = Arc::new(ShardTable::default());
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
         Arc::new(Node {
             attachments: AttachmentFile::new(&config.data_dir, &table),
             secondaries: Secondaries::new(&table, &storage),
@@ -208,12 +218,14 @@ impl Node {
             storage,
             table,
             disk_reads: Semaphore::new(DISK_READS),
-            turns: Turns::new(std::thread::available_parallelism().map_or(1, usize::from)),
+            disk_queue: FairQueue::new(DISK_READS as u64),
+            ingest: TimeSlices::new(processors, INGEST_QUANTUM),
+            turns: Turns::new(processors),
             fills: Fills::default(),
             provisional: ProvisionalTimelines::default(),
             lags: Lags::default(),
             watches: Watches::default(),
-            sweeps: Semaphore::new(SWEEPS),
+            sweeps: FairQueue::new(SWEEPS),
             kept_news: Notify::new(),
             tasks: TaskTracker::new(),
             shutdown,
@@ -230,6 +242,24 @@ impl Node {
     pub fn keep_disk_within_bounds(&self) {
         self.tasks
             .spawn(self.disk.clone().run(self.shutdown.child_token()));
+    }
+
+    /// Starts the task that lets unused entries of the caches in memory lose their owner's share.
+    pub(crate) fn age_caches(self: &Arc<Self>) {
+        let node = self.clone();
+        self.spawn(async move {
+            loop {
+                tokio::time::sleep(CACHE_AGE).await;
+                let node = node.clone();
+                let age = move || {
+                    node.pages.age();
+                    node.disk.age_caches();
+                };
+                if let Err(error) = tokio::task::spawn_blocking(age).await {
+                    tracing::error!(%error, "ageing the caches failed");
+                }
+            }
+        });
     }
 
     /// Runs a task until it ends or the node shuts down.
@@ -459,17 +489,30 @@ impl Node {
         directory: &Path,
         circumstances: Circumstances,
     ) -> Result<Taken, NodeError> {
+        self.claim_for_import(key, generation).await?;
         let files = (directory, Arc::default());
         self.import_spool(key, generation, timeline, files, circumstances, None)
             .await
     }
 
-    /// Whether the shard is attached at `generation` and can take the timeline. An import then claims nothing, since generations only rise.
+    /// Precedes the import of a new tenant, whose shard may not be attached yet.
+    pub(crate) async fn claim_for_import(
+        self: &Arc<Self>,
+        key: ShardKey,
+        generation: Generation,
+    ) -> Result<(), NodeError> {
+        // Only for this: an import may take hours, in which other shards come and go.
+        let _one = self.table.turn(key).await;
+        self.claim(key, generation).map(drop)
+    }
+
+    /// Whether the shard is attached at `generation` and can take the timeline.
     pub(crate) fn is_importable(&self, key: ShardKey, generation: Generation, timeline: TimelineId) -> bool {
         self.table.check_importable(key, generation, timeline).is_ok()
     }
 
     /// As [`Node::import`], for files that were written through `cipher`. With an `inheritance`, the timeline is a branch.
+    /// It never claims the shard, and a later generation's fence refuses its manifest.
     pub(crate) async fn import_spool(
         self: &Arc<Self>,
         key: ShardKey,
@@ -479,11 +522,6 @@ impl Node {
         circumstances: Circumstances,
         inheritance: Option<Inheritance>,
     ) -> Result<Taken, NodeError> {
-        if inheritance.is_none() {
-            // Only for this: an import may take hours, in which other shards come and go.
-            let _one = self.table.turn(key).await;
-            self.claim(key, generation)?;
-        }
         let (root, shard) = (directory.to_owned(), key.1);
         let import = blocking(move || Import::open_spool(&root, cipher, shard, circumstances)).await??;
         let taken = Taken {
@@ -516,7 +554,11 @@ impl Node {
             None,
             self.storage.of_timeline(key, generation, timeline),
         );
-        let mut memory = self.disk.memory().reserve_import(self.config.flush_bytes).await;
+        let mut memory = self
+            .disk
+            .memory()
+            .reserve_import(new.identity.owner(), self.config.flush_bytes)
+            .await;
         let portions = new.clone();
         let runtime = tokio::runtime::Handle::current();
         let ((images, rest), _memory) = blocking(move || {

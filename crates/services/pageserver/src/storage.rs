@@ -3,6 +3,7 @@
 pub(crate) mod chunks;
 pub mod deletion;
 pub(crate) mod disk_space;
+mod last_read;
 pub mod layer_disk;
 pub mod layer_handle;
 mod layer_sink;
@@ -12,3 +13,4 @@ pub mod manifest;
 pub(crate) mod manifest_copy;
 pub(crate) mod partial_layer;
 mod scans;
+mod working_sets;

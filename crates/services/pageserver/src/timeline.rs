@@ -62,11 +62,12 @@ mod writer;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 use lakebed_blobstore::BlobStore;
+use lakebed_fair::Owner;
 use lakebed_layer::{ImagePolicy, LayerId, LayerMap, Memtable, PlanPolicy};
 use lakebed_redo::Managers;
 use lakebed_types::{Generation, Lsn, ShardIdentity, TenantId, TimelineId};
@@ -122,6 +123,13 @@ pub struct Identity {
     /// which is consistent only once the WAL up to the backup's end is replayed. For a major-version upgrade, it is
     /// where the new version's WAL starts.
     pub consistent: Lsn,
+}
+
+impl Identity {
+    /// The branch that its work is charged to.
+    pub(crate) fn owner(&self) -> Owner {
+        Owner::new(self.tenant, self.timeline)
+    }
 }
 
 /// Sizes and rules of storage.
@@ -269,6 +277,9 @@ pub struct Timeline {
     stalled: Notify,
     /// It has no feed, only watches.
     dormant: AtomicBool,
+    /// Its load since it was opened.
+    pub(crate) pages_served: AtomicU64,
+    pub(crate) wal_bytes_ingested: AtomicU64,
 }
 
 /// Where a timeline is to be kept, and how.
@@ -406,6 +417,8 @@ impl Timeline {
             encryptor: Encryptor::new(&layers),
             stalled: Notify::new(),
             dormant: AtomicBool::new(false),
+            pages_served: AtomicU64::new(0),
+            wal_bytes_ingested: AtomicU64::new(0),
             identity,
             common,
             retention,

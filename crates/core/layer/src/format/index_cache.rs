@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use lakebed_fair::Owner;
+
 use super::index::Entries;
 use crate::LayerId;
 use crate::clock::{Clock, Kept};
@@ -82,22 +84,34 @@ impl IndexCache {
         self.pool.blocks.put((self.id, layer, offset), block);
         if self.bytes() > self.limit {
             // A quarter at a time, because this visits the whole pool.
-            self.shrink_to(self.limit / 4 * 3);
+            let target = self.limit / 4 * 3;
+            // Descendants read these layers too.
+            let largest = self.pool.blocks.largest_owner(|(id, ..)| *id == self.id);
+            self.shrink_to(target, largest);
+            self.shrink_to(target, None);
         }
     }
 
-    fn shrink_to(&self, bytes: usize) {
+    /// Evicts blocks that `reader` brought in, or any.
+    fn shrink_to(&self, bytes: usize, reader: Option<Owner>) {
         for spare_used in [true, false] {
             if self.bytes() > bytes {
                 let blocks = &self.pool.blocks;
-                blocks.evict(spare_used, |(id, ..)| *id == self.id && self.bytes() > bytes);
+                blocks.evict(spare_used, |owner, (id, ..)| {
+                    *id == self.id && reader.is_none_or(|reader| reader == owner) && self.bytes() > bytes
+                });
             }
         }
     }
 
+    /// Ages the blocks of all caches that share the limit: see [`Clock::age`].
+    pub fn age(&self) {
+        self.pool.blocks.age();
+    }
+
     /// Evicts all of its own blocks.
     pub fn clear(&self) {
-        self.shrink_to(0);
+        self.shrink_to(0, None);
     }
 
     /// Bytes that are held.

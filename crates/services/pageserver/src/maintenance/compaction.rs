@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lakebed_fair::Request;
 use lakebed_transport::Backoff;
 use lakebed_types::Epoch;
 use tokio::time::Instant;
@@ -121,7 +122,7 @@ async fn retry<T, F: Future<Output = Result<T, TimelineError>>>(
 
 /// Deletes expired manifests and layers. Returns after how long more will have expired.
 async fn sweep(node: &Node, timeline: &Timeline) -> Result<Option<Duration>, TimelineError> {
-    let _turn = node.sweeps.acquire().await;
+    let _turn = node.sweeps.acquire(Request::new(timeline.identity.owner())).await;
     let own = &timeline.identity;
     let (store, mut marker) = (node.root_store().in_epoch(Epoch::of(own.generation)), None);
     // The split may yet be aborted and repeated.
@@ -168,7 +169,7 @@ async fn base(node: &Node, timeline: &Arc<Timeline>, basing: Box<Basing>) -> Res
     let mut basing = basing;
     loop {
         let (served, before) = (metrics.pages.get(), timeline.detached().pages_done);
-        let turn = node.turns.next().await;
+        let turn = node.turns.next_for(timeline.identity.owner()).await;
         let begin = Instant::now();
         let (goes_on, based) = timeline.base_for(basing, SLICE).await?;
         let worked = work_since(begin);
@@ -210,7 +211,7 @@ async fn merge(node: &Node, timeline: &Arc<Timeline>, running: Box<Running>) -> 
     while let Some(mut running) = next.take() {
         running.prepare().await?;
         let (served, before) = (metrics.pages.get(), running.count());
-        let turn = node.turns.next().await;
+        let turn = node.turns.next_for(timeline.identity.owner()).await;
         let begin = Instant::now();
         let slice = timeline.merge_for(running, SLICE).await?;
         let worked = work_since(begin);

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use lakebed_fair::{Owner, Permit};
 use lakebed_types::{Epoch, Generation, TimelineId};
-use tokio::sync::{SemaphorePermit, watch};
+use tokio::sync::watch;
 
 use super::open_queue::OpenQueue;
 use super::pending::Expected;
@@ -233,8 +234,8 @@ impl Opener<'_> {
                     requests_wait = false;
                     continue;
                 }
-                turn = node.disk.background_turn(), if may_begin => {
-                    opening.extend(queue.take().map(|spec| open(spec, turn)));
+                turn = node.disk.background_turn(Owner::of_tenant(key.0)), if may_begin => {
+                    opening.extend(queue.take().map(|spec| open(spec, Some(turn))));
                     continue;
                 }
                 _ = awaited.changed() => continue,
@@ -264,7 +265,7 @@ impl Opener<'_> {
         &self,
         spec: TimelineSpec,
         opening_parent: Option<TimelineId>,
-        mut turn: Option<SemaphorePermit<'_>>,
+        mut turn: Option<Permit>,
     ) -> Result<(), NodeError> {
         let (node, key, generation) = (self.node, self.key, self.generation);
         let (tenant, shard) = key;

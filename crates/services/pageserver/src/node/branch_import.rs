@@ -52,7 +52,11 @@ pub(super) async fn store(
         };
         let storage = owner.storage.of_timeline(key, generation, timeline);
         let branch = Timeline::create(identity, Some((parent, from.lsn)), storage);
-        let mut memory = owner.disk.memory().reserve_import(owner.config.flush_bytes).await;
+        let mut memory = owner
+            .disk
+            .memory()
+            .reserve_import(branch.identity.owner(), owner.config.flush_bytes)
+            .await;
         let runtime = tokio::runtime::Handle::current();
         blocking(move || {
             from.store(&import, &branch, memory.bytes, || {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use futures::{StreamExt, TryStreamExt};
+use lakebed_fair::Request;
 use lakebed_transport::Backoff;
 use lakebed_types::Lsn;
 use tokio_util::sync::CancellationToken;
@@ -95,11 +96,11 @@ async fn claim_when_wanted(node: &Node, timeline: &Timeline) {
         .is_some_and(|from| segment(from) < segment(timeline.disk_consistent()));
     let hold_ends = async {
         tokio::time::sleep(WAL_HOLD).await;
-        node.sweeps.acquire().await
+        node.sweeps.acquire(Request::new(timeline.identity.owner())).await
     };
     let mut turn = tokio::select! {
         () = timeline.claim().wanted() => None,
-        turn = hold_ends, if holds_wal => turn.ok(),
+        turn = hold_ends, if holds_wal => Some(turn),
     };
     let mut backoff = Backoff::new(RETRY.0, RETRY.1);
     while let Err(error) = timeline.ensure_claimed().await {

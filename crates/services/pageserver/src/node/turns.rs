@@ -1,6 +1,7 @@
 //! Whose turn it is to compact: few merges work at a time on a node, so that reads and ingest have most of the processors, and
 //! none while an operator has it pause.
 
+use lakebed_fair::{FairQueue, Owner, Permit, Request};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 /// Merges have at most one of so many processors.
@@ -10,14 +11,18 @@ const PROCESSORS_FOR_ONE: usize = 4;
 #[derive(Debug)]
 pub struct Turns {
     free: Semaphore,
+    /// Orders the waiters for `free`.
+    queue: FairQueue,
     paused: watch::Sender<bool>,
 }
 
 impl Turns {
     /// For a node with so many processors.
     pub fn new(processors: usize) -> Turns {
+        let turns = (processors / PROCESSORS_FOR_ONE).max(1);
         Turns {
-            free: Semaphore::new((processors / PROCESSORS_FOR_ONE).max(1)),
+            free: Semaphore::new(turns),
+            queue: FairQueue::new(turns as u64),
             paused: watch::Sender::new(false),
         }
     }
@@ -33,6 +38,12 @@ impl Turns {
                 return Some(turn);
             }
         }
+    }
+
+    /// As [`Turns::next`], shared fairly among tenants and branches.
+    pub(crate) async fn next_for(&self, owner: Owner) -> (Option<SemaphorePermit<'_>>, Permit) {
+        let permit = self.queue.acquire(Request::new(owner)).await;
+        (self.next().await, permit)
     }
 
     /// From now on, until this process ends or it is told otherwise: nobody gets a turn, or again somebody does.

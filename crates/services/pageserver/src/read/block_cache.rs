@@ -43,6 +43,10 @@ impl BlockCache {
         }
     }
 
+    pub(crate) fn age(&self) {
+        self.blocks.age();
+    }
+
     /// For a file that was just opened.
     pub fn of_file(self: &Arc<Self>) -> BlocksOfFile {
         BlocksOfFile {

@@ -1,14 +1,14 @@
 //! Pages as they were built last, so that a read replays only what came since.
 //!
 //! A page at an LSN never changes, so an entry `(page, LSN)` is right for ever: a read at or past that LSN starts from
-//! it instead of from the page's last image. Entries are made by reads. The memory is bounded; what was not used since
-//! the hand passed last makes room (the clock algorithm). Where there is none left, a page is kept when it is built for the second
-//! time: what somebody reads once, from end to end, does not push out what is read again and again.
+//! it instead of from the page's last image. An entry is charged to the branch that read it, and evicted by a
+//! [`FairClock`]. A full cache admits a page only when it is built for the second time, so a single pass evicts nothing.
 
 use std::hash::BuildHasher;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use lakebed_fair::{FairClock, Owner};
 use lakebed_types::{Lsn, PAGE_SIZE, PageKey, TimelineId};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
@@ -26,7 +26,6 @@ pub struct PageCache {
 
 #[derive(Debug)]
 struct Entry {
-    name: Name,
     at: Lsn,
     page: Bytes,
     used: bool,
@@ -34,9 +33,8 @@ struct Entry {
 
 #[derive(Debug)]
 struct Part {
-    places: FxHashMap<Name, usize>,
-    entries: Vec<Entry>,
-    hand: usize,
+    entries: FxHashMap<Name, Entry>,
+    clock: FairClock<Name>,
     capacity: usize,
     /// Marks of pages that were built when there was no room; a later page may have taken the place.
     built_once: Vec<u32>,
@@ -47,9 +45,8 @@ impl PageCache {
     pub fn new(bytes: usize) -> PageCache {
         let capacity = bytes / PAGE_SIZE / PARTS;
         let part = || Part {
-            places: FxHashMap::default(),
-            entries: Vec::new(),
-            hand: 0,
+            entries: FxHashMap::default(),
+            clock: FairClock::default(),
             capacity,
             built_once: Vec::new(),
         };
@@ -74,8 +71,7 @@ impl PageCache {
     pub fn get(&self, timeline: TimelineId, key: &PageKey, upto: Lsn) -> Option<(Lsn, Bytes)> {
         let name = (timeline, *key);
         let mut part = self.part(&name)?;
-        let place = part.places.get(&name).copied()?;
-        let entry = part.entries.get_mut(place).filter(|entry| entry.at <= upto)?;
+        let entry = part.entries.get_mut(&name).filter(|entry| entry.at <= upto)?;
         entry.used = true;
         Some((entry.at, entry.page.clone()))
     }
@@ -84,8 +80,7 @@ impl PageCache {
     pub fn put(&self, timeline: TimelineId, key: &PageKey, at: Lsn, page: &Bytes) {
         let name = (timeline, *key);
         let Some(mut part) = self.part(&name) else { return };
-        let known = part.places.get(&name).copied();
-        if let Some(entry) = known.and_then(|place| part.entries.get_mut(place)) {
+        if let Some(entry) = part.entries.get_mut(&name) {
             if at > entry.at {
                 entry.at = at;
                 // Mostly it was this one that was handed out again.
@@ -98,25 +93,39 @@ impl PageCache {
         if part.entries.len() == part.capacity && !part.was_built(&name) {
             return;
         }
-        part.insert(Entry {
+        part.insert(
             name,
-            at,
-            // What it lies in may be longer.
-            page: Bytes::copy_from_slice(page),
-            used: false,
-        });
+            Entry {
+                at,
+                // What it lies in may be longer.
+                page: Bytes::copy_from_slice(page),
+                used: false,
+            },
+        );
     }
 
     /// Drops all pages of a timeline.
     pub fn forget(&self, timeline: TimelineId) {
         for part in &self.parts {
             let mut part = part.lock().unwrap_or_else(PoisonError::into_inner);
-            part.entries.retain(|entry| entry.name.0 != timeline);
-            let places = part.entries.iter().enumerate();
-            let places = places.map(|(place, entry)| (entry.name, place)).collect();
-            (part.places, part.hand) = (places, 0);
+            part.entries.retain(|name, _| name.0 != timeline);
+            part.clock.retain(|_, name| name.0 != timeline);
         }
     }
+
+    /// See [`FairClock::age`].
+    pub(crate) fn age(&self) {
+        for part in &self.parts {
+            let Part { entries, clock, .. } = &mut *part.lock().unwrap_or_else(PoisonError::into_inner);
+            clock.age(|name| take_used(entries, name));
+        }
+    }
+}
+
+fn take_used(entries: &mut FxHashMap<Name, Entry>, name: &Name) -> bool {
+    entries
+        .get_mut(name)
+        .is_some_and(|entry| std::mem::take(&mut entry.used))
 }
 
 impl Part {
@@ -134,24 +143,15 @@ impl Part {
             .is_some_and(|known| std::mem::replace(known, mark) == mark)
     }
 
-    fn insert(&mut self, entry: Entry) {
-        if self.entries.len() < self.capacity {
-            self.places.insert(entry.name, self.entries.len());
-            self.entries.push(entry);
-            return;
+    fn insert(&mut self, name: Name, entry: Entry) {
+        if self.entries.len() == self.capacity
+            && let Some(evicted) = self.clock.evict(|name| take_used(&mut self.entries, name))
+        {
+            self.entries.remove(&evicted);
         }
-        // Ends: each entry that is passed is unused the next time.
-        while let Some(old) = self.entries.get_mut(self.hand) {
-            let place = self.hand;
-            self.hand = (self.hand + 1) % self.capacity;
-            if std::mem::take(&mut old.used) {
-                continue;
-            }
-            self.places.remove(&old.name);
-            self.places.insert(entry.name, place);
-            *old = entry;
-            return;
-        }
+        self.clock
+            .insert(Owner::current().unwrap_or_default(), name, PAGE_SIZE);
+        self.entries.insert(name, entry);
     }
 }
 
@@ -199,9 +199,12 @@ mod tests {
         }
         for part in &cache.parts {
             let part = part.lock().unwrap();
-            assert_eq!((part.entries.len(), part.places.len()), (capacity, capacity));
-            for (name, place) in &part.places {
-                assert_eq!(part.entries[*place].name, *name);
+            assert_eq!(
+                (part.entries.len(), part.clock.iter().count()),
+                (capacity, capacity)
+            );
+            for (_, name, _) in part.clock.iter() {
+                assert!(part.entries.contains_key(name));
             }
         }
         assert!(
@@ -211,6 +214,26 @@ mod tests {
         let none = PageCache::new(0);
         none.put(timeline, &key(0), Lsn(8), &Bytes::new());
         assert_eq!(none.get(timeline, &key(0), Lsn(8)), None);
+    }
+
+    #[test]
+    fn a_branch_keeps_its_pages_beside_a_larger_one_until_it_is_idle() {
+        let cache = PageCache::new(64 * PARTS * PAGE_SIZE);
+        let [small, large] = [1, 2].map(|byte| TimelineId([byte; 16]));
+        let build = |timeline, pages: u32| {
+            let put = |number| cache.put(timeline, &key(number / 2), Lsn(8), &Bytes::new());
+            Owner::new(lakebed_types::TenantId([1; 16]), timeline).run(|| (0..2 * pages).for_each(put));
+        };
+        build(small, 200);
+        for expected in [200, 0] {
+            build(large, 10_000);
+            let parts = cache.parts.iter().map(|part| part.lock().unwrap());
+            let kept: usize = parts
+                .map(|part| part.entries.keys().filter(|name| name.0 == small).count())
+                .sum();
+            assert_eq!(kept, expected);
+            cache.age();
+        }
     }
 
     #[test]

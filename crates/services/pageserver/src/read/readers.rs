@@ -3,7 +3,7 @@
 //! As many as there are processors, each with a runtime of its own and the streams that were given to it: a request is read,
 //! its pages are built and its answer is written without another thread being woken, which costs as much as building a page, and
 //! without a turn behind ingest and compaction, whose tasks have the process's other threads. A new stream goes where the
-//! fewest are. Long requests give others of their thread a turn in between.
+//! fewest are. Tenants and branches share each thread by [`TimeSlices`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +19,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::node::Node;
 use crate::service::page_stream;
+use crate::time_slices::TimeSlices;
 
+/// Pages that are built before other requests of the same thread get a turn: some hundred microseconds.
+pub(crate) const PAGES_A_TURN: usize = 32;
 /// Streams on their way to a thread.
 const ARRIVING: usize = 64;
 /// How long streams may take to end after they were told to.
@@ -101,15 +104,17 @@ async fn work(
     ending: CancellationToken,
 ) {
     let streams = TaskTracker::new();
+    let slices = Arc::new(TimeSlices::new(1, PAGES_A_TURN));
     loop {
         let socket = tokio::select! {
             Some(socket) = arriving.recv() => socket,
             () = ending.cancelled() => break,
         };
         let (node, ending, count) = (node.clone(), ending.clone(), count.clone());
+        let slices = slices.clone();
         streams.spawn(async move {
             match socket.attach() {
-                Ok(socket) => page_stream::serve(node, socket, ending).await,
+                Ok(socket) => page_stream::serve(node, slices, socket, ending).await,
                 Err(error) => tracing::warn!(%error, "a reader\'s connection is lost"),
             }
             count.fetch_sub(1, Ordering::Relaxed);

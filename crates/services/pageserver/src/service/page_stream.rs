@@ -25,6 +25,7 @@ use tonic::Status;
 
 use super::pages;
 use crate::node::Node;
+use crate::time_slices::TimeSlices;
 
 /// Bytes of a request: its keys, and what else is in it.
 const MAX_REQUEST_BYTES: usize = MAX_KEYS * 32 + 1024;
@@ -43,6 +44,7 @@ type Waiting = Pin<Box<dyn Future<Output = (usize, Answer)> + Send>>;
 
 struct PageStream {
     node: Arc<Node>,
+    slices: Arc<TimeSlices>,
     inbound: Inbound,
     out: Outbound,
     waiting: FuturesUnordered<Waiting>,
@@ -50,10 +52,16 @@ struct PageStream {
 }
 
 /// Serves a stream behind its preamble, until the reader goes or `ending`.
-pub(crate) async fn serve(node: Arc<Node>, mut socket: Socket, ending: CancellationToken) {
+pub(crate) async fn serve(
+    node: Arc<Node>,
+    slices: Arc<TimeSlices>,
+    mut socket: Socket,
+    ending: CancellationToken,
+) {
     node.metrics.page_streams.inc();
     let mut stream = PageStream {
         node: node.clone(),
+        slices,
         inbound: Inbound::at_most(MAX_REQUEST_BYTES),
         out: Outbound::default(),
         waiting: FuturesUnordered::new(),
@@ -61,6 +69,8 @@ pub(crate) async fn serve(node: Arc<Node>, mut socket: Socket, ending: Cancellat
     };
     if let Err(status) = stream.work(&mut socket, &ending).await {
         tracing::info!(%status, "page stream closed");
+        // A request that is no longer polled would keep its turn from the other streams.
+        drop(stream);
         end(&mut socket, &status).await;
     }
     node.metrics.page_streams.dec();
@@ -132,8 +142,9 @@ impl PageStream {
                 None => break,
             };
             caller.require(ACTION, READERS, target(&request))?;
-            let (node, keys) = (self.node.clone(), request.keys.len());
-            let mut answer: Waiting = Box::pin(async move { (keys, pages::get(&node, request).await) });
+            let (node, slices, keys) = (self.node.clone(), self.slices.clone(), request.keys.len());
+            let mut answer: Waiting =
+                Box::pin(async move { (keys, pages::get(&node, &slices, request).await) });
             match (&mut answer).now_or_never() {
                 Some((_, answer)) => self.out.put(answer?)?,
                 None => {

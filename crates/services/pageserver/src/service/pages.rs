@@ -1,9 +1,11 @@
 //! Pages on request: those that memory has at once, the others side by side.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use bytes::Bytes;
+use lakebed_fair::Request;
 use lakebed_proto::convert;
 use lakebed_proto::stream::pages::MAX_KEYS;
 use lakebed_proto::v1::{self, PageStatus};
@@ -14,12 +16,11 @@ use super::{invalid, read_point, timeline_id};
 use crate::node::{Node, NodeError, provisional};
 use crate::read::hot::PageName;
 use crate::read::page_cache::PageCache;
+use crate::read::readers::PAGES_A_TURN;
 use crate::storage::local_file::{scanning, without_waiting};
+use crate::time_slices::TimeSlices;
 use crate::timeline::read::Cost;
 use crate::timeline::{Timeline, TimelineError};
-
-/// Pages that are built before others of the same thread have a turn: some hundred microseconds.
-const PAGES_A_TURN: usize = 32;
 
 /// A request for so many pages belongs to a scan. The compute keeps those, so caching them here would only cost copies.
 const SCAN_PAGES: usize = 32;
@@ -27,6 +28,7 @@ const SCAN_PAGES: usize = 32;
 /// Answers one request.
 pub(super) async fn get(
     node: &Arc<Node>,
+    slices: &TimeSlices,
     request: v1::GetPagesRequest,
 ) -> Result<v1::GetPagesResponse, Status> {
     let request_id = request.request_id;
@@ -72,14 +74,20 @@ pub(super) async fn get(
     // Those that are to be had at once; what the others miss is then fetched side by side.
     let mut pages = Vec::with_capacity(count);
     let mut missing = Vec::new();
+    let (owner, is_scan) = (timeline.identity.owner(), count >= SCAN_PAGES);
     for keys in keys.chunks(PAGES_A_TURN) {
-        if !pages.is_empty() {
-            tokio::task::yield_now().await;
-        }
-        let reads = match count >= SCAN_PAGES {
+        let build = || match is_scan {
             true => scanning(|| timeline.pages_with(&PageCache::new(0), keys, lsn)),
             false => without_waiting(|| timeline.pages_with(&node.pages, keys, lsn)),
         };
+        let reads = slices.run(owner, keys.len(), build).await;
+        if is_scan
+            && reads
+                .iter()
+                .any(|read| matches!(read, Err(TimelineError::Missing(_))))
+        {
+            node.disk.note_scan(owner);
+        }
         let costs = keys.iter().zip(&reads);
         let costs = costs.filter_map(|(key, read)| Some((*key, read.as_ref().ok()?.1)));
         served(node, &timeline, lsn, &costs.collect::<Vec<_>>());
@@ -96,7 +104,7 @@ pub(super) async fn get(
     let timeline = &timeline;
     let obtained = missing.into_iter().map(|(at, key, error)| async move {
         let begin = Instant::now();
-        let mut read = later(node, timeline, (*key, lsn), error).await;
+        let mut read = later(node, timeline, (*key, lsn), is_scan, error).await;
         if let Ok((_, cost)) = &mut read {
             cost.took = begin.elapsed();
             served(node, timeline, lsn, &[(*key, *cost)]);
@@ -120,28 +128,41 @@ async fn later(
     node: &Arc<Node>,
     timeline: &Arc<Timeline>,
     (key, lsn): (PageKey, Lsn),
+    is_scan: bool,
     error: TimelineError,
 ) -> Result<(Bytes, Cost), TimelineError> {
     let error = match error {
-        TimelineError::Cold => match from_disk(node, timeline, key, lsn).await {
+        TimelineError::Cold => match from_disk(node, timeline, (key, lsn), is_scan).await {
             Err(error @ TimelineError::Missing(_)) => error,
             done => return done,
         },
         missing => missing,
     };
-    let read = || timeline.page_with(&node.pages, &key, lsn);
+    let read = || page(node, timeline, (key, lsn), is_scan);
     timeline.obtaining_after(error, read).await
+}
+
+fn page(
+    node: &Node,
+    timeline: &Timeline,
+    (key, lsn): (PageKey, Lsn),
+    is_scan: bool,
+) -> Result<(Bytes, Cost), TimelineError> {
+    let cache = if is_scan { &PageCache::new(0) } else { &node.pages };
+    timeline.page_with(cache, &key, lsn)
 }
 
 /// A read that waits for the disk, on a thread of its own.
 async fn from_disk(
     node: &Arc<Node>,
     timeline: &Arc<Timeline>,
-    key: PageKey,
-    lsn: Lsn,
+    (key, lsn): (PageKey, Lsn),
+    is_scan: bool,
 ) -> Result<(Bytes, Cost), TimelineError> {
     let internal =
         |error: &dyn std::fmt::Display| TimelineError::Internal(format!("a read from disk: {error}"));
+    let owner = timeline.identity.owner();
+    let _share = node.disk_queue.acquire(Request::new(owner)).await;
     let _turn = node
         .disk_reads
         .acquire()
@@ -149,7 +170,7 @@ async fn from_disk(
         .map_err(|error| internal(&error))?;
     node.metrics.pages_from_disk.inc();
     let (node, timeline) = (node.clone(), timeline.clone());
-    let read = tokio::task::spawn_blocking(move || timeline.page_with(&node.pages, &key, lsn));
+    let read = tokio::task::spawn_blocking(move || owner.run(|| page(&node, &timeline, (key, lsn), is_scan)));
     read.await.map_err(|error| internal(&error))?
 }
 
@@ -162,6 +183,7 @@ fn served(node: &Node, timeline: &Timeline, lsn: Lsn, pages: &[(PageKey, Cost)])
         shard: identity.shard,
         key,
     };
+    timeline.pages_served.fetch_add(pages.len() as u64, Relaxed);
     node.metrics.served(pages.iter().map(|(_, cost)| cost));
     node.hot
         .read(lsn, pages.iter().map(|(key, cost)| (name(*key), cost)));

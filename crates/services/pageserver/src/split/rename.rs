@@ -29,7 +29,11 @@ impl Renamer {
         desc: &LayerDesc,
         id: LayerId,
     ) -> Result<(), LayerStoreError> {
-        let _room = self.disk.room_to_compact(desc.bytes.saturating_mul(2)).await;
+        let owner = lakebed_blobstore::owner_of(to.directory());
+        let _room = self
+            .disk
+            .room_to_compact(owner, desc.bytes.saturating_mul(2))
+            .await;
         let [source, target] = [from, to].map(|place| {
             let local = (self.directory.join(to.timeline().to_string()), self.disk.clone());
             Arc::new(LayerStore::new(

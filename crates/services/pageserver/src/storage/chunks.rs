@@ -9,18 +9,23 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
+use lakebed_fair::Owner;
 use lakebed_layer::format::ReadError;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::disk_space::Space;
-use super::layer_disk::{LastRead, LayerDisk};
+use super::last_read::LastRead;
+use super::layer_disk::LayerDisk;
 
 /// At 20 ms and 100 MB/s, the transfer of a chunk adds little to the latency.
 pub(super) const CHUNK_BYTES: u64 = 128 << 10;
 /// For how long wasted read-ahead narrows the next one.
 const WASTE_TICKS: u64 = 30;
+/// How long a point read waits for another branch's fetch, which may be at the end of that branch's queue.
+const SHARED_WAIT: Duration = Duration::from_millis(100);
 
 /// A read of these bytes of a file has to wait for object storage.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -44,6 +49,7 @@ pub(crate) struct Chunks {
     /// The length of the object.
     pub length: u64,
     disk: Arc<LayerDisk>,
+    owner: Owner,
     chunks: Box<[Chunk]>,
     segments: Box<[Segment]>,
     /// Chunks in a segment; a power of two.
@@ -85,11 +91,31 @@ struct Segment {
     last_read: LastRead,
     /// Shared by fetches of single chunks.
     fetching: tokio::sync::RwLock<()>,
+    /// The fetches that hold or await its locks.
+    fetches: Mutex<Vec<Weak<Fetch>>>,
     /// How often in a row it was evicted mostly unread, and until which tick that counts.
     wasted: (AtomicU32, AtomicU64),
 }
 
+#[derive(Debug)]
+struct Fetch {
+    owner: Owner,
+    /// `None` if it locks the whole segment.
+    chunk: Option<usize>,
+}
+
 impl Segment {
+    /// Lists a fetch until it is dropped. Returns whether it is of one chunk, and waits for other branches only.
+    fn enter(&self, fetch: &Arc<Fetch>) -> bool {
+        let mut fetches = self.fetches.lock().unwrap_or_else(PoisonError::into_inner);
+        fetches.retain(|other| other.strong_count() > 0);
+        let is_own =
+            |other: Arc<Fetch>| other.owner == fetch.owner && other.chunk.or(fetch.chunk) == fetch.chunk;
+        let is_first = !fetches.iter().filter_map(Weak::upgrade).any(is_own);
+        fetches.push(Arc::downgrade(fetch));
+        is_first && fetch.chunk.is_some()
+    }
+
     fn times_wasted(&self, tick: u64) -> u32 {
         match tick < self.wasted.1.load(Relaxed) {
             true => self.wasted.0.load(Relaxed),
@@ -116,7 +142,7 @@ fn whole_chunks(bytes: u64) -> usize {
 }
 
 impl Chunks {
-    pub fn new(file: File, length: u64, disk: &Arc<LayerDisk>) -> Arc<Chunks> {
+    pub fn new(file: File, length: u64, disk: &Arc<LayerDisk>, owner: Owner) -> Arc<Chunks> {
         let (count, width) = (
             length.div_ceil(CHUNK_BYTES) as usize,
             whole_chunks(disk.longest_range()),
@@ -125,11 +151,16 @@ impl Chunks {
             file,
             length,
             disk: disk.clone(),
+            owner,
             chunks: (0..count).map(|_| Chunk::default()).collect(),
             segments: (0..count.div_ceil(width)).map(|_| Segment::default()).collect(),
             width,
             changing: Mutex::default(),
         })
+    }
+
+    fn reader(&self) -> Owner {
+        Owner::current().unwrap_or(self.owner)
     }
 
     /// The disk space that it takes.
@@ -173,7 +204,9 @@ impl Chunks {
             if versions() == before {
                 for number in numbers {
                     self.chunks[number].is_unread.store(false, Relaxed);
-                    self.segments[number / self.width].last_read.touch(&self.disk);
+                    self.segments[number / self.width]
+                        .last_read
+                        .touch(&self.disk, self.reader());
                 }
                 return done;
             }
@@ -189,7 +222,7 @@ impl Chunks {
     }
 
     /// Returns the range to fetch for a chunk, of up to `read_ahead` bytes, or `None` if the chunk is present. Other
-    /// fetches of that range wait until the guard is dropped.
+    /// fetches of that range wait until the guard is dropped; another branch's point read at most for [`SHARED_WAIT`].
     ///
     /// Ranges are aligned, so they suit scans in both directions and never overlap at their ends.
     pub async fn claim(&self, number: usize, read_ahead: u64) -> Option<(Range<u64>, impl Send + '_)> {
@@ -200,12 +233,16 @@ impl Chunks {
         // More scans than the disk has room for would otherwise keep evicting each other's ranges.
         let widest = self.width.checked_shr(2 * segment.times_wasted(self.disk.tick()));
         let width = whole_chunks(read_ahead).min(widest.unwrap_or(0)).max(1);
+        let fetch = Arc::new(Fetch {
+            owner: self.reader(),
+            chunk: (width == 1).then_some(number),
+        });
+        let may_overtake = segment.enter(&fetch);
+        let single = async { (chunk.fetching.lock().await, segment.fetching.read().await) };
         let guard = match width {
-            1 => (
-                Some((chunk.fetching.lock().await, segment.fetching.read().await)),
-                None,
-            ),
-            _ => (None, Some(segment.fetching.write().await)),
+            1 if may_overtake => (tokio::time::timeout(SHARED_WAIT, single).await.ok(), None, fetch),
+            1 => (Some(single.await), None, fetch),
+            _ => (None, Some(segment.fetching.write().await), fetch),
         };
         let mut absent = self
             .around(number, width)
@@ -221,7 +258,7 @@ impl Chunks {
         let segment = &self.segments[numbers.start / self.width];
         for (number, bytes) in numbers.zip(bytes.chunks(CHUNK_BYTES as usize)) {
             let (chunk, length) = (&self.chunks[number], bytes.len() as u64);
-            segment.last_read.touch(&self.disk);
+            segment.last_read.touch(&self.disk, self.reader());
             let mut space = Space::of(&self.disk, 0);
             space.grow(length);
             let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
@@ -236,14 +273,14 @@ impl Chunks {
         Ok(())
     }
 
-    /// The segments that take space, by number, with their last reads.
-    pub fn resident(&self) -> impl Iterator<Item = (usize, &LastRead)> {
+    /// The segments that take space, by number, with their bytes and last reads.
+    pub fn resident(&self) -> impl Iterator<Item = (usize, u64, &LastRead)> {
         let resident = self
             .segments
             .iter()
             .enumerate()
             .filter(|(_, segment)| segment.bytes.load(Relaxed) > 0);
-        resident.map(|(number, segment)| (number, &segment.last_read))
+        resident.map(|(number, segment)| (number, segment.bytes.load(Relaxed), &segment.last_read))
     }
 
     /// Evicts the unpinned chunks of a segment, and returns their bytes. After an error, only dropping the file frees them.
@@ -265,6 +302,9 @@ impl Chunks {
             segment.bytes.fetch_sub(end - start, Relaxed);
             self.disk.uncount(end - start);
             freed += end - start;
+        }
+        if segment.bytes.load(Relaxed) == 0 {
+            segment.last_read.forget_readers();
         }
         if unread * 2 > numbers.len() {
             let tick = self.disk.tick();
@@ -290,10 +330,28 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test(start_paused = true)]
+    async fn a_point_read_overtakes_only_the_fetch_of_another_branch() {
+        let chunks = Chunks::new(
+            tempfile::tempfile().unwrap(),
+            20 << 20,
+            &Arc::default(),
+            Owner::default(),
+        );
+        let other = Owner::of_tenant(lakebed_types::TenantId([1; 16]));
+        let claim = |read_ahead| tokio::time::timeout(SHARED_WAIT * 2, chunks.claim(3, read_ahead));
+        for read_ahead in [0, u64::MAX] {
+            let _queued = chunks.claim(3, read_ahead).await;
+            assert!(claim(0).await.is_err());
+            assert!(other.scope(claim(u64::MAX)).await.is_err());
+            assert!(matches!(other.scope(claim(0)).await, Ok(Some(_))));
+        }
+    }
+
     #[tokio::test]
     async fn an_eviction_frees_blocks_spares_pins_and_fails_the_reads_that_it_overlaps() {
         let disk = Arc::default();
-        let chunks = Chunks::new(tempfile::tempfile().unwrap(), 20 << 20, &disk);
+        let chunks = Chunks::new(tempfile::tempfile().unwrap(), 20 << 20, &disk, Owner::default());
         let claim = async |number, read_ahead| chunks.claim(number, read_ahead).await.map(|(range, _)| range);
         assert_eq!(claim(70, 0).await, Some(70 * CHUNK_BYTES..71 * CHUNK_BYTES));
         assert_eq!(claim(70, u64::MAX).await, Some(8 << 20..16 << 20));

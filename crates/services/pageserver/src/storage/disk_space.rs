@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use lakebed_fair::{FairQueue, Owner, Permit, Request};
 
 use super::layer_disk::LayerDisk;
 
@@ -39,45 +39,38 @@ impl Drop for Space {
     }
 }
 
-/// A part of the budget, which one kind of work reserves in the order of arrival.
+/// A part of the budget, which one kind of work reserves through a fair queue.
 #[derive(Debug)]
 pub(super) struct Share {
-    free: Arc<Semaphore>,
-    kib: u32,
+    queue: FairQueue,
+    kib: u64,
 }
 
 /// A reservation in a [`Share`], until it is dropped.
-#[derive(Debug)]
-pub(crate) struct Room {
-    _permit: OwnedSemaphorePermit,
-}
+pub(crate) type Room = Permit;
 
-fn kib(bytes: u64) -> u32 {
-    u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX).max(1)
+fn kib(bytes: u64) -> u64 {
+    bytes.div_ceil(1024)
 }
 
 impl Share {
-    pub fn new(bytes: u64) -> Share {
+    /// `reserve` is further room for branches that need little.
+    pub fn new(bytes: u64, reserve: u64) -> Share {
         Share {
-            free: Arc::new(Semaphore::new(kib(bytes) as usize)),
+            queue: FairQueue::with_reserve(kib(bytes), kib(reserve)),
             kib: kib(bytes),
         }
     }
 
     /// Work that needs more than the whole share runs alone.
-    pub async fn reserve(&self, bytes: u64) -> Room {
-        let permit = self
-            .free
-            .clone()
-            .acquire_many_owned(kib(bytes).min(self.kib))
-            .await;
-        Room {
-            _permit: permit.expect("the semaphore is never closed"),
-        }
+    pub async fn reserve(&self, owner: Owner, bytes: u64) -> Room {
+        self.queue.acquire(Request::new(owner).units(kib(bytes))).await
     }
 
-    pub fn try_reserve(&self, bytes: u64) -> Option<Room> {
-        let permit = self.free.clone().try_acquire_many_owned(kib(bytes)).ok()?;
-        Some(Room { _permit: permit })
+    pub fn try_reserve(&self, owner: Owner, bytes: u64) -> Option<Room> {
+        if kib(bytes) > self.kib {
+            return None;
+        }
+        self.queue.try_acquire(Request::new(owner).units(kib(bytes)))
     }
 }

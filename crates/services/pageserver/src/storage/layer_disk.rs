@@ -4,41 +4,54 @@
 //! [`LayerHandle`] can be evicted, and it gets one once it is uploaded. The others are limited to shares of the budget:
 //! a quarter for flushes, a quarter for compactions, and an eighth for optional downloads.
 //!
-//! **Eviction** takes whole layers and segments of partial ones, in the order of [`lakebed_layer::eviction`]. Time is a
-//! *tick* of about a second, so that a read needs no clock. A waiting read keeps what was fetched for it.
+//! **Eviction** takes whole layers and segments of partial ones, in the order of [`lakebed_layer::eviction`] and, among those in use,
+//! of `working_sets`. Time is a *tick* of about a second, so that a read needs no clock. A waiting read keeps
+//! what was fetched for it.
 //!
 //! **Downloads**: a fixed number at a time for reads, and one for warming up, which begins only while no read waits.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use lakebed_blobstore::PART_BYTES;
 use lakebed_crypto::Keyring;
+use lakebed_fair::{FairQueue, Owner, Permit, Request};
 use lakebed_layer::eviction::{self, Rank};
+use lakebed_layer::{LayerDesc, LayerKind};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
-use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::memory::Memory;
 use crate::read::block_cache::{BlockCache, BlocksOfFile};
 use crate::storage::disk_space::{Room, Share};
+use crate::storage::last_read::LastRead;
 use crate::storage::layer_handle::LayerHandle;
+use crate::storage::partial_layer::PartialLayer;
+use crate::storage::working_sets::{Cached, eviction_order};
 
-/// Downloads for reads at a time. Each takes three parts of memory ([`lakebed_blobstore::PART_BYTES`]).
-const DOWNLOADS: usize = 4;
-/// Background requests at a time. Object storage serves 16 by default, in order, so a read never queues behind many.
-const BACKGROUND_REQUESTS: usize = 12;
+/// Downloads of large layers for reads at a time. Each takes three parts of memory ([`lakebed_blobstore::PART_BYTES`]).
+const DOWNLOADS: u64 = 4;
+/// A large download takes the place of this many small ones.
+const LARGE_DOWNLOAD: u64 = 3;
+/// Further small downloads, for branches that have few.
+const RESERVED_DOWNLOADS: u64 = 4;
+/// Background requests at a time. By default, this leaves room for reads.
+const BACKGROUND_REQUESTS: u64 = 12;
 /// How often the free space is looked at, and the length of a tick.
 const TICK: Duration = Duration::from_secs(1);
 
 /// A layer that was read within this many ticks is in use.
 const IN_USE_TICKS: u64 = 900;
+/// A branch counts as scanning for this many ticks after its scan last missed.
+const SCAN_TICKS: u64 = 10;
 /// A partial layer without chunks stays open for this many ticks after a read.
 const OPEN_TICKS: u64 = 60;
 /// The limits are checked whenever this much has been written.
@@ -193,36 +206,6 @@ pub struct DiskUse {
     pub free_bytes: Option<u64>,
 }
 
-/// When something was last read: the tick, and the disk's count of checks, which orders reads within a tick.
-#[derive(Debug, Default)]
-pub(crate) struct LastRead {
-    tick: AtomicU64,
-    order: AtomicU64,
-}
-
-impl LastRead {
-    pub fn touch(&self, disk: &LayerDisk) {
-        for (own, now) in [(&self.tick, &disk.tick), (&self.order, &disk.checks)] {
-            let now = now.load(Ordering::Relaxed);
-            if own.load(Ordering::Relaxed) < now {
-                own.store(now, Ordering::Relaxed);
-            }
-        }
-    }
-
-    /// Sets the tick, unless there was a read.
-    pub fn assume(&self, tick: u64) {
-        let _ = self
-            .tick
-            .compare_exchange(0, tick, Ordering::Relaxed, Ordering::Relaxed);
-    }
-
-    pub fn get(&self) -> Option<(u64, u64)> {
-        let tick = self.tick.load(Ordering::Relaxed);
-        (tick > 0).then(|| (tick, self.order.load(Ordering::Relaxed)))
-    }
-}
-
 /// See the module header.
 #[derive(Debug)]
 pub struct LayerDisk {
@@ -243,6 +226,8 @@ pub struct LayerDisk {
     /// The tick at which an eviction last found no local layer to remove.
     exhausted: AtomicU64,
     checks: AtomicU64,
+    /// The branches that are running a cold scan, with the tick of the last miss.
+    scanners: Mutex<BTreeMap<Owner, u64>>,
     /// The budget, or [`NOMINAL_BYTES`].
     capacity: u64,
     flushes: Share,
@@ -251,11 +236,11 @@ pub struct LayerDisk {
     handles: Mutex<Vec<Weak<LayerHandle>>>,
     /// One eviction at a time: two would both free what one needs.
     evicting: Mutex<()>,
-    downloads: Semaphore,
+    downloads: FairQueue,
     /// Reads that wait for a download.
     reading: AtomicUsize,
-    warming: Semaphore,
-    background: Semaphore,
+    warming: FairQueue,
+    background: FairQueue,
     /// Rung when the last read has what it waited for.
     quiet: Notify,
     tasks: TaskTracker,
@@ -295,16 +280,17 @@ impl LayerDisk {
             unchecked_bytes: AtomicU64::new(0),
             exhausted: AtomicU64::new(u64::MAX),
             checks: AtomicU64::new(0),
+            scanners: Mutex::default(),
             capacity,
-            flushes: Share::new(capacity / 4),
-            compactions: Share::new(capacity / 4),
-            optional_downloads: Share::new(OPTIONAL_BYTES.min(capacity / 8)),
+            flushes: Share::new(capacity / 4, capacity / 32),
+            compactions: Share::new(capacity / 4, 0),
+            optional_downloads: Share::new(OPTIONAL_BYTES.min(capacity / 8), 0),
             handles: Mutex::default(),
             evicting: Mutex::default(),
-            downloads: Semaphore::new(DOWNLOADS),
+            downloads: FairQueue::with_reserve(DOWNLOADS * LARGE_DOWNLOAD, RESERVED_DOWNLOADS),
             reading: AtomicUsize::new(0),
-            warming: Semaphore::new(1),
-            background: Semaphore::new(BACKGROUND_REQUESTS),
+            warming: FairQueue::new(1),
+            background: FairQueue::new(BACKGROUND_REQUESTS),
             quiet: Notify::new(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
@@ -331,6 +317,12 @@ impl LayerDisk {
         &self.keyring
     }
 
+    /// Ages the block and index caches.
+    pub(crate) fn age_caches(&self) {
+        self.blocks.age();
+        self.memory.index_cache.age();
+    }
+
     /// What is kept in memory of a file that is opened now.
     pub(crate) fn blocks(&self) -> BlocksOfFile {
         self.blocks.of_file()
@@ -349,7 +341,32 @@ impl LayerDisk {
 
     /// Lets time pass: what is read from now on was read later than all before.
     pub fn advance(&self) -> u64 {
-        self.tick.fetch_add(1, Ordering::Relaxed) + 1
+        let tick = self.tick.fetch_add(1, Ordering::Relaxed) + 1;
+        self.scanners().retain(|_, missed| *missed + SCAN_TICKS > tick);
+        tick
+    }
+
+    /// The tick, and the count of checks, which orders reads within a tick.
+    pub(super) fn now(&self) -> (u64, u64) {
+        (self.tick(), self.checks.load(Ordering::Relaxed))
+    }
+
+    /// Whether data that was read at this time is still in use.
+    pub(super) fn is_recent(&self, (tick, _): (u64, u64)) -> bool {
+        tick + IN_USE_TICKS > self.tick()
+    }
+
+    fn scanners(&self) -> MutexGuard<'_, BTreeMap<Owner, u64>> {
+        self.scanners.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a scan needs data from object storage.
+    pub(crate) fn note_scan(&self, owner: Owner) {
+        self.scanners().insert(owner, self.tick());
+    }
+
+    pub(super) fn is_scanning(&self, owner: Owner) -> bool {
+        self.scanners().contains_key(&owner)
     }
 
     pub(crate) fn add(&self, handle: &Arc<LayerHandle>) {
@@ -401,22 +418,22 @@ impl LayerDisk {
     }
 
     /// Waits until a flush may keep `bytes` that are not uploaded.
-    pub(crate) async fn room_to_flush(&self, bytes: u64) -> Option<Room> {
+    pub(crate) async fn room_to_flush(&self, owner: Owner, bytes: u64) -> Option<Room> {
         match bytes <= SMALL_FLUSH_BYTES {
             true => None,
-            false => Some(self.flushes.reserve(bytes).await),
+            false => Some(self.flushes.reserve(owner, bytes).await),
         }
     }
 
     /// Waits until a compaction may keep `bytes` that are not uploaded.
-    pub(crate) async fn room_to_compact(&self, bytes: u64) -> Room {
-        self.compactions.reserve(bytes).await
+    pub(crate) async fn room_to_compact(&self, owner: Owner, bytes: u64) -> Room {
+        self.compactions.reserve(owner, bytes).await
     }
 
     /// Room for a download that ranged reads can replace, unless it would displace layers in use.
-    pub(super) fn room_to_download(&self, bytes: u64) -> Option<Room> {
+    pub(super) fn room_to_download(&self, owner: Owner, bytes: u64) -> Option<Room> {
         let is_thrashing = self.evicted_read.load(Ordering::Relaxed) + IN_USE_TICKS > self.tick();
-        let room = self.optional_downloads.try_reserve(bytes)?;
+        let room = self.optional_downloads.try_reserve(owner, bytes)?;
         (!is_thrashing || self.has_room(self.capacity / 4)).then_some(room)
     }
 
@@ -485,28 +502,7 @@ impl LayerDisk {
             let handles = self.handles.lock().unwrap_or_else(PoisonError::into_inner);
             handles.iter().filter_map(Weak::upgrade).collect()
         };
-        let mut candidates = Vec::new();
-        for handle in &handles {
-            let mut offer = |segment, read: &LastRead| {
-                let rank = Rank::of(handle.desc.kind, read.get());
-                let rank = if handle.is_secondary() {
-                    rank.of_secondary()
-                } else {
-                    rank
-                };
-                candidates.push((rank, (handle, segment, read.get().unwrap_or_default().0)));
-            };
-            if handle.is_local() {
-                offer(None, &handle.read);
-            } else if let Some(chunks) = handle.chunks() {
-                chunks
-                    .resident()
-                    .for_each(|(segment, read)| offer(Some(segment), read));
-                if chunks.bytes() == 0 && handle.last_read() + OPEN_TICKS < self.tick() {
-                    handle.close_partial();
-                }
-            }
-        }
+        let candidates = self.candidates(&handles);
         if candidates.is_empty() {
             self.exhausted.store(self.tick(), Ordering::Relaxed);
         }
@@ -535,12 +531,57 @@ impl LayerDisk {
         }
     }
 
-    /// Waits for the turn to download; it is over when what is returned is dropped. `None` when the disk is closed.
-    pub(crate) async fn turn(&self, urgency: Urgency) -> Option<SemaphorePermit<'_>> {
+    /// Ranks everything that can be evicted, and closes the partial layers that are empty and idle.
+    fn candidates<'a>(&self, handles: &'a [Arc<LayerHandle>]) -> Vec<(Rank, Candidate<'a>)> {
+        let (mut found, mut cached) = (Vec::new(), Vec::new());
+        for handle in handles {
+            // These two kinds have ranks of their own.
+            let competes = !handle.is_secondary() && handle.desc.kind != LayerKind::Catalogue;
+            let mut offer = |segment, bytes, read: &LastRead| {
+                let reads = if competes { read.recent(self) } else { Vec::new() };
+                cached.push(Cached { bytes, reads });
+                found.push((&**handle, segment, read.get()));
+            };
+            if handle.is_local() {
+                offer(None, handle.desc.bytes, &handle.read);
+            } else if let Some(chunks) = handle.chunks() {
+                chunks
+                    .resident()
+                    .for_each(|(segment, bytes, read)| offer(Some(segment), bytes, read));
+                if chunks.bytes() == 0 && handle.last_read() + OPEN_TICKS < self.tick() {
+                    handle.close_partial();
+                }
+            }
+        }
+        let ordered = found.into_iter().zip(eviction_order(cached));
+        let ranked = ordered.map(|((handle, segment, read), position)| {
+            // Data in use ranks above every time of a read.
+            let rank = Rank::of(
+                handle.desc.kind,
+                position.map(|position| (u64::MAX, position)).or(read),
+            );
+            let rank = if handle.is_secondary() {
+                rank.of_secondary()
+            } else {
+                rank
+            };
+            (rank, (handle, segment, read.unwrap_or_default().0))
+        });
+        ranked.collect()
+    }
+
+    /// Waits for the turn to download; it is over when what is returned is dropped.
+    pub(crate) async fn turn(&self, owner: Owner, desc: &LayerDesc, urgency: Urgency) -> Permit {
+        let units = if PartialLayer::suits(desc) {
+            LARGE_DOWNLOAD
+        } else {
+            1
+        };
+        let request = Request::new(owner).units(units);
         match urgency {
-            Urgency::Read => self.downloads.acquire().await.ok(),
+            Urgency::Read => self.downloads.acquire(request).await,
             Urgency::WarmUp => {
-                let turn = self.warming.acquire().await.ok();
+                let turn = self.warming.acquire(request).await;
                 loop {
                     let quiet = self.quiet.notified();
                     if self.reading.load(Ordering::Relaxed) == 0 {
@@ -554,8 +595,8 @@ impl LayerDisk {
     }
 
     /// Waits for a turn to make requests that no client waits for, and that all timelines make at once after an attach.
-    pub(crate) async fn background_turn(&self) -> Option<SemaphorePermit<'_>> {
-        self.background.acquire().await.ok()
+    pub(crate) async fn background_turn(&self, owner: Owner) -> Permit {
+        self.background.acquire(Request::new(owner)).await
     }
 
     /// A read waits, until what is returned is dropped.
@@ -589,6 +630,9 @@ impl LayerDisk {
         self.tasks.wait().await;
     }
 }
+
+/// A layer or one of its segments, and the tick of its last read.
+type Candidate<'a> = (&'a LayerHandle, Option<usize>, u64);
 
 /// See [`LayerDisk::reading`].
 pub(crate) struct Reading<'a>(&'a LayerDisk);

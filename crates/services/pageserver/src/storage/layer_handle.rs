@@ -38,7 +38,8 @@ use tokio::sync::{Notify, watch};
 
 use crate::storage::chunks::{NotFetched, Pinned};
 use crate::storage::disk_space::Space;
-use crate::storage::layer_disk::{LastRead, Urgency};
+use crate::storage::last_read::LastRead;
+use crate::storage::layer_disk::Urgency;
 use crate::storage::layer_store::{Layer, LayerStore, LayerStoreError};
 use crate::storage::partial_layer::PartialLayer;
 
@@ -159,7 +160,7 @@ impl LayerHandle {
         let handle = Self::add(desc, files, local, true);
         // Most history is never read.
         if desc.kind != LayerKind::History {
-            handle.read.touch(files.disk());
+            handle.read.touch(files.disk(), files.owner());
         }
         Ok(handle)
     }
@@ -234,7 +235,7 @@ impl LayerHandle {
     /// # Errors
     /// It is not local, or its file cannot be used: see [`LayerHandle::obtain`].
     pub fn local(self: &Arc<Self>) -> Result<Arc<Layer>, Miss> {
-        self.read.touch(self.files.disk());
+        self.read.touch(self.files.disk(), self.files.reader());
         let (found, version) = self.look(|state| match &state.local {
             Local::Open(layer) => (Ok(layer.clone()), state.version),
             Local::File => (Err(true), state.version),
@@ -331,6 +332,7 @@ impl LayerHandle {
             free
         });
         if went {
+            self.read.forget_readers();
             self.files.disk().went(self.desc.bytes);
             self.files.remove_local(&[self.desc.id]);
         }
@@ -424,13 +426,13 @@ impl LayerHandle {
         });
         let (handle, damage, plaintext) = (self.clone(), miss.damage.clone(), miss.plaintext);
         // Ends before this does only when the node does; then the sender is dropped.
-        self.files.disk().spawn(async move {
+        self.files.disk().spawn(self.files.reader().scope(async move {
             let end = Ended(&handle);
             let fetched = handle.fetch(damage, plaintext, urgency, &hurry).await;
             // Before it is told: who misses the layer from now on misses what came, and must not be given it once more.
             drop(end);
             tell.send_replace(Some(fetched));
-        });
+        }));
         Ok(outcome)
     }
 
@@ -443,11 +445,12 @@ impl LayerHandle {
         hurry: &Notify,
     ) -> Outcome {
         let (disk, metrics) = (self.files.disk(), &self.files.disk().metrics);
+        let turn = |urgency| disk.turn(self.files.reader(), &self.desc, urgency);
         let _turn = match urgency {
-            Urgency::Read => disk.turn(Urgency::Read).await,
+            Urgency::Read => turn(Urgency::Read).await,
             Urgency::WarmUp => tokio::select! {
-                turn = disk.turn(Urgency::WarmUp) => turn,
-                () = hurry.notified() => disk.turn(Urgency::Read).await,
+                turn = turn(Urgency::WarmUp) => turn,
+                () = hurry.notified() => turn(Urgency::Read).await,
             },
         };
         let begin = Instant::now();
@@ -595,7 +598,10 @@ impl Miss {
     pub(crate) fn with(self, purpose: Purpose) -> Miss {
         if let Purpose::Page(key) = &purpose {
             // Now, so that all pages of a request are known before the first is fetched.
-            self.handle.note_page(key);
+            if self.handle.note_page(key) > 0 {
+                let files = &self.handle.files;
+                files.disk().note_scan(files.reader());
+            }
         }
         Miss { purpose, ..self }
     }

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use lakebed_blobstore::{BlobError, BlobStore, paths};
 use lakebed_crypto::{Access, CryptoError, KeyError, container};
+use lakebed_fair::Owner;
 use lakebed_layer::format::{LayerReader, ReadError};
 use lakebed_layer::{LayerDesc, LayerId, LayerKind, LayerMap, NewLayers};
 use lakebed_types::{Generation, TenantId};
@@ -130,6 +131,7 @@ pub struct LayerStore {
     store: BlobStore,
     /// Whose key encrypts the layers.
     tenant: Option<TenantId>,
+    owner: Owner,
     /// Prefix of the objects.
     remote: String,
     /// Object with the layers that were read lately.
@@ -155,6 +157,7 @@ impl LayerStore {
             directory,
             store,
             tenant: paths::tenant_in(remote),
+            owner: lakebed_blobstore::owner_of(remote),
             remote: format!("{remote}/{}", paths::LAYERS),
             recent: format!("{remote}/{}", paths::RECENT),
             generation,
@@ -183,6 +186,16 @@ impl LayerStore {
     /// Returns when a layer has been opened since the last call.
     pub(crate) async fn layer_opened(&self) {
         self.opened.notified().await;
+    }
+
+    /// The branch that the layers belong to.
+    pub(crate) fn owner(&self) -> Owner {
+        self.owner
+    }
+
+    /// The branch that is reading them now, which may be a descendant.
+    pub(super) fn reader(&self) -> Owner {
+        Owner::current().unwrap_or(self.owner)
     }
 
     /// The disk that the directory is on.

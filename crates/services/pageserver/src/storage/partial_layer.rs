@@ -41,7 +41,7 @@ impl PartialLayer {
         Ok(PartialLayer {
             desc: *desc,
             files: files.clone(),
-            chunks: Chunks::new(file, stored_bytes, files.disk()),
+            chunks: Chunks::new(file, stored_bytes, files.disk(), files.owner()),
             layer: OnceLock::new(),
             has_tried_whole: AtomicBool::new(false),
         })
@@ -125,7 +125,8 @@ impl PartialLayer {
         if offset == 0 {
             self.files.check_form(&self.desc, &bytes, chunks.length)?;
         }
-        let written = blocking(move || chunks.write(offset, &bytes)).await;
+        let reader = self.files.reader();
+        let written = blocking(move || reader.run(|| chunks.write(offset, &bytes))).await;
         written.map_err(self.files.failed(self.desc.id))
     }
 }

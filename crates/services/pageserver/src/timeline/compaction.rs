@@ -114,7 +114,8 @@ impl Running {
         if std::mem::take(&mut self.is_between_outputs) {
             // Released first, so that a long compaction takes turns with others.
             self.room.0 = None;
-            self.room.0 = Some(self.layers.files().disk().room_to_compact(self.room.1).await);
+            let files = self.layers.files();
+            self.room.0 = Some(files.disk().room_to_compact(files.owner(), self.room.1).await);
         }
         Ok(())
     }
@@ -283,7 +284,9 @@ impl Compactor {
             .sum();
         // A current and a history layer are open at a time. Images can make them larger than the inputs.
         let room_bytes = rules.layer_bytes.saturating_mul(2).min(input_bytes * 4);
-        let room = disk.room_to_compact(room_bytes).await;
+        let room = disk
+            .room_to_compact(self.common.identity.owner(), room_bytes)
+            .await;
         let readers = input::open(
             &self.common,
             layers,

@@ -214,7 +214,10 @@ impl Detacher {
             .layers
             .files()
             .disk()
-            .room_to_compact(self.common.thresholds.plan.layer_bytes)
+            .room_to_compact(
+                self.common.identity.owner(),
+                self.common.thresholds.plan.layer_bytes,
+            )
             .await;
         let of = self.clone();
         let find = || async move {

@@ -66,12 +66,14 @@ impl Flusher {
             return Ok(());
         }
         let memory = self.common.account.memory();
-        let _buffers = memory.reserve_upload(table.bytes() + entries.bytes()).await;
+        let _buffers = memory
+            .reserve_upload(self.common.identity.owner(), table.bytes() + entries.bytes())
+            .await;
         let _room = self
             .layers
             .files()
             .disk()
-            .room_to_flush(table.bytes() as u64)
+            .room_to_flush(self.common.identity.owner(), table.bytes() as u64)
             .await;
         let new = if table.is_empty() && entries.is_empty() {
             Vec::new()
@@ -91,7 +93,7 @@ impl Flusher {
             .layers
             .files()
             .disk()
-            .room_to_flush(images.bytes() as u64)
+            .room_to_flush(self.common.identity.owner(), images.bytes() as u64)
             .await;
         let (this, start) = (self.clone(), self.common.identity.start);
         let write = move || {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{join, join_all};
+use lakebed_fair::Owner;
 use lakebed_layer::format::{ReadError, WriteError};
 use lakebed_layer::{LayerId, LayerKind};
 use lakebed_types::{Generation, Lsn, PageKey};
@@ -137,9 +138,10 @@ impl Layers {
     }
 }
 
-/// Downloads the layers that a read misses, and repeats the read.
+/// Downloads the layers that a read misses, and repeats the read. Both are charged to this timeline, even in an ancestor's layers.
 #[derive(Debug)]
 pub(super) struct Fetcher {
+    owner: Owner,
     manifests: Place,
     generation: Generation,
     /// Set for a provisional timeline, which downloads nothing. Cancelled when it is closed.
@@ -149,6 +151,7 @@ pub(super) struct Fetcher {
 impl Fetcher {
     pub fn new(manifests: Place, generation: Generation, provisional: Option<CancellationToken>) -> Fetcher {
         Fetcher {
+            owner: lakebed_blobstore::owner_of(manifests.directory()),
             manifests,
             generation,
             provisional,
@@ -160,7 +163,7 @@ impl Fetcher {
     }
 
     pub async fn obtaining<T, E: MayMiss>(&self, mut read: impl FnMut() -> Result<T, E>) -> Result<T, E> {
-        let error = match read() {
+        let error = match self.owner.run(&mut read) {
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
@@ -181,8 +184,8 @@ impl Fetcher {
             if misses <= UNPINNED_MISSES {
                 held.retain(Held::is_small);
             }
-            held.extend(self.cure(miss, deadline).await?);
-            error = match read() {
+            held.extend(self.owner.scope(Box::pin(self.cure(miss, deadline))).await?);
+            error = match self.owner.run(&mut read) {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
@@ -193,7 +196,7 @@ impl Fetcher {
     }
 
     pub fn obtaining_here<T, E: MayMiss>(&self, mut read: impl FnMut() -> Result<T, E>) -> Result<T, E> {
-        match read() {
+        match self.owner.run(&mut read) {
             Err(error) if error.miss().is_some() => {
                 tokio::runtime::Handle::current().block_on(self.obtaining_after(error, read))
             }

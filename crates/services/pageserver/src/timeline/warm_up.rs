@@ -89,7 +89,11 @@ fn close_unless_read(layers: &LayerSet, index_cache: &IndexCache, since: u64) ->
 }
 
 pub(super) async fn warm_up(layers: &LayerSet) -> usize {
-    let turn = layers.files().disk().background_turn().await;
+    let turn = layers
+        .files()
+        .disk()
+        .background_turn(layers.files().owner())
+        .await;
     let recent = layers.files().recent().await;
     drop(turn);
     let recent = match recent {
@@ -138,7 +142,11 @@ pub(super) async fn remember_recent(layers: &LayerSet, stored: Vec<LayerId>) -> 
     if coarse == stored || coarse.is_empty() {
         return stored;
     }
-    let _turn = layers.files().disk().background_turn().await;
+    let _turn = layers
+        .files()
+        .disk()
+        .background_turn(layers.files().owner())
+        .await;
     // Held meanwhile, so that nothing is stored any more once the timeline has ended.
     let manifests = layers.lock().await;
     if matches!(manifests.check_owner(), Err(TimelineError::Deleted(_))) {

@@ -17,6 +17,7 @@ pub mod watches;
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -418,8 +419,14 @@ impl Follower<'_> {
             if !admission.admit(batch.entries.len(), commit).await {
                 return Err(End::Yield);
             }
-            let (began, before) = (Instant::now(), timeline.last_record());
-            ingest_batch(self.node, &mut ingestor, batch, identity.cluster)?;
+            let received = batch.entries.len() as u64;
+            timeline.wal_bytes_ingested.fetch_add(received, Relaxed);
+            let (before, bytes) = (timeline.last_record(), batch.entries.len());
+            let ingest = || {
+                let began = Instant::now();
+                ingest_batch(self.node, &mut ingestor, batch, identity.cluster).map(|()| began.elapsed())
+            };
+            let took = self.node.ingest.run(identity.owner(), bytes, ingest).await?;
             // Progress is advice: when the safekeeper does not take it fast enough, the next one will do.
             let _ = requests.try_send(progress_request(timeline));
             if timeline.last_record() > before {
@@ -437,7 +444,7 @@ impl Follower<'_> {
             if admission.must_disconnect() {
                 return Err(End::Yield);
             }
-            let rest = debt.rest(timeline, self.node.turns.is_paused(), began.elapsed());
+            let rest = debt.rest(timeline, self.node.turns.is_paused(), took);
             if !rest.is_zero() {
                 tokio::time::sleep(rest).await;
             }

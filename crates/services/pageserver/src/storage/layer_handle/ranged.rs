@@ -102,6 +102,7 @@ impl LayerHandle {
             })
         };
         // A task, because other reads may wait for this range, and the caller may be a thread of low priority.
+        let fetch = self.files.reader().scope(fetch);
         let fetched = tokio::spawn(tokio::time::timeout_at(deadline, fetch)).await;
         disk.metrics.waits.inc();
         disk.metrics.wait_seconds.observe(begin.elapsed().as_secs_f64());
@@ -125,7 +126,7 @@ impl LayerHandle {
     fn consider_download(self: &Arc<Self>, partial: &PartialLayer, read_ahead: u64) {
         let disk = self.files.disk();
         if partial.wants_whole(read_ahead)
-            && let Some(room) = disk.room_to_download(self.desc.bytes)
+            && let Some(room) = disk.room_to_download(self.files.reader(), self.desc.bytes)
             && partial.try_whole()
             && let Ok(mut outcome) = self.join_or_begin(&Miss::before_it_is_missed(self), Urgency::Read)
         {

@@ -94,12 +94,12 @@ impl<'a> Admission<'a> {
     pub async fn connect(&mut self) -> u32 {
         let _waiting = self.memory().feeds_waiting.enter();
         self.room().await;
-        let pool = &self.memory().feeds;
-        let mut reservation = pool.try_reserve(BUSY_BYTES);
+        let (pool, owner) = (&self.memory().feeds, self.timeline.identity.owner());
+        let mut reservation = pool.try_reserve(owner, BUSY_BYTES);
         if reservation.is_none() && self.demand().backlog.max(self.last_batch_bytes) > QUIET_BYTES {
             // A waiting read skips the queue if one batch can serve it.
             tokio::select! {
-                reserved = pool.reserve(BUSY_BYTES) => reservation = Some(reserved),
+                reserved = pool.reserve(owner, BUSY_BYTES) => reservation = Some(reserved),
                 () = self.timeline.complaint(), if self.demand().backlog <= MIB => {}
             }
         }

@@ -14,9 +14,9 @@ use lakebed_layer::ValueKind;
 use lakebed_pageserver::layer_disk::{DiskPolicy, LayerDisk};
 use lakebed_pageserver::manifest::Place;
 use lakebed_pageserver::timeline::compaction::{Next, Slice};
-use lakebed_pageserver::timeline::{Changes, Storage, Thresholds, Timeline};
+use lakebed_pageserver::timeline::{Changes, Identity, Storage, Thresholds, Timeline};
 use lakebed_pgtest::{Cluster, temp_dir};
-use lakebed_types::{Lsn, PAGE_SIZE, PageKey, TenantId};
+use lakebed_types::{Lsn, PAGE_SIZE, PageKey, TenantId, TimelineId};
 use prometheus_client::registry::Registry;
 
 use crate::timelines::model::faulty::Faulty;
@@ -159,6 +159,37 @@ async fn a_scan_fetches_each_byte_once_in_long_ranges_and_a_point_read_little() 
             );
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_branch_that_scans_its_parent_leaves_the_working_set_of_the_parent() {
+    const LAYER: u32 = 300;
+    let (home, store) = (temp_dir(), BlobStore::open("memory:").unwrap());
+    let disk = Arc::new(disk(home.path(), 18 * MIB));
+    let storage = |name: &str| storage(home.path().join(name), &store, &disk, 64 * MIB);
+    let parent = create(storage("parent")).await;
+    for layer in 0..14 {
+        write(&parent, layer * LAYER..(layer + 1) * LAYER).await;
+    }
+    let start = parent.last_record();
+    let identity = Identity {
+        timeline: TimelineId([9; 16]),
+        start,
+        consistent: start,
+        ..parent.identity
+    };
+    let child = Timeline::create(identity, Some((parent.clone(), start)), storage("child"));
+    disk.make_room(18 * MIB);
+    // More than a fair share, in an order that is no scan.
+    let working_set = || (0..4 * LAYER).map(|n| n * 37 % (4 * LAYER));
+    read(&parent, working_set()).await;
+    for _ in 0..2 {
+        disk.advance();
+        read(&child, 0..14 * LAYER).await;
+    }
+    let before = requests(&store);
+    read(&parent, working_set()).await;
+    assert_eq!(requests(&store) - before, 0);
 }
 
 /// The blocks of the files in the subdirectories of `home`, including those that are open but have no name.
