@@ -144,6 +144,15 @@ async function findsAHotPage(page, main) {
     .waitFor();
 }
 
+async function showsUsage(page) {
+  const hasSize = (row) => row.getByRole("cell", { name: /MiB$/ }).first().waitFor();
+  await hasSize(region(page, "Usage"));
+  await page.goto("/console/#/usage");
+  await region(page, "By tenant").getByRole("link", { name: "acme" }).click();
+  await hasSize(region(page, "By branch").getByRole("row", { name: /^Total/ }));
+  await region(page, "What retains data").getByRole("cell", { name: "backup mistake" }).waitFor();
+}
+
 async function seesAFailover(page, main) {
   const victim = (await api(page, "GET", "/tenants/acme")).shards[0].node;
   const survivor = victim === 101 ? 102 : 101;
@@ -203,6 +212,7 @@ inBrowser(async (page) => {
   await showsActivity(page, main);
   await watchingKeepsNothingAwake(page);
   await findsAHotPage(page, main);
+  await showsUsage(page);
   await seesAFailover(page, main);
   await reportsFailures(page);
   await manyBranches(page);

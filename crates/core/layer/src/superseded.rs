@@ -55,6 +55,11 @@ impl Superseded {
             .map(|(lsn, _)| *lsn)
     }
 
+    /// Bytes, with the LSN from which on no read needs them; ascending.
+    pub fn steps(&self) -> &[(Lsn, u64)] {
+        &self.steps
+    }
+
     /// The earliest step.
     pub(crate) fn first(&self) -> Option<Lsn> {
         self.steps.first().map(|(lsn, _)| *lsn)

@@ -19,6 +19,7 @@ import { tenantPage } from "./pages/tenant.js";
 import { tenantSettingsPage } from "./pages/tenant-settings.js";
 import { tenantsPage } from "./pages/tenants.js";
 import { tokensPage } from "./pages/tokens.js";
+import { clusterUsagePage, tenantUsagePage } from "./pages/usage.js";
 
 /**
  * @typedef {object} Route
@@ -32,6 +33,8 @@ export const ROUTES = [
   { path: "/branches", page: startPage, menu: { label: "Branches", icon: "branch" } },
   { path: "/tenants", page: tenantsPage, menu: { label: "Tenants", icon: "tenants" } },
   { path: "/tenants/:tenant", page: tenantPage },
+  { path: "/usage", page: clusterUsagePage },
+  { path: "/tenants/:tenant/usage", page: tenantUsagePage },
   { path: "/tenants/:tenant/settings", page: tenantSettingsPage },
   { path: "/tenants/:tenant/branches/:branch", page: branchPage },
   { path: "/tenants/:tenant/branches/:branch/storage", page: storagePage },

@@ -21,17 +21,26 @@ pub fn oldest_wal(timeline: &Timeline) -> Lsn {
         // It may not know every slot.
         return timeline.identity.start;
     }
-    let needed = timeline.catalogue(|catalogue| {
-        let states = catalogue.files_below(DIRECTORY, timeline.last_record());
-        let needed = states.filter_map(|(_, state)| restart_lsn(state));
-        // A slot that came from a parent or an imported cluster cannot read what was before.
-        needed.filter(|lsn| *lsn >= timeline.identity.start).min()
-    });
-    needed
+    restart_lsns(timeline)
         .into_iter()
+        .map(|(_, lsn)| lsn)
         .chain(timeline.claim().held_wal())
         .min()
         .unwrap_or(Lsn::INVALID)
+}
+
+/// The names of the slots that need WAL of this timeline, and from where.
+pub(crate) fn restart_lsns(timeline: &Timeline) -> Vec<(String, Lsn)> {
+    timeline.catalogue(|catalogue| {
+        let states = catalogue.files_below(DIRECTORY, timeline.last_record());
+        let needed = states.filter_map(|(path, state)| {
+            let name = path.split('/').nth(1).unwrap_or_default();
+            Some((name.to_owned(), restart_lsn(state)?))
+        });
+        // A slot that came from a parent or an imported cluster cannot read what was before.
+        let start = timeline.identity.start;
+        needed.filter(|(_, lsn)| *lsn >= start).collect()
+    })
 }
 
 fn restart_lsn(state: &[u8]) -> Option<Lsn> {

@@ -7,6 +7,8 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use lakebed_meter::{Account, Quantity};
+use lakebed_proto::convert;
 use lakebed_proto::v1::compute_usage_server::ComputeUsage;
 use lakebed_proto::v1::{self, UsageSample};
 use tonic::{Request, Response, Status};
@@ -38,9 +40,43 @@ impl ComputeUsage for Service {
     }
 }
 
+/// Charges a compute's time to its branch, up to the moment when it is dropped.
+struct Charge {
+    account: Account,
+    until: Instant,
+    cpu_micros: u64,
+}
+
+impl Charge {
+    fn new(run: &Run) -> Option<Charge> {
+        let (tenant, timeline) = convert::timeline(run.endpoint().timeline.as_ref()).ok()?;
+        Some(Charge {
+            account: (tenant, Some(timeline)),
+            until: run.started,
+            cpu_micros: 0,
+        })
+    }
+
+    fn advance(&mut self, cpu_micros: u64) {
+        let ran = std::mem::replace(&mut self.until, Instant::now()).elapsed();
+        // A sample is too low if a process exits during it.
+        let used = cpu_micros.saturating_sub(self.cpu_micros);
+        self.cpu_micros += used;
+        lakebed_meter::count(self.account, Quantity::ComputeMicros, ran.as_micros() as u64);
+        lakebed_meter::count(self.account, Quantity::CpuMicros, used);
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.advance(0);
+    }
+}
+
 /// Never returns.
 pub(super) async fn record(run: Arc<Run>) {
     let (mut size_bytes, mut measured, mut progress) = (None, Instant::now(), None);
+    let mut charge = Charge::new(&run);
     loop {
         if measured.elapsed() >= SIZE_INTERVAL && progress != Some(run.wal_progress()) {
             (measured, progress) = (Instant::now(), Some(run.wal_progress()));
@@ -53,6 +89,9 @@ pub(super) async fn record(run: Arc<Run>) {
                 history.pop_front();
             }
             history.push_back(UsageSample { size_bytes, ..sample });
+        }
+        if let Some(charge) = &mut charge {
+            charge.advance(lock(&run.usage).back().map_or(0, |sample| sample.cpu_micros));
         }
         tokio::time::sleep(INTERVAL).await;
     }

@@ -69,7 +69,7 @@ export function branchDetails(node, { time, endpoint, mayManage, done }) {
     ["Last commit", storage?.last_commit && when(storage.last_commit)],
     ["History since", branch.history_since && dateTime(branch.history_since)],
     ["Database size", bytes(branch.logical_bytes)],
-    ["Own storage", bytes(storage?.stored_bytes)],
+    ["Own storage", bytes(node.usage?.bucket_bytes)],
     ["Expires", branch.expires && when(branch.expires)],
     ["Purged", branch.restorable_until && when(branch.restorable_until)],
   ]);

@@ -29,9 +29,10 @@ const PERIODS = [
  * @param {Api.Tenant} tenant
  * @param {Watch<Api.Branch[]>} branches including the deleted ones
  * @param {Watch<Api.Storage>} storage
+ * @param {Watch<Api.TenantUsage>} usage
  * @param {Visit} visit
  */
-export function branchExplorer(tenant, branches, storage, { query, signal }) {
+export function branchExplorer(tenant, branches, storage, usage, { query, signal }) {
   let showsDeleted = query.has("deleted");
   let settling = 0;
   /** @type {Api.Branch | undefined} The result of an action, until the list has it too. */
@@ -77,7 +78,7 @@ export function branchExplorer(tenant, branches, storage, { query, signal }) {
     if (!branches.data) return;
     const name = selected()?.branch.name ?? query.get("branch");
     const shown = branches.data.filter(({ state }) => showsDeleted || state !== "deleted");
-    tree.nodes = link(shown, storage.data?.timelines ?? []);
+    tree.nodes = link(shown, storage.data?.timelines ?? [], usage.data?.branches ?? []);
     tree.arrange();
     if (expected && tree.nodes.get(expected.timeline)?.branch.state === expected.state) {
       tree.select(expected.timeline);
@@ -124,6 +125,7 @@ export function branchExplorer(tenant, branches, storage, { query, signal }) {
   const body = once(branches, () => [tree.element, legend()]);
   branches.subscribe(rebuild);
   storage.subscribe(rebuild);
+  usage.subscribe(rebuild);
   endpoint.subscribe(showDetails);
   awake.subscribe(() => {
     // Of several endpoints, a running one counts.

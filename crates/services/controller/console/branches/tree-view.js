@@ -168,7 +168,7 @@ export class TreeView {
       attributes,
       name,
       h("div", { class: "lane" }),
-      h("span", { class: "size" }, bytes(node.storage?.stored_bytes)),
+      h("span", { class: "size" }, bytes(node.usage?.bucket_bytes)),
     );
   }
 

@@ -4,6 +4,7 @@
  * @typedef {object} TreeNode
  * @property {Api.Branch} branch
  * @property {Api.TimelineStorage | undefined} storage
+ * @property {Api.UsageFigures | undefined} usage
  * @property {TreeNode | undefined} parent
  * @property {TreeNode[]} children
  * @property {number} created in milliseconds since 1970
@@ -15,9 +16,11 @@
 /**
  * @param {Api.Branch[]} branches
  * @param {Api.TimelineStorage[]} storage
+ * @param {Api.BranchUsage[]} usages
  * @returns {Map<string, TreeNode>} by timeline
  */
-export function link(branches, storage) {
+export function link(branches, storage, usages) {
+  const used = new Map(usages.map(({ timeline, usage }) => [timeline, usage]));
   const stored = new Map(storage.map((figures) => [figures.timeline, figures]));
   /** @type {Map<string, TreeNode>} */
   const nodes = new Map();
@@ -26,6 +29,7 @@ export function link(branches, storage) {
     nodes.set(branch.timeline, {
       branch,
       storage: stored.get(branch.timeline),
+      usage: used.get(branch.timeline),
       parent: undefined,
       children: [],
       created,

@@ -1,12 +1,13 @@
-// How a branch is stored: its hot pages and its layers.
+// How a branch is stored: its size, its hot pages and its layers.
 
 import { askForPage, explainPage } from "../branches/explain.js";
 import { branchFrame } from "../branches/frame.js";
+import { FIGURES, gaps, watchUsage } from "../branches/usage.js";
 import { LAYER_KINDS, layerMap } from "../charts/layer-map.js";
 import { get } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { bytes, count, duration, integer } from "../lib/format.js";
-import { branchRoute, remember } from "../lib/links.js";
+import { branchRoute, remember, tenantLink } from "../lib/links.js";
 import { readsContent } from "../lib/session.js";
 import { Watch } from "../lib/watch.js";
 import { live } from "../ui/live.js";
@@ -24,9 +25,25 @@ const ORDERS = [
 /** @param {Visit} visit */
 export function storagePage(visit) {
   return branchFrame(visit, "Storage", (tenant, branch) => [
+    usage(branch, visit),
     hotPages(branch, readsContent(tenant), visit),
     layers(tenant, branch, visit),
   ]);
+}
+
+/**
+ * @param {Api.Branch} branch
+ * @param {Visit} visit
+ */
+function usage(branch, { signal }) {
+  const render = (/** @type {Api.TenantUsage} */ all) => {
+    const own = (all.branches ?? []).filter(({ timeline }) => timeline === branch.timeline).map((it) => it.usage);
+    const columns = FIGURES.map(([title, cell, isDetail]) => ({ title, cell, class: isDetail ? "optional" : "" }));
+    return [gaps([all]), table(columns, own)];
+  };
+  const tools = h("a", { href: `${tenantLink(branch.tenant)}/usage` }, "What retains data");
+  const hint = "Without what it shares with its parent. Requests and compute time are those of the last day.";
+  return card("Usage", { hint, tools }, live(watchUsage(branch.tenant, signal), render));
 }
 
 /**

@@ -1,6 +1,7 @@
 // One tenant: its storage and branches.
 
 import { branchExplorer } from "../branches/explorer.js";
+import { watchUsage } from "../branches/usage.js";
 import { get, getAll, messageOf, path } from "../lib/api.js";
 import { bytes, count, integer, UNKNOWN } from "../lib/format.js";
 import { rememberTenant, tenantLink } from "../lib/links.js";
@@ -15,7 +16,7 @@ export const tenantPage = (visit) => tenantFrame(visit, "Branches", (first, tena
 /**
  * The header and tabs that a tenant's pages share.
  * @param {Visit} visit
- * @param {"Branches" | "Settings"} tab
+ * @param {"Branches" | "Usage" | "Settings"} tab
  * @param {(first: Api.Tenant, tenant: Watch<Api.Tenant>) => Child} build
  */
 export function tenantFrame({ params: { tenant: name = "" }, signal }, tab, build) {
@@ -29,6 +30,7 @@ export function tenantFrame({ params: { tenant: name = "" }, signal }, tab, buil
       "Tenant",
       [
         ["Branches", tenantLink(name)],
+        ["Usage", `${tenantLink(name)}/usage`],
         ["Settings", `${tenantLink(name)}/settings`],
       ],
       tab,
@@ -52,22 +54,24 @@ function content(first, tenant, visit) {
   });
   /** @type {Watch<Api.Storage>} */
   const storage = new Watch(signal, 5000, () => get(`${route}/storage`, signal));
-  const figures = mirror(tenant, (it) => summary(it, branches.data, storage));
-  for (const watch of [branches, storage]) watch.subscribe(() => tenant.data && queueMicrotask(() => tenant.notify()));
-  return [figures, branchExplorer(first, branches, storage, visit)];
+  const usage = watchUsage(first.name, signal);
+  const figures = mirror(tenant, (it) => summary(it, branches.data, usage));
+  for (const watch of [branches, usage]) watch.subscribe(() => tenant.data && queueMicrotask(() => tenant.notify()));
+  return [figures, branchExplorer(first, branches, storage, usage, visit)];
 }
 
 /**
  * @param {Api.Tenant} tenant
  * @param {Api.Branch[] | undefined} branches
- * @param {Watch<Api.Storage>} watch
+ * @param {Watch<Api.TenantUsage>} watch
  */
-function summary(tenant, branches, { data: storage, error }) {
+function summary(tenant, branches, { data: usage, error }) {
   const existing = branches?.filter(({ state }) => state !== "deleted");
   const sizes = existing?.map((branch) => branch.logical_bytes);
   const logical = sizes?.reduce((sum, size) => (sum === null || size === null ? null : sum + size), 0);
   const deleted = (branches?.length ?? 0) - (existing?.length ?? 0);
-  const gap = error ? messageOf(error) : storage?.errors[0];
+  const total = usage?.total;
+  const gap = error ? messageOf(error) : total?.history_bytes === null && usage?.gaps[0];
   return [
     gap && notice("warn", `The storage figures are incomplete: ${gap}`),
     stats([
@@ -76,7 +80,11 @@ function summary(tenant, branches, { data: storage, error }) {
         existing ? integer(existing.length) : UNKNOWN,
         deleted ? `${integer(deleted)} more can be undeleted` : "None deleted",
       ],
-      ["Storage used", bytes(storage?.stored_bytes), `${bytes(storage?.history_bytes)} of it is history`],
+      [
+        "Storage used",
+        bytes(total?.bucket_bytes),
+        `${bytes(total?.history_bytes)} history · ${bytes(total?.wal_bytes)} WAL`,
+      ],
       ["Size as full copies", bytes(logical), "Sum of all branches"],
       [
         "Retention",

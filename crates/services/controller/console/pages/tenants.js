@@ -59,7 +59,7 @@ export function tenantsPage({ signal }) {
     pageHeader("Tenants", {
       tools: managesCluster() && button("New tenant", createTenant, { kind: "primary", icon: "plus" }),
     }),
-    card("All tenants", { tools: box }, live(watch, render)),
+    card("All tenants", { tools: [h("a", { href: "#/usage" }, "Compare usage"), box] }, live(watch, render)),
     managesCluster() && deletedTenants(signal),
   ];
 }

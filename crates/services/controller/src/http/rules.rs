@@ -63,7 +63,8 @@ fn subject(route: &str, parameters: &RawPathParams) -> Subject {
     let named = |tenant: String| Subject::Named(tenant, String::new());
     match (route, parameters.iter().next()) {
         (
-            "/tenants" | "/endpoints" | "/followers" | "/lake/jobs" | "/audit" | "/operations" | "/whoami",
+            "/tenants" | "/endpoints" | "/followers" | "/lake/jobs" | "/audit" | "/operations" | "/usage"
+            | "/whoami",
             _,
         ) => Subject::Visible,
         ("/operations/{id}" | "/operations/{id}/cancel", Some((_, id))) => operations::subject_of(id),

@@ -21,7 +21,7 @@ super::rules::routes! {
     get_layers: GetTenant,
 }
 
-/// A tenant's layers in object storage, summed over its shards. WAL is not included.
+/// A tenant's live layers, summed over its shards. The bucket also has WAL and objects that await deletion.
 #[derive(Serialize, ToSchema)]
 struct Storage {
     stored_bytes: u64,
@@ -47,7 +47,9 @@ struct TimelineStorage {
     last_commit: Option<String>,
 }
 
-/// Show the storage that a tenant and each of its branches use.
+/// Show the size of the live layers of a tenant and each of its branches.
+///
+/// For all bytes in the bucket, use `/v1/tenants/{tenant}/usage`.
 #[utoipa::path(get, path = "/v1/tenants/{tenant}/storage", tag = "storage", params(TenantPath), responses((status = 200, description = "Its storage", body = Storage)))]
 async fn get_storage(State(api): State<Api>, Path(path): Path<TenantPath>) -> Answer<Storage> {
     let request = v1::GetTenantRequest { tenant: path.name()? };

@@ -50,7 +50,7 @@ pub fn check_token(token: &str) -> Result<()> {
 }
 
 /// Names of deleted items are not unique. The separator sorts before every character of a name.
-fn key(name: &Name, id: impl std::fmt::Display) -> String {
+pub fn key(name: &Name, id: impl std::fmt::Display) -> String {
     format!("{name},{id}")
 }
 
