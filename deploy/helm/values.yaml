@@ -59,6 +59,7 @@ agent:
   replicas: 2
   resources:                              # for all its computes together
     requests: {cpu: "2", memory: 8Gi, ephemeral-storage: 60Gi}
+  drainSeconds: 300                       # for a stopping pod to hand its endpoints over; added to the grace period
   maxComputes: 16
   localCache: 3GiB                        # for each compute
   sharedMemory: 2Gi                       # 1 MiB for each GiB of relations
@@ -67,6 +68,7 @@ gateway:
   replicas: 2
   resources:
     requests: {cpu: 500m, memory: 512Mi}
+  drainSeconds: 300                       # for a stopping pod to close its sessions between transactions
   publicAddress: ""                       # HOST:PORT in connection strings; default: the Service postgres
   domain: ""                              # turns on TLS for *.DOMAIN, with the Secret gateway-tls
   service: {type: ClusterIP, annotations: {}}

@@ -37,7 +37,7 @@ spec:
       labels: {app: agent}
     spec:
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 630   # for the computes' shutdown checkpoints and unlogged tables
+      terminationGracePeriodSeconds: 930   # for the drain, then the computes' shutdown checkpoints and unlogged tables
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -68,6 +68,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: LAKEBED_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            - name: LAKEBED_DRAIN_ON_STOP  # hands its endpoints over to other agents
+              value: 300s
           ports:
             - {name: grpc, containerPort: 7005}
             - {name: admin, containerPort: 7105}

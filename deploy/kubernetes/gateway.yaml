@@ -47,7 +47,7 @@ spec:
       labels: {app: gateway}
     spec:
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 330
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -80,6 +80,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: LAKEBED_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            - name: LAKEBED_DRAIN_ON_STOP  # closes its sessions between transactions
+              value: 300s
           ports:
             - {name: postgres, containerPort: 5432}
             - {name: admin, containerPort: 7104}

@@ -37,7 +37,7 @@ spec:
   serviceName: safekeeper
   replicas: 3
   podManagementPolicy: Parallel           # one that is broken keeps no other from starting
-  minReadySeconds: 30                     # in a rollout, for each to catch up
+  minReadySeconds: 30                     # for DNS caches; /readyz waits for the running computes
   selector:
     matchLabels: {app: safekeeper}
   template:

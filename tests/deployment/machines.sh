@@ -2,7 +2,7 @@
 # Hosts with systemd as their first process, and an S3 server, on a network without a route to the outside.
 
 # Usage: isolate PREPARE [PROGRAM]. Calls PREPARE, which may download, and then reruns the script in namespaces of its own.
-# Sets $repository, $cache, $work and $program.
+# Sets $repository, $cache, $work and $program. With $LAKEBED_TEST_PART, the earlier release is not built.
 isolate() {
     if [ -n "${LAKEBED_TEST_CGROUP:-}" ]; then
         make_network
@@ -22,14 +22,16 @@ isolate() {
     LAKEBED_TEST_CGROUP=$(sed -n 's/^0:://p' /proc/self/cgroup)/lakebed-test-$$
     trap 'remove_cgroup "$(findmnt -nfo TARGET -t cgroup2)$LAKEBED_TEST_CGROUP"; rm -rf --one-file-system "$work"' EXIT
     install -D --strip -t "$work/new" "$program" "$program-lake"
-    install -D --strip -t "$work/old" "$("$repository/tests/released-build" 1dda518)/lakebed"
-    mkdir "$work/released"
-    git -C "$repository" archive 1dda518 | tar -xC "$work/released"
+    if [ -z "${LAKEBED_TEST_PART:-}" ]; then
+        install -D --strip -t "$work/old" "$("$repository/tests/released-build" 1dda518)/lakebed"
+        mkdir "$work/released"
+        git -C "$repository" archive 1dda518 | tar -xC "$work/released"
+    fi
     "$1"
     # Without the caller's environment, no program finds real credentials, a proxy or another cluster.
     env -i HOME="$work" PATH="$work/new:$PATH:$cache/tools/bin" LANG=C.UTF-8 PGHOST="$work" repository="$repository" cache="$cache" \
         work="$work" LAKEBED_TEST_CGROUP="$LAKEBED_TEST_CGROUP" AWS_ACCESS_KEY_ID=dummy AWS_SECRET_ACCESS_KEY=dummydummy \
-        unshare --mount --net --pid --fork --kill-child --mount-proc "$0"
+        LAKEBED_TEST_PART="${LAKEBED_TEST_PART:-}" unshare --mount --net --pid --fork --kill-child --mount-proc "$0"
     echo "ok: $(basename "$0") passed in $SECONDS s" >&2
     exit
 }

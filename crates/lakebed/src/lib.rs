@@ -151,7 +151,7 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
             roles::pageserver::run(args, managers).await
         }
         Command::Gateway(args) => {
-            tie(args.stop_with_parent)?;
+            tie(args.role.stop_with_parent)?;
             roles::gateway::run(args).await
         }
         Command::Compute(args) => match args.command {
@@ -166,8 +166,9 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
             roles::wal_client::run(args).await
         }
         Command::Agent(args) => {
-            tie(args.stop_with_parent)?;
-            roles::agent::run(&args.config, args.check).await
+            tie(args.role.stop_with_parent)?;
+            let drain = std::time::Duration::from_secs(args.drain_on_stop);
+            roles::agent::run(&args.role.config, args.role.check, drain).await
         }
         Command::Endpoint(args) => client::endpoint::run(args.command, cli.json).await,
         Command::Psql(args) => client::session::psql(args).await,
@@ -183,6 +184,7 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
         Command::Restore(args) => client::restore::run(args, cli.json).await,
         Command::Follow(command) => client::follow::run(command, cli.json).await,
         Command::Platform(command) => client::platform::run(command, cli.json).await,
+        Command::Usage(args) => client::usage::run(args, cli.json).await,
         Command::Operation(command) => client::operation::run(command, cli.json).await,
         Command::Config(args) => client::config::run(args.command, cli.json).await,
         Command::Configure(args) => configure::run(&args, cli.json),

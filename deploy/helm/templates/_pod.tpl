@@ -4,7 +4,7 @@
 {{- $selector := dict "matchLabels" (dict "app" .role) | toJson }}
 {{- $isAgent := eq .role "agent" -}}
 automountServiceAccountToken: false
-terminationGracePeriodSeconds: {{ .facts.grace }}
+terminationGracePeriodSeconds: {{ add .facts.grace (.values.drainSeconds | default 0) }}
 {{- if .values.volume }}
 serviceAccountName: lakebed
 {{- else if .values.serviceAccountAnnotations }}
@@ -62,6 +62,9 @@ containers:
       {{- end }}
       {{- if eq .role "pageserver" }}
       - {name: LAKEBED_MEMORY_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}}
+      {{- end }}
+      {{- with .values.drainSeconds }}
+      - {name: LAKEBED_DRAIN_ON_STOP, value: {{ int . }}s}
       {{- end }}
       {{- range .values.env }}
       - {{ toJson . }}

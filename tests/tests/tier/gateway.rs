@@ -10,5 +10,7 @@ mod idle;
 mod logins;
 mod pool_sharing;
 pub mod pooling;
+mod recovery;
+mod reload;
 mod rig;
 mod suites;

@@ -90,3 +90,21 @@ fn a_node_is_ready_only_after_waiting_for_the_controllers() {
         nodes.iter().all(|node| node.readiness().0 == 200)
     });
 }
+
+#[test]
+fn a_restarted_safekeeper_is_ready_only_when_its_compute_has_reached_it() {
+    let mut tier = Tier::start(&Shape {
+        safekeepers: 3,
+        shards: 1,
+        ..Shape::default()
+    });
+    let compute = tier.compute("main", "compute");
+    compute.connection().batch_execute("create table t ()").unwrap();
+    compute.sidecar.pause();
+    let safekeeper = restart(&mut tier, "safekeeper");
+    wait_until("the safekeeper to wait", || {
+        safekeeper.readiness().1.contains("its compute has not connected")
+    });
+    compute.sidecar.resume();
+    wait_until("the safekeeper to be ready", || safekeeper.readiness().0 == 200);
+}

@@ -183,6 +183,22 @@ impl Controllers {
         }
     }
 
+    /// Asks for an agent's endpoints to be moved, because it is about to stop.
+    ///
+    /// # Errors
+    /// No controller has accepted the request.
+    pub async fn announce_departure(
+        &self,
+        timeout: Duration,
+        departure: &v1::Departure,
+    ) -> Result<v1::DepartureProgress, Status> {
+        let send = |_, channel| async move {
+            let mut client = v1::agent_departures_client::AgentDeparturesClient::new(channel);
+            Ok(client.announce_departure(departure.clone()).await?.into_inner())
+        };
+        self.hedge(timeout, send, |_| false).await.1
+    }
+
     /// Reports the timelines on which a gateway has parked sessions. The caller limits the time.
     ///
     /// # Errors

@@ -10,4 +10,4 @@ mod process;
 mod security;
 
 pub use config::{NodeSettings, is_host_and_port, read_config};
-pub use process::{any_local_port, say_ready, say_ready_with, serve_admin, stop_with_parent};
+pub use process::{any_local_port, say_ready, say_ready_with, serve_admin, serve_admin_on, stop_with_parent};

@@ -28,12 +28,17 @@ pub async fn serve_admin(
     let listener = TcpListener::bind(listen).await;
     let listener = listener.with_context(|| format!("the admin service cannot listen on {listen}"))?;
     let address = listener.local_addr()?;
+    serve_admin_on(listener, server, shutdown);
+    Ok(address)
+}
+
+/// As [`serve_admin`], on a socket that is bound already.
+pub fn serve_admin_on(listener: TcpListener, server: AdminServer, shutdown: CancellationToken) {
     tokio::spawn(async move {
         if let Err(error) = server.serve(listener, shutdown).await {
             tracing::error!(%error, "the admin service failed");
         }
     });
-    Ok(address)
 }
 
 /// Says on standard output, in one line of JSON, that this role serves, and where.

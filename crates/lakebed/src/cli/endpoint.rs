@@ -43,11 +43,21 @@ pub enum EndpointCommand {
     /// Show an endpoint's connection strings, its options and why it is awake.
     #[command(alias = "status")]
     Show(EndpointTarget),
+    /// List an endpoint's sessions with their client addresses, which Postgres does not see.
+    #[command(after_help = examples(&["endpoint sessions acme-main --pid 4711"]))]
+    Sessions {
+        #[command(flatten)]
+        target: EndpointTarget,
+        /// Only the session that has this backend, as in `pg_stat_activity`.
+        #[arg(long, value_name = "PID", value_parser = clap::value_parser!(u32).range(1..))]
+        pid: Option<u32>,
+    },
     /// Change an endpoint's options.
     ///
     /// Postgres settings apply at the next start, the others at once.
     #[command(after_help = examples(&[
         "endpoint update dev --idle-timeout 1m --idle-policy park",
+        "endpoint update main --readers 2 --max-lag 5s",
         "endpoint update acme-main --idle-timeout none --memory 8GiB --set shared_buffers=2GB --pool-size 20",
     ]))]
     Update {
@@ -124,6 +134,7 @@ impl EndpointCommand {
             | Self::Start(target)
             | Self::Delete(target)
             | Self::Update { target, .. }
+            | Self::Sessions { target, .. }
             | Self::Suspend { target, .. }
             | Self::Restart { target, .. }
             | Self::Password { target, .. } => Some(target),
@@ -158,6 +169,9 @@ pub struct SessionArgs {
     /// Connect through the endpoint's connection pool.
     #[arg(long)]
     pub pooled: bool,
+    /// Connect to one of the branch's readers; see `lakebed endpoint update --readers`.
+    #[arg(long)]
+    pub read_only: bool,
     #[command(flatten)]
     pub client: ClientArgs,
 }
@@ -167,7 +181,7 @@ pub struct PsqlArgs {
     #[command(flatten)]
     pub session: SessionArgs,
     /// Read the branch as of this time or LSN, on a temporary read-only endpoint. The passwords of that moment apply.
-    #[arg(long, value_name = "TIME|LSN", conflicts_with_all = ["endpoint", "pooled"])]
+    #[arg(long, value_name = "TIME|LSN", conflicts_with_all = ["endpoint", "pooled", "read_only"])]
     pub at: Option<String>,
     /// Arguments for psql, after `--`.
     #[arg(last = true, value_name = "ARGUMENTS")]

@@ -19,12 +19,14 @@ mod operation;
 mod parse;
 mod platform;
 mod recovery;
+mod roles;
 mod safekeeper;
 mod security;
 mod snapshot;
 mod storage;
 mod tenant;
 mod up;
+mod usage;
 mod verify_wal;
 mod wal_client;
 
@@ -51,12 +53,14 @@ pub use self::operation::*;
 pub use self::parse::{Given, parse};
 pub use self::platform::*;
 pub use self::recovery::*;
+pub use self::roles::*;
 pub use self::safekeeper::*;
 pub use self::security::*;
 pub use self::snapshot::*;
 pub use self::storage::*;
 pub use self::tenant::*;
 pub use self::up::*;
+pub use self::usage::*;
 pub use self::verify_wal::*;
 pub use self::wal_client::*;
 use crate::draw::DrawArgs;
@@ -123,12 +127,12 @@ pub enum Command {
     #[command(after_help = examples(&[
         "gateway --config /etc/lakebed/gateway.toml",
     ]))]
-    Gateway(RoleArgs),
+    Gateway(GatewayArgs),
     /// Run an agent, which starts and suspends the computes of one host.
     #[command(after_help = examples(&[
         "agent --config /etc/lakebed/agent.toml",
     ]))]
-    Agent(RoleArgs),
+    Agent(AgentArgs),
     /// Manage endpoints: connection strings, read replicas, scale to zero and pooling.
     Endpoint(EndpointArgs),
     /// Open psql on a branch, waking it if necessary.
@@ -200,6 +204,12 @@ pub enum Command {
     /// List, show and cancel restores, resets, renames, upgrades and handovers.
     #[command(subcommand)]
     Operation(OperationCommand),
+    /// Show the storage, store requests and compute time of tenants and branches, and what retains old data.
+    #[command(after_help = examples(&[
+        "usage",
+        "usage --tenant acme --last 7d",
+    ]))]
+    Usage(UsageArgs),
     /// Compare and change the collation libraries that branches depend on.
     #[command(subcommand)]
     Platform(PlatformCommand),

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use indicatif::HumanBytes;
 use lakebed_agent::layout;
 use lakebed_control_client::controller::Client;
+use lakebed_control_client::controllers::Controllers;
 use lakebed_control_client::endpoint::{self as endpoints, Login};
 use lakebed_control_client::listing;
+use lakebed_control_client::policies::{self, Policies};
 use lakebed_controller::http::Endpoint;
 use lakebed_proto::v1::create_branch_request::At as BranchAt;
 use lakebed_proto::v1::create_endpoint_request::At;
@@ -23,6 +25,7 @@ use crate::progress::Progress;
 
 pub(super) const NO_GATEWAY: &str =
     "no gateway is running, so there is no connection string; start one with `lakebed gateway`";
+const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_PASSWORD_BYTES: usize = 1024;
 
 /// Runs one of them.
@@ -46,7 +49,7 @@ pub async fn run(mut command: EndpointCommand, as_json: bool) -> anyhow::Result<
             branch,
             replica,
             at,
-            options,
+            mut options,
             client,
         } => {
             ensure!(
@@ -58,33 +61,28 @@ pub async fn run(mut command: EndpointCommand, as_json: bool) -> anyhow::Result<
                 Some(BranchAt::AtUnixMicros(micros)) => Some(At::AtUnixMicros(micros)),
                 _ => None,
             };
+            let policy = options.take_policy().map_err(output::invalid)?;
             let options = Some(options.into_change_from_flags().map_err(output::invalid)?);
-            let (
-                Tier {
-                    mut controller,
-                    tenant,
-                },
-                branch,
-            ) = tier_of(&client, &branch).await?;
+            let (Tier { tenant, .. }, branch) = tier_of(&client, &branch).await?;
             let mode = if replica {
                 EndpointMode::Replica
             } else {
                 EndpointMode::Unspecified
             }
             .into();
-            (
-                controller
-                    .create_endpoint(v1::CreateEndpointRequest {
-                        tenant,
-                        branch,
-                        name,
-                        mode,
-                        at,
-                        options,
-                    })
-                    .await,
-                client,
-            )
+            let request = v1::CreateEndpointRequest {
+                tenant,
+                branch,
+                name,
+                mode,
+                at,
+                options,
+            };
+            let channel = super::channel(&client).await?;
+            (policies::create(channel, request, policy).await, client)
+        }
+        EndpointCommand::Sessions { target, pid } => {
+            return super::endpoint_sessions::list(target, pid, as_json).await;
         }
         EndpointCommand::List(args) => return list(&args, as_json).await,
         EndpointCommand::Show(EndpointTarget { name, client }) => (
@@ -97,26 +95,22 @@ pub async fn run(mut command: EndpointCommand, as_json: bool) -> anyhow::Result<
         ),
         EndpointCommand::Update {
             target: EndpointTarget { name, client },
-            options,
+            mut options,
             unset,
         } => {
+            let policy = options.take_policy().map_err(output::invalid)?;
             let mut change = options.into_change_from_flags().map_err(output::invalid)?;
             change.unset.extend(unset);
             ensure!(
-                change != v1::EndpointChange::default(),
+                change != v1::EndpointChange::default() || policy != Default::default(),
                 output::invalid("nothing to change: see `lakebed endpoint update --help`")
             );
-            (
-                controller(&client)
-                    .await?
-                    .1
-                    .update_endpoint(v1::UpdateEndpointRequest {
-                        name,
-                        change: Some(change),
-                    })
-                    .await,
-                client,
-            )
+            let request = v1::UpdateEndpointRequest {
+                name,
+                change: Some(change),
+            };
+            let channel = super::channel(&client).await?;
+            (policies::update(channel, request, policy).await, client)
         }
         EndpointCommand::Start(target) => act(target, EndpointAction::Start).await?,
         EndpointCommand::Suspend { target, force: false } => act(target, EndpointAction::Suspend).await?,
@@ -162,10 +156,8 @@ pub async fn run(mut command: EndpointCommand, as_json: bool) -> anyhow::Result<
             return Ok(());
         }
     };
-    show(
-        &with_gateway(answer.map_err(told)?.into_inner(), &client),
-        as_json,
-    );
+    let endpoint = with_gateway(answer.map_err(told)?.into_inner(), &client);
+    show(&endpoint, &view(&client, &endpoint).await?, as_json);
     Ok(())
 }
 
@@ -177,15 +169,13 @@ async fn hand_over(client: &ClientArgs, request: v1::HandOverRequest, as_json: b
     let done = done.await?.map_err(told)?;
     drop(progress);
     let endpoint = with_gateway(done.endpoint.unwrap_or_default(), client);
+    let view = view(client, &endpoint).await?;
     if as_json {
-        let mut row = json_of(&endpoint);
+        let mut row = json!(view);
         row["ended"] = json!(done.ended);
-        output::one(
-            json!({ "endpoint": json_of(&endpoint), "ended": done.ended }),
-            row,
-        );
+        output::one(json!({ "endpoint": view, "ended": done.ended }), row);
     } else {
-        show(&endpoint, false);
+        show(&endpoint, &view, false);
         for ended in done.ended {
             println!("ended: {ended}");
         }
@@ -325,11 +315,12 @@ async fn list(args: &crate::cli::ListArgs, as_json: bool) -> anyhow::Result<()> 
     let all = listing::endpoints(&mut controller, &tenant, &branch)
         .await
         .map_err(told)?;
+    let policies = policies_of(&args.client, if as_json { &all } else { &[] }).await?;
     let all = all
         .into_iter()
         .map(|endpoint| with_gateway(endpoint, &args.client));
     if as_json {
-        output::list(all.map(Endpoint::from));
+        output::list(all.map(|endpoint| Endpoint::new(endpoint, &policies)));
         return Ok(());
     }
     let mut out = table(&[
@@ -368,8 +359,27 @@ pub(super) fn json_of(endpoint: &v1::EndpointInfo) -> Value {
     json!(Endpoint::from(endpoint.clone()))
 }
 
-fn show(endpoint: &v1::EndpointInfo, as_json: bool) {
-    let row = json_of(endpoint);
+pub(super) async fn policies_of(
+    client: &ClientArgs,
+    endpoints: &[v1::EndpointInfo],
+) -> anyhow::Result<Policies> {
+    if endpoints.is_empty() {
+        return Ok(Policies::default());
+    }
+    let controllers = Controllers::new(super::addresses(client)?.0);
+    let fetched = Policies::fetch_from_any(&controllers, POLICY_TIMEOUT, endpoints).await;
+    fetched
+        .map_err(told)
+        .context("the request succeeded, but the endpoint's options cannot be read")
+}
+
+async fn view(client: &ClientArgs, endpoint: &v1::EndpointInfo) -> anyhow::Result<Endpoint> {
+    let policies = policies_of(client, std::slice::from_ref(endpoint)).await?;
+    Ok(Endpoint::new(endpoint.clone(), &policies))
+}
+
+fn show(endpoint: &v1::EndpointInfo, view: &Endpoint, as_json: bool) {
+    let row = json!(view);
     if as_json {
         println!("{row}");
         return;
@@ -384,15 +394,21 @@ fn show(endpoint: &v1::EndpointInfo, as_json: bool) {
         ("endpoint", field("name")),
         ("branch", format!("{}/{}", endpoint.tenant_name, endpoint.branch)),
         ("mode", format!("{} {}", field("mode"), field("lsn"))),
+        ("reader of", field("reader_of")),
         ("state", field("state")),
         ("message", field("message")),
         ("awake because", status.awake_because.join("; ")),
         ("lag", lag.unwrap_or_default()),
         ("agent", field("agent")),
     ];
-    lines.extend(Endpoint::from(endpoint.clone()).option_lines());
+    lines.extend(view.option_lines());
     lines.push(("connection", field("connection")));
     lines.push(("pooled connection", field("pooled_connection")));
+    lines.push(("read-only connection", field("read_only_connection")));
+    lines.push((
+        "pooled read-only connection",
+        field("pooled_read_only_connection"),
+    ));
     for (label, value) in lines.iter().filter(|(_, value)| !value.is_empty()) {
         println!("{label}: {}", value.trim_end());
     }

@@ -12,11 +12,13 @@ pub mod deletion;
 pub mod diff;
 pub mod encryption;
 pub mod endpoint;
+mod endpoint_sessions;
 pub mod explain;
 pub mod follow;
 pub mod import;
 mod key_usage;
 pub mod lake;
+pub mod limits;
 pub mod login;
 pub mod logs;
 pub mod node;
@@ -37,6 +39,7 @@ pub mod status;
 pub mod tenant;
 pub mod token;
 mod upgrade;
+pub mod usage;
 
 use std::time::Duration;
 

@@ -37,6 +37,11 @@ pub fn page() -> String {
             &[],
         ),
         section::<GatewayConfig>("gateway", "services/gateway/src/config.rs"),
+        rows(
+            &lakebed_gateway::GatewayOptions::default(),
+            "services/gateway/src/config.rs",
+            &[],
+        ),
         compute_section(),
         section::<lakebed_agent::config::AgentConfig>("agent", "services/agent/src/config.rs"),
         section::<lakebed_agent::config::IsolationConfig>("agent.isolation", "services/agent/src/config.rs"),

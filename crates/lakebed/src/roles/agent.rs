@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lakebed_admin::{AdminServer, Health, telemetry};
@@ -37,7 +38,7 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<(NodeSettings, AgentConfig, Op
 }
 
 /// Runs until a signal.
-pub async fn run(path: &Path, only_check: bool) -> anyhow::Result<()> {
+pub async fn run(path: &Path, only_check: bool, drain_on_stop: Duration) -> anyhow::Result<()> {
     let (node, config, isolation) = read(path)?;
     telemetry::init(node.log_format, "info")?;
     ensure!(
@@ -123,6 +124,9 @@ pub async fn run(path: &Path, only_check: bool) -> anyhow::Result<()> {
         result = &mut served => result?,
         () = shutdown.cancelled() => Ok(()),
     };
+    if shutdown.is_cancelled() && !drain_on_stop.is_zero() {
+        agent.drain(drain_on_stop).await;
+    }
     agent.stop().await;
     serving.cancel();
     result

@@ -14,7 +14,7 @@ use lakebed_control_client::registration::{Registration, Report, keep_negotiatin
 use lakebed_fs::permissions::make_private;
 use lakebed_keys::{NodeKeys, Providers};
 use lakebed_proto::v1;
-use lakebed_safekeeper::{Safekeeper, SafekeeperConfig};
+use lakebed_safekeeper::{CatchUp, Safekeeper, SafekeeperConfig};
 use lakebed_transport::version::OLDEST_PROTOCOL;
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
@@ -77,7 +77,7 @@ pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
         move || store.as_ref().and_then(BlobStore::problem)
     };
     let (health, status, unusable_store) = (safekeeper.clone(), safekeeper.clone(), store_problem.clone());
-    let key_routes = keys.routes();
+    let services = lakebed_control_client::meter::add_service(keys.routes());
     let health = move || {
         Health::from(
             health
@@ -86,10 +86,11 @@ pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
                 .or_else(|| keys.problem()),
         )
     };
-    // Commits need neither object storage nor the other timelines, so those do not affect readiness.
+    // Commits need neither object storage nor the other timelines, so their later failures do not affect readiness.
     let admission = Admission::default();
     let awaited = admission.clone();
-    let readiness = move || Health::from(awaited.problem());
+    let catch_up = (!node.controllers.is_empty()).then(|| CatchUp::watch(safekeeper.clone()));
+    let readiness = move || Health::from(awaited.problem().or_else(|| catch_up.as_ref()?.problem()));
     let source = (health, move || status.status_json()).with_readiness(readiness);
     let admin = config.admin_listen.unwrap_or_else(any_local_port);
     let routes = scrub::routes(safekeeper.clone());
@@ -118,7 +119,7 @@ pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
     }
     let negotiating = safekeeper.clone();
     let on_protocol = move |version| negotiating.set_tier_protocol(version);
-    let mut serving = tokio::spawn(safekeeper.serve_with(key_routes, shutdown.clone(), ready));
+    let mut serving = tokio::spawn(safekeeper.serve_with(services, shutdown.clone(), ready));
     let Ok(address) = listening.await else {
         return serving.await.context("serving")?;
     };

@@ -1,7 +1,9 @@
 //! Draining an agent: it gets no new endpoints, and its running ones are moved one at a time. Suspended ones move
 //! [at their next start](crate::endpoints::redirect).
+//!
+//! An operator's drain is stored. That of a stopping agent, a *departure*, is not, and so ends with its process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lakebed_placement::operation::{Kind, OperationId, Operations};
@@ -17,6 +19,8 @@ use crate::endpoints::{minimum, successor};
 const RETRY: Duration = Duration::from_secs(10);
 /// The same after a failed start, which has cost a restart.
 const RETRY_START: Duration = Duration::from_secs(300);
+/// A departure ends unless the agent announces it again within this time.
+const DEPARTURE_TIME: Duration = Duration::from_secs(30);
 const MAX_REASONS: usize = 16;
 
 #[derive(Default)]
@@ -25,6 +29,15 @@ struct Drain {
     moving: Option<Move>,
     /// By endpoint: when its next attempt is due, and why the last failed.
     attempts: BTreeMap<String, (Duration, Option<String>)>,
+    departure: Option<Departure>,
+    /// The endpoints whose forced moves have failed.
+    immovable: BTreeSet<String>,
+}
+
+struct Departure {
+    process: u64,
+    force: bool,
+    until: Duration,
 }
 
 /// The drains by agent.
@@ -32,13 +45,20 @@ struct Drain {
 pub(crate) struct Drains(BTreeMap<Name, Drain>);
 
 impl Drains {
-    /// Follows the stored drains.
+    /// Follows the stored drains and the departures.
     pub fn read(&mut self, state: &State) {
         let mut before = std::mem::take(&mut self.0);
-        for (agent, force) in drains::all(state) {
+        let mut wanted: BTreeMap<Name, bool> = drains::all(state).collect();
+        for (agent, drain) in &before {
+            if let Some(departure) = &drain.departure {
+                *wanted.entry(agent.clone()).or_default() |= departure.force;
+            }
+        }
+        for (agent, force) in wanted {
             let mut drain = before.remove(&agent).unwrap_or_default();
             if std::mem::replace(&mut drain.force, force) != force {
                 drain.attempts.clear();
+                drain.immovable.clear();
             }
             self.0.insert(agent, drain);
         }
@@ -65,6 +85,50 @@ impl Drains {
     pub fn names(&self) -> impl Iterator<Item = &Name> {
         self.0.keys()
     }
+}
+
+fn read(core: &mut Leader, state: &State) {
+    let peers = &core.agents.peers;
+    for (agent, drain) in &mut core.agents.drains.0 {
+        drain.departure.take_if(|departure| {
+            let process = peers.get(agent).map(|known| known.process);
+            process != Some(departure.process) || departure.until <= peers.now()
+        });
+    }
+    core.agents.drains.read(state);
+}
+
+/// Begins or prolongs the departure of an agent's `process`.
+pub fn depart(
+    core: &mut Leader,
+    state: &State,
+    agent: &Name,
+    process: u64,
+    force: bool,
+) -> Result<v1::DepartureProgress, Status> {
+    if core.agents.peers.get(agent).map(|known| known.process) != Some(process) {
+        return Err(Status::unavailable(format!(
+            "the leader has not heard from this process of agent {agent}; try again"
+        )));
+    }
+    let until = core.agents.peers.now() + DEPARTURE_TIME;
+    core.agents.drains.0.entry(agent.clone()).or_default().departure = Some(Departure {
+        process,
+        force,
+        until,
+    });
+    read(core, state);
+    let drain = &core.agents.drains.0[agent];
+    let moving = drain.moving.as_ref().map(|order| &order.endpoint);
+    let mut progress = v1::DepartureProgress::default();
+    progress.leaving = moving.is_some().into();
+    for name in core.agents.active(agent).filter(|name| Some(*name) != moving) {
+        match !drain.immovable.contains(name) && has_successor(core, state, name) {
+            true => progress.leaving += 1,
+            false => progress.staying += 1,
+        }
+    }
+    Ok(progress)
 }
 
 /// The command that starts or ends a drain.
@@ -114,7 +178,7 @@ fn has_successor(core: &Leader, state: &State, endpoint: &str) -> bool {
 
 /// Takes over the moves that an earlier leader began. Report the end of each to [`finished`].
 pub fn resume(core: &mut Leader, state: &State, operations: &Operations) -> Vec<Move> {
-    core.agents.drains.read(state);
+    read(core, state);
     let mut moves = Vec::new();
     for operation in operations.running() {
         if let Kind::Handover(own) = &operation.kind
@@ -136,7 +200,7 @@ pub fn resume(core: &mut Leader, state: &State, operations: &Operations) -> Vec<
 
 /// The moves to begin now. Report the end of each to [`finished`].
 pub fn plan(core: &mut Leader, state: &State) -> Vec<Move> {
-    core.agents.drains.read(state);
+    read(core, state);
     let (draining, mut moves): (Vec<Name>, _) = (core.agents.drains.names().cloned().collect(), Vec::new());
     for agent in draining {
         let current = core.agents.drains.0[&agent].moving.clone();
@@ -193,6 +257,9 @@ pub fn finished(core: &mut Leader, ended: Move, failure: Option<Status>) {
             Some(status) if status.code() == Code::Aborted => RETRY_START,
             _ => RETRY,
         };
+        if ended.force && failure.is_some() {
+            drain.immovable.insert(ended.endpoint.clone());
+        }
         let reason = failure.map(|status| status.message().to_owned());
         drain.attempts.insert(ended.endpoint, (now + pause, reason));
     }
@@ -234,7 +301,7 @@ fn waiting_for(core: &Leader, state: &State, agent: &Name, drain: &Drain) -> Vec
 
 /// The load of all agents, including drained ones that have stopped.
 pub fn list(core: &mut Leader, state: &State) -> Vec<v1::AgentLoad> {
-    core.agents.drains.read(state);
+    read(core, state);
     let agents = &core.agents;
     let mut all: BTreeMap<&Name, v1::AgentInfo> = agents
         .peers

@@ -5,21 +5,28 @@
 
 mod controllers;
 pub(crate) mod credentials;
-mod feeds;
+mod departure;
+pub(crate) mod feeds;
+mod hang;
 mod heartbeat;
 mod idle;
 mod lake;
+mod limits;
+mod load;
 mod logs;
 mod monitor;
 mod monitoring;
 mod passwords;
 mod pins;
 mod platform;
+pub(crate) mod policies;
 mod pool;
+mod readers;
 mod restart;
 mod run;
 mod samples;
 mod service;
+mod sessions;
 mod settings;
 mod supervisor;
 mod suspend;
@@ -87,6 +94,9 @@ struct SlotState {
     passwords: passwords::Handover,
     platform: platform::Knowledge,
     succession: restart::Succession,
+    /// The last handover undid changes of the configuration files.
+    has_reverted_files: bool,
+    hangs: hang::Hangs,
     /// A compute that was started by hand is stopped while its branch is replaced. The next start takes its place.
     paused: Option<Wanted>,
 }
@@ -119,7 +129,7 @@ impl Slot {
         self.report().0
     }
 
-    /// Its status, with the reason if that is a failure.
+    /// Its status, with the reason if that is a failure or a hang.
     fn report(&self) -> (v1::EndpointStatus, Option<Reason>) {
         let (run, state) = (self.run(), lock(&self.state));
         let of = |state: EndpointState| v1::EndpointStatus {
@@ -141,12 +151,14 @@ impl Slot {
                 .notices
                 .push("its branch is adopting this agent's platform".to_owned());
         }
+        status.notices.extend(state.hangs.notices());
         status.starts = state.starts;
         let failure = state
             .failure
             .as_ref()
             .filter(|_| status.state() == EndpointState::Failed);
-        (status, failure.map(|(_, failure)| Reason::of(failure)))
+        let reason = failure.map(|(_, failure)| Reason::of(failure));
+        (status, reason.or(state.hangs.reason()))
     }
 }
 
@@ -154,6 +166,7 @@ impl Slot {
 struct Metrics {
     starts: Counter,
     failures: Counter,
+    hangs: Counter,
     suspensions: Counter,
     running: Gauge,
 }
@@ -197,10 +210,17 @@ impl Agent {
         if common.encrypt_scratch {
             lakebed_scratch::check_encryption(&common.directory)?;
         }
+        let addresses = common.controller.split(',').map(str::to_owned).collect();
+        let feeds = feeds::Feeds::new(&common);
+        let computes = Computes::new(common, info.max_computes, isolation)?;
         Ok(Arc::new(Agent {
-            controllers: Controllers::new(common.controller.split(',').map(str::to_owned).collect()),
-            feeds: feeds::Feeds::new(&common),
-            computes: Computes::new(common, info.max_computes, isolation)?,
+            controllers: Controllers::new(
+                addresses,
+                computes.policies.clone(),
+                computes.first_starts.clone(),
+            ),
+            feeds,
+            computes,
             info,
             slots: Mutex::default(),
             metrics: Metrics::default(),
@@ -219,6 +239,11 @@ impl Agent {
             "failures",
             "Computes of endpoints that failed to start or exited by themselves",
             metrics.failures.clone(),
+        );
+        registry.register(
+            "hangs",
+            "Computes that were killed because they hung",
+            metrics.hangs.clone(),
         );
         registry.register("suspensions", "Endpoints suspended", metrics.suspensions.clone());
         registry.register(
@@ -246,6 +271,23 @@ impl Agent {
         };
         let endpoints: Vec<_> = self.slots().into_iter().map(describe).collect();
         serde_json::json!({ "role": "agent", "name": self.info.name, "problem": self.trouble(), "endpoints": endpoints })
+    }
+
+    /// Has its running endpoints handed over to other agents, as far as that is possible within `limit`.
+    pub async fn drain(&self, limit: Duration) {
+        let is_active = |(_, slot): &(String, Arc<Slot>)| slot.run().is_some() || lock(&slot.state).starting;
+        let running = || self.slots().into_iter().filter(is_active).count();
+        let announce = |force| {
+            self.controllers
+                .announce_departure(&self.info.name, self.process, force)
+        };
+        tracing::info!(endpoints = running(), "draining before the stop");
+        if !departure::drain(limit, running, announce).await {
+            tracing::warn!(
+                endpoints = running(),
+                "cannot hand over all endpoints, so their sessions end"
+            );
+        }
     }
 
     /// Stops all computes, then tells the controllers, which start the endpoints that were running on other agents.
@@ -324,6 +366,7 @@ impl Agent {
             return Ok(run);
         }
         self.stop_run(slot).await;
+        hang::before_start(slot).await?;
         let by_hand = by_hand.or_else(|| lock(&slot.state).succession.by_hand.clone());
         let by_hand = by_hand.or_else(|| lock(&slot.state).paused.clone());
         let may_move = by_hand.is_none() && !lock(&slot.state).platform.is_adopting();
@@ -336,10 +379,11 @@ impl Agent {
             let start = async {
                 let wanted = lock(&slot.state).succession.to_start(endpoint.clone());
                 let mode = lock(&slot.state).platform.mode(&wanted);
-                let process = self
-                    .computes
-                    .start_in(mode, &target, Some(&wanted), by_hand)
-                    .await;
+                let start = |revert| {
+                    self.computes
+                        .start_in(mode, &target, Some(&wanted), by_hand.clone(), revert)
+                };
+                let process = Box::pin(restart::rollback::start(&self.computes, slot, &wanted, start)).await;
                 platform::collect(slot, &wanted, &self.computes.directory(&Key::of(&wanted)));
                 process.map_err(|status| match Reason::of(&status) {
                     // As after a refused claim, the caller resolves the endpoint again.
@@ -409,7 +453,8 @@ impl Agent {
         process: Arc<Process>,
     ) -> Arc<Run> {
         tracing::info!(endpoint = endpoint.name, port = process.port, "endpoint started");
-        let run = Run::start(endpoint, process).await;
+        let policy = self.computes.policies.of(&endpoint);
+        let run = Run::start(endpoint, policy, process).await;
         self.metrics.starts.inc();
         self.metrics.running.inc();
         let mut state = lock(&slot.state);
@@ -418,6 +463,7 @@ impl Agent {
         state.paused = None;
         state.succession = restart::Succession::default();
         self.spawn_watcher(slot.clone(), run.clone());
+        tokio::spawn(hang::watch(slot.clone(), run.clone(), self.metrics.hangs.clone()));
         run
     }
 
@@ -447,7 +493,7 @@ impl Agent {
         }
         self.detach_run(slot).await;
         let (info, name) = (run.process.info(), run.endpoint().name);
-        if info.state() != ComputeState::Failed {
+        if info.state() != ComputeState::Failed || run.process.is_stopping() {
             return;
         }
         tracing::warn!(
@@ -472,7 +518,8 @@ impl Agent {
             };
             state.quick_failures
         };
-        if quick_failures <= MAX_QUICK_FAILURES && !run.process.is_pinned() {
+        let has_hung = lock(&slot.state).hangs.awaits_restart();
+        if has_hung || quick_failures <= MAX_QUICK_FAILURES && !run.process.is_pinned() {
             let restarted = self.ensure_running(&name, slot, None).await;
             if restarted.is_err_and(|status| status.code() == Code::NotFound) {
                 lock(&slot.state).failure = None;

@@ -6,7 +6,8 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
@@ -16,10 +17,13 @@ use lakebed_proto::v1;
 use lakebed_transport::stream;
 use subtle::ConstantTimeEq;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::endpoints::Environment;
 use crate::limit::{Limits, SECOND, source};
 use crate::link::Link;
+use crate::listing::Description;
+use crate::siblings::{Request, Siblings};
 use crate::wire::{BackendWire, Wire};
 use crate::{backend, lock};
 
@@ -56,6 +60,7 @@ impl Target {
 
 struct Issued {
     secret: Vec<u8>,
+    description: Arc<Description>,
     target: Option<Target>,
     is_requested: watch::Sender<bool>,
 }
@@ -80,12 +85,14 @@ impl State {
 pub struct Cancels {
     state: Mutex<State>,
     pub limits: Limits<IpAddr>,
+    pub siblings: OnceLock<Siblings>,
 }
 
 impl Cancels {
     pub fn new(per_second: u32) -> Arc<Cancels> {
         Arc::new(Cancels {
             state: Mutex::default(),
+            siblings: OnceLock::new(),
             limits: Limits::new(per_second, SECOND),
         })
     }
@@ -104,7 +111,12 @@ impl Cancels {
         state.peers = peers.map(|peer| peer.address).collect();
     }
 
-    pub fn issue(self: &Arc<Self>, process: Option<u32>, secret_bytes: usize) -> (CancelKey, Registration) {
+    pub fn issue(
+        self: &Arc<Self>,
+        process: Option<u32>,
+        secret_bytes: usize,
+        description: Description,
+    ) -> (CancelKey, Registration) {
         let process = process.unwrap_or_else(|| rand::random_range(UNUSED_PROCESS_IDS));
         let mut state = lock(&self.state);
         loop {
@@ -117,6 +129,7 @@ impl Cancels {
                 let is_requested = watch::Sender::new(false);
                 state.issued.entry(process).or_default().push(Issued {
                     secret,
+                    description: Arc::new(description),
                     target: None,
                     is_requested: is_requested.clone(),
                 });
@@ -141,43 +154,102 @@ impl Cancels {
         response: &mut BytesMut,
     ) -> &'static str {
         let is_forwarded = key.secret.ends_with(FORWARDED);
-        // Most broadcasts are for other gateways. They test no secret here, and must not use up the sender's allowance.
-        if is_forwarded && !lock(&self.state).issued.contains_key(&key.process) {
-            return "unknown";
-        }
-        if !self.limits.take(source(client)) {
-            return "limited";
-        }
         if is_forwarded {
             key.secret.truncate(key.secret.len() - FORWARDED.len());
         }
-        let target = lock(&self.state).find(&key).map(|issued| {
+        if (!is_forwarded || self.has_process(&key)) && !self.limits.take(source(client)) {
+            return "limited";
+        }
+        let delivery = async {
+            let outcome = match self.cancel_own(environment, &key).await {
+                Some(outcome) => outcome,
+                None if !is_forwarded => return self.search(client, &key).await,
+                None if self.ask_siblings(client, &key).await => "forwarded",
+                None => return "unknown",
+            };
+            if is_forwarded {
+                response.put_u8(FOUND);
+            }
+            outcome
+        };
+        timeout(DELIVERY_TIMEOUT, delivery).await.unwrap_or("failed")
+    }
+
+    /// Returns whether this process has the session.
+    pub async fn cancel_for_sibling(
+        &self,
+        environment: &Environment,
+        client: IpAddr,
+        key: &CancelKey,
+    ) -> bool {
+        self.has_process(key)
+            && self.limits.take(source(client))
+            && timeout(DELIVERY_TIMEOUT, self.cancel_own(environment, key)).await != Ok(None)
+    }
+
+    /// Most broadcasts are for other processes. They test no secret here, and must not use up the sender's allowance.
+    fn has_process(&self, key: &CancelKey) -> bool {
+        lock(&self.state).issued.contains_key(&key.process)
+    }
+
+    /// `None` if this process has not issued the key.
+    async fn cancel_own(&self, environment: &Environment, key: &CancelKey) -> Option<&'static str> {
+        let target = lock(&self.state).find(key).map(|issued| {
             issued.is_requested.send_replace(true);
             issued.target.iter_mut().for_each(|target| target.is_hit = true);
             issued.target.clone()
-        });
-        if is_forwarded && target.is_some() {
-            response.put_u8(FOUND);
-        }
-        let delivery = async {
-            io::Result::Ok(match target {
-                Some(Some(target)) => {
-                    deliver(
-                        backend::connect(environment, &target.link, target.pooler).await?,
-                        &target.key,
-                    )
-                    .await?;
-                    "delivered"
-                }
-                Some(None) => "parked",
-                None if is_forwarded => "unknown",
-                None => self.forward(key).await,
-            })
+        })?;
+        let Some(target) = target else {
+            return Some("parked");
         };
-        match tokio::time::timeout(DELIVERY_TIMEOUT, delivery).await {
-            Ok(Ok(outcome)) => outcome,
-            _ => "failed",
+        let delivery = async {
+            deliver(
+                backend::connect(environment, &target.link, target.pooler).await?,
+                &target.key,
+            )
+            .await
+        };
+        Some(delivery.await.map_or("failed", |_| "delivered"))
+    }
+
+    /// Asks old processes and other gateways at the same time, because any of them may be frozen.
+    async fn search(&self, client: IpAddr, key: &CancelKey) -> &'static str {
+        let mut siblings = pin!(self.ask_siblings(client, key));
+        let mut peers = pin!(self.forward(key.clone()));
+        tokio::select! {
+            is_found = &mut siblings => if is_found { "forwarded" } else { peers.await },
+            outcome = &mut peers => if outcome == "forwarded" || siblings.await { "forwarded" } else { outcome },
         }
+    }
+
+    async fn ask_siblings(&self, client: IpAddr, key: &CancelKey) -> bool {
+        let Some(siblings) = self.siblings.get() else {
+            return false;
+        };
+        let request = Request::Cancel {
+            client,
+            process: key.process,
+            secret: key.secret.clone(),
+        };
+        siblings
+            .ask(&request)
+            .any(|(_, is_found)| std::future::ready(is_found))
+            .await
+    }
+
+    /// The sessions of an endpoint, each with the process ID of its present backend, or 0.
+    pub fn sessions(&self, endpoint: &str) -> Vec<(u32, Arc<Description>)> {
+        let state = lock(&self.state);
+        let all = state.issued.values().flatten();
+        all.filter(|issued| issued.description.endpoint == endpoint)
+            .map(|issued| {
+                let backend = issued.target.as_ref().filter(|target| !target.pooler);
+                (
+                    backend.map_or(0, |target| target.key.process),
+                    issued.description.clone(),
+                )
+            })
+            .collect()
     }
 
     /// Ends as soon as a gateway has served the request, so that an unreachable one does not delay the client.

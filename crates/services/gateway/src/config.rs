@@ -1,10 +1,11 @@
 //! A gateway's configuration.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use ipnet::IpNet;
 use lakebed_pgwire::route::Route;
 use serde::{Deserialize, Serialize};
 
@@ -154,6 +155,44 @@ impl GatewayConfig {
     pub(crate) fn requires_tls(&self, is_loopback: bool) -> bool {
         self.require_tls
             .unwrap_or(self.tls_certificate.is_some() && !is_loopback)
+    }
+}
+
+/// Further keys of the table `[gateway]`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct GatewayOptions {
+    /// Addresses or networks of load balancers, which must send a PROXY protocol header of version 1 or 2. A header from
+    /// any other address is refused.
+    pub trusted_proxies: Vec<String>,
+    /// Time for which this process keeps its sessions after a reload; 0 for no limit. It then closes each between two
+    /// transactions.
+    pub drain_timeout_s: u32,
+}
+
+impl Default for GatewayOptions {
+    fn default() -> GatewayOptions {
+        GatewayOptions {
+            trusted_proxies: Vec::new(),
+            drain_timeout_s: 3600,
+        }
+    }
+}
+
+impl GatewayOptions {
+    /// Checks the values.
+    ///
+    /// # Errors
+    /// One is invalid.
+    pub fn validate(&self) -> anyhow::Result<()> {
+        for proxy in &self.trusted_proxies {
+            ensure!(
+                proxy.parse::<IpNet>().is_ok() || proxy.parse::<IpAddr>().is_ok(),
+                "`trusted_proxies` must list IP addresses or networks such as \"10.0.1.0/24\", not `{proxy}`"
+            );
+        }
+        Ok(())
     }
 }
 

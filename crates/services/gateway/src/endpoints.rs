@@ -32,6 +32,7 @@ pub struct Environment {
     /// Whether the last registration succeeded. If not, cached routes are used without waiting.
     pub controllers_answer: AtomicBool,
     pub metrics: Metrics,
+    pub cancels: Arc<crate::cancel::Cancels>,
     pub parked: crate::parked::Parked,
     pub network: Option<String>,
     pub stopping: CancellationToken,
@@ -53,6 +54,7 @@ impl Environment {
             directory,
             controllers_answer: AtomicBool::new(false),
             metrics: Metrics::new(registry),
+            cancels: crate::cancel::Cancels::new(config.cancels_per_second),
             network: lakebed_transport::stream::network_id(),
             stopping,
             waking: Semaphore::new(config.max_waking as usize),

@@ -6,6 +6,7 @@ use bytes::BufMut;
 use lakebed_pgwire::startup::{CancelKey, Request, Startup, TLS_HANDSHAKE};
 use tokio::net::TcpStream;
 
+use crate::proxy::Origin;
 use crate::refusal::{Reason, Refusal};
 use crate::tls::{ALPN, Identity};
 use crate::wire::{ClientWire, Stream, Wire};
@@ -13,6 +14,7 @@ use crate::wire::{ClientWire, Stream, Wire};
 /// A client's connection.
 pub struct Client {
     pub wire: ClientWire,
+    pub origin: Origin,
     /// The certificate that the client was shown; `None` without TLS.
     pub tls: Option<Arc<Identity>>,
 }
@@ -26,24 +28,44 @@ pub enum Opening {
 
 /// `None`: the client has left, or TLS failed. The caller limits the time.
 pub async fn open(
-    stream: TcpStream,
+    mut stream: TcpStream,
+    origin: Origin,
+    proxies: &[String],
     identity: Option<Arc<Identity>>,
     limit: usize,
 ) -> Option<(Client, Opening)> {
+    let origin = match origin.resolve(&mut stream, proxies).await.ok()? {
+        Ok(origin) => origin,
+        Err(refusal) => {
+            let wire: ClientWire = Wire::new(Box::new(stream));
+            return Some((
+                Client {
+                    wire,
+                    origin,
+                    tls: None,
+                },
+                Opening::Refused(refusal),
+            ));
+        }
+    };
     let mut first = [0];
     stream.peek(&mut first).await.ok()?;
     let is_direct = first == [TLS_HANDSHAKE];
     let mut plain = Wire::new(stream);
     if !is_direct && let Some(opening) = negotiate(&mut plain, identity.is_some(), limit).await? {
         let wire: ClientWire = Wire::new(Box::new(plain.stream));
-        let mut client = Client { wire, tls: None };
+        let mut client = Client {
+            wire,
+            origin,
+            tls: None,
+        };
         client.wire.input = plain.input;
         return Some((client, opening));
     }
     let identity = identity?;
     let stream = identity.acceptor.accept(plain.stream).await;
     let stream = stream
-        .inspect_err(|error| tracing::debug!(%error, "a TLS handshake failed"))
+        .inspect_err(|error| tracing::debug!(client = %origin.address.ip(), %error, "a TLS handshake failed"))
         .ok()?;
     let connection = stream.get_ref().1;
     let server_name = connection.server_name().map(str::to_owned);
@@ -61,6 +83,7 @@ pub async fn open(
     Some((
         Client {
             wire,
+            origin,
             tls: Some(identity),
         },
         opening,

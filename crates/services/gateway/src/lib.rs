@@ -15,6 +15,7 @@ mod account;
 mod backend;
 mod cancel;
 mod config;
+mod departure;
 mod directory;
 mod drain;
 mod endpoint;
@@ -22,25 +23,33 @@ mod endpoints;
 mod handshake;
 mod limit;
 mod link;
+mod listing;
 mod login;
 mod metrics;
 mod networks;
 mod parked;
 mod pin;
 mod pool;
+mod proxy;
+mod readers;
 mod refusal;
 mod relay;
+mod reload;
 mod server;
 mod session;
+mod siblings;
+mod sockets;
 mod statements;
 mod tls;
 mod wire;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use config::GatewayConfig;
+pub use config::{GatewayConfig, GatewayOptions};
 pub use directory::{Controllers, Directory};
-pub use server::{Gateway, Monitor, Node};
+pub use reload::Succession;
+pub use server::{Gateway, Launch, Monitor, Node};
+pub use sockets::Sockets;
 
 /// A panic in one connection must not stop the others.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -138,6 +138,10 @@ pub struct Link {
     agent: Channel,
     pools: OnceLock<Arc<Pools>>,
     handed_over: OnceLock<Instant>,
+    /// Of a replica that was suspended: no session has read beyond it.
+    pub last_visible_lsn: OnceLock<u64>,
+    /// Of a replica: it has replayed at least this far.
+    pub replay_lsn: tokio::sync::Mutex<u64>,
     /// Differs between two computes of a branch if a crash separates them.
     pub last_crash: Option<u64>,
 }
@@ -179,11 +183,15 @@ impl Link {
             agent,
             pools: OnceLock::new(),
             handed_over: OnceLock::new(),
+            last_visible_lsn: OnceLock::new(),
+            replay_lsn: Default::default(),
             last_crash: metadata
                 .get(LAST_CRASH)
                 .and_then(|value| value.to_str().ok()?.parse().ok()),
             changed: Notify::new(),
         });
+        let cancels = environment.cancels.clone();
+        tokio::spawn(crate::listing::report(cancels, link.clone(), link.agent.clone()));
         let driver = Driver {
             link: link.clone(),
             environment,
@@ -610,6 +618,7 @@ impl Driver {
         }
         self.link.enter(Phase::Suspending);
         let left = async {
+            crate::readers::position::record(&self.link, self.link.agent.clone()).await;
             while self.link.connections() > 0 {
                 self.link.changed.notified().await;
             }

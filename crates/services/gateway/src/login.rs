@@ -27,8 +27,8 @@ use crate::endpoint::Retry;
 use crate::handshake::Client;
 use crate::limit::source;
 use crate::link::{Link, Member};
-use crate::networks::is_allowed;
 use crate::pool::{self, Profile};
+use crate::readers::Selection;
 use crate::refusal::{Failure, Reason, Refusal};
 use crate::server::Shared;
 use crate::wire::BackendWire;
@@ -99,21 +99,35 @@ impl Login<'_> {
             withheld_key: None,
             pooling: Pooling::None,
         };
-        while let Err(failure) = login.before_wake().await {
-            retry.after(&endpoint, failure).await?;
-        }
+        let (mut selection, mut is_admitted) = (Selection::new(shared, endpoint.clone()), false);
         let (wire, member) = loop {
-            match login.attempt().await {
+            let attempt = async {
+                if !is_resuming && let Some(deadline) = selection.next(login.account).await? {
+                    (login.deadline, is_admitted) =
+                        (deadline.min(retry.deadline), login.account.key.is_some());
+                }
+                if !is_admitted {
+                    login.before_wake().await?;
+                    is_admitted = true;
+                }
+                login.attempt().await
+            };
+            match attempt.await {
                 Ok(authenticated) => break authenticated,
-                Err(failure) => retry.after(&endpoint, failure).await?,
+                Err(failure) => {
+                    let failure = selection.failed(login.account, failure);
+                    retry.after(&endpoint, failure).await?;
+                }
             }
         };
-        endpoint.note_login();
+        selection.succeeded();
+        login.deadline = retry.deadline;
+        login.account.endpoint.note_login();
         login.greet(wire, member).await.map_err(final_failure)
     }
 
     fn may_be_local(&self) -> bool {
-        self.shared.environment.config.trust_loopback && self.account.address.is_loopback()
+        self.shared.environment.config.trust_loopback && self.client.origin.is_local
     }
 
     /// Everything that can be decided without the compute.
@@ -121,10 +135,10 @@ impl Login<'_> {
         let endpoint = self.account.endpoint.clone();
         let link = endpoint.link();
         let mut route = endpoint.route().await?;
-        if let Err(refusal) = self.check(&route) {
+        if let Err(refusal) = self.account.check(&route) {
             // The options may have just changed.
             route = endpoint.current_route().await.ok_or(refusal)?;
-            self.check(&route)?;
+            self.account.check(&route)?;
         }
         if self.is_resuming || self.may_be_local() {
             return Ok(());
@@ -147,23 +161,6 @@ impl Login<'_> {
         proved
     }
 
-    fn check(&self, route: &v1::EndpointInfo) -> Result<(), Refusal> {
-        let (name, address) = (&self.account.endpoint.name, self.account.address);
-        let options = route.options.as_ref();
-        if !is_allowed(options.map_or(&[], |options| &options.allowed_networks), address) {
-            return Err(Reason::Forbidden.because(format!(
-                "endpoint \"{name}\" does not allow connections from {address}"
-            )));
-        }
-        if self.account.pooler && options.is_none_or(|options| options.pool_size == 0) {
-            let refusal = Reason::Route.because(format!("endpoint \"{name}\" has no pooler"));
-            return Err(refusal.hint(format!(
-                "Connect to \"{name}\", or give the endpoint a pool size."
-            )));
-        }
-        Ok(())
-    }
-
     async fn password(&self, route: &v1::EndpointInfo) -> Result<Password, Failure> {
         let Ok(role) = str::from_utf8(self.account.startup.user()) else {
             return Ok(Password {
@@ -183,7 +180,7 @@ impl Login<'_> {
     async fn attempt(&mut self) -> Result<(BackendWire, Member), Failure> {
         let member = self.account.endpoint.join(self.deadline).await?;
         let link = &member.link;
-        self.check(&link.route())?;
+        self.account.check(&link.route())?;
         let awake = link.awake();
         if self.account.pooler && awake.pooler_port == 0 {
             let name = &self.account.endpoint.name;
@@ -283,7 +280,12 @@ impl Login<'_> {
 
     /// Fails exactly as a wrong password does, which hides whether the role exists.
     async fn mock(&mut self, link: &Link) -> Failure {
-        let verifier = Verifier::mock(&link.route().id.to_be_bytes(), self.account.startup.user());
+        // A real salt is the same on all readers.
+        let id = self
+            .account
+            .group()
+            .map_or(link.route().id, |group| group.primary_id);
+        let verifier = Verifier::mock(&id.to_be_bytes(), self.account.startup.user());
         self.prove(verifier)
             .await
             .err()
@@ -294,18 +296,11 @@ impl Login<'_> {
         String::from_utf8_lossy(self.account.startup.user()).into_owned()
     }
 
-    fn password_hint(&self) -> String {
-        let name = &self.account.endpoint.name;
-        format!(
-            "A role needs a password to log in through the gateway. `lakebed endpoint password {name}` sets one."
-        )
-    }
-
     fn count_failure(&self) {
         if !self.is_resuming {
             self.shared
                 .failures
-                .take((source(self.account.address), self.account.endpoint.name.clone()));
+                .take((source(self.account.address), self.account.name().to_owned()));
         }
     }
 
@@ -314,7 +309,7 @@ impl Login<'_> {
         let message = format!("password authentication failed for user \"{}\"", self.role());
         Reason::Password
             .because(message)
-            .hint(self.password_hint())
+            .hint(self.account.password_hint())
             .into()
     }
 
@@ -326,7 +321,7 @@ impl Login<'_> {
         );
         Reason::Forbidden
             .because(message)
-            .hint(self.password_hint())
+            .hint(self.account.password_hint())
             .into()
     }
 
@@ -508,9 +503,7 @@ impl Login<'_> {
         for _ in 0..MAX_CHALLENGES {
             match request.kind {
                 Authentication::Ok => return Ok(()),
-                Authentication::Cleartext
-                    if self.client.tls.is_none() && !self.account.address.is_loopback() =>
-                {
+                Authentication::Cleartext if self.client.tls.is_none() && !self.client.origin.is_local => {
                     return Err(Reason::Forbidden
                         .because("Postgres asks for a cleartext password, which requires TLS")
                         .into());

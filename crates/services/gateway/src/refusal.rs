@@ -79,6 +79,10 @@ impl Refusal {
         Reason::Shutdown.because("terminating connection because the gateway is stopping")
     }
 
+    pub fn drained() -> Refusal {
+        Refusal::stopping().hint("No transaction was interrupted. Connect again.")
+    }
+
     pub fn write(&self, out: &mut BytesMut) {
         let error = ServerError {
             severity: "FATAL".to_owned(),

@@ -1,5 +1,6 @@
 //! The listener, the threads that serve connections, and periodic work.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
@@ -15,9 +16,8 @@ use lakebed_pgwire::route::{self, Route, RouteError};
 use lakebed_pgwire::startup::Startup;
 use lakebed_proto::v1;
 use prometheus_client::registry::Registry;
-use rustix::net::sockopt;
 use serde_json::json;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -26,18 +26,19 @@ use tokio_util::task::TaskTracker;
 
 use crate::account::Account;
 use crate::cancel::Cancels;
+use crate::departure::Departure;
 use crate::directory::{Directory, cause};
 use crate::endpoints::{Endpoints, Environment};
 use crate::handshake::{self, Client, Opening};
 use crate::limit::{Limits, MINUTE, SECOND};
 use crate::login::{Backend, Login};
 use crate::metrics::Counted;
+use crate::proxy::Origin;
 use crate::refusal::{Failure, Reason, Refusal};
 use crate::session::Session;
 use crate::tls::Tls;
-use crate::{GatewayConfig, lock};
+use crate::{GatewayConfig, GatewayOptions, lock, sockets};
 
-const BACKLOG: u32 = 4096;
 const REGISTER_INTERVAL: Duration = Duration::from_secs(2);
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before a failed registration or accept is repeated.
@@ -58,7 +59,11 @@ pub(crate) struct Shared {
     pub unknown_names: Limits<IpAddr>,
     tls: Option<Tls>,
     sessions: Arc<Semaphore>,
-    info: v1::GatewayInfo,
+    pub info: v1::GatewayInfo,
+    options: GatewayOptions,
+    pub departure: Departure,
+    /// The number of sessions by process ID.
+    pub old_processes: Mutex<BTreeMap<u32, u64>>,
     registration_problem: Mutex<Option<String>>,
 }
 
@@ -71,12 +76,25 @@ pub struct Node {
     pub zone: String,
 }
 
+/// Further arguments of [`Gateway::launch`].
+#[derive(Default)]
+#[non_exhaustive]
+pub struct Launch {
+    /// The rest of the configuration.
+    pub options: GatewayOptions,
+    /// The [socket](crate::Sockets) for clients, if it is bound already.
+    pub listener: Option<std::net::TcpListener>,
+    /// Time that a stop allows for closing the sessions between transactions.
+    pub drain_on_stop: Duration,
+}
+
 /// A gateway that listens, and does not accept connections yet.
 pub struct Gateway {
     shared: Arc<Shared>,
     listener: TcpListener,
     address: SocketAddr,
     workers: Vec<Handle>,
+    drain_on_stop: Duration,
     _stop_workers: DropGuard,
 }
 
@@ -108,10 +126,28 @@ impl Gateway {
         registry: &mut Registry,
         stopping: CancellationToken,
     ) -> BoxFuture<'_, anyhow::Result<Gateway>> {
+        Gateway::launch(config, Launch::default(), node, directory, registry, stopping)
+    }
+
+    /// As [`Gateway::start`].
+    ///
+    /// # Errors
+    /// The configuration, the certificate or the port is unusable.
+    pub fn launch(
+        config: GatewayConfig,
+        launch: Launch,
+        node: Node,
+        directory: Arc<dyn Directory>,
+        registry: &mut Registry,
+        stopping: CancellationToken,
+    ) -> BoxFuture<'_, anyhow::Result<Gateway>> {
         Box::pin(async move {
+            launch.options.validate().context("table [gateway]")?;
             let tls = prepare(&config).await?;
-            let listener = listen(config.listen)
-                .with_context(|| format!("the gateway cannot listen on {}", config.listen))?;
+            let listener = launch
+                .listener
+                .map_or_else(|| sockets::listen_for_clients(&config), Ok)?;
+            let listener = TcpListener::from_std(listener)?;
             let address = listener.local_addr()?;
             let advertised = node.advertise.unwrap_or_else(|| address.to_string());
             let info = v1::GatewayInfo {
@@ -134,16 +170,27 @@ impl Gateway {
             let workers = workers
                 .collect::<io::Result<_>>()
                 .context("cannot start the gateway's threads")?;
-            let environment = Arc::new(Environment::new(config, directory, registry, stopping));
+            let environment = Arc::new(Environment::new(
+                config,
+                directory,
+                registry,
+                CancellationToken::new(),
+            ));
             let config = &environment.config;
             let shared = Arc::new(Shared {
                 endpoints: Endpoints::new(environment.clone()),
-                cancels: Cancels::new(config.cancels_per_second),
+                cancels: environment.cancels.clone(),
                 failures: Limits::new(config.auth_failures_per_minute, MINUTE),
                 unknown_names: Limits::new(config.auth_failures_per_minute, MINUTE),
                 tls,
                 sessions: Arc::new(Semaphore::new(config.max_connections as usize)),
                 info,
+                options: launch.options,
+                departure: Departure {
+                    announced: stopping,
+                    ..Departure::default()
+                },
+                old_processes: Mutex::default(),
                 registration_problem: Mutex::default(),
                 environment,
             });
@@ -154,6 +201,7 @@ impl Gateway {
                 listener,
                 address,
                 workers,
+                drain_on_stop: launch.drain_on_stop,
                 _stop_workers,
             })
         })
@@ -169,32 +217,64 @@ impl Gateway {
         Monitor(self.shared.clone())
     }
 
-    /// Serves until it is stopped, and then closes all sessions.
+    /// Cancelled when another process has taken over the listening sockets.
+    pub fn replaced(&self) -> CancellationToken {
+        self.shared.departure.replaced.child_token()
+    }
+
+    pub(crate) fn shared(&self) -> Arc<Shared> {
+        self.shared.clone()
+    }
+
+    /// Serves until it is stopped, or has no session left after a reload.
     pub fn serve(self) -> BoxFuture<'static, ()> {
         async move {
-            let (shared, tasks) = (&self.shared, TaskTracker::new());
+            let Gateway {
+                shared,
+                listener,
+                workers,
+                drain_on_stop,
+                _stop_workers,
+                ..
+            } = self;
+            let tasks = TaskTracker::new();
+            let accepting = async {
+                let current = futures::future::join(
+                    Gateway::accept(&shared, listener, &workers, &tasks),
+                    shared.keep_registered(),
+                );
+                shared.departure.replaced.run_until_cancelled(current).await;
+                // The successor registers and reports for this address, so nothing would correct these later.
+                shared
+                    .environment
+                    .controllers_answer
+                    .store(true, Ordering::Relaxed);
+                lock(&shared.environment.avoided).clear();
+            };
             let serving = async {
                 tokio::join!(
-                    self.accept(&tasks),
-                    shared.keep_registered(),
+                    accepting,
                     shared.keep_reporting_parked(),
                     shared.keep_reloading(),
                     shared.keep_sweeping()
                 )
             };
-            shared.environment.stopping.run_until_cancelled(serving).await;
-            drop(self.listener);
-            tasks.close();
+            let after_reload = shared.options.drain_timeout_s * SECOND;
+            tokio::select! {
+                _ = serving => {}
+                () = shared.departure.run(&tasks, after_reload, drain_on_stop) => {}
+            }
+            shared.environment.stopping.cancel();
             let _ = timeout(STOP_TIMEOUT, tasks.wait()).await;
         }
         .boxed()
     }
 
-    async fn accept(&self, tasks: &TaskTracker) {
-        let environment = &self.shared.environment;
+    async fn accept(shared: &Arc<Shared>, listener: TcpListener, workers: &[Handle], tasks: &TaskTracker) {
+        let environment = &shared.environment;
         let starting = Arc::new(Semaphore::new(environment.config.max_starting as usize));
-        for worker in self.workers.iter().cycle() {
-            let accepted = self.listener.accept().await;
+        for worker in workers.iter().cycle() {
+            let accepted = listener.accept().await;
             let (mut stream, peer) = match accepted.and_then(|(stream, peer)| Ok((stream.into_std()?, peer)))
             {
                 Ok(accepted) => accepted,
@@ -214,33 +294,16 @@ impl Gateway {
                 let _ = stream.write(&out);
                 continue;
             };
-            let (shared, address) = (self.shared.clone(), peer.ip().to_canonical());
+            let (shared, origin) = (shared.clone(), Origin::direct(peer));
             let connection = async move {
                 // Boxed, so that its memory is freed when the session begins.
-                if let Some((session, backend)) = Box::pin(shared.admit(stream, address, permit)).await {
+                if let Some((session, backend)) = Box::pin(shared.admit(stream, origin, permit)).await {
                     session.run(backend).await;
                 }
             };
             tasks.spawn_on(connection, worker);
         }
     }
-}
-
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()
-    } else {
-        TcpSocket::new_v6()
-    }?;
-    socket.set_reuseaddr(true)?;
-    // Accepted sockets inherit these. A client that vanished is noticed after two minutes, and releases its locks.
-    socket.set_nodelay(true)?;
-    socket.set_keepalive(true)?;
-    sockopt::set_tcp_keepidle(&socket, MINUTE)?;
-    sockopt::set_tcp_keepintvl(&socket, 10 * SECOND)?;
-    sockopt::set_tcp_keepcnt(&socket, 6)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
 }
 
 /// A thread with its own event loop. Both sockets of a session stay on it, so a message never wakes a second thread.
@@ -260,7 +323,7 @@ impl Shared {
     async fn admit(
         self: Arc<Self>,
         stream: std::net::TcpStream,
-        address: IpAddr,
+        origin: Origin,
         _starting: OwnedSemaphorePermit,
     ) -> Option<(Session, Backend)> {
         let environment = &self.environment;
@@ -269,10 +332,13 @@ impl Shared {
         let identity = self.tls.as_ref().map(Tls::identity);
         let opening = handshake::open(
             TcpStream::from_std(stream).ok()?,
+            origin,
+            &self.options.trusted_proxies,
             identity,
             config.max_startup_bytes as usize,
         );
         let (mut client, opening) = timeout(config.startup_timeout(), opening).await.ok()??;
+        let address = client.origin.address.ip();
         let failure = match opening {
             Opening::Cancel(key) => {
                 metrics.cancels.count(
@@ -321,7 +387,12 @@ impl Shared {
     ) -> Result<(Account, Backend, OwnedSemaphorePermit), Failure> {
         let config = &self.environment.config;
         startup.negotiate(&mut client.wire.output);
-        if client.tls.is_none() && config.requires_tls(address.is_loopback()) {
+        client.origin.admit_session()?;
+        if self.departure.closing.is_cancelled() {
+            // With this SQLSTATE, libpq tries the next host of its connection string.
+            return Err(Reason::Unavailable.because("the gateway is stopping").into());
+        }
+        if client.tls.is_none() && config.requires_tls(client.origin.is_local) {
             return Err(Reason::Forbidden
                 .because("the gateway requires TLS")
                 .hint("Connect with sslmode=require or stricter.")
@@ -389,6 +460,13 @@ impl Shared {
         }
     }
 
+    pub async fn register_until_accepted(&self) {
+        while !self.environment.controllers_answer.load(Ordering::Relaxed) {
+            sleep(RETRY_DELAY).await;
+            self.register(REGISTER_TIMEOUT).await;
+        }
+    }
+
     async fn keep_registered(&self) {
         loop {
             let is_registered = self.environment.controllers_answer.load(Ordering::Relaxed);
@@ -444,6 +522,9 @@ impl Monitor {
 
     /// Why other gateways should get the clients.
     pub fn unready(&self) -> Option<String> {
+        if self.0.departure.announced.is_cancelled() {
+            return Some("it is stopping".to_owned());
+        }
         let address = lock(&self.0.environment.avoided).first()?.clone();
         Some(format!(
             "it cannot reach the agent at {address}, which other gateways can"
@@ -458,12 +539,11 @@ impl Monitor {
         }
     }
 
-    /// Probes agents and reports to the controllers, until it is dropped.
+    /// Probes agents and reports to the controllers, until it is dropped or the process is replaced.
     pub async fn report_health(self, controllers: Vec<String>) {
         let avoid = |orders: &v1::HealthOrders| lock(&self.0.environment.avoided).clone_from(&orders.avoid);
-        Checks::default()
-            .report(controllers, "gateway", self.0.info.address.clone(), avoid)
-            .await;
+        let reporting = Checks::default().report(controllers, "gateway", self.0.info.address.clone(), avoid);
+        self.0.departure.replaced.run_until_cancelled(reporting).await;
     }
 
     /// For `/v1/status`.
@@ -481,6 +561,8 @@ impl Monitor {
             let route = link.route();
             json!({ "name": route.name, "agent": route.agent, "connections": link.connections() })
         });
+        let old = lock(&self.0.old_processes).clone().into_iter();
+        let old = old.map(|(pid, sessions)| json!({ "pid": pid, "sessions": sessions }));
         json!({
             "role": "gateway",
             "id": self.0.cancels.gateway_id(),
@@ -490,6 +572,7 @@ impl Monitor {
             "tls": info.tls,
             "problem": self.problem(),
             "sessions": metrics.sessions.get(),
+            "old_processes": old.collect::<Vec<_>>(),
             "parked_sessions": metrics.parked.get(),
             "starting_connections": metrics.starting.get(),
             "endpoints": endpoints.collect::<Vec<_>>(),

@@ -12,12 +12,14 @@ use lakebed_proto::round::Kind;
 use lakebed_proto::v1::{self, IdlePolicy};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use crate::account::Account;
 use crate::cancel::Target;
 use crate::drain::Drain;
 use crate::handshake::Client;
 use crate::link::{Link, Member, Phase};
+use crate::listing::Description;
 use crate::login::{Backend, Login};
 use crate::metrics::Counted;
 use crate::pin::{LONG_UNNAMED, Pinning};
@@ -58,6 +60,8 @@ pub struct Session {
     has_stale_password: bool,
     /// Likewise, the blocker for a default that has changed since the login.
     changed_default: Option<String>,
+    /// A child of the process's token, so that polling it takes no shared lock.
+    closing: CancellationToken,
     _place: (OwnedSemaphorePermit, Counted),
 }
 
@@ -75,9 +79,10 @@ impl Session {
             .as_ref()
             .filter(|_| !account.pooler)
             .map(|key| key.process);
+        let description = Description::new(&backend.member.link, &account, &client, &shared.info.address);
         let (key, cancel) = shared
             .cancels
-            .issue(process, account.startup.cancel_secret_bytes());
+            .issue(process, account.startup.cancel_secret_bytes(), description);
         reply::key_data(&mut client.wire.output, key.process, &key.secret);
         reply::ready(&mut client.wire.output);
         if client.wire.input.is_empty() {
@@ -85,6 +90,7 @@ impl Session {
         }
         let _place = (permit, Counted::new(&shared.environment.metrics.sessions));
         Session {
+            closing: shared.departure.closing.child_token(),
             shared,
             relay: Relay::new(client, cancel, account.pooler),
             account,
@@ -136,10 +142,13 @@ impl Session {
         } = backend;
         (self.relay.defaults, self.relay.pooled) = (defaults.take(), pooled.take());
         let pooler = self.account.pooler;
-        member.establish(
+        let (role, pid) = (
             self.account.startup.user(),
             key.as_ref().filter(|_| !pooler).map(|key| key.process),
         );
+        member.establish(role, pid);
+        let (client, endpoint) = (self.account.address, &self.account.endpoint.name);
+        tracing::info!(%client, endpoint, role = ?String::from_utf8_lossy(role), pid, "session connected");
         self.relay.cancel.point_at(
             key.take()
                 .map(|key| Target::new(member.link.clone(), pooler, key)),
@@ -149,9 +158,13 @@ impl Session {
         // The blockers with which the session has answered the hold of a handover.
         let mut answered: Option<Vec<String>> = None;
         loop {
-            self.relay.stops = drain.as_ref().is_some_and(|drain| drain.has_turn());
+            let is_closing = self.closing.is_cancelled();
+            self.relay.stops = is_closing || drain.as_ref().is_some_and(|drain| drain.has_turn());
             if self.relay.has_finished(hold) {
                 self.relay.end_loan(wire, true);
+            }
+            if is_closing && self.relay.activity(wire) == Activity::Idle {
+                return Parting::Close(Some(Refusal::drained()));
             }
             let has_stopped = self.relay.has_stopped(wire);
             // The departure of a closing session answers the round.
@@ -211,6 +224,7 @@ impl Session {
                     Ok(_) => continue,
                     Err(parting) => return parting,
                 },
+                () = self.closing.cancelled(), if !is_closing => continue,
                 () = Drain::changed(drain.as_deref_mut()) => continue,
                 event = self.relay.pump(wire, hold || has_saved) => match event {
                     Event::Held if self.relay.wants_to_leave() => return Parting::Close(None),
@@ -488,7 +502,11 @@ impl Session {
             .map(|timeline| environment.parked.add(timeline));
         let waiting = async {
             if !self.relay.holds_request() {
-                self.relay.client.wire.fill().await.map_err(|_| None)?;
+                let filled = self
+                    .closing
+                    .run_until_cancelled(self.relay.client.wire.fill())
+                    .await;
+                filled.ok_or_else(Refusal::drained)?.map_err(|_| None)?;
                 self.relay.cancel.clear();
             }
             if self.relay.wants_to_leave() {
@@ -528,8 +546,11 @@ impl Session {
                 "the endpoint was replaced, or its branch was reset or restored".to_owned(),
             ));
         }
+        if self.account.reader.is_some() {
+            crate::readers::position::catch_up(&self.shared.environment, old, &backend.member.link).await?;
+        }
         // In Postgres, the end of its connection is how a client learns of such a loss.
-        if old.handed_over().is_some() && old.last_crash != backend.member.link.last_crash {
+        if old.last_crash != backend.member.link.last_crash {
             return Err(Failure::Transient(
                 "a compute did not stop cleanly or cannot confirm it, so unlogged rows and asynchronous commits may be lost".to_owned(),
             ));
@@ -544,6 +565,7 @@ impl Session {
         };
         let limit = self.shared.environment.config.wake_timeout();
         let restoring = async {
+            crate::backend::confirm(&self.shared.environment, &backend.member.link).await?;
             let statements = probe
                 .statements
                 .as_ref()

@@ -29,6 +29,7 @@
 
 mod activity;
 pub mod backup;
+mod catch_up;
 pub mod config;
 pub mod metrics;
 pub mod owner;
@@ -42,6 +43,7 @@ pub mod view;
 pub mod wire;
 mod write;
 
+pub use catch_up::CatchUp;
 pub use config::SafekeeperConfig;
 pub use read::{boundary, checked_wal, decoded, feed, read_wal, selection};
 pub use server::{Safekeeper, run};

@@ -1,20 +1,25 @@
 //! The agent's connection to the controllers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use lakebed_control_client::controller::Client;
 use lakebed_control_client::controllers;
+use lakebed_control_client::policies::Policies;
 use lakebed_proto::v1;
 use tonic::{Response, Status};
+
+use super::feeds::promotion::FirstStarts;
+use super::policies::Claimed;
 
 /// Shorter than the time after which a silent agent is taken for dead, so that a frozen controller is left in time.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) struct Controllers(controllers::Controllers);
+pub(super) struct Controllers(controllers::Controllers, Arc<Claimed>, Arc<FirstStarts>);
 
 impl Controllers {
-    pub fn new(addresses: Vec<String>) -> Controllers {
-        Controllers(controllers::Controllers::new(addresses))
+    pub fn new(addresses: Vec<String>, claimed: Arc<Claimed>, first_starts: Arc<FirstStarts>) -> Controllers {
+        Controllers(controllers::Controllers::new(addresses), claimed, first_starts)
     }
 
     /// One attempt. A failure that is not the controller's answer is `UNAVAILABLE`.
@@ -31,12 +36,30 @@ impl Controllers {
             agent: agent.to_owned(),
             running,
         };
-        self.call(async |mut client| client.claim_endpoint(request).await)
-            .await
+        let claim = async |mut client: Client| client.claim_endpoint(request).await.map(Response::new);
+        let (metadata, endpoint, _) = self.call(claim).await?.into_parts();
+        self.2.record(&endpoint, v1::FirstStart::read(&metadata));
+        self.1.record(&endpoint, v1::EndpointPolicy::read(&metadata));
+        Ok(endpoint)
+    }
+
+    pub async fn policies(&self, endpoints: &[v1::EndpointInfo]) -> Result<Policies, Status> {
+        Policies::fetch_from_any(&self.0, TIMEOUT, endpoints).await
     }
 
     pub async fn report_platform(&self, report: &v1::PlatformReport) -> Result<v1::PlatformOrders, Status> {
         lakebed_control_client::platforms::report(&self.0, TIMEOUT, report).await
+    }
+
+    pub async fn announce_departure(
+        &self,
+        agent: &str,
+        process: u64,
+        force: bool,
+    ) -> Result<v1::DepartureProgress, Status> {
+        let mut departure = v1::Departure::default();
+        (departure.agent, departure.process, departure.force) = (agent.to_owned(), process, force);
+        self.0.announce_departure(TIMEOUT, &departure).await
     }
 
     pub async fn resolve(&self, name: &str) -> Result<v1::EndpointInfo, Status> {

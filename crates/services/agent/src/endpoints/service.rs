@@ -8,6 +8,7 @@ use lakebed_proto::access::protect;
 use lakebed_proto::metadata::LAST_CRASH;
 use lakebed_proto::round::HANDOVER_HEADER;
 use lakebed_proto::v1::agent_server::AgentServer;
+use lakebed_proto::v1::compute_limits_server::ComputeLimitsServer;
 use lakebed_proto::v1::compute_logs_server::ComputeLogsServer;
 use lakebed_proto::v1::compute_platforms_server::ComputePlatformsServer;
 use lakebed_proto::v1::compute_restarts_server::ComputeRestartsServer;
@@ -60,14 +61,19 @@ impl Agent {
         let connections = door.admit(listener, move |socket| tunnel::serve(agent.clone(), socket));
         let mut routes = Routes::new(AgentServer::new(Service(self.clone())))
             .add_service(ComputeLogsServer::new(Service(self.clone())))
+            .add_service(ComputeLimitsServer::new(Service(self.clone())))
             .add_service(ComputePlatformsServer::new(Service(self.clone())))
             .add_service(ComputeRestartsServer::new(Service(self.clone())))
             .add_service(ComputeUsageServer::new(Service(self.clone())))
             .add_service(PoolSlotsServer::new(Service(self.clone())))
+            .add_service(super::readers::service(Service(self.clone())))
+            .add_service(super::load::service(self.clone()))
+            .add_service(super::sessions::service())
             .add_service(super::feeds::service(self.clone()))
             .add_service(SettingChecksServer::new(Service(self.clone())))
             .add_service(UpgradeStepsServer::new(Upgrades::new(self.clone(), by_hand)))
             .add_service(EndpointPasswordsServer::new(Service(self.clone())));
+        routes = lakebed_control_client::meter::add_service(routes);
         if by_hand {
             routes = routes.add_service(SupervisorServer::new(Service(self.clone())));
         }
@@ -81,6 +87,7 @@ impl Agent {
             () = self.clone().send_heartbeats() => Ok(()),
             () = checks.report(controllers, "agent", self.info.name.clone(), |_| {}) => Ok(()),
             () = super::platform::report(self.clone()) => Ok(()),
+            () = super::policies::follow(&self) => Ok(()),
             () = super::feeds::supervise(&self) => Ok(()),
             () = self.renew_credentials() => Ok(()),
         }

@@ -79,7 +79,11 @@ impl Peers {
         is_of_epoch(&status, epoch).then(|| (report(node, &status), status.store_hash))
     }
 
-    async fn prompt_status(&self, node: NodeId, timeline: Name) -> Option<v1::SafekeeperTimelineStatus> {
+    pub(crate) async fn prompt_status(
+        &self,
+        node: NodeId,
+        timeline: Name,
+    ) -> Option<v1::SafekeeperTimelineStatus> {
         let silent = || self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         let begin = Instant::now();
         if silent().get(&node).is_some_and(|until| begin < *until) {

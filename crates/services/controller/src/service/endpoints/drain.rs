@@ -80,3 +80,12 @@ pub async fn drain_agents(controller: &Controller) {
         }
     }
 }
+
+pub async fn announce_departure(
+    controller: &Controller,
+    request: v1::Departure,
+) -> Result<v1::DepartureProgress> {
+    let agent = wire::name(&request.agent)?;
+    controller.active().await?;
+    controller.decide(|core, state| drain::depart(core, state, &agent, request.process, request.force))
+}

@@ -1,0 +1,79 @@
+//! Tells an agent on request which client has which backend. Postgres sees only the gateway's address.
+
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use lakebed_proto::v1;
+use lakebed_proto::v1::compute_sessions_client::ComputeSessionsClient;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+use crate::account::Account;
+use crate::cancel::Cancels;
+use crate::handshake::Client;
+use crate::link::Link;
+
+/// Keeps a list below the limit on messages.
+const MAX_LISTED: usize = 5000;
+/// Postgres truncates longer names.
+const MAX_NAME_BYTES: usize = 63;
+
+/// What is fixed about a session.
+pub struct Description {
+    pub endpoint: String,
+    session: v1::ClientSession,
+}
+
+impl Description {
+    pub fn new(link: &Link, account: &Account, client: &Client, gateway: &str) -> Description {
+        let name =
+            |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_NAME_BYTES)]).into_owned();
+        let (startup, address) = (&account.startup, client.origin.address);
+        let database = startup.get("database").filter(|name| !name.is_empty());
+        let mut session = v1::ClientSession::default();
+        (session.client_address, session.client_port) = (address.ip().to_string(), address.port().into());
+        (session.role, session.database) = (name(startup.user()), name(database.unwrap_or(startup.user())));
+        (session.pooled, session.tls) = (account.pooler, client.tls.is_some());
+        session.start_unix_micros = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as i64);
+        session.gateway = gateway.to_owned();
+        Description {
+            endpoint: link.route().name.clone(),
+            session,
+        }
+    }
+}
+
+/// Runs until the link ends. An older agent refuses the stream.
+pub async fn report(cancels: Arc<Cancels>, link: Arc<Link>, agent: Channel) {
+    let endpoint = link.route().name.clone();
+    let reporting = async {
+        let (lists, receiver) = mpsc::channel(1);
+        let mut first = v1::SessionList::default();
+        first.endpoint.clone_from(&endpoint);
+        lists.send(first).await.ok()?;
+        let mut agent = ComputeSessionsClient::new(agent);
+        let mut queries = agent
+            .report_sessions(ReceiverStream::new(receiver))
+            .await
+            .ok()?
+            .into_inner();
+        while let Some(query) = queries.message().await.ok()? {
+            let mut found = cancels.sessions(&endpoint);
+            found.retain(|(pid, _)| query.pid == 0 || query.pid == *pid);
+            let mut list = v1::SessionList::default();
+            list.omitted = found.len().saturating_sub(MAX_LISTED) as u32;
+            for (pid, description) in found.into_iter().take(MAX_LISTED) {
+                let mut session = description.session.clone();
+                session.pid = pid;
+                list.sessions.push(session);
+            }
+            lists.send(list).await.ok()?;
+        }
+        Some(())
+    };
+    tokio::select! {
+        () = link.ended() => {}
+        _ = reporting => {}
+    }
+}
