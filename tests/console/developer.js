@@ -170,6 +170,12 @@ async function connectsAsANewRole(page, main) {
   await dialog.getByLabel("Connection pooling").check();
   await button(dialog, "Add a pool of 20 connections").click();
   await dialog.getByText("-pooler").waitFor();
+  await dialog.getByLabel("Read-only, on replicas").check();
+  await button(dialog, "Add 2 readers").click();
+  await dialog.getByText("-ro-pooler").waitFor();
+  const { read_only_connection: readers } = await api(page, "GET", "/endpoints/main");
+  assert.equal(sql(readers, "select pg_is_in_recovery()"), "t");
+  await api(page, "PATCH", "/endpoints/main", { readers: 0 });
   await page.keyboard.press("Escape");
 
   await button(region(page, "Databases").getByRole("row").filter({ hasText: ODD }), "Drop").click();

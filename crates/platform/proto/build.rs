@@ -5,6 +5,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = "../../../proto";
     let files = [
         "access",
+        "accounting",
         "branch_import",
         "branches",
         "agents",
@@ -13,12 +14,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "pageserver",
         "deletion",
         "endpoint",
+        "endpoint_policy",
         "feedback",
         "follow",
         "health",
         "history",
         "keys",
         "lake",
+        "limits",
+        "load",
         "logs",
         "operations",
         "passwords",
@@ -28,6 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "raft",
         "reason",
         "restart",
+        "sessions",
         "settings",
         "supervisor",
         "unknown",
@@ -96,9 +101,52 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute(".lakebed.v1.PlatformStep", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.PlatformAdoption", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.PlatformObject", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ListLimitsRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.LimitList", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.SetLimitsRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.LimitsOfTenant", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.LimitUse", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.LimitKind", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.InspectLimitsRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.LimitInspection", "#[non_exhaustive]")
+        .btree_map(".lakebed.v1.ReaderGroup")
+        .type_attribute(".lakebed.v1.EndpointPolicy", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.EndpointPolicyChange", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.CreateEndpointWithPolicyRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.UpdateEndpointWithPolicyRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ListEndpointPoliciesRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.EndpointPolicyList", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.EndpointPolicyInfo", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ReaderGroup", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ReaderHealth", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.SessionQuery", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.SessionList", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ClientSession", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.Departure", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.DepartureProgress", "#[non_exhaustive]")
         .skip_debug([".lakebed.v1.FollowerSource"])
         .type_attribute(".lakebed.v1.PoolDemand", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.PoolGrant", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.LoadRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.HostLoad", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ComputeLoad", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ShardLoadList", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ShardLoad", "#[non_exhaustive]")
+        .btree_map(".lakebed.v1.TimelineInventory")
+        .btree_map(".lakebed.v1.LayerInventory")
+        .type_attribute(".lakebed.v1.ListUsageRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.UsageList", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.TenantUsage", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.BranchUsage", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.UsageFigures", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.Retainer", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ReadMeterRequest", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.MeterReading", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.MeterRow", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.MeteredCounts", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.ShardInventory", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.TimelineInventory", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.LayerInventory", "#[non_exhaustive]")
         .extern_path(".lakebed.v1.StreamEnd", "::lakebed_transport::frame::StreamEnd")
         .compile_fds(fds)?;
     Ok(())

@@ -6,6 +6,7 @@ mod drain;
 mod failed_starts;
 mod leader_loss;
 mod lifecycle;
+mod limits;
 mod logs;
 mod model;
 mod options;
@@ -13,7 +14,9 @@ mod past;
 mod planned_stops;
 mod platforms;
 mod properties;
+mod readers;
 mod resize;
+mod scaling;
 mod snapshots;
 mod workers;
 

@@ -13,9 +13,12 @@ use crate::entry::LogEntry;
 use crate::expiry::{Expiries, ExpiryChange};
 use crate::followers::{Edit, FollowerChange, Followers};
 use crate::history::{Events, History, Pending};
+use crate::limits::{LimitChange, TenantLimits};
 use crate::operation::{Effect, OperationChange, Operations};
 use crate::platforms::{Needs, Platforms};
+use crate::policies::{Policies, PolicyChange};
 use crate::records::succession::NewBranch;
+use crate::renewals::{RenewalChange, Renewals};
 use crate::state::{DecodeError, stored_format};
 use crate::takeovers::{TakeoverChange, Takeovers};
 use crate::{Change, Command, Outcome, Rejection, State, compat};
@@ -40,8 +43,14 @@ pub enum TableChange {
     Expiry(TenantId, TimelineId, ExpiryChange),
     /// Creates a branch whose source is not its parent.
     Branch(Box<NewBranch>),
+    /// Changes a tenant's limits, or which computes count towards them.
+    Limits(TenantId, LimitChange),
+    /// Sets the policy of an endpoint.
+    Policy(Box<PolicyChange>),
     /// Adds or changes a follower.
     Follower(FollowerChange),
+    /// Schedules or renews a masked copy.
+    Renewal(Box<RenewalChange>),
     /// Records what a timeline needs of its hosts.
     Platform(TenantId, TimelineId, Needs),
 }
@@ -55,11 +64,17 @@ struct Rows {
     #[serde(default, skip_serializing_if = "crate::state::is_default")]
     takeovers: Takeovers,
     #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    policies: Policies,
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
     ancestry: Ancestry,
     #[serde(default, skip_serializing_if = "crate::state::is_default")]
     expiries: Expiries,
     #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    limits: TenantLimits,
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
     followers: Followers,
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    renewals: Renewals,
     #[serde(default, skip_serializing_if = "crate::state::is_default")]
     platforms: Platforms,
 }
@@ -70,17 +85,23 @@ impl Rows {
         let Rows {
             history,
             operations,
+            limits,
             ancestry,
+            policies,
             expiries,
             takeovers,
             platforms,
+            renewals,
             followers,
         } = self;
         history.settle(state);
+        limits.settle(state);
         followers.settle(state);
+        renewals.settle(state);
         platforms.settle(state);
         operations.settle(state);
         takeovers.settle(state);
+        policies.settle(state);
         ancestry.settle(state);
         expiries.settle(state, operations);
     }
@@ -90,13 +111,17 @@ impl Rows {
         let Rows {
             history: _,
             operations,
+            limits,
             ancestry,
+            policies: _,
             expiries,
             takeovers: _,
             platforms: _,
+            renewals: _,
             followers,
         } = self;
         operations.recovered();
+        limits.recovered();
         followers.recovered();
         ancestry.recovered();
         *expiries = Expiries::default();
@@ -108,18 +133,24 @@ impl Rows {
         Rows {
             history,
             operations,
+            limits,
             ancestry,
+            policies,
             expiries: _,
             takeovers,
             platforms,
+            renewals,
             followers,
         }: Rows,
     ) {
         self.followers.absorb(followers);
+        self.renewals.absorb(renewals);
         self.ancestry.absorb(ancestry);
         self.takeovers.absorb(takeovers);
+        self.policies.absorb(policies);
         self.platforms.absorb(platforms);
         self.history.absorb(history);
+        self.limits.absorb(limits);
         self.operations.absorb(operations);
     }
 }
@@ -178,6 +209,21 @@ impl Tables {
         &self.rows.followers
     }
 
+    /// The masked copies that have a schedule.
+    pub fn renewals(&self) -> &Renewals {
+        &self.rows.renewals
+    }
+
+    /// The limits of tenants.
+    pub fn limits(&self) -> &TenantLimits {
+        &self.rows.limits
+    }
+
+    /// The further options of endpoints, and their readers.
+    pub fn policies(&self) -> &Policies {
+        &self.rows.policies
+    }
+
     /// The announced expiries.
     pub fn expiries(&self) -> &Expiries {
         &self.rows.expiries
@@ -204,6 +250,19 @@ impl Tables {
 
     /// [`Replicated::apply`], for a caller that keeps the state separately.
     pub fn apply(&mut self, state: &mut State, entry: &LogEntry) -> Result<Outcome, Rejection> {
+        if let Some(Command::Change(Change::Endpoint(change))) = command_of(entry) {
+            self.rows.policies.permits(change)?;
+        }
+        let version = |state: &State| state.version().map(|it| (it.epoch, it.revision));
+        let before = version(state);
+        let outcome = self.apply_with_ancestors(state, entry);
+        if version(state) != before {
+            self.rows.policies.maintain(state);
+        }
+        outcome
+    }
+
+    fn apply_with_ancestors(&mut self, state: &mut State, entry: &LogEntry) -> Result<Outcome, Rejection> {
         let command = command_of(entry).filter(|_| self.is_enabled);
         let Some((tenant, parent)) =
             command.and_then(|command| self.rows.ancestry.deleted_parent(state, command))
@@ -219,6 +278,7 @@ impl Tables {
 
     fn apply_entry(&mut self, state: &mut State, entry: &LogEntry) -> Result<Outcome, Rejection> {
         self.rows.followers.permits(entry)?;
+        self.rows.limits.permits(state, &self.rows.operations, entry)?;
         let pending = Pending::of(state, entry);
         let outcome = match entry {
             LogEntry::Tables {
@@ -283,8 +343,19 @@ impl Tables {
                     self.rows.platforms.apply(state, (tenant, timeline), needs)
                 })
             }
+            TableChange::Limits(tenant, change) => state.transition(at_unix_micros, true, |state| {
+                self.rows
+                    .limits
+                    .apply(state, &self.rows.operations, tenant, change)
+            }),
+            TableChange::Policy(change) => state.transition(at_unix_micros, true, |state| {
+                self.rows.policies.apply(state, *change)
+            }),
             TableChange::Takeover(change) => state.transition(at_unix_micros, true, |state| {
                 self.rows.takeovers.apply(state, change)
+            }),
+            TableChange::Renewal(change) => state.transition(at_unix_micros, true, |state| {
+                self.rows.renewals.apply(state, *change)
             }),
             TableChange::Follower(change) => state.transition(at_unix_micros, true, |state| {
                 self.rows.followers.apply(state, &self.rows.operations, change)

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, anyhow, ensure};
 use lakebed_control_client::endpoint::{Login, connection_string};
+use lakebed_control_client::policies::no_readers;
 use lakebed_pghost::installed;
 use lakebed_placement::endpoint::POOLER_SUFFIX;
 use lakebed_proto::v1;
@@ -13,11 +14,11 @@ use serde_json::json;
 use tonic::Code;
 
 use super::endpoint::{self, NO_GATEWAY};
-use super::{controller, past};
+use super::{controller, past, told};
 use crate::cli::{ClientArgs, PsqlArgs, SessionArgs};
 use crate::output::{failure, invalid};
 
-/// The selected endpoint, under the name of its pool if that is selected.
+/// The selected endpoint, under the name of its readers or its pool if those are selected.
 async fn find(args: &SessionArgs) -> anyhow::Result<v1::EndpointInfo> {
     let (mut found, names_pool) = match &args.endpoint {
         Some(given) => {
@@ -31,13 +32,19 @@ async fn find(args: &SessionArgs) -> anyhow::Result<v1::EndpointInfo> {
         }
         None => (endpoint::primary(&args.client, &args.branch).await?, false),
     };
+    let name = found.name.clone();
+    if args.read_only {
+        let policies = endpoint::policies_of(&args.client, std::slice::from_ref(&found)).await?;
+        found = policies
+            .read_only(&found)
+            .ok_or_else(|| told(no_readers(&name)))?;
+    }
     if args.pooled || names_pool {
         if found
             .options
             .as_ref()
             .is_none_or(|options| options.pool_size == 0)
         {
-            let name = found.name;
             return Err(failure(
                 Code::FailedPrecondition,
                 format!(

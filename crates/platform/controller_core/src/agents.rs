@@ -10,6 +10,7 @@ use lakebed_proto::resources::Resources;
 use lakebed_proto::v1::{self, EndpointState};
 use tonic::Status;
 
+use crate::balance::{self, hosts::Hosts};
 use crate::drain::Drains;
 use crate::peers::{MEMORY, Peers};
 
@@ -23,7 +24,7 @@ const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 
 pub(crate) struct Agent {
     info: v1::AgentInfo,
-    process: u64,
+    pub(crate) process: u64,
     /// By endpoint; suspended ones are absent.
     reports: BTreeMap<String, v1::EndpointStatus>,
     /// The reported endpoints whose failure may be due to the host.
@@ -72,11 +73,14 @@ pub struct Agents {
     orphans: BTreeMap<String, Duration>,
     /// By endpoint: the agents whose hosts could not start it, and when each last said so.
     pub(crate) host_failures: BTreeMap<String, BTreeMap<Name, Duration>>,
+    /// By endpoint: the agent that last reported a hang, and when. It outlasts a move.
+    pub(crate) hangs: BTreeMap<String, (Name, Duration)>,
     /// What each agent is told to start.
     pub(crate) due: BTreeMap<Name, Vec<String>>,
     /// Why endpoints that have a minimum and should run have no agent.
     pub(crate) unplaced: Vec<String>,
     pub(crate) drains: Drains,
+    pub(crate) loads: Hosts,
     pub(crate) platforms: crate::platforms::Knowledge,
 }
 
@@ -86,9 +90,11 @@ impl Agents {
             peers: Peers::new(timeouts),
             orphans: BTreeMap::new(),
             host_failures: BTreeMap::new(),
+            hangs: BTreeMap::new(),
             due: BTreeMap::new(),
             unplaced: Vec::new(),
             drains: Drains::default(),
+            loads: Hosts::new(balance::interval(timeouts)),
             platforms: Default::default(),
         }
     }
@@ -107,6 +113,8 @@ impl Agents {
         // All together, or a failure that every host shares would move the endpoint whenever one is forgotten.
         self.host_failures
             .retain(|_, agents| agents.values().any(|at| self.peers.now() - *at < FAILURE_MEMORY));
+        self.hangs
+            .retain(|_, (_, at)| self.peers.now() - *at < FAILURE_MEMORY);
         self.orphans.keys().cloned().collect()
     }
 
@@ -168,6 +176,11 @@ impl Agents {
             let status = status.unwrap_or_default();
             let is_host_failure = reasons.get(&name).is_some_and(|reason| reason.may_be_host());
             self.orphans.remove(&name);
+            if reasons.get(&name) == Some(&Reason::ComputeHung) {
+                self.hangs.insert(name.clone(), (own.clone(), self.peers.now()));
+            } else if !is_host_failure && self.hangs.get(&name).is_some_and(|(agent, _)| agent == own) {
+                self.hangs.remove(&name);
+            }
             if status.state() == EndpointState::Running {
                 self.host_failures.remove(&name);
             } else if is_host_failure {
@@ -242,7 +255,7 @@ impl Agents {
         }
     }
 
-    /// The minimums that are not met.
+    /// The minimums that are not met, and the hosts that no move can relieve.
     pub fn shortages(&self) -> impl Iterator<Item = v1::Problem> {
         let short = self
             .peers
@@ -256,6 +269,7 @@ impl Agents {
             ),
             action: "lower a minimum, suspend an endpoint, or drain the agent".to_owned(),
         });
+        let short = short.chain(self.loads.problems.iter().cloned());
         short.chain(self.unplaced.iter().map(|reason| v1::Problem {
             what: reason.clone(),
             action: String::new(),
@@ -328,6 +342,11 @@ impl Agents {
         Some(&self.peers.alive(agent)?.info.address)
     }
 
+    /// Whether the endpoint has lost its agent while it ran, and is to be started again.
+    pub(crate) fn is_orphan(&self, endpoint: &str) -> bool {
+        self.orphans.contains_key(endpoint)
+    }
+
     /// False only if the agent is known not to run the endpoint.
     pub(crate) fn may_run(&self, agent: &Name, endpoint: &str) -> bool {
         self.orphans.contains_key(endpoint)
@@ -355,6 +374,20 @@ impl Agents {
         })
     }
 
+    /// The agents that were recently chosen for an endpoint, or have claimed it.
+    pub(crate) fn expecting(&self, endpoint: &str) -> impl Iterator<Item = &Name> {
+        let all = self.peers.iter();
+        all.filter_map(move |(name, agent)| agent.claims.contains_key(endpoint).then_some(name))
+    }
+
+    /// Whether an agent may be given an endpoint.
+    pub(crate) fn accepts(&self, agent: &Name, endpoint: &str, minimum: Resources) -> bool {
+        let known = self.peers.get(agent);
+        known.is_some_and(|known| known.can_take(endpoint, minimum))
+            && self.peers.is_fresh(agent)
+            && !self.drains.contains(agent)
+    }
+
     /// The least loaded of the agents with room that have the lowest `rank`, if possible none of `siblings` and outside their zones.
     pub(crate) fn choose<R: Ord>(
         &self,
@@ -367,15 +400,15 @@ impl Agents {
             .iter()
             .filter_map(|name| Some(&self.peers.get(name)?.info.zone))
             .collect();
-        let usable = self.peers.iter().filter(|(name, agent)| {
-            self.peers.is_fresh(name) && !self.drains.contains(name) && agent.can_take(endpoint, minimum)
-        });
+        let all = self.peers.iter();
+        let usable = all.filter(|(name, _)| self.accepts(name, endpoint, minimum));
         let best = usable.min_by_key(|(name, agent)| {
             let load = agent.active.len() * 1_000_000 / agent.info.max_computes as usize;
             (
                 rank(name),
                 siblings.contains(name),
                 zones.contains(&&agent.info.zone),
+                self.loads.is_under_pressure(name),
                 load,
             )
         });

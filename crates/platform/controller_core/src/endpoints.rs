@@ -63,9 +63,11 @@ pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
         }
         Some(agent) if core.agents.peers.is_awaited(agent) => return Ok(Step::Wait),
         // An agent that has just started is as good as a proven one: it is usually the emptiest.
-        _ => core.agents.choose(&siblings(found), name, minimum, |agent| {
-            rank(core, agent, found, Fitness::Unknown)
-        }),
+        _ => core
+            .agents
+            .choose(&expected_siblings(&core.agents, found), name, minimum, |agent| {
+                rank(core, agent, found, Fitness::Unknown)
+            }),
     };
     let agents = &mut core.agents;
     let take_over = owner.is_some_and(|agent| agents.needs_fencing(agent, name));
@@ -210,7 +212,7 @@ pub fn resize(agents: &mut Agents, found: Located<'_>, wanted: Resources) -> Res
 }
 
 /// The agents of the branch's other endpoints.
-fn siblings(found: Located<'_>) -> Vec<&Name> {
+pub(crate) fn siblings(found: Located<'_>) -> Vec<&Name> {
     let others = found
         .timeline
         .1
@@ -220,7 +222,15 @@ fn siblings(found: Located<'_>) -> Vec<&Name> {
     others.filter_map(|(_, other)| other.agent.as_ref()).collect()
 }
 
-fn fitness(core: &Leader, agent: &Name, found: Located<'_>) -> Fitness {
+/// Includes first assignments that are not in the log yet, because a branch's readers are placed at the same moment.
+fn expected_siblings<'a>(agents: &'a Agents, found: Located<'a>) -> Vec<&'a Name> {
+    let others = found.timeline.1.endpoints.iter();
+    let unassigned = others.filter(|(name, other)| *name != found.name && other.agent.is_none());
+    let expected = unassigned.flat_map(|(name, _)| agents.expecting(name.as_str()));
+    expected.chain(siblings(found)).collect()
+}
+
+pub(crate) fn fitness(core: &Leader, agent: &Name, found: Located<'_>) -> Fitness {
     let (fitness, failed) = (
         core.health.fitness(agent, found),
         core.agents.host_failures.get(found.name.as_str()),

@@ -11,6 +11,7 @@ pub mod canned;
 mod compat;
 pub mod convert;
 pub mod differences;
+pub mod endpoint_policy;
 pub mod epoch;
 pub mod fed;
 pub mod fence;

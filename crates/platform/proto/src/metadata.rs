@@ -31,6 +31,8 @@ pub const CPU_MILLIS: &str = "lakebed-cpu-millis";
 pub const MEMORY_BYTES: &str = "lakebed-memory-bytes";
 /// `RegisterAgent`: [`ReportReasons`](crate::v1::ReportReasons).
 pub const REPORT_REASONS: &str = "lakebed-report-reasons-bin";
+/// `RegisterLakeWorker`: its syncs take one of `max_jobs` slots only while they refresh.
+pub const SHARES_SLOTS: &str = "lakebed-shares-slots";
 /// `Attach`: the gateway takes part in handovers.
 pub const HANDOVER: &str = "lakebed-handover";
 /// `Attach`: the gateway can serve the pool's pinned backends.
@@ -58,8 +60,12 @@ pub const MADE: &str = "lakebed-made";
 pub const SOURCE: &str = "lakebed-source";
 /// `ResolveBranch`: the branch whose previous state this one preserves.
 pub const BACKUP_OF: &str = "lakebed-backup-of";
+/// `ClaimEndpoint`: [`FirstStart`](crate::v1::FirstStart).
+pub const FIRST_START: &str = "lakebed-first-start-bin";
 /// `Attach`: the LSN that identifies the compute's last crash.
 pub const LAST_CRASH: &str = "lakebed-last-crash";
+/// `ClaimEndpoint`: the [`EndpointPolicy`](crate::v1::EndpointPolicy).
+pub const ENDPOINT_POLICY: &str = "lakebed-endpoint-policy-bin";
 /// Raft: lets the leader check that a controller has the same wrapping key.
 pub const WRAPPING_SAMPLE: &str = "lakebed-wrapping-sample-bin";
 
@@ -71,4 +77,16 @@ pub(crate) fn write(metadata: &mut MetadataMap, key: &'static str, message: &imp
 pub(crate) fn read<M: Message + Default>(metadata: &MetadataMap, key: &str) -> Option<M> {
     let bytes = metadata.get_bin(key)?.to_bytes().unwrap_or_default();
     Some(M::decode(bytes).unwrap_or_default())
+}
+
+impl crate::v1::FirstStart {
+    /// Adds it to a response.
+    pub fn write(&self, metadata: &mut MetadataMap) {
+        write(metadata, FIRST_START, self);
+    }
+
+    /// Finds it in a response.
+    pub fn read(metadata: &MetadataMap) -> Option<Self> {
+        read(metadata, FIRST_START)
+    }
 }

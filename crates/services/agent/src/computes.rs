@@ -1,25 +1,26 @@
 //! The computes of this machine, each a child process.
 
 mod access;
+mod exit;
 mod files;
 mod key;
 mod leftovers;
+mod process;
 mod users;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context;
 use lakebed_control_client::endpoint::{FIRST_XID, PASSWORDS_FROM};
 use lakebed_fs::owner::{Owner, owner_of};
+use lakebed_pghost::ADMIN_ROLE_VARIABLE;
 use lakebed_pghost::own_user::CLIENT_SOCKETS;
-use lakebed_pghost::programs::version_of;
-use lakebed_pghost::{ADMIN_ROLE_VARIABLE, installed};
+use lakebed_pghost::supervision::{ROLLBACK_VARIABLE, Revert};
 use lakebed_placement::takeovers::Assignment;
-use lakebed_proto::reason::{Failure, Reason};
+use lakebed_proto::reason::Reason;
 use lakebed_proto::resources::is_minimum;
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
 use lakebed_survey::{ADOPT_VARIABLE, Mode};
@@ -28,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::cgroup::{self, Cgroup, Limits};
-use crate::child::{COMPUTE_END, Recipe};
+use crate::child::Recipe;
 use crate::config::IsolationConfig;
 use crate::endpoints::credentials;
 use crate::exit_report;
@@ -38,6 +39,7 @@ use crate::server_logs::ServerLogs;
 use crate::target::{Target, compute_directory};
 pub(crate) use access::{Access, Stream, as_user};
 pub(crate) use key::Key;
+pub(crate) use process::Process;
 use users::{Lease, Users};
 
 /// In the environment of a compute with credentials: it is to run as the user of Postgres.
@@ -83,135 +85,6 @@ pub struct Wanted {
     pub read_only: bool,
 }
 
-/// One start of a compute.
-#[derive(Debug)]
-pub(crate) struct Process {
-    pub key: Key,
-    pub port: u16,
-    pub directory: PathBuf,
-    pub access: Access,
-    pub cgroup: Cgroup,
-    /// Those of its endpoint when it started.
-    pub options: v1::EndpointOptions,
-    /// Cancelled once it has exited.
-    pub ended: CancellationToken,
-    timeline: Option<v1::TimelineRef>,
-    pg_bin: Option<PathBuf>,
-    /// The request named `pg_bin`, so the binaries of no other version may stand in.
-    is_pg_bin_wanted: bool,
-    info: Mutex<v1::ComputeInfo>,
-    reason: Mutex<Reason>,
-    pinned: AtomicBool,
-    stop: CancellationToken,
-}
-
-impl Process {
-    pub fn info(&self) -> v1::ComputeInfo {
-        lock(&self.info).clone()
-    }
-
-    pub fn add_notice(&self, notice: String) {
-        lock(&self.info).notices.push(notice);
-    }
-
-    /// Why it has failed.
-    pub fn reason(&self) -> Reason {
-        *lock(&self.reason)
-    }
-
-    /// The status and body of a response of its admin service.
-    pub async fn admin_get(
-        &self,
-        path: &str,
-        timeout: Duration,
-    ) -> anyhow::Result<(reqwest::StatusCode, Vec<u8>)> {
-        self.access.admin_get(&self.info().admin, path, timeout).await
-    }
-
-    /// Whether it was started by hand, so that it runs until it is stopped by hand.
-    pub fn is_pinned(&self) -> bool {
-        self.pinned.load(Ordering::Relaxed)
-    }
-
-    pub fn pin(&self) {
-        self.pinned.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether it was told to stop.
-    pub fn is_stopping(&self) -> bool {
-        self.stop.is_cancelled()
-    }
-
-    /// Waits until it is told to stop.
-    pub async fn stopping(&self) {
-        self.stop.cancelled().await;
-    }
-
-    /// The binaries that its successor would use. Blocks.
-    pub(crate) fn next_binaries(
-        &self,
-        common: &Common,
-        version: lakebed_types::PgVersion,
-    ) -> Option<PathBuf> {
-        match self.is_pg_bin_wanted {
-            true => self.pg_bin.clone(),
-            false => crate::binaries::find(common, self.pg_bin.clone(), version),
-        }
-    }
-
-    /// What starts its like again.
-    pub fn wanted(&self) -> Wanted {
-        Wanted {
-            port: 0,
-            pg_bin: self.pg_bin.clone().filter(|_| self.is_pg_bin_wanted),
-            read_only: self.info().read_only,
-        }
-    }
-
-    /// Refuses a request by hand that this running compute does not satisfy.
-    fn check(&self, wanted: &Wanted) -> Result<(), Status> {
-        let info = self.info();
-        // Binaries that the compute found itself are the installed ones of their version.
-        let running = |wanted: &Path| {
-            self.pg_bin
-                .clone()
-                .or_else(|| installed::of_version(version_of(wanted).ok()?))
-        };
-        let how = if wanted.port != 0 && wanted.port != self.port {
-            format!("on port {}", self.port)
-        } else if let Some(other) = wanted
-            .pg_bin
-            .as_ref()
-            .filter(|wanted| running(wanted).as_ref() != Some(wanted))
-        {
-            format!("with other binaries than those in {}", other.display())
-        } else if wanted.read_only != info.read_only {
-            if info.read_only { "read-only" } else { "read-write" }.to_owned()
-        } else {
-            return Ok(());
-        };
-        Err(Status::failed_precondition(format!(
-            "the compute of branch {} is already running {how}: stop it first",
-            info.branch
-        )))
-    }
-
-    fn finish(&self, failure: Option<Failure>) {
-        let mut info = lock(&self.info);
-        info.set_state(if failure.is_some() {
-            ComputeState::Failed
-        } else {
-            ComputeState::Stopped
-        });
-        (*lock(&self.reason), info.message) = failure
-            .map(|failure| (failure.reason, failure.message))
-            .unwrap_or_default();
-        (info.connection, info.admin, info.notices) = Default::default();
-        self.cgroup.remove();
-        self.ended.cancel();
-    }
-}
-
 #[derive(Debug, Default)]
 struct Entry {
     /// One start or stop at a time, so that two starts of a branch do not fence each other.
@@ -230,6 +103,8 @@ pub(crate) struct Computes {
     /// The user of computes that are not isolated.
     pub shared_owner: Owner,
     pub server_logs: Arc<ServerLogs>,
+    pub first_starts: Arc<crate::endpoints::feeds::promotion::FirstStarts>,
+    pub policies: Arc<crate::endpoints::policies::Claimed>,
     users: Option<Arc<Users>>,
     entries: Mutex<BTreeMap<Key, Entry>>,
 }
@@ -252,6 +127,8 @@ impl Computes {
             eprintln!("warning: cannot remove the files of earlier computes: {error}");
         }
         Ok(Computes {
+            policies: Arc::default(),
+            first_starts: Arc::default(),
             shared_owner: owner_of(&common.run_as)?,
             server_logs: ServerLogs::open(&common.directory, &common.logs)
                 .with_context(|| format!("cannot read {}", common.logs.display()))?,
@@ -344,7 +221,7 @@ impl Computes {
         endpoint: Option<&v1::EndpointInfo>,
         by_hand: Option<Wanted>,
     ) -> Result<Arc<Process>, Status> {
-        self.start_in(Mode::Refuse, target, endpoint, by_hand).await
+        self.start_in(Mode::Refuse, target, endpoint, by_hand, None).await
     }
 
     /// As [`start`](Self::start), with a choice of what to do if the branch was written on another platform.
@@ -354,12 +231,14 @@ impl Computes {
         target: &Target,
         endpoint: Option<&v1::EndpointInfo>,
         by_hand: Option<Wanted>,
+        revert: Option<Revert>,
     ) -> Result<Arc<Process>, Status> {
         let key = endpoint.map_or_else(|| Key::Branch(target.clone()), Key::of);
         let locales = (lakebed_locales::CACHE_VARIABLE, lakebed_locales::cache());
         let variable = (ADOPT_VARIABLE, mode.as_str().to_owned());
         let adjust = |recipe: &mut Recipe| recipe.environment.extend([variable, locales]);
-        self.start_as(key, target, endpoint, by_hand, adjust).await
+        self.start_as(key, target, endpoint, by_hand, revert, adjust)
+            .await
     }
 
     /// As [`start`](Self::start), under any key and with further arguments or variables.
@@ -369,6 +248,7 @@ impl Computes {
         target: &Target,
         endpoint: Option<&v1::EndpointInfo>,
         by_hand: Option<Wanted>,
+        revert: Option<Revert>,
         adjust: impl FnOnce(&mut Recipe),
     ) -> Result<Arc<Process>, Status> {
         let changing = lock(&self.entries)
@@ -435,6 +315,7 @@ impl Computes {
             .and_then(|endpoint| endpoint.options.clone())
             .unwrap_or_default();
         options.settings.remove(PASSWORDS_FROM);
+        let size = endpoint.map(|endpoint| crate::size::of(self.policies.of(endpoint), &options));
         let cgroup = Cgroup::create(&key.file_name(), Limits::of(&options));
         options.settings.retain(|name, _| !is_minimum(name));
         let info = v1::ComputeInfo {
@@ -451,6 +332,8 @@ impl Computes {
             access,
             key: key.clone(),
             cgroup,
+            size: size.unwrap_or_default(),
+            exit: Default::default(),
             options,
             ended: CancellationToken::new(),
             timeline,
@@ -469,6 +352,13 @@ impl Computes {
         );
         let mut recipe = self.recipe(target, &process, endpoint);
         adjust(&mut recipe);
+        recipe
+            .environment
+            .push((lakebed_pghost::DETACHES_VARIABLE, "1".to_owned()));
+        recipe
+            .environment
+            .extend(endpoint.and_then(|it| self.first_starts.variable(it)));
+        recipe.environment.extend(crate::size::variable(process.size));
         recipe.environment.extend(lease.as_ref().map(Lease::variable));
         // A compute that was started by hand outlasts its assignment.
         if let Some(endpoint) = endpoint.filter(|_| !pinned) {
@@ -477,7 +367,8 @@ impl Computes {
                 .environment
                 .push((ASSIGNMENT_VARIABLE, assignment.to_string()));
         }
-        let mut running = match recipe.start_unless(&process.stop).await {
+        let input = revert.and_then(|revert| serde_json::to_vec(&revert).ok());
+        let running = match recipe.start_unless(&process.stop, input).await {
             Ok(running) => running,
             Err(error) => {
                 if let Some(lease) = lease {
@@ -498,13 +389,7 @@ impl Computes {
         process.cgroup.started(running.id());
         let (watched, changing) = (process.clone(), changing.clone());
         tokio::spawn(async move {
-            let failure = tokio::select! {
-                () = watched.stop.cancelled() => {
-                    running.stop(COMPUTE_END).await;
-                    None
-                }
-                failure = running.failed() => Some(failure),
-            };
+            let failure = watched.exit.wait(running, &watched.stop).await;
             if let Some(failure) = &failure {
                 eprintln!("{} exited: {failure}", watched.key.describe());
             }
@@ -589,6 +474,7 @@ impl Computes {
                 (cgroup::VARIABLE, process.cgroup.variable()),
                 crate::binaries::variable(common, process.is_pg_bin_wanted),
                 (GIVE_UP_ROOT, "1".to_owned()),
+                (ROLLBACK_VARIABLE, "1".to_owned()),
                 (exit_report::VARIABLE, "1".to_owned()),
                 (ADMIN_ROLE_VARIABLE, process.options.admin_role.clone()),
             ],

@@ -13,7 +13,9 @@ use tokio::time::Instant;
 
 use crate::endpoint::Endpoint;
 use crate::limit::source;
-use crate::refusal::{Failure, Reason};
+use crate::networks::is_allowed;
+use crate::readers::{Reader, group};
+use crate::refusal::{Failure, Reason, Refusal};
 use crate::server::Shared;
 
 /// Longer than the agent's own limit on reading a verifier.
@@ -23,6 +25,8 @@ const RECHECK_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Account {
     pub endpoint: Arc<Endpoint>,
+    /// Set if the client gave a read-only name, for which `endpoint` was chosen.
+    pub reader: Option<Reader>,
     pub pooler: bool,
     pub startup: Startup,
     pub address: IpAddr,
@@ -56,7 +60,8 @@ impl Account {
             }
             None => {
                 let endpoint = shared.endpoints.add(&route.endpoint)?;
-                if endpoint.route().await.is_err() {
+                let readers = group::find(&shared.environment, &endpoint).await;
+                if !matches!(readers, Ok(Some(_))) && endpoint.route().await.is_err() {
                     shared.unknown_names.take(source(address));
                 }
                 endpoint
@@ -64,6 +69,7 @@ impl Account {
         };
         Ok(Account {
             endpoint,
+            reader: None,
             pooler: route.pooler,
             startup,
             address,
@@ -71,6 +77,43 @@ impl Account {
             was_relayed: false,
             is_routed_by_user: false,
         })
+    }
+
+    pub fn group(&self) -> Option<&v1::ReaderGroup> {
+        self.reader.as_ref().map(|reader| &*reader.group)
+    }
+
+    /// The name that the client gave.
+    pub fn name(&self) -> &str {
+        self.group().map_or(&self.endpoint.name, |group| &group.name)
+    }
+
+    /// Whether the endpoint admits this session.
+    pub fn check(&self, route: &v1::EndpointInfo) -> Result<(), Refusal> {
+        let (name, address) = (self.name(), self.address);
+        if let Some(reader) = &self.reader {
+            reader.check(route)?;
+        }
+        let options = route.options.as_ref();
+        if !is_allowed(options.map_or(&[], |options| &options.allowed_networks), address) {
+            return Err(Reason::Forbidden.because(format!(
+                "endpoint \"{name}\" does not allow connections from {address}"
+            )));
+        }
+        if self.pooler && options.is_none_or(|options| options.pool_size == 0) {
+            let refusal = Reason::Route.because(format!("endpoint \"{name}\" has no pooler"));
+            return Err(refusal.hint(format!(
+                "Connect to \"{name}\", or give the endpoint a pool size."
+            )));
+        }
+        Ok(())
+    }
+
+    pub fn password_hint(&self) -> String {
+        let name = self.group().map_or(&self.endpoint.name, |group| &group.primary);
+        format!(
+            "A role needs a password to log in through the gateway. `lakebed endpoint password {name}` sets one."
+        )
     }
 
     /// Whether the role accepts the session's password no longer. `None`: it has none, or the agent cannot tell.

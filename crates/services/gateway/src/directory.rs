@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use lakebed_control_client::controller::Client;
-use lakebed_control_client::controllers;
+use lakebed_control_client::{controllers, policies};
 use lakebed_proto::v1;
 use tonic::{Code, Response, Status};
 
@@ -14,6 +14,10 @@ use tonic::{Code, Response, Status};
 pub trait Directory: Send + Sync + 'static {
     /// `ResolveEndpoint`.
     async fn resolve(&self, name: &str) -> Result<v1::EndpointInfo, Status>;
+    /// `ResolveReaders`; `None` if it is no read-only name.
+    async fn resolve_readers(&self, _name: &str) -> Result<Option<v1::ReaderGroup>, Status> {
+        Ok(None)
+    }
     /// `RegisterGateway`.
     async fn register(&self, gateway: v1::GatewayInfo) -> Result<v1::RegisterGatewayResponse, Status>;
     /// `ReportParkedSessions`.
@@ -72,6 +76,10 @@ impl Directory for Controllers {
             async move { client.register_gateway(request).await }
         })
         .await
+    }
+
+    async fn resolve_readers(&self, name: &str) -> Result<Option<v1::ReaderGroup>, Status> {
+        policies::resolve_readers(&self.0, name).await
     }
 
     async fn report_parked(&self, report: v1::ParkedSessions) -> Result<(), Status> {

@@ -16,15 +16,17 @@ use crate::endpoints::Environment;
 use crate::limit::{Bucket, MINUTE};
 use crate::link::{Link, Member};
 use crate::lock;
+use crate::readers::group;
+use crate::readers::health::Health;
 use crate::refusal::{Failure, Reason, Refusal};
 
 /// The least time between two requests about one name.
-const RESOLVE_GAP: Duration = Duration::from_millis(50);
+pub const RESOLVE_GAP: Duration = Duration::from_millis(50);
 /// How long an answer of the controllers is reused, unless it leads to a refusal.
-const FRESH: Duration = Duration::from_millis(250);
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
+pub const FRESH: Duration = Duration::from_millis(250);
+pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the controllers may take before a cached route is used.
-const CACHED_AFTER: Duration = Duration::from_secs(1);
+pub const CACHED_AFTER: Duration = Duration::from_secs(1);
 /// While an agent does not answer, the controllers are asked at this interval whether the endpoint has moved.
 const MOVE_POLL: Duration = Duration::from_millis(500);
 /// A failed login wakes an endpoint at most once in this time, to replace a snapshot of verifiers that may be stale.
@@ -35,6 +37,10 @@ type Wake = Shared<BoxFuture<'static, Result<Arc<Link>, Failure>>>;
 
 pub struct Endpoint {
     pub name: String,
+    /// Of a read-only name.
+    pub group: group::Cache,
+    /// Of a reader.
+    pub health: Health,
     environment: Arc<Environment>,
     /// Held during a call to the controllers, so that clients share it.
     resolving: tokio::sync::Mutex<()>,
@@ -65,6 +71,8 @@ impl Endpoint {
         };
         Arc::new(Endpoint {
             name: name.to_owned(),
+            group: Default::default(),
+            health: Health::default(),
             environment,
             resolving: tokio::sync::Mutex::new(()),
             state: Mutex::new(state),
@@ -72,7 +80,7 @@ impl Endpoint {
     }
 
     pub fn has_route(&self) -> bool {
-        lock(&self.state).route.is_some()
+        self.group.has_readers() || lock(&self.state).route.is_some()
     }
 
     /// The link to the running compute.
@@ -198,6 +206,10 @@ impl Endpoint {
     fn agent_failure(&self, route: &v1::EndpointInfo, status: &Status) -> Failure {
         match status.code() {
             Code::NotFound => self.unknown().into(),
+            Code::ResourceExhausted if std::error::Error::source(status).is_none() => {
+                let message = format!("endpoint \"{}\" cannot start: {}", self.name, status.message());
+                Reason::Limit.because(message).into()
+            }
             Code::Aborted => {
                 let message = format!("endpoint \"{}\" failed to start: {}", self.name, status.message());
                 Reason::Unavailable.because(message).into()

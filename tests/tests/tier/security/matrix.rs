@@ -23,14 +23,15 @@ use super::{Token, https, only_ca, settings, token};
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Their responses show only what the caller may see.
-const FILTERED: &str = "GetMember GetStatus ListTenants";
+const FILTERED: &str = "GetMember GetStatus ListTenants ListEndpointPolicies";
 const TENANT_READS: &str = "GetBranchHistory ResolveTime ListBranchTree ListSnapshots GetSnapshotSchedule ListOperations GetOperation \
     GetTenant ListBranches GetSafekeepers ResolveBranch GetEndpoint ListEndpoints ListAudit GetLakeJob ListLakeJobs \
-    GetFollower ListFollowers";
+    ListLimits ListUsage GetFollower ListFollowers";
 const TENANT_CHANGES: &str = "SetRetention CreateBranch RestoreBranch ResetBranch DetachBranch DeleteBranch UndeleteBranch \
     UpdateBranch CreateSnapshot DeleteSnapshot RestoreSnapshot SetSnapshotSchedule ReplaceBranch UpgradeAndSwitch CancelOperation DeleteBranchKeepingChildren \
     ProtectBranch ChangeSettings CreateEndpoint UpdateEndpoint DeleteEndpoint ControlEndpoint ControlLakeJob DeleteLakeJob EraseLakeJob \
-    AdoptPlatform GetPlatformAdoption UpdateTenant HandOverEndpoint UpgradeBranch GetBranchUpgrade AbortBranchUpgrade ReadEndpointLog";
+    CreateEndpointWithPolicy UpdateEndpointWithPolicy \
+    AdoptPlatform GetPlatformAdoption UpdateTenant HandOverEndpoint UpgradeBranch GetBranchUpgrade AbortBranchUpgrade ReadEndpointLog ListSessions";
 const BRANCH_READS: &str = "GetMember ResolveBranch ResolveTime GetTimelineStatus ReadWal FollowWal FindBoundary GetRelation ListRelations \
     GetLsnByTime LeaseHistory GetConfiguration GetKeyCondition ReportXmin PAGES";
 const BRANCH_WRITES: &str =
@@ -131,6 +132,11 @@ impl Victim {
                 ("bytes", "tenant") => self.tenant.0.to_vec(),
                 ("bytes", "timeline") => self.timeline.0.to_vec(),
                 ("TimelineRef", _) => self.timeline().encode_to_vec(),
+                ("CreateEndpointRequest", _) => v1::CreateEndpointRequest {
+                    tenant: "acme".to_owned(),
+                    ..Default::default()
+                }
+                .encode_to_vec(),
                 ("ShardRef", _) => self.shard().encode_to_vec(),
                 ("uint64", "term") => {
                     prost::encoding::uint64::encode(*number, &1, &mut message);
@@ -158,6 +164,17 @@ impl Victim {
             "BranchHistories" => &["c1", "c2"],
             "Feeds" | "Followers" | "Platforms" => &["c1", "c2"],
             "ComputePlatforms" | "FeedSteps" => &["a1"],
+            "TenantLimits" => &["c1", "c2"],
+            "ComputeLimits" => &["a1"],
+            "AgentDepartures" | "EndpointSessions" => &["c1", "c2"],
+            "ComputeSessions" => &["a1"],
+            "HostLoads" => &["a1"],
+            "ShardLoads" => &["p101"],
+            "Accounting" => &["c1", "c2"],
+            "Meters" => &["s1", "p101", "a1"],
+            "ShardInventories" => &["p101"],
+            "EndpointPolicies" => &["c1", "c2"],
+            "ReaderProbes" => &["a1"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],
             "Pageserver" | "StandbyFeedback" => &["p101"],
@@ -411,8 +428,8 @@ fn nothing_opens_without_the_right_credential() {
         case(
             "a gateway",
             &cluster.credentials("gateway", "g1"),
-            &["GetMember GetTrust GetVerifier SharePools TUNNEL"],
-            "RegisterGateway ReportParkedSessions ReportHealth ResolveEndpoint Attach",
+            &["GetMember GetTrust GetVerifier ResolveReaders ProbeReader SharePools TUNNEL"],
+            "RegisterGateway ReportParkedSessions ReportHealth ResolveEndpoint Attach ReportSessions",
         ),
         case(
             "a lake worker",
@@ -532,6 +549,7 @@ fn nothing_opens_without_the_right_credential() {
             "/v1/lake/jobs",
             "/v1/audit",
             "/v1/operations",
+            "/v1/usage",
             "/v1/whoami",
         ];
         let is_list = method == "GET" && lists.contains(&path.as_str());

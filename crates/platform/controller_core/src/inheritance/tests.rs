@@ -2,23 +2,26 @@
 
 use std::collections::BTreeSet;
 
-use lakebed_placement::endpoint::IdlePolicy;
+use lakebed_placement::endpoint::{IdlePolicy, Located};
 use lakebed_placement::entry::{LogEntry, UpgradeStep};
 use lakebed_placement::operation::{
     Effect, Kind, Operation, OperationChange, OperationId, Operations, Replacement, Upgrade,
 };
+use lakebed_placement::policies::{Policy, PolicyChange};
 use lakebed_placement::records::names::BranchUpdate;
 use lakebed_placement::records::snapshots::{NewSnapshot, Period};
 use lakebed_placement::records::succession::NewBranch;
 use lakebed_placement::records::{BranchRef, RecordChange};
 use lakebed_placement::replicated::{Replicated, TableChange};
 use lakebed_placement::{Change, ClusterIdentity, Command, Name, NodeRole, Retention, Tenant, Timeline};
+use lakebed_proto::v1;
 use lakebed_types::{Lsn, NodeId, PgVersion};
 
 use super::*;
 use crate::agents::Agents;
 use crate::operations::{self, Action, Context, Report, Step, View};
 use crate::peers::testing::TIMEOUTS;
+use crate::{Leader, endpoints};
 
 const MANUAL: &str = include_str!("../../../../../docs/reference/branch-properties.md");
 /// The controllers do not store these. `tests/tests/tier/endpoints/properties.rs` checks them.
@@ -99,6 +102,11 @@ impl Site {
             (options.idle_timeout_ms, options.cpu_millis) = (number.into(), number);
         });
         self.command(change.unwrap());
+        let mut policy = Policy::default();
+        (policy.readers, policy.local_disk_bytes) = (number, number.into());
+        self.table(TableChange::Policy(
+            PolicyChange::of(self.primary(branch), policy).into(),
+        ));
         let mut update = BranchUpdate::default();
         (update.ttl_seconds, update.protected) = (Some(1000 * u64::from(number)), Some(number == 1));
         let snapshot = NewSnapshot {
@@ -137,6 +145,11 @@ impl Site {
 
     fn timeline(&self, branch: &str) -> &Timeline {
         &self.tenant().timelines[&self.branch(branch).timeline]
+    }
+
+    fn primary(&self, branch: &str) -> Located<'_> {
+        let name = self.timeline(branch).primary().unwrap();
+        self.log.state().find_endpoint(name.as_str()).unwrap()
     }
 
     fn effect(&mut self, effect: Effect) {
@@ -347,6 +360,12 @@ impl Site {
             "Endpoint settings" => options.settings.into_keys().collect(),
             "Idle policy, pool size" => one(&(options.idle_policy, options.pool_size)),
             "Size, idle timeout" => one(&(options.cpu_millis, work_mem, options.idle_timeout_ms)),
+            "Readers, further options" => {
+                let (policies, primary) = (self.log.tables().policies(), self.primary(branch));
+                let readers: Vec<_> = policies.readers(id).collect();
+                assert_eq!(found.endpoints.len(), readers.len() + 1);
+                one(&(policies.of(primary), policies.read_only_name(primary), readers))
+            }
             "Expiry" => one(&found.expires_unix_micros),
             "Protection" => one(&found.protected),
             "Snapshot schedule" => one(&state.schedule(id)),
@@ -431,4 +450,26 @@ fn a_restore_drops_an_expiry_that_has_passed() {
     site.now = 1000 * SECOND;
     site.operate("Restore", None);
     assert_eq!(site.timeline("dev").expires_unix_micros, None);
+}
+
+#[test]
+fn readers_that_are_placed_at_once_get_different_agents() {
+    let (site, mut core) = (Site::new("main"), Leader::new(TIMEOUTS));
+    for (agent, max_computes) in [("idle", 100), ("busy", 2)] {
+        let request = v1::RegisterAgentRequest {
+            agent: Some(v1::AgentInfo {
+                max_computes,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        core.agents
+            .record(&name(agent), request, &Default::default(), &Default::default())
+            .unwrap();
+    }
+    core.agents.expect(&name("busy"), "unrelated", Default::default());
+    for (reader, agent) in [("acme-other-ro-1", "idle"), ("acme-other-ro-2", "busy")] {
+        endpoints::place(&mut core, site.log.state().find_endpoint(reader).unwrap()).unwrap();
+        assert!(core.agents.expecting(reader).eq([&name(agent)]), "{reader}");
+    }
 }

@@ -45,6 +45,18 @@ shown! {
     v1::ImageBounds => |limit| Some(format!("deltas:{},bytes:{}", or_default(limit.deltas), or_default(limit.bytes)));
     v1::NewLimit => |limit| Some(limit.value.map_or_else(|| "none".to_owned(), |value| value.to_string()));
     v1::StateVersion => |state| Some(format!("{}.{}", state.epoch, state.revision));
+    v1::CreateEndpointRequest => |it| nested!("new", it, tenant, branch, name, at).map(|text| text + " " + &new_endpoint(it));
+    v1::EndpointPolicyChange => |it| {
+        let fields = [
+            it.hang_timeout_ms.map(|value| format!("hang_timeout_ms:{value}")),
+            it.sized.map(|value| format!("sized:{value}")),
+            it.auto_move.map(|value| format!("auto_move:{value}")),
+            it.local_disk_bytes.map(|value| format!("local_disk_bytes:{value}")),
+            it.readers.map(|value| format!("readers:{value}")),
+            it.max_lag_ms.map(|value| format!("max_lag_ms:{value}")),
+        ];
+        fields.into_iter().flatten().reduce(|all, field| all + "," + &field)
+    };
     v1::CreateTenantRequest => |it| it.name.shown();
     v1::UpgradeBranchRequest => |it| nested!("switch", it, branch, version, keep_as, check, pg_bin);
     v1::replace_branch_request::Change => |change| match change {

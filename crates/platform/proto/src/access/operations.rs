@@ -177,6 +177,15 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
         SetSnapshotSchedule(SetSnapshotScheduleRequest) -> SnapshotSchedule
             { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, branch, daily, weekly, monthly }
     }
+    EndpointPolicies {
+        CreateEndpointWithPolicy(CreateEndpointWithPolicyRequest) -> EndpointInfo
+            { Once, MANAGERS, Before, |r| named(r.endpoint.as_ref().map_or("", |it| &it.tenant), ""), endpoint, policy }
+        UpdateEndpointWithPolicy(UpdateEndpointWithPolicyRequest) -> EndpointInfo
+            { Once, MANAGERS, Before, |r| endpoint(&r.name).with(options(&r.change)), name, policy }
+        ListEndpointPolicies(ListEndpointPoliciesRequest) -> EndpointPolicyList
+            { Resend, &[Admin, TenantAdmin, Viewer, Agent], Never, |r| visible() }
+        ResolveReaders(EndpointRef) -> ReaderGroup { Resend, &[Gateway] }
+    }
     EndpointRestarts {
         HandOverEndpoint(HandOverRequest) -> HandOverResponse
             { Once, MANAGERS, Before, |r| endpoint(&r.endpoint).only_if(!r.to_agent.is_empty(), ADMINS), endpoint,
@@ -256,6 +265,9 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
         GetFeedToken(FeedRef) -> FeedToken { Resend, &[Agent] }
         FindFeeds(ListFollowersRequest) -> FeedList { Resend, &[Agent] }
     }
+    Accounting {
+        ListUsage(ListUsageRequest) -> UsageList { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
+    }
     LakeErasure {
         EraseLakeJob(LakeJobRef) -> LakeJobInfo { Once, MANAGERS, Before, |r| job(&r.name), name }
         DeleteMaskKey(DeleteMaskKeyRequest) -> DeleteMaskKeyResponse
@@ -271,11 +283,23 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
               .only_if(r.role == "safekeeper", &[Safekeeper]).only_if(r.role == "pageserver", &[Pageserver])
               .only_if(r.role == "agent", &[Agent]).only_if(r.role == "gateway", &[Gateway]) }
     }
+    TenantLimits {
+        ListLimits(ListLimitsRequest) -> LimitList { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
+        SetLimits(SetLimitsRequest) -> LimitsOfTenant
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, database_bytes, branches, computes }
+    }
     TenantSettings {
         UpdateTenant(UpdateTenantRequest) -> TenantInfo
             { Once, MANAGERS, Before, |r| named(&r.tenant, "")
               .only_if(r.image_deltas.or(r.image_bytes).is_some() || r.protected.or(r.secondaries).is_some(), ADMINS),
               tenant, window_seconds, window_bytes, image_deltas, image_bytes, protected, secondaries }
+    }
+    EndpointSessions {
+        // Not for viewers, as Postgres hides the addresses of other roles' clients.
+        ListSessions(SessionQuery) -> SessionList { Resend, MANAGERS, Never, |r| endpoint(&r.endpoint), endpoint }
+    }
+    AgentDepartures {
+        AnnounceDeparture(Departure) -> DepartureProgress { Resend, &[Agent] }
     }
     EndpointLogs {
         // Not for viewers: a log has statements and their values.

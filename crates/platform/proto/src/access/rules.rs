@@ -111,14 +111,20 @@ pub fn rule(path: &str) -> Option<Rule> {
                 &r.timeline
             )))
         }
+        ("ReaderProbes", "ProbeReader") => Some(rule!(TUNNELS)),
         ("FeedSteps", "RunFeedStep") => Some(rule!(CONTROLLERS)),
+        ("Meters", "ReadMeter") | ("ShardInventories", "GetShardInventory") => Some(rule!(CONTROLLERS)),
         ("TimelineTrims", "TrimTimeline") => Some(rule!(CONTROLLERS)),
         ("Agent", "Attach" | "GetVerifier") | ("PoolSlots", "SharePools") => Some(rule!(TUNNELS)),
         ("Agent", "Control" | "InspectCompute") | ("Raft", "Deliver") => Some(rule!(CONTROLLERS)),
         ("ComputeRestarts", "ReplaceCompute") | ("ComputeLogs", "ReadComputeLog") => Some(rule!(CONTROLLERS)),
+        ("ComputeLimits", "InspectLimits") => Some(rule!(CONTROLLERS)),
+        ("ComputeSessions", "CollectSessions") => Some(rule!(CONTROLLERS)),
+        ("ComputeSessions", "ReportSessions") => Some(rule!(TUNNELS)),
         ("ComputePlatforms", "RunPlatformStep") => Some(rule!(CONTROLLERS)),
         ("ComputeUsage", "GetUsage") | ("SettingChecks", "CheckSettings") => Some(rule!(CONTROLLERS)),
         ("EndpointPasswords", "SavePasswords" | "ApplyPasswords") => Some(rule!(CONTROLLERS)),
+        ("HostLoads", "GetHostLoad") | ("ShardLoads", "ListShardLoads") => Some(rule!(CONTROLLERS)),
         // `lakebed recover` delivers keys.
         ("TenantKeys", "SetTenantKeys") => Some(rule!(ADMINS)),
         ("TenantKeys", "TryTenantKey") => Some(rule!(CONTROLLERS)),

@@ -49,12 +49,14 @@ pub(super) struct Run {
     /// What gateways are told.
     pub awake: watch::Sender<v1::Awake>,
     pub gateways: Gateways,
+    pub policy: watch::Sender<v1::EndpointPolicy>,
     /// Cancelled when the compute is no longer the endpoint's.
     pub over: CancellationToken,
     pub pools: Mutex<Pools>,
     /// Whether the compute's shim is recent enough.
     can_pool: tokio::sync::OnceCell<bool>,
     pub monitor: Monitor,
+    pub limits: super::limits::Usage,
     pub usage: Mutex<usage::History>,
     started_unix_micros: i64,
     activity: Mutex<Activity>,
@@ -62,7 +64,11 @@ pub(super) struct Run {
 }
 
 impl Run {
-    pub async fn start(mut endpoint: v1::EndpointInfo, process: Arc<Process>) -> Arc<Run> {
+    pub async fn start(
+        mut endpoint: v1::EndpointInfo,
+        policy: v1::EndpointPolicy,
+        process: Arc<Process>,
+    ) -> Arc<Run> {
         (endpoint.status, endpoint.gateway) = (None, None);
         let awake = v1::Awake {
             endpoint: Some(endpoint),
@@ -85,10 +91,12 @@ impl Run {
                 .map_or(0, |since| since.as_micros() as i64),
             awake: watch::Sender::new(awake),
             gateways: Gateways::default(),
+            policy: watch::Sender::new(policy),
             over: CancellationToken::new(),
             pools: Mutex::default(),
             can_pool: Default::default(),
             samples: Mutex::default(),
+            limits: Default::default(),
             usage: Mutex::default(),
             activity: Mutex::new(Activity {
                 last: started,
@@ -100,6 +108,7 @@ impl Run {
                 replica: serde_json::Value::Null,
             }),
         });
+        super::limits::enforce(&run).await;
         run.tend_pooler().await;
         let kept = run.clone();
         tokio::spawn(run.over.clone().run_until_cancelled_owned(async move {
@@ -140,6 +149,10 @@ impl Run {
 
     pub fn endpoint(&self) -> v1::EndpointInfo {
         self.awake.borrow().endpoint.clone().unwrap_or_default()
+    }
+
+    pub fn policy(&self) -> v1::EndpointPolicy {
+        *self.policy.borrow()
     }
 
     pub fn options(&self) -> v1::EndpointOptions {
@@ -361,9 +374,11 @@ impl Run {
         let (info, mut options, started) = (self.process.info(), self.options(), &self.process.options);
         options.settings.remove(PASSWORDS_FROM);
         let mut notices = info.notices;
+        notices.extend(self.limits.notices());
         notices.extend(self.process.cgroup.notices(Limits::of(&options)));
         options.settings.retain(|name, _| !is_minimum(name));
-        if options.settings != started.settings {
+        let is_resized = crate::size::of(self.policy(), &options) != self.process.size;
+        if options.settings != started.settings || is_resized {
             notices.push(format!(
                 "changed settings apply at the next start: `lakebed endpoint restart {}`, with --handover to keep the connections",
                 self.endpoint().name

@@ -12,6 +12,7 @@ import { endpointsOf, setPassword } from "./list.js";
 import { SNIPPETS, targetOf } from "./snippets.js";
 
 const POOL_SIZE = 20;
+const READERS = 2;
 
 /**
  * @param {Api.Branch} branch
@@ -64,6 +65,7 @@ function form(endpoints, first, session) {
   const role = input("role", { list: "connect-roles" });
   const database = input("database", { list: "connect-databases", placeholder: "postgres" });
   const pooled = input("pooled", { type: "checkbox" });
+  const readOnly = input("read_only", { type: "checkbox" });
   const output = h("div", { class: "field verbatim" });
   const tab = (/** @type {string} */ name) => {
     const onclick = () => {
@@ -81,7 +83,16 @@ function form(endpoints, first, session) {
         session && button(`Add a pool of ${POOL_SIZE} connections`, enable, { kind: "link" }),
       );
     }
-    const connection = pooled.checked ? endpoint.pooled_connection : endpoint.connection;
+    const usesReaders = readOnly.checked && (endpoint.mode === "primary" || endpoint.readers > 0);
+    if (usesReaders && !endpoint.readers) {
+      const enable = () => change("PATCH", path`/endpoints/${endpoint.name}`, { body: { readers: READERS } });
+      const add = session && button(`Add ${READERS} readers`, enable, { kind: "link" });
+      return notice("info", "This endpoint has no readers. ", add);
+    }
+    const [direct, viaPool] = usesReaders
+      ? [endpoint.read_only_connection, endpoint.pooled_read_only_connection]
+      : [endpoint.connection, endpoint.pooled_connection];
+    const connection = pooled.checked ? viaPool : direct;
     if (!connection) return notice("warn", "No gateway is running.");
     const target = targetOf(connection, {
       role: role.value || role.placeholder,
@@ -108,6 +119,7 @@ function form(endpoints, first, session) {
     { class: "stack", oninput: update },
     h("div", { class: "pair" }, field("Endpoint", chosen), field("Role", role), field("Database", database)),
     h("label", { class: "check" }, pooled, "Connection pooling"),
+    h("label", { class: "check" }, readOnly, "Read-only, on replicas"),
     output,
     // Opening the dialog wakes nothing.
     session && first.state === "running" && suggestions(session, first),

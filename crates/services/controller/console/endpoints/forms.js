@@ -57,6 +57,7 @@ export function addEndpoint(branch) {
 
 /** @param {Api.Endpoint} endpoint */
 export function editEndpoint(endpoint) {
+  const mayHaveReaders = endpoint.mode === "primary" || endpoint.readers > 0;
   const submit = async (/** @type {Values} */ values) => {
     const number = (/** @type {string} */ name) => (values[name] ? Number(values[name]) : null);
     const wanted = {
@@ -67,6 +68,8 @@ export function editEndpoint(endpoint) {
       memory_bytes: quantityOf(values, "memory"),
       min_memory_bytes: quantityOf(values, "min_memory"),
       pool_size: number("pool_size"),
+      readers: number("readers") ?? 0,
+      max_lag_seconds: mayHaveReaders ? quantityOf(values, "max_lag") : endpoint.max_lag_seconds,
       admin_role: values.admin_role,
       allowed_networks: values.networks?.split(/[\s,]+/).filter(Boolean),
     };
@@ -98,6 +101,9 @@ export function editEndpoint(endpoint) {
         input("admin_role", { required: true, value: endpoint.admin_role }),
         "The agent logs in as it.",
       ),
+      mayHaveReaders &&
+        field("Readers", input("readers", { type: "number", min: 0, max: 16, value: endpoint.readers })),
+      mayHaveReaders && quantityField("Maximum lag", "max_lag", endpoint.max_lag_seconds, TIME_UNITS, "No limit"),
     ),
     field("Allowed networks", networks, "CIDR blocks, separated by commas."),
   );

@@ -77,15 +77,21 @@ async fn rpcs_keep_their_rules() {
         include_str!("../../../../../proto/operations.proto"),
         include_str!("../../../../../proto/follow.proto"),
         include_str!("../../../../../proto/platform.proto"),
+        include_str!("../../../../../proto/endpoint_policy.proto"),
         include_str!("../../../../../proto/history.proto"),
+        include_str!("../../../../../proto/sessions.proto"),
+        include_str!("../../../../../proto/limits.proto"),
+        include_str!("../../../../../proto/accounting.proto"),
         include_str!("../../../../../proto/deletion.proto"),
     ];
     for line in schemas.into_iter().flat_map(str::lines) {
         match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
             ["service", name, ..] => service = name,
+            _ if service == "ComputeLimits" => {}
+            ["rpc", "ProbeReader", ..] => {}
             // Agents serve the steps of an upgrade, and pageservers the trims.
             ["rpc", method, ..]
-                if !["ComputePlatforms", "UpgradeSteps", "FeedSteps", "TimelineTrims"].contains(&service) =>
+                if !["ComputeSessions", "ComputePlatforms", "UpgradeSteps", "FeedSteps", "Meters", "ShardInventories", "TimelineTrims"].contains(&service) =>
             {
                 let path = format!("/lakebed.v1.{service}/{method}");
                 let rule = rule(&path).expect(method);

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use lakebed_control_client::endpoint::{Login, connection_string};
+use lakebed_control_client::policies::{Policies, no_readers};
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
@@ -26,6 +27,8 @@ struct LoginSelection {
     database: Option<String>,
     /// Connect to the endpoint's pool.
     pooled: Option<bool>,
+    /// Connect to the readers of this primary.
+    read_only: Option<bool>,
 }
 
 /// A connection string without a password, and its parts.
@@ -52,7 +55,12 @@ async fn get_connection_string(
     Query(wanted): Query<LoginSelection>,
 ) -> Answer<ConnectionString> {
     values::check_login(wanted.role.as_deref(), wanted.database.as_deref())?;
-    let endpoint = api.endpoint(path.endpoint).await?;
+    let mut endpoint = api.endpoint(path.endpoint).await?;
+    let name = endpoint.name.clone();
+    if wanted.read_only == Some(true) {
+        let policies = Policies::fetch(api.channel().await?, std::slice::from_ref(&endpoint)).await?;
+        endpoint = policies.read_only(&endpoint).ok_or_else(|| no_readers(&name))?;
+    }
     let gateway = endpoint
         .gateway
         .as_ref()
@@ -65,10 +73,7 @@ async fn get_connection_string(
         password: None,
     };
     let connection = connection_string(&endpoint, login).ok_or_else(|| {
-        Status::failed_precondition(format!(
-            "endpoint {} has no pool; give it a `pool_size`",
-            endpoint.name
-        ))
+        Status::failed_precondition(format!("endpoint {name} has no pool; give it a `pool_size`"))
     })?;
     let url = Url::parse(&connection).map_err(internal)?;
     Ok(Json(ConnectionString {

@@ -6,6 +6,7 @@ use axum::http::{HeaderMap, StatusCode};
 use lakebed_control_client::endpoint::{
     Login, connection_string, control, hand_over_once, random_password, set_password,
 };
+use lakebed_control_client::policies::{self, Policies};
 use lakebed_placement::endpoint::EndpointName;
 use lakebed_proto::v1::create_endpoint_request::At;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
@@ -18,6 +19,7 @@ use super::problem::Problem;
 use super::values::{self, NewName, Page, Point};
 use super::{Answer, Api};
 use crate::wire::endpoints::options::{EndpointOptions, OptionsView};
+use crate::wire::endpoints::policy::PolicyView;
 
 super::rules::routes! {
     list_endpoints: ListEndpoints,
@@ -46,9 +48,17 @@ pub struct Endpoint {
     connection: Option<String>,
     /// Null without a pooler.
     pooled_connection: Option<String>,
+    /// Spreads sessions over the readers of a primary; null without any.
+    read_only_connection: Option<String>,
+    pooled_read_only_connection: Option<String>,
+    /// The primary, if this replica is one of its readers.
+    reader_of: Option<String>,
     #[serde(flatten)]
     #[schema(inline)]
     options: OptionsView,
+    #[serde(flatten)]
+    #[schema(inline)]
+    policy: PolicyView,
     agent: Option<String>,
     /// `suspended`, `starting`, `running`, `failed`, or `unknown` if its agent does not respond.
     state: String,
@@ -72,23 +82,33 @@ pub struct Endpoint {
 impl Endpoint {
     /// The label and text of each option, for people. The text is empty if the option is not set.
     pub fn option_lines(&self) -> Vec<(&'static str, String)> {
-        self.options.lines()
+        self.options
+            .lines()
+            .into_iter()
+            .chain(self.policy.lines())
+            .collect()
     }
 
     /// Its idle timeout, for people.
     pub fn idle_timeout(&self) -> String {
         self.options.idle_timeout()
     }
-}
 
-impl From<v1::EndpointInfo> for Endpoint {
-    fn from(info: v1::EndpointInfo) -> Endpoint {
+    /// An endpoint with its policy.
+    pub fn new(info: v1::EndpointInfo, policies: &Policies) -> Endpoint {
+        let known = policies.of(&info).cloned().unwrap_or_default();
+        let options = info.options.clone().unwrap_or_default();
         let status = info.status.clone().unwrap_or_default();
         let (lsn, admin) = (
             |lsn: u64| (lsn != 0).then(|| Lsn(lsn).to_string()),
             Login::admin(&info),
         );
+        let read_only = |pooled| connection_string(&policies.read_only(&info)?, Login { pooled, ..admin });
         Endpoint {
+            read_only_connection: read_only(false),
+            pooled_read_only_connection: read_only(true),
+            reader_of: values::text(known.reader_of),
+            policy: PolicyView::new(known.policy.unwrap_or_default(), &options),
             connection: connection_string(&info, admin),
             pooled_connection: connection_string(
                 &info,
@@ -102,7 +122,7 @@ impl From<v1::EndpointInfo> for Endpoint {
             name: info.name,
             tenant: info.tenant_name,
             branch: info.branch,
-            options: info.options.unwrap_or_default().into(),
+            options: options.into(),
             agent: values::text(info.agent),
             state: match status.state() {
                 EndpointState::Unspecified => "unknown".to_owned(),
@@ -120,6 +140,18 @@ impl From<v1::EndpointInfo> for Endpoint {
             lag_seconds: status.lag_seconds,
         }
     }
+}
+
+/// With the default policy.
+impl From<v1::EndpointInfo> for Endpoint {
+    fn from(info: v1::EndpointInfo) -> Endpoint {
+        Endpoint::new(info, &Policies::default())
+    }
+}
+
+async fn describe(api: &Api, info: v1::EndpointInfo) -> Answer<Endpoint> {
+    let policies = Policies::fetch(api.channel().await?, std::slice::from_ref(&info)).await?;
+    Ok(Json(Endpoint::new(info, &policies)))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -158,7 +190,12 @@ async fn list_endpoints(State(api): State<Api>, Query(query): Query<Selection>) 
         awake: query.awake.unwrap_or_default(),
     };
     let page = api.client().await?.list_endpoints(request).await?.into_inner();
-    Ok(Json(Page::of(page.endpoints, page.next_page_token)))
+    let policies = Policies::fetch(api.channel().await?, &page.endpoints).await?;
+    let items = page
+        .endpoints
+        .into_iter()
+        .map(|info| Endpoint::new(info, &policies));
+    Ok(Json(Page::of(items.collect(), page.next_page_token)))
 }
 
 /// What an endpoint's compute does.
@@ -201,27 +238,24 @@ async fn create_endpoint(
         Some(EndpointMode::Replica) => v1::EndpointMode::Replica,
         Some(EndpointMode::Fixed) => v1::EndpointMode::Fixed,
     };
+    let mut options = new.options.unwrap_or_default();
+    let policy = options.take_policy().map_err(Problem::invalid)?;
     let request = v1::CreateEndpointRequest {
         tenant: new.tenant,
         branch: NewName::or_default(new.branch),
         name: new.name.into(),
         mode: mode.into(),
         at: new.at.map(|at| at.to(At::AtLsn, At::AtUnixMicros)).transpose()?,
-        options: Some(
-            new.options
-                .unwrap_or_default()
-                .into_change()
-                .map_err(Problem::invalid)?,
-        ),
+        options: Some(options.into_change().map_err(Problem::invalid)?),
     };
-    let created = api.client().await?.create_endpoint(request).await?;
-    Ok((StatusCode::CREATED, Json(created.into_inner().into())))
+    let created = policies::create(api.channel().await?, request, policy).await?;
+    Ok((StatusCode::CREATED, describe(&api, created.into_inner()).await?))
 }
 
 /// Show an endpoint and why it is awake.
 #[utoipa::path(get, path = "/v1/endpoints/{endpoint}", tag = "endpoints", params(EndpointPath), responses((status = 200, description = "The endpoint", body = Endpoint)))]
 async fn get_endpoint(State(api): State<Api>, Path(path): Path<EndpointPath>) -> Answer<Endpoint> {
-    Ok(Json(api.endpoint(path.endpoint).await?.into()))
+    describe(&api, api.endpoint(path.endpoint).await?).await
 }
 
 /// Change an endpoint's options.
@@ -229,20 +263,15 @@ async fn get_endpoint(State(api): State<Api>, Path(path): Path<EndpointPath>) ->
 async fn update_endpoint(
     State(api): State<Api>,
     Path(path): Path<EndpointPath>,
-    Json(options): Json<EndpointOptions>,
+    Json(mut options): Json<EndpointOptions>,
 ) -> Answer<Endpoint> {
+    let policy = options.take_policy().map_err(Problem::invalid)?;
     let request = v1::UpdateEndpointRequest {
         name: path.endpoint,
         change: Some(options.into_change().map_err(Problem::invalid)?),
     };
-    Ok(Json(
-        api.client()
-            .await?
-            .update_endpoint(request)
-            .await?
-            .into_inner()
-            .into(),
-    ))
+    let updated = policies::update(api.channel().await?, request, policy).await?;
+    describe(&api, updated.into_inner()).await
 }
 
 /// Delete an endpoint and stop its compute.
@@ -266,7 +295,7 @@ async fn act(api: &Api, path: EndpointPath, action: EndpointAction) -> Answer<En
         .await?
         .control_endpoint(control(&path.endpoint, action))
         .await?;
-    Ok(Json(done.into_inner().into()))
+    describe(api, done.into_inner()).await
 }
 
 /// Start an endpoint's compute.
@@ -352,7 +381,7 @@ async fn hand_over_endpoint(
     };
     let done = hand_over_once(api.channel().await?, request, &values::request_id(&headers)?).await?;
     Ok(Json(HandedOver {
-        endpoint: done.endpoint.unwrap_or_default().into(),
+        endpoint: describe(&api, done.endpoint.unwrap_or_default()).await?.0,
         ended: done.ended,
     }))
 }

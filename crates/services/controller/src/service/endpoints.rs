@@ -5,7 +5,10 @@ pub(crate) mod logs;
 pub(crate) mod look_back;
 mod past;
 pub(crate) mod platforms;
+pub(crate) mod policies;
+pub mod pressure;
 pub(crate) mod restart;
+pub(crate) mod sessions;
 
 use std::time::Duration;
 
@@ -14,7 +17,9 @@ use lakebed_controller_core::endpoints::resize;
 use lakebed_controller_core::hidden_settings::LookBackMark;
 use lakebed_controller_core::inheritance;
 use lakebed_placement::endpoint::{EndpointChange, Mode};
+use lakebed_placement::policies::{Policy, PolicyChange};
 use lakebed_placement::records::BranchRef;
+use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Rejection, TimelineState};
 use lakebed_proto::reason::Reason;
 use lakebed_proto::resources::Resources;
@@ -41,6 +46,15 @@ pub async fn create_endpoint(
     controller: &Controller,
     request: v1::CreateEndpointRequest,
 ) -> Result<v1::EndpointInfo> {
+    create_with_policy(controller, request, Default::default()).await
+}
+
+pub async fn create_with_policy(
+    controller: &Controller,
+    request: v1::CreateEndpointRequest,
+    policy: v1::EndpointPolicyChange,
+) -> Result<v1::EndpointInfo> {
+    let policy = endpoints::policy::changed(Policy::default(), policy)?;
     let log = Log::of(controller);
     let name = (!request.name.is_empty())
         .then(|| endpoints::name(&request.name))
@@ -105,15 +119,15 @@ pub async fn create_endpoint(
         }
     };
     let id = random::number().map_err(|error| Status::internal(error.to_string()))?;
-    log.commit(EndpointChange::Create {
+    let change = EndpointChange::Create {
         tenant,
         timeline,
         name,
         id,
         mode,
         options,
-    })
-    .await?;
+    };
+    commit(log, change, (id, Policy::default()), policy).await?;
     let created = log.look(|state| {
         let found = state
             .endpoints()
@@ -124,6 +138,17 @@ pub async fn create_endpoint(
     let created = created.await?;
     tracing::info!(endpoint = created.name, %tenant, %branch, "endpoint created");
     Ok(created)
+}
+
+/// Only a change of the policy needs tables. `before` is the endpoint's ID and present policy.
+async fn commit(log: Log<'_>, change: EndpointChange, before: (u64, Policy), policy: Policy) -> Result<()> {
+    if policy == before.1 {
+        return log.commit(change).await.map(drop);
+    }
+    let change = PolicyChange::new(change, Some(before), policy);
+    log.commit_table(TableChange::Policy(change.into()))
+        .await
+        .map(drop)
 }
 
 /// With the agent's current status, which may be newer than its last heartbeat.
@@ -175,34 +200,53 @@ pub async fn update_endpoint(
     controller: &Controller,
     request: v1::UpdateEndpointRequest,
 ) -> Result<v1::EndpointInfo> {
+    let mut update = v1::UpdateEndpointWithPolicyRequest::default();
+    (update.name, update.change) = (request.name, request.change);
+    update_with_policy(controller, update).await
+}
+
+pub async fn update_with_policy(
+    controller: &Controller,
+    request: v1::UpdateEndpointWithPolicyRequest,
+) -> Result<v1::EndpointInfo> {
     let log = Log::of(controller);
     let found = log.look(|state| {
         let found = controller.find_endpoint(state, &request.name)?;
+        let options = endpoints::changed(found.endpoint.options(), request.change.unwrap_or_default())?;
+        policies::check_reader(controller, found, Some(&options))?;
         Ok((
             found.name.clone(),
             (found.tenant.0, found.timeline.0),
-            found.endpoint.options(),
+            (found.endpoint.options(), options),
+            (found.endpoint.id, controller.raft.tables().policies().of(found)),
         ))
     });
-    let (name, branch, before) = found.await?;
-    let options = endpoints::changed(before.clone(), request.change.unwrap_or_default())?;
+    let (name, branch, (before, options), present) = found.await?;
+    let policy = endpoints::policy::changed(present.1, request.policy.unwrap_or_default())?;
     check_endpoint_settings(controller, branch, &before.settings, &options).await?;
     let minimum = Resources::minimum(|name| options.settings.get(name));
     await_reservations(controller, minimum).await;
     controller
         .decide(|core, state| resize(&mut core.agents, core.index.find(state, &request.name)?, minimum))?;
-    log.commit(EndpointChange::Configure {
+    let change = EndpointChange::Configure {
         name,
         before: Box::new(before),
         options: Box::new(options),
-    })
-    .await?;
+    };
+    commit(log, change, present, policy).await?;
     get_endpoint(Views::of(controller), AgentCalls::of(controller), &request.name).await
 }
 
 pub async fn await_reservations(controller: &Controller, minimum: Resources) {
     let delay = controller.core().agents.reservation_delay(minimum);
     tokio::time::sleep(delay).await;
+}
+
+pub async fn delete_unless_reader(controller: &Controller, name: &str) -> Result<()> {
+    let log = Log::of(controller);
+    log.look(|state| policies::check_reader(controller, controller.find_endpoint(state, name)?, None))
+        .await?;
+    delete_endpoint(log, Views::of(controller), AgentCalls::of(controller), name).await
 }
 
 pub async fn delete_endpoint(

@@ -61,7 +61,10 @@ impl Service {
 /// The handler of each RPC, given the [`Context`] `$c` and the request `$r`.
 #[rustfmt::skip]
 macro_rules! handle {
-    (claim_endpoint, $c:tt, $r:tt) => { agents::claim_endpoint($c.controller, $r).await? };
+    (claim_endpoint, $c:tt, $r:tt) => {{
+        let claim = endpoints::policies::attach($c.controller, agents::claim_endpoint($c.controller, $r).await?)?;
+        crate::operations::follow::order_first_start($c.controller, claim)
+    }};
     (register_agent, $c:tt, $r:tt) => { agents::register_agent($c.controller, $r).await? };
     (register_gateway, $c:tt, $r:tt) => { agents::register_gateway($c.controller, $r).await? };
     (resolve_endpoint, $c:tt, $r:tt) => { agents::resolve_endpoint($c.controller, &$r.name).await? };
@@ -73,7 +76,7 @@ macro_rules! handle {
     (switch_branch, $c:tt, $r:tt) => { branch_import::switch_branch($c.controller, $r, KeepFor::default()).await? };
     (update_branch, $c:tt, $r:tt) => { branch_update::update_branch($c.controller, $r).await? };
     (change_settings, $c:tt, $r:tt) => { branches::change_settings($c.controller, $r).await? };
-    (create_branch, $c:tt, $r:tt) => { branches::create_branch($c.controller, $r).await? };
+    (create_branch, $c:tt, $r:tt) => { branches::create_and_warn($c.controller, $r).await? };
     (detach_branch, $c:tt, $r:tt) => { branches::detach_branch($c.log, $r).await? };
     (resolve_branch, $c:tt, $r:tt) => {
         uses::resolve_branch($c.controller, $r.3, $r.1).await
@@ -92,15 +95,23 @@ macro_rules! handle {
     (control_endpoint, $c:tt, $r:tt) => { endpoints::control_endpoint($c.controller, $r).await? };
     (create_endpoint, $c:tt, $r:tt) => { endpoints::create_endpoint($c.controller, $r).await? };
     (delete_endpoint, $c:tt, $r:tt) => {
-        endpoints::delete_endpoint($c.log, $c.views, $c.calls, &$r.name).await.map(|()| v1::DeleteEndpointResponse {})?
+        endpoints::delete_unless_reader($c.controller, &$r.name).await.map(|()| v1::DeleteEndpointResponse {})?
     };
     (get_endpoint, $c:tt, $r:tt) => { endpoints::get_endpoint($c.views, $c.calls, &$r.name).await? };
     (list_endpoints, $c:tt, $r:tt) => { endpoints::list_endpoints($c.log, $c.views, &$c.caller.principal, $r).await? };
     (update_endpoint, $c:tt, $r:tt) => { endpoints::update_endpoint($c.controller, $r).await? };
+    (create_endpoint_with_policy, $c:tt, $r:tt) => {
+        endpoints::create_with_policy($c.controller, $r.endpoint.unwrap_or_default(), $r.policy.unwrap_or_default()).await?
+    };
+    (update_endpoint_with_policy, $c:tt, $r:tt) => { endpoints::update_with_policy($c.controller, $r).await? };
+    (list_endpoint_policies, $c:tt, $r:tt) => { endpoints::policies::list($c.controller, &$c.caller.principal, $r).await? };
+    (resolve_readers, $c:tt, $r:tt) => { endpoints::policies::resolve_readers($c.controller, &$r.name).await? };
     (report_platform, $c:tt, $r:tt) => { endpoints::platforms::report_platform($c.controller, $r).await? };
     (list_platforms, $c:tt, $r:tt) => { endpoints::platforms::list_platforms($c.controller, $r).await? };
     (adopt_platform, $c:tt, $r:tt) => { endpoints::platforms::adopt_platform($c.controller, $r).await? };
     (get_platform_adoption, $c:tt, $r:tt) => { endpoints::platforms::get_platform_adoption($c.controller, $r).await? };
+    (announce_departure, $c:tt, $r:tt) => { endpoints::drain::announce_departure($c.controller, $r).await? };
+    (list_sessions, $c:tt, $r:tt) => { endpoints::sessions::list_sessions($c.views, $c.calls, $r).await? };
     (drain_agent, $c:tt, $r:tt) => { endpoints::drain::drain_agent($c.controller, $r).await? };
     (read_endpoint_log, $c:tt, $r:tt) => { endpoints::logs::read_endpoint_log($c.views, $c.calls, $r).await? };
     (hand_over_endpoint, $c:tt, $r:tt) => { endpoints::restart::hand_over_endpoint($c.controller, $r).await? };
@@ -125,6 +136,8 @@ macro_rules! handle {
     (erase_lake_job, $c:tt, $r:tt) => { lake::erase_job($c.log, $c.views, &$c.caller.principal, &$r.name).await? };
     (get_lake_job, $c:tt, $r:tt) => { lake::get_job($c.log, $c.views, &$c.caller.principal, &$r.name).await? };
     (list_lake_jobs, $c:tt, $r:tt) => { lake::list_jobs($c.log, $c.views, &$c.caller.principal, $r).await? };
+    (list_limits, $c:tt, $r:tt) => { limits::list_limits($c.controller, &$c.caller.principal, $r).await? };
+    (set_limits, $c:tt, $r:tt) => { limits::set_limits($c.controller, $r).await? };
     (acquire_lease, $c:tt, $r:tt) => { leases::acquire_lease($c.log, $r).await? };
     (release_lease, $c:tt, $r:tt) => { leases::release_lease($c.log, $r).await? };
     (list_branch_tree, $c:tt, $r:tt) => { lists::list_branch_tree($c.log, $c.nodes, $r).await? };
@@ -188,6 +201,7 @@ macro_rules! handle {
     (get_branch_upgrade, $c:tt, $r:tt) => { upgrades::get_branch_upgrade($c.controller, $r).await? };
     (upgrade_branch, $c:tt, $r:tt) => { upgrades::upgrade_branch($c.controller, $r, KeepFor::default(), false).await? };
     (get_tenant, $c:tt, $r:tt) => { $c.views.get_tenant(&$r.tenant).await? };
+    (list_usage, $c:tt, $r:tt) => { crate::accounting::list_usage($c.controller, &$c.caller.principal, $r).await? };
     (discard_wal, $c:tt, $r:tt) => { unknown::discard_wal($c.log, $c.nodes, $r).await? };
     (list_agents, $c:tt, $r:tt) => { $c.views.list_agents($r).await? };
     (advance_lake_copy, $c:tt, $r:tt) => { workers::advance_copy($c.controller, &$c.caller, $r).await? };
@@ -226,6 +240,7 @@ macro_rules! unpack {
         let capacity = Resources::read_capacity($r.metadata());
         (Heartbeat::decode($r), capacity)
     }};
+    (register_lake_worker, $r:tt) => { ($r.metadata().contains_key(lakebed_proto::metadata::SHARES_SLOTS), $r.into_inner()) };
     (get_status, $r:tt) => {
         $r
     };

@@ -1,6 +1,8 @@
 //! Endpoints between the schema and the domain.
 
 pub mod options;
+pub mod policy;
+mod size;
 
 use lakebed_controller_core::operations::compat::is_reserved;
 use lakebed_placement::Timeline;

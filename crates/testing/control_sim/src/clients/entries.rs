@@ -4,7 +4,9 @@ use lakebed_placement::ancestry::AncestryChange;
 use lakebed_placement::encryption::{EncryptionChange, WrappedTenantKey};
 use lakebed_placement::entry::{LogEntry, TenantUpdate, UpgradeStep};
 use lakebed_placement::expiry::ExpiryChange;
+use lakebed_placement::limits::{LimitChange, endpoints_of};
 use lakebed_placement::platforms::Needs;
+use lakebed_placement::policies::{Policy, PolicyChange};
 use lakebed_placement::records::names::BranchUpdate;
 use lakebed_placement::records::snapshots::{NewSnapshot, Period};
 use lakebed_placement::records::succession::NewBranch;
@@ -140,6 +142,23 @@ fn deletion(
     TableChange::Ancestry(tenant, timeline, change)
 }
 
+/// The simulated agents need no permits, so these only have to survive all other changes.
+fn limit(clients: &mut Clients, log: &Log, tenant: TenantId) -> Option<LimitChange> {
+    let endpoints: Vec<_> = endpoints_of(&log.state.tenants[&tenant]).collect();
+    let (name, _, generation) = *endpoints.choose(&mut clients.random)?;
+    let permits = log.state.0.tables().limits().permits_of(tenant);
+    Some(match permits.map(|permits| permits.get(name)) {
+        None => LimitChange::Set {
+            database_bytes: None,
+            branches: None,
+            computes: Some(2),
+            running: vec![name.clone()],
+        },
+        Some(None) => LimitChange::Admit(name.clone()),
+        Some(Some(permit)) => LimitChange::Release(name.clone(), *permit, generation),
+    })
+}
+
 pub fn records(clients: &mut Clients, log: &Log, tenant: TenantId) -> Option<LogEntry> {
     let (branch, (id, name)) = (any_branch(clients, log, tenant)?, clients.fresh());
     let has_room = log.state.tenants[&tenant].timelines.len() < super::MAX_TIMELINES;
@@ -150,6 +169,18 @@ pub fn records(clients: &mut Clients, log: &Log, tenant: TenantId) -> Option<Log
             let version = AGENTS.choose(&mut clients.random)?.to_string();
             let needs = Needs::new(15, [("ICU".to_owned(), version)].into(), Vec::new());
             return Some(log.tables(TableChange::Platform(tenant, branch.timeline, needs)));
+        }
+        1 if log.state.0.tables().is_enabled() && log.now.as_secs() % 8 == 3 => {
+            return Some(log.tables(TableChange::Limits(tenant, limit(clients, log, tenant)?)));
+        }
+        1 if log.state.0.tables().is_enabled() && log.now.as_secs() % 8 == 7 => {
+            let found = log
+                .state
+                .endpoints()
+                .find(|it| it.timeline.0 == branch.timeline)?;
+            let mut policy = Policy::default();
+            policy.readers = clients.random.random_range(0..AGENTS.len() as u32);
+            return Some(log.tables(TableChange::Policy(PolicyChange::of(found, policy).into())));
         }
         1 => RecordChange::DrainAgent {
             agent: agents::name(*AGENTS.choose(&mut clients.random)?),

@@ -210,6 +210,29 @@ fn the_other_tables_keep_their_bytes() {
 }
 
 #[test]
+fn the_policy_of_an_endpoint_keeps_its_bytes() {
+    use crate::policies::{Policy, PolicyChange};
+
+    let mut whole = cluster();
+    let policy = Policy {
+        hang_timeout_ms: Some(8000),
+        sized: true,
+        auto_move: true,
+        local_disk_bytes: 1 << 30,
+        readers: 1,
+        max_lag_ms: Some(5000),
+    };
+    let change = PolicyChange::of(whole.state().endpoints().next().unwrap(), policy);
+    let entry = entry(TableChange::Policy(change.into()));
+    assert_eq!(whole.apply(&entry), Ok(Outcome::Applied));
+    let rows = serde_json::to_vec(whole.tables.policies()).unwrap();
+    golden(
+        "controller-policies-9.jsonl",
+        [entry.encode().unwrap(), rows].into_iter(),
+    );
+}
+
+#[test]
 fn the_needs_of_a_branch_keep_their_bytes() {
     let mut whole = cluster();
     let needs = Needs::new(17, [("ICU".into(), "75.1".into())].into(), vec!["ICU".into()]);

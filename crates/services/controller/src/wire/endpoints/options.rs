@@ -5,6 +5,8 @@
 //! text, JSON  ◄─ OptionsView     ◄─ v1::EndpointOptions ◄─ to_wire ◄────┘
 //! ```
 //!
+//! The newer options form the endpoint's [`policy`](super::policy).
+//!
 //! Messages and stored options are built without `..`, so that the compiler points out where a new option is missing.
 
 use std::collections::BTreeMap;
@@ -12,6 +14,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::str::FromStr;
 
+use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
 use indicatif::HumanBytes;
 use lakebed_controller_core::hidden_settings::Minimum;
@@ -25,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Status;
 use utoipa::ToSchema;
 
+use super::size::Size;
 use crate::wire::fields::{positive, present};
 
 const MAX_ITEMS: usize = 100;
@@ -97,6 +101,39 @@ pub struct EndpointOptions {
     #[arg(long, value_name = "ROLE")]
     #[arg(help = "Superuser as which the agent checks sessions and passwords. Initially `postgres`")]
     admin_role: Option<String>,
+    /// Sets `cpus` and `memory_bytes`, and derives Postgres settings from them: `2` (with 4 GiB for each CPU) or `2x16GiB`.
+    #[arg(long, value_name = "CPUS[xMEMORY]", value_parser = limit(|size: Size| size))]
+    #[arg(help = "Limits, and Postgres settings to match: 2 (2 CPUs, 8GiB), 2x16GiB, or `none`")]
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<String>, example = "2")]
+    size: Option<Limit<Size>>,
+    /// Whether it is handed over to another agent when its host is overloaded.
+    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(help = "Hand it over to another agent when its host is overloaded. Initially off")]
+    auto_move: Option<bool>,
+    /// Limit on its compute's local files, including unlogged tables and temporary files.
+    #[arg(long = "local-disk", value_name = "SIZE", value_parser = limit(|Bytes(bytes)| bytes))]
+    #[arg(help = "Limit on its compute's local files, such as 20GiB, or `none`")]
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    local_disk_bytes: Option<Limit<u64>>,
+    /// A compute that hangs for this long is replaced.
+    #[arg(long = "hang-timeout", value_name = "DURATION", value_parser = limit(|Seconds(seconds)| seconds))]
+    #[arg(help = "Replace its compute if that hangs for this long, or `none`. Initially 20s")]
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<u64>, minimum = 2)]
+    hang_timeout_seconds: Option<Limit<u64>>,
+    /// Of a primary: the number of replicas behind its read-only connection string.
+    #[arg(long, value_name = "N")]
+    #[arg(help = "Keep this many replicas behind a primary's read-only connection string. Initially 0")]
+    #[schema(maximum = 16)]
+    readers: Option<u32>,
+    /// Of a primary: a reader that is further behind gets no new sessions.
+    #[arg(long = "max-lag", value_name = "DURATION", value_parser = limit(|Seconds(seconds)| seconds))]
+    #[arg(help = "Give no new sessions to a reader that is further behind, or `none`. Initially 10s")]
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    max_lag_seconds: Option<Limit<u64>>,
 }
 
 /// What a suspension does to idle connections without session state.
@@ -117,6 +154,33 @@ fn limit<T: FromStr, N>(number: fn(T) -> N) -> impl Clone + Fn(&str) -> Result<L
 }
 
 impl EndpointOptions {
+    /// Removes the options that belong to the endpoint's policy. Call it before converting the rest.
+    ///
+    /// # Errors
+    /// A value is invalid.
+    pub fn take_policy(&mut self) -> Result<v1::EndpointPolicyChange, String> {
+        let mut policy = v1::EndpointPolicyChange::default();
+        if let Some(size) = self.size.take() {
+            if self.cpus.is_some() || self.memory_bytes.is_some() {
+                return Err(
+                    "a size sets the processor and memory limits; give either, such as 2x16GiB".to_owned(),
+                );
+            }
+            policy.sized = Some(size.is_some());
+            self.cpus = Some(size.map(|size| f64::from(size.cpu_millis) / 1000.0));
+            self.memory_bytes = Some(size.map(|size| size.memory_bytes));
+        }
+        let take = |name, given: &mut Option<Limit<u64>>, unit| {
+            let scale = |limit| positive(name, limit).map(|value: u64| value.saturating_mul(unit));
+            given.take().map(scale).transpose()
+        };
+        policy.hang_timeout_ms = take("hang_timeout_seconds", &mut self.hang_timeout_seconds, 1000)?;
+        policy.max_lag_ms = take("max_lag_seconds", &mut self.max_lag_seconds, 1000)?;
+        policy.local_disk_bytes = take("local_disk_bytes", &mut self.local_disk_bytes, 1)?;
+        (policy.auto_move, policy.readers) = (self.auto_move.take(), self.readers.take());
+        Ok(policy)
+    }
+
     /// The request for options that were parsed from a command line.
     ///
     /// # Errors
@@ -143,6 +207,9 @@ impl EndpointOptions {
     }
 
     pub(crate) fn into_change(mut self) -> Result<v1::EndpointChange, String> {
+        if self.take_policy()? != Default::default() {
+            return Err("this request cannot change the endpoint's policy".to_owned());
+        }
         if self.cpus.flatten().is_some_and(|cpus| cpus < 0.01) {
             return Err("`cpus` must be at least 0.01".to_owned());
         }
@@ -445,120 +512,4 @@ fn is_network(text: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use clap::FromArgMatches;
-    use serde_json::{Value, json};
-
-    use super::*;
-
-    fn from_flags(flags: &str) -> anyhow::Result<v1::EndpointChange> {
-        let command = EndpointOptions::augment_args(clap::Command::new("update").no_binary_name(true));
-        let matches = command.try_get_matches_from(flags.split_whitespace())?;
-        EndpointOptions::from_arg_matches(&matches)?.into_change_from_flags()
-    }
-
-    fn from_json(body: &Value) -> anyhow::Result<v1::EndpointChange> {
-        EndpointOptions::deserialize(body)?
-            .into_change()
-            .map_err(anyhow::Error::msg)
-    }
-
-    #[test]
-    fn flags_and_json_make_the_same_change_and_every_option_is_shown_again() {
-        let all = json!({
-            "idle_timeout_seconds": 60, "idle_policy": "park", "settings": { "work_mem": "8MB" },
-            "min_memory_bytes": 1 << 29, "min_cpus": 0.25,
-            "memory_bytes": 1 << 30, "cpus": 0.5, "pool_size": 20, "allowed_networks": ["10.0.0.0/8", "::1/128"],
-            "custom_settings": ["app.tenant"], "admin_role": "owner",
-        });
-        let schema = json!(<EndpointOptions as utoipa::PartialSchema>::schema());
-        let names = |object: &Value| object.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
-        assert_eq!(
-            names(&all),
-            names(&schema["properties"]),
-            "add the new option to this test"
-        );
-        let set = "--idle-timeout 1m --idle-policy park --set work_mem=8MB --memory 1GiB --cpus 0.5 --pool-size 20 \
-                   --min-memory 512MiB --min-cpus 0.25 \
-                   --allow 10.0.0.0/8,::1/128 --custom-settings app.tenant --admin-role owner";
-        let none = json!({
-            "idle_timeout_seconds": null, "memory_bytes": null, "cpus": null, "pool_size": null,
-            "allowed_networks": [], "custom_settings": [], "min_memory_bytes": null, "min_cpus": null,
-        });
-        let remove = "--idle-timeout none --memory none --cpus none --pool-size none --allow all --custom-settings none \
-                      --min-memory none --min-cpus none";
-        let (mut options, mut expected) = (Options::default(), serde_json::Map::new());
-        for (flags, body) in [(set, all), ("", json!({})), (remove, none)] {
-            let change = from_json(&body).unwrap();
-            assert_eq!(from_flags(flags).unwrap(), change);
-            options = changed(options, change).unwrap();
-            expected.extend(body.as_object().unwrap().clone());
-            assert_eq!(
-                json!(OptionsView::from(to_wire(options.clone()))),
-                json!(expected)
-            );
-        }
-    }
-
-    #[test]
-    fn an_invalid_value_does_not_remove_a_limit() {
-        for flags in [
-            "--pool-size 0",
-            "--pool-size",
-            "--cpus NaN",
-            "--cpus 0",
-            "--set a",
-        ] {
-            assert!(from_flags(flags).is_err(), "{flags}");
-        }
-        for body in [
-            json!({ "pool_size": 0 }),
-            json!({ "cpus": 0 }),
-            json!({ "set": [] }),
-        ] {
-            assert!(from_json(&body).is_err(), "{body}");
-        }
-        let all = from_json(&json!({ "allowed_networks": ["all"] })).unwrap();
-        assert!(changed(Options::default(), all).is_err());
-    }
-
-    #[test]
-    fn a_change_keeps_the_rest_and_refuses_what_cannot_work() {
-        let set = |name: &str, value: &str| v1::EndpointChange {
-            set: [(name.to_owned(), value.to_owned())].into(),
-            ..Default::default()
-        };
-        let network = |text: &str| v1::EndpointChange {
-            allowed_networks: Some(v1::endpoint_change::List {
-                items: vec![text.to_owned()],
-            }),
-            ..Default::default()
-        };
-        let first = changed(Options::default(), set("Work-Mem", "8MB")).unwrap();
-        let second = changed(first, network("fd00::/8")).unwrap();
-        assert_eq!(
-            (second.settings["work_mem"].as_str(), second.idle_timeout_ms),
-            ("8MB", 300_000)
-        );
-        let short = v1::EndpointChange {
-            idle_timeout_ms: Some(5),
-            ..Default::default()
-        };
-        for refused in [
-            set("fsync", "off"),
-            set("port", "1"),
-            set("a=b", ""),
-            set("work_mem", "1\n"),
-            network("10.0.0.0/33"),
-            network("host/8"),
-            short,
-            from_flags("--cpus 1 --min-cpus 2").unwrap(),
-            from_flags("--memory 1GiB --min-memory 2GiB").unwrap(),
-            from_flags("--min-cpus NaN").unwrap(),
-            from_flags("--min-cpus 0").unwrap(),
-            set("lakebed.min_memory_bytes", "much"),
-        ] {
-            assert!(changed(second.clone(), refused.clone()).is_err(), "{refused:?}");
-        }
-    }
-}
+mod tests;

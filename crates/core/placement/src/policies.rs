@@ -1,0 +1,270 @@
+//! The options of endpoints that the released [`Options`](crate::endpoint::Options) lacks.
+//!
+//! Released commands move, rename and delete endpoints without knowing this table, so rows follow their endpoints after each entry.
+//! An ID alone does not identify an endpoint: after a restore, the primary of the previous state can have the same one.
+
+mod readers;
+
+use std::collections::BTreeMap;
+
+use lakebed_types::{TenantId, TimelineId};
+use serde::{Deserialize, Serialize};
+
+use crate::endpoint::{EndpointChange, EndpointName, Located, MAX_PER_BRANCH, Mode};
+use crate::state::is_default;
+use crate::{Outcome, Rejection, State, Timeline};
+use readers::Group;
+pub use readers::with_access_of;
+
+const MAX_READERS: u32 = 16;
+
+/// An endpoint's further options.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Policy {
+    /// After this long, a hung compute is replaced. `None` for the default, 0 for never.
+    pub hang_timeout_ms: Option<u64>,
+    /// Postgres settings are derived from the endpoint's limits.
+    pub sized: bool,
+    /// It may be moved off an overloaded host.
+    pub auto_move: bool,
+    /// Limit on its compute's local files; 0 for none.
+    pub local_disk_bytes: u64,
+    /// The number of replicas behind the read-only name of a primary.
+    pub readers: u32,
+    /// A reader that is further behind gets no new sessions. `None` for the default, 0 for no limit.
+    pub max_lag_ms: Option<u64>,
+}
+
+/// Creates or configures an endpoint, and sets its policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyChange {
+    endpoint: EndpointChange,
+    /// The endpoint's ID and policy as the proposer read them.
+    before: Option<(u64, Policy)>,
+    policy: Policy,
+}
+
+impl PolicyChange {
+    /// `endpoint` is a `Create` or a `Configure`. The latter is rejected if the endpoint's ID and policy differ from `before`.
+    pub fn new(endpoint: EndpointChange, before: Option<(u64, Policy)>, policy: Policy) -> PolicyChange {
+        PolicyChange {
+            endpoint,
+            before,
+            policy,
+        }
+    }
+
+    /// Replaces only the policy.
+    pub fn of(found: Located<'_>, policy: Policy) -> PolicyChange {
+        let options = Box::new(found.endpoint.options());
+        let endpoint = EndpointChange::Configure {
+            name: found.name.clone(),
+            before: options.clone(),
+            options,
+        };
+        PolicyChange::new(endpoint, None, policy)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Row {
+    tenant: TenantId,
+    id: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    policy: Policy,
+    #[serde(default, skip_serializing_if = "is_default")]
+    is_reader: bool,
+    /// Of a primary with readers, unless its branch is deleted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    group: Option<Box<Group>>,
+}
+
+impl Row {
+    fn new(tenant: TenantId, id: u64) -> Row {
+        Row {
+            tenant,
+            id,
+            policy: Policy::default(),
+            is_reader: false,
+            group: None,
+        }
+    }
+}
+
+type BranchRows = BTreeMap<EndpointName, Row>;
+
+/// The table. It has a row for each reader, and for each endpoint whose policy is not the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Policies(BTreeMap<TimelineId, BranchRows>);
+
+impl Policies {
+    fn row(&self, found: Located<'_>) -> Option<&Row> {
+        let row = self.0.get(&found.timeline.0)?.get(found.name);
+        row.filter(|row| row.id == found.endpoint.id)
+    }
+
+    /// An endpoint's policy.
+    pub fn of(&self, found: Located<'_>) -> Policy {
+        self.row(found).map(|row| row.policy).unwrap_or_default()
+    }
+
+    /// The primary, if this endpoint is one of its readers.
+    pub fn reader_of<'a>(&self, found: Located<'a>) -> Option<&'a EndpointName> {
+        self.row(found).filter(|row| row.is_reader)?;
+        found.timeline.1.primary()
+    }
+
+    /// The names and IDs of a branch's readers.
+    pub fn readers(&self, timeline: TimelineId) -> impl Iterator<Item = (&EndpointName, u64)> {
+        let rows = self.0.get(&timeline).into_iter().flatten();
+        rows.filter(|(_, row)| row.is_reader)
+            .map(|(name, row)| (name, row.id))
+    }
+
+    /// The name under which gateways offer the readers of a primary. No endpoint has it.
+    pub fn read_only_name(&self, primary: Located<'_>) -> Option<&EndpointName> {
+        Some(&self.row(primary)?.group.as_ref()?.name)
+    }
+
+    /// The primary that has this read-only name.
+    pub fn primary_of(&self, read_only_name: &str) -> Option<&EndpointName> {
+        let mut rows = self.0.values().flatten();
+        rows.find_map(|(name, row)| (row.group.as_ref()?.name.as_str() == read_only_name).then_some(name))
+    }
+
+    /// Refuses to give a read-only name to a new endpoint.
+    pub(crate) fn permits(&self, change: &EndpointChange) -> Result<(), Rejection> {
+        match change {
+            EndpointChange::Create { name: Some(name), .. } if self.primary_of(name.as_str()).is_some() => {
+                Err(Rejection::EndpointExists(name.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn apply(&mut self, state: &mut State, change: PolicyChange) -> Result<Outcome, Rejection> {
+        let PolicyChange {
+            endpoint,
+            before,
+            policy,
+        } = change;
+        self.permits(&endpoint)?;
+        let (tenant, timeline, id, mode, added) = match &endpoint {
+            EndpointChange::Create {
+                tenant,
+                timeline,
+                id,
+                mode,
+                ..
+            } => (*tenant, *timeline, *id, *mode, 1),
+            EndpointChange::Configure { name, .. } => {
+                let found = state.find_endpoint(name.as_str());
+                let found = found.ok_or_else(|| Rejection::NoEndpoint(name.clone()))?;
+                if before.is_some_and(|before| before != (found.endpoint.id, self.of(found))) {
+                    return Err(Rejection::EndpointChanged(name.clone()));
+                }
+                (
+                    found.tenant.0,
+                    found.timeline.0,
+                    found.endpoint.id,
+                    found.endpoint.mode,
+                    0,
+                )
+            }
+            _ => {
+                return Err(Rejection::Invalid(
+                    "a policy is set when an endpoint is created or configured",
+                ));
+            }
+        };
+        if mode != Mode::Primary && (policy.readers > 0 || policy.max_lag_ms.is_some()) {
+            return Err(Rejection::Invalid(
+                "readers and their maximum lag are options of a branch's primary endpoint",
+            ));
+        }
+        if policy.readers > 0 {
+            state.check_complete(tenant)?;
+            let all = state.timeline_mut(tenant, timeline)?.endpoints.len() + added + policy.readers as usize;
+            if policy.readers > MAX_READERS || all > MAX_PER_BRANCH + self.readers(timeline).count() {
+                return Err(Rejection::Invalid(
+                    "a branch has at most 16 readers, and 32 endpoints in all",
+                ));
+            }
+        }
+        let name = match &endpoint {
+            EndpointChange::Configure { name, .. } | EndpointChange::Create { name: Some(name), .. } => {
+                Some(name.clone())
+            }
+            _ => None,
+        };
+        state.change_endpoint(endpoint)?;
+        if let Some(name) = name.or_else(|| name_of(state, tenant, timeline, id)) {
+            let row = self.0.entry(timeline).or_default().entry(name);
+            row.or_insert_with(|| Row::new(tenant, id)).policy = policy;
+        }
+        Ok(Outcome::Applied)
+    }
+
+    /// Runs after each change of the state. Only branches with readers can get further changes.
+    pub(crate) fn maintain(&mut self, state: &mut State) {
+        self.follow_endpoints(state);
+        readers::maintain(&mut self.0, state);
+        self.0.retain(|_, rows| {
+            rows.retain(|_, row| row.is_reader || !is_default(&row.policy));
+            !rows.is_empty()
+        });
+    }
+
+    fn follow_endpoints(&mut self, state: &State) {
+        let mut strays = Vec::new();
+        for (&timeline, rows) in &mut self.0 {
+            let gone = rows.extract_if(.., |name, row| {
+                let endpoint = timeline_of(state, row.tenant, timeline).and_then(|it| it.endpoints.get(name));
+                endpoint.is_none_or(|endpoint| endpoint.id != row.id)
+            });
+            strays.extend(gone.map(|(name, row)| (timeline, name, row)));
+        }
+        for (timeline, name, row) in strays {
+            let place = match state.find_endpoint(name.as_str()) {
+                // A restore or switch has moved it.
+                Some(found) if (found.tenant.0, found.endpoint.id) == (row.tenant, row.id) => {
+                    Some((found.timeline.0, name))
+                }
+                // It was undeleted after another endpoint had taken its name.
+                Some(_) => name_of(state, row.tenant, timeline, row.id).map(|name| (timeline, name)),
+                None => None,
+            };
+            if let Some((timeline, name)) = place {
+                self.0.entry(timeline).or_default().entry(name).or_insert(row);
+            }
+        }
+    }
+
+    /// Removes the rows of tenants that `state` does not have.
+    pub(crate) fn settle(&mut self, state: &State) {
+        self.0
+            .retain(|_, rows| rows.values().any(|row| state.tenants.contains_key(&row.tenant)));
+    }
+
+    /// The read-only names of `other` are chosen again, because they may have been taken meanwhile.
+    pub(crate) fn absorb(&mut self, mut other: Policies) {
+        for row in other.0.values_mut().flat_map(BTreeMap::values_mut) {
+            row.group = None;
+        }
+        self.0.extend(other.0);
+    }
+}
+
+fn timeline_of(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<&Timeline> {
+    state.tenants.get(&tenant)?.timelines.get(&timeline)
+}
+
+fn name_of(state: &State, tenant: TenantId, timeline: TimelineId, id: u64) -> Option<EndpointName> {
+    let mut endpoints = timeline_of(state, tenant, timeline)?.endpoints.iter();
+    endpoints.find_map(|(name, endpoint)| (endpoint.id == id).then(|| name.clone()))
+}
+
+#[cfg(test)]
+mod tests;

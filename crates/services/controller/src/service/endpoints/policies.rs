@@ -1,0 +1,119 @@
+//! The policies and readers of endpoints, as clients, agents and gateways read them.
+
+use lakebed_auth::Principal;
+use lakebed_placement::endpoint::{Located, Options};
+use lakebed_placement::policies::{Policies, with_access_of};
+use lakebed_placement::replicated::Tables;
+use lakebed_proto::endpoint_policy::MAX_NAMES;
+use lakebed_proto::v1;
+use tonic::{Response, Status};
+
+use crate::controller::Controller;
+use crate::service::{Log, Result};
+use crate::wire::endpoints::policy::to_wire;
+
+pub async fn list(
+    controller: &Controller,
+    caller: &Principal,
+    request: v1::ListEndpointPoliciesRequest,
+) -> Result<v1::EndpointPolicyList> {
+    if request.names.len() > MAX_NAMES {
+        return Err(Status::invalid_argument(format!(
+            "a request names at most {MAX_NAMES} endpoints"
+        )));
+    }
+    let listed = Log::of(controller).look(|state| {
+        let found = request
+            .names
+            .iter()
+            .filter_map(|name| controller.find_endpoint(state, name).ok());
+        let visible = found.filter(|found| caller.sees(Some(found.tenant.0)));
+        let mut list = v1::EndpointPolicyList::default();
+        list.endpoints = visible
+            .map(|found| describe(&controller.raft.tables(), found))
+            .collect();
+        Ok(list)
+    });
+    listed.await
+}
+
+/// With the tenant's limit, which the compute enforces.
+fn policy_of(tables: &Tables, found: Located<'_>) -> v1::EndpointPolicy {
+    let mut policy = to_wire(tables.policies().of(found));
+    policy.database_bytes = tables.limits().of(found.tenant.0).database_bytes;
+    policy
+}
+
+fn describe(tables: &Tables, found: Located<'_>) -> v1::EndpointPolicyInfo {
+    let policies = tables.policies();
+    let mut info = v1::EndpointPolicyInfo::default();
+    (info.name, info.id) = (found.name.to_string(), found.endpoint.id);
+    info.policy = Some(policy_of(tables, found));
+    info.group = group(policies, found);
+    info.reader_of = policies
+        .reader_of(found)
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    info
+}
+
+fn group(policies: &Policies, primary: Located<'_>) -> Option<v1::ReaderGroup> {
+    let mut group = v1::ReaderGroup::default();
+    group.name = policies.read_only_name(primary)?.to_string();
+    (group.primary, group.primary_id) = (primary.name.to_string(), primary.endpoint.id);
+    let readers = policies.readers(primary.timeline.0);
+    group.readers = readers.map(|(name, id)| (name.to_string(), id)).collect();
+    group.max_lag_ms = to_wire(policies.of(primary))
+        .max_lag()
+        .map_or(0, |lag| lag.as_millis() as u64);
+    Some(group)
+}
+
+pub async fn resolve_readers(controller: &Controller, name: &str) -> Result<v1::ReaderGroup> {
+    let resolved = Log::of(controller).look(|state| {
+        let group_of = |primary: &str| {
+            let found = controller.find_endpoint(state, primary).ok()?;
+            group(controller.raft.tables().policies(), found).filter(|group| group.name == name)
+        };
+        // The usual name needs no scan.
+        let usual = name.rsplit_once('-').and_then(|(primary, _)| group_of(primary));
+        Ok(usual.or_else(|| {
+            let primary = controller.raft.tables().policies().primary_of(name)?.clone();
+            group_of(primary.as_str())
+        }))
+    });
+    resolved
+        .await?
+        .ok_or_else(|| Status::not_found("no branch has this read-only name"))
+}
+
+/// Adds the policy to the response to a claim, so that a start needs no further request.
+pub fn attach(controller: &Controller, info: v1::EndpointInfo) -> Result<Response<v1::EndpointInfo>> {
+    let state = controller.raft.state();
+    let found = controller.find_endpoint(&state, &info.name)?;
+    let mut response = Response::new(info);
+    policy_of(&controller.raft.tables(), found).write(response.metadata_mut());
+    Ok(response)
+}
+
+/// Refuses what the state machine would undo at once: the deletion of a reader (no `options`), or a change of its access rules.
+pub(super) fn check_reader(
+    controller: &Controller,
+    found: Located<'_>,
+    options: Option<&Options>,
+) -> Result<()> {
+    let Some(primary) = controller.raft.tables().policies().reader_of(found) else {
+        return Ok(());
+    };
+    let advice = match options {
+        None => "lower the number of readers",
+        Some(new) if *new != with_access_of(&found.endpoint.options(), new.clone()) => {
+            "change the allowed networks, admin role and pool size"
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(Status::failed_precondition(format!(
+        "endpoint {} is a reader of {primary}; {advice} with `lakebed endpoint update {primary}`",
+        found.name
+    )))
+}
