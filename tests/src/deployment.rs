@@ -201,6 +201,7 @@ impl Deployment {
 
     /// Sets an environment variable for a node's later starts.
     pub fn set_variable(&mut self, name: &str, variable: &str, value: &str) {
+        self.provision(name);
         self.node(name)
             .variables
             .insert(variable.to_owned(), value.to_owned());

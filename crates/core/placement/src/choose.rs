@@ -1,12 +1,15 @@
 //! Placement policy: which nodes get something new. Run by the member that proposes; the command carries the result.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_types::{NodeId, ShardCount, TenantId};
 
 use crate::fleet::Fleet;
 use crate::liveness::{Condition, Conditions};
 use crate::state::{NodeRole, State, Timeline};
+
+/// How many average shards to add to each pageserver's count, because its own are larger or busier than those of others.
+pub type ExtraLoads = BTreeMap<NodeId, usize>;
 
 /// Too few nodes are registered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -121,7 +124,19 @@ pub fn live_shards(
     count: ShardCount,
     instead_of: Option<TenantId>,
 ) -> Result<Vec<NodeId>, CannotPlace> {
+    weighted_shards(state, conditions, count, instead_of, &ExtraLoads::new())
+}
+
+/// As [`live_shards`], with knowledge of the pageservers' sizes and loads.
+pub fn weighted_shards(
+    state: &State,
+    conditions: &Conditions,
+    count: ShardCount,
+    instead_of: Option<TenantId>,
+    extra: &ExtraLoads,
+) -> Result<Vec<NodeId>, CannotPlace> {
     let mut fleet = Fleet::new(state, conditions, NodeRole::Pageserver);
+    fleet.add_loads(extra);
     for (_, replaced) in instead_of
         .and_then(|id| state.tenants.get(&id))
         .into_iter()

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_types::NodeId;
 
+use crate::choose::ExtraLoads;
 use crate::liveness::{Condition, Conditions};
 use crate::state::{NodeRole, State};
 
@@ -85,6 +86,12 @@ impl Fleet {
         }
         if let Some(at) = to.and_then(|node| self.index(node)) {
             self.slots[at].load += 1;
+        }
+    }
+
+    pub fn add_loads(&mut self, extra: &ExtraLoads) {
+        for slot in &mut self.slots {
+            slot.load += extra.get(&slot.id).unwrap_or(&0);
         }
     }
 

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use lakebed_types::NodeId;
 
 use crate::change::{Change, ShardMove};
+use crate::choose::ExtraLoads;
 use crate::command::Command;
 use crate::liveness::{Condition, Conditions};
 use crate::plan::Observed;
@@ -24,11 +25,22 @@ pub const MAX_MOVES: usize = 1000;
 
 /// The commands to propose now. With `automatic` off, only those that carry out an operator's request.
 pub fn repair(state: &State, observed: &Observed, conditions: &Conditions, automatic: bool) -> Vec<Command> {
+    weighted_repair(state, observed, conditions, automatic, None)
+}
+
+/// As [`repair`]. With `extra`, a rebalance only spreads each tenant, and the caller evens out the pageservers before it ends.
+pub fn weighted_repair(
+    state: &State,
+    observed: &Observed,
+    conditions: &Conditions,
+    automatic: bool,
+    extra: Option<&ExtraLoads>,
+) -> Vec<Command> {
     if state.cluster.is_none() {
         return Vec::new();
     }
     let automatic = automatic && !is_suspended(state, conditions);
-    let mut commands = shards::plan(state, observed, conditions, automatic);
+    let mut commands = shards::plan(state, observed, conditions, automatic, extra);
     commands.extend(safekeepers::plan(state, conditions, automatic));
     let loads = state.loads();
     for (&node, known) in &state.nodes {
@@ -82,9 +94,14 @@ pub fn is_suspended(state: &State, conditions: &Conditions) -> bool {
     2 * holders.iter().filter(|condition| condition.is_down()).count() > holders.len()
 }
 
-/// The first [`MAX_MOVES`] moves that a rebalance would make.
+/// The first [`MAX_MOVES`] moves that a rebalance by [`repair`] would make.
 pub fn rebalance_preview(state: &State, conditions: &Conditions) -> Vec<ShardMove> {
-    shards::preview(state, conditions)
+    shards::preview(state, conditions, None)
+}
+
+/// The same for [`weighted_repair`].
+pub fn spread_preview(state: &State, conditions: &Conditions, extra: &ExtraLoads) -> Vec<ShardMove> {
+    shards::preview(state, conditions, Some(extra))
 }
 
 #[cfg(test)]

@@ -89,7 +89,7 @@ pub enum NodeCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Even out the shards of the pageservers, including shards that were moved by hand.
+    /// Even out the size and load of the pageservers, including shards that were moved by hand.
     Rebalance {
         /// Only show the moves.
         #[arg(long)]

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod agents;
+pub mod balance;
 pub mod drain;
 pub mod endpoints;
 pub mod expiry;
@@ -20,6 +21,7 @@ pub mod index;
 pub mod inheritance;
 pub mod inventory;
 pub mod jobs;
+pub mod limits;
 pub mod look_back;
 pub mod nodes;
 pub mod operation_info;
@@ -39,6 +41,7 @@ pub mod tenants;
 pub mod workers;
 pub mod writers;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use lakebed_placement::State;
@@ -74,7 +77,10 @@ pub struct Leader {
     pub snapshots: snapshots::Attempts,
     /// The operations that are [not replicated](operations::compat).
     pub operations: lakebed_placement::operation::Operations,
+    /// Replaced in each round, so that planning needs no lock.
+    pub shard_loads: Arc<balance::shard_loads::ShardLoads>,
     uses: expiry::Uses,
+    sizes: limits::Sizes,
     /// The epoch of recovery for which the background work runs.
     managed_epoch: Option<u64>,
 }
@@ -94,7 +100,9 @@ impl Leader {
             index: Default::default(),
             snapshots: Default::default(),
             operations: Default::default(),
+            shard_loads: Default::default(),
             uses: Default::default(),
+            sizes: Default::default(),
             managed_epoch: None,
         }
     }
@@ -127,6 +135,7 @@ impl Leader {
         self.agents.peers.listen_again();
         // The moves of an earlier active period were cancelled with it.
         self.agents.drains.forget_moves();
+        self.shard_loads = Default::default();
         self.workers.peers.listen_again();
         self.feeds.peers.listen_again();
     }

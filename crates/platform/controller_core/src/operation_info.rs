@@ -101,7 +101,10 @@ fn title(kind: &Kind, branch: &str) -> String {
             _ => format!("Disconnect {branch} from its source"),
         },
         Kind::Switch { .. } => format!("Switch {branch}"),
-        Kind::Handover(handover) => format!("Hand over endpoint {}", handover.endpoint),
+        Kind::Handover(handover) => match &handover.pressure {
+            Some(reason) => format!("Move endpoint {}: {reason}", handover.endpoint),
+            None => format!("Hand over endpoint {}", handover.endpoint),
+        },
         other => format!("Complete the {} of {branch}", other.name()),
     }
 }

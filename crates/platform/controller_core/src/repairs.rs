@@ -1,49 +1,105 @@
-//! One round of moves away from nodes that are down, sick or being emptied.
+//! One round of moves away from nodes that are down, sick, being emptied or fuller than others.
 
+use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
-use lakebed_placement::repair::repair;
-use lakebed_placement::{Change, Command, Conditions, Observed, State};
+use lakebed_placement::repair::{is_suspended, weighted_repair};
+use lakebed_placement::{Change, Command, Conditions, Observed, ShardMove, State};
 
 use crate::Leader;
+use crate::balance::shard_loads::{ShardLoads, is_rebalancing};
+use crate::balance::shards;
 
 /// The commands of a round, before the check of object storage.
-pub struct Repairs(Vec<Command>);
+pub struct Repairs {
+    commands: Vec<Command>,
+    reasons: BTreeMap<ShardMove, String>,
+}
 
-fn moves_shards(command: &Command) -> bool {
-    matches!(command, Command::Change(Change::MoveShards { .. }))
+fn moves(command: &Command) -> &[ShardMove] {
+    match command {
+        Command::Change(Change::MoveShards { moves }) => moves,
+        _ => &[],
+    }
 }
 
 impl Repairs {
     /// Plans a round. That visits every shard and timeline, so `core` is locked only afterwards.
     pub fn plan<Guard: DerefMut<Target = Leader>>(
+        loads: &ShardLoads,
         core: impl FnOnce() -> Guard,
         state: &State,
         observed: impl Deref<Target = Observed>,
         conditions: &Conditions,
         is_automatic: bool,
     ) -> Repairs {
-        let mut commands = repair(state, &observed, conditions, is_automatic);
+        let mut repairs = Repairs {
+            commands: Vec::new(),
+            reasons: BTreeMap::new(),
+        };
+        let needed = weighted_repair(state, &observed, conditions, is_automatic, Some(loads.extra()));
+        repairs.add(needed, |ShardMove { from, .. }| match () {
+            () if conditions.of(from).is_down() => format!("failover: pageserver {from} is down"),
+            () if state.is_draining(from) => format!("drain: pageserver {from} is being emptied"),
+            () => "spread: it shared a zone or pageserver with more of its tenant's shards".to_owned(),
+        });
+        let is_wanted = is_rebalancing(state) || is_automatic && !is_suspended(state, conditions);
+        if is_wanted && state.cluster.is_some() && !repairs.needs_store() {
+            repairs.balance(loads, state, &observed, conditions);
+        }
         drop(observed);
-        commands.extend(core().health.relieve(state, conditions));
-        Repairs(commands)
+        let relief = core().health.relieve(state, conditions);
+        repairs.add(relief, |ShardMove { from, .. }| {
+            format!("failover: pageserver {from} cannot work")
+        });
+        repairs
+    }
+
+    fn add(&mut self, commands: Vec<Command>, reason: impl Fn(ShardMove) -> String) {
+        self.reasons.extend(
+            commands
+                .iter()
+                .flat_map(moves)
+                .map(|planned| (*planned, reason(*planned))),
+        );
+        self.commands.extend(commands);
+    }
+
+    fn balance(&mut self, loads: &ShardLoads, state: &State, observed: &Observed, conditions: &Conditions) {
+        if !loads.is_starting() {
+            let plan = shards::plan(loads, state, observed, conditions);
+            if plan.moves.is_empty() {
+                return;
+            }
+            let moves = plan.moves.iter().map(|(planned, _)| *planned).collect();
+            self.commands.push(Change::MoveShards { moves }.into());
+            self.reasons.extend(plan.moves);
+        }
+        // A running rebalance is not over yet.
+        self.commands
+            .retain(|command| !matches!(command, Command::Change(Change::SetRebalancing { .. })));
     }
 
     /// Whether nothing needs repair.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.commands.is_empty()
     }
 
     /// Whether the commands depend on a probe of object storage.
     pub fn needs_store(&self) -> bool {
-        self.0.iter().any(moves_shards)
+        self.commands.iter().any(|command| !moves(command).is_empty())
+    }
+
+    /// Why each shard moves.
+    pub fn reasons(&self) -> &BTreeMap<ShardMove, String> {
+        &self.reasons
     }
 
     /// The commands to propose. While object storage may be down for all nodes, a new owner could not load its shard.
     pub fn commands(mut self, core: &mut Leader, has_probe_failed: bool) -> Vec<Command> {
         if has_probe_failed && self.needs_store() && core.health.doubt_store() {
-            self.0.retain(|command| !moves_shards(command));
+            self.commands.retain(|command| moves(command).is_empty());
         }
-        self.0
+        self.commands
     }
 }

@@ -5,6 +5,7 @@
 //! would remove them after a crash.
 
 mod hierarchy;
+pub(crate) mod host_load;
 mod limits;
 mod oom;
 

@@ -24,8 +24,10 @@ pub mod ports;
 mod programs;
 pub mod progress;
 mod server_logs;
+mod size;
 mod spawner;
 pub mod target;
+mod tasks;
 pub mod tenant;
 
 pub use binaries::remembered_binaries;

@@ -49,7 +49,7 @@ pub struct ControllerConfig {
     /// Object store in which the controllers' state is backed up. If unset, the pageservers' store is used.
     #[serde(default)]
     pub store: Option<String>,
-    /// Fail over from dead nodes, and spread data over zones, without an operator.
+    /// Fail over from dead nodes, spread data over zones, and balance load, without an operator.
     #[serde(default = "default_auto_repair")]
     pub auto_repair: bool,
     /// Time without a heartbeat after which a node is down and a pageserver's shards move; at least two seconds.
@@ -59,6 +59,7 @@ pub struct ControllerConfig {
     #[serde(default = "default_safekeeper_timeout_s")]
     pub safekeeper_timeout_s: u64,
     /// Time that a node must be up before data is spread to it; each recent outage adds as much again. Up to one day.
+    /// Load is measured four times in this period, and at least once a minute.
     #[serde(default = "default_settle_s")]
     pub settle_s: u64,
     /// Time for which a deleted tenant or branch can be restored, up to one year; 0 deletes at once.

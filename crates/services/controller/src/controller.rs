@@ -13,6 +13,7 @@ use anyhow::Context;
 use lakebed_admin::Health;
 use lakebed_blobstore::{BlobStore, file_address};
 use lakebed_controller_core::Leader;
+use lakebed_controller_core::balance::shard_loads::ShardLoads;
 use lakebed_controller_core::fitness::Verdict;
 use lakebed_controller_core::operations::View;
 use lakebed_controller_core::standing::Standing;
@@ -71,9 +72,12 @@ pub struct Controller {
     pub(crate) waiters: waiters::Waiters,
     /// Held from the admission of an operation until it is recorded.
     pub(crate) beginning_operation: tokio::sync::Mutex<()>,
+    pub(crate) accounting: crate::accounting::shared::Accounting,
     pub(crate) keys: Keys,
     pub(crate) mask_keys: MaskKeys,
     pub(crate) password_keys: crate::followers::sources::PasswordKeys,
+    /// Wakes the leader's task for followers before its next tick.
+    pub(crate) follower_news: tokio::sync::Notify,
     pub(crate) providers: Providers,
     pub(crate) backup: watch::Sender<BackupStatus>,
     /// Held across the steps of a change of the Raft group.
@@ -138,9 +142,11 @@ impl Controller {
             maintenance: Claims::default(),
             waiters: Default::default(),
             beginning_operation: Default::default(),
+            accounting: Default::default(),
             keys: Keys::default(),
             mask_keys,
             password_keys: Default::default(),
+            follower_news: Default::default(),
             providers: Providers::from_environment(),
             backup: watch::Sender::default(),
             changing_members: tokio::sync::Mutex::default(),
@@ -226,6 +232,10 @@ impl Controller {
         let mut core = lock(&self.core);
         core.advance(lock(&self.elected).elapsed());
         core
+    }
+
+    pub(crate) fn shard_loads(&self) -> Arc<ShardLoads> {
+        self.core().shard_loads.clone()
     }
 
     /// Runs the core on the applied state, which must be locked first.

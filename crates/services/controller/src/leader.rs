@@ -13,11 +13,13 @@ mod health;
 mod history;
 pub(crate) mod keys;
 mod lake;
+pub(crate) mod limits;
 pub(crate) mod maintenance;
 mod members;
 mod repair;
 mod residents;
 mod set_aside;
+mod shard_loads;
 mod takeovers;
 
 use std::sync::Arc;
@@ -111,12 +113,14 @@ async fn lead(controller: &Arc<Controller>, task: Task, work: &mut JoinSet<()>) 
                 work.spawn(endpoints::run(controller.clone()));
                 work.spawn(task(controller.clone()));
                 work.spawn(lake::run(controller.clone()));
+                work.spawn(limits::run(controller.clone()));
                 work.spawn(followers::run(controller.clone()));
                 work.spawn(history::run(controller.clone()));
                 work.spawn(ancestors::run(controller.clone()));
                 work.spawn(set_aside::run(controller.clone()));
                 work.spawn(takeovers::run(controller.clone()));
                 work.spawn(archive::run(controller.clone()));
+                work.spawn(crate::accounting::metrics::run(controller.clone()));
                 work.spawn(keys::run(controller.clone()));
             }
         }

@@ -61,6 +61,7 @@ impl Controller {
                     tokio::join!(
                         endpoints::look_back::remove_temporary_endpoints(&controller),
                         endpoints::drain::drain_agents(&controller),
+                        endpoints::pressure::relieve_hosts(&controller),
                         snapshots::follow_schedules(&controller),
                         mask_keys::maintain_mask_keys(&controller),
                         crate::operations::driver::run(controller.clone())

@@ -32,6 +32,8 @@ mod configuration;
 mod explain;
 mod horizon;
 mod inspect;
+pub(crate) mod inventory;
+pub(crate) mod load;
 pub(crate) mod page_stream;
 mod pages;
 mod read_point;
@@ -282,12 +284,16 @@ impl Pageserver for PageService {
         let (circumstances, inheritance) = receive_directory(&spool, &mut cipher, messages).await?;
         let generation = Generation(start.generation);
         if inheritance.is_none() && !self.node.is_importable(key, generation, timeline) {
-            // This may claim the shard. Agents only add timelines to shards that a controller has attached.
+            // Agents only add timelines to shards that a controller has attached.
             caller.require(
                 "the import of a tenant",
                 &[Role::Admin, Role::Lake],
                 Target::Cluster,
             )?;
+            self.node
+                .claim_for_import(key, generation)
+                .await
+                .map_err(status)?;
         }
         let imported = self.node.import_spool(
             key,

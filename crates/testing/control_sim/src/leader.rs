@@ -146,7 +146,10 @@ impl Leader {
         }
         self.core.assess_health(state, true);
         self.conditions = self.core.nodes.conditions(state);
+        // These pageservers report no load, like those of an earlier release.
+        self.core.shard_loads = self.core.shard_loads.after(state, &Default::default()).into();
         let repairs = Repairs::plan(
+            &self.core.shard_loads.clone(),
             || &mut self.core,
             state,
             self.work.observed.borrow(),

@@ -7,6 +7,8 @@
 #![forbid(unsafe_code)]
 
 mod agents;
+#[cfg(test)]
+mod balance;
 mod checks;
 mod clients;
 #[cfg(test)]

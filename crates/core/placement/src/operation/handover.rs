@@ -40,6 +40,9 @@ pub struct Handover {
     pub cause: Option<Failure>,
     /// The options that were rolled back.
     pub reverted: Vec<String>,
+    /// The load on its host, if the controllers began the move for that reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pressure: Option<String>,
 }
 
 impl Handover {
@@ -59,6 +62,7 @@ impl Handover {
             ended: Vec::new(),
             cause: None,
             reverted: Vec::new(),
+            pressure: None,
         }
     }
 

@@ -6,6 +6,7 @@ use lakebed_types::{NodeId, ShardIdentity, TenantId};
 
 use super::MAX_MOVES;
 use crate::change::{Change, ShardMove};
+use crate::choose::ExtraLoads;
 use crate::command::Command;
 use crate::fleet::Fleet;
 use crate::liveness::{Condition, Conditions};
@@ -20,8 +21,9 @@ pub(super) fn plan(
     observed: &Observed,
     conditions: &Conditions,
     automatic: bool,
+    extra: Option<&ExtraLoads>,
 ) -> Vec<Command> {
-    let mut mover = Mover::new(state, conditions);
+    let mut mover = Mover::new(state, conditions, extra);
     mover.evacuate(|node| conditions.of(node).is_down() && (automatic || state.is_draining(node)));
     let rebalancing = state.cluster.as_ref().is_some_and(|cluster| cluster.rebalancing);
     // Tenants with a shard in motion get no further optional move, and count against the limit.
@@ -48,7 +50,7 @@ pub(super) fn plan(
                 Condition::Steady
             });
         }
-        if rebalancing {
+        if rebalancing && extra.is_none() {
             mover.even_out();
         }
     }
@@ -68,17 +70,19 @@ pub(super) fn plan(
 
 /// Only the moves off nodes that are down.
 pub(super) fn fail_over(state: &State, conditions: &Conditions) -> Option<Command> {
-    let mut mover = Mover::new(state, conditions);
+    let mut mover = Mover::new(state, conditions, None);
     mover.evacuate(|node| conditions.of(node).is_down());
     (!mover.moves.is_empty()).then(|| Change::MoveShards { moves: mover.moves }.into())
 }
 
-pub(super) fn preview(state: &State, conditions: &Conditions) -> Vec<ShardMove> {
-    let mut mover = Mover::new(state, conditions);
+pub(super) fn preview(state: &State, conditions: &Conditions, extra: Option<&ExtraLoads>) -> Vec<ShardMove> {
+    let mut mover = Mover::new(state, conditions, extra);
     // A rebalance begins by unpinning all tenants.
     mover.ignores_pins = true;
     mover.spread(Condition::Up);
-    mover.even_out();
+    if extra.is_none() {
+        mover.even_out();
+    }
     mover.moves
 }
 
@@ -96,10 +100,14 @@ struct Mover<'a> {
 }
 
 impl<'a> Mover<'a> {
-    fn new(state: &'a State, conditions: &Conditions) -> Mover<'a> {
+    fn new(state: &'a State, conditions: &Conditions, extra: Option<&ExtraLoads>) -> Mover<'a> {
+        let mut fleet = Fleet::new(state, conditions, NodeRole::Pageserver);
+        if let Some(extra) = extra {
+            fleet.add_loads(extra);
+        }
         Mover {
             state,
-            fleet: Fleet::new(state, conditions, NodeRole::Pageserver),
+            fleet,
             moves: Vec::new(),
             planned: BTreeMap::new(),
             budget: MAX_MOVES,

@@ -7,8 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::{fmt, io};
 
-use lakebed_pgconf::syntax::assignment;
-
 use crate::lifecycle::data_dir::{OWN_CONFIG, Owner, write_file};
 use crate::lifecycle::postgres::Postgres;
 
@@ -48,7 +46,7 @@ impl fmt::Display for OwnSettings {
 #[derive(Debug)]
 pub struct OwnConfig {
     directory: PathBuf,
-    main_file: PathBuf,
+    base_lines: String,
     owner: Owner,
     postgres: Postgres,
     /// What the file says. Held while it is written.
@@ -57,10 +55,10 @@ pub struct OwnConfig {
 
 impl OwnConfig {
     /// The file says what a start writes.
-    pub(crate) fn new(directory: PathBuf, main_file: PathBuf, owner: Owner, postgres: Postgres) -> OwnConfig {
+    pub(crate) fn new(directory: PathBuf, base_lines: String, owner: Owner, postgres: Postgres) -> OwnConfig {
         OwnConfig {
             directory,
-            main_file,
+            base_lines,
             owner,
             postgres,
             settings: Mutex::default(),
@@ -80,7 +78,7 @@ impl OwnConfig {
         let mut settings = self.settings.lock().unwrap_or_else(PoisonError::into_inner);
         let mut changed = *settings;
         change(&mut changed);
-        write(&self.directory, &self.main_file, self.owner, &changed)?;
+        write(&self.directory, &self.base_lines, self.owner, &changed)?;
         *settings = changed;
         self.postgres.reload();
         Ok(())
@@ -93,14 +91,11 @@ impl OwnConfig {
 /// The disk is full, or the directory is gone.
 pub(crate) fn write(
     directory: &Path,
-    main_file: &Path,
+    base_lines: &str,
     owner: Owner,
     settings: &OwnSettings,
 ) -> io::Result<()> {
-    let mut text = format!(
-        "{settings}{}",
-        assignment("include", &main_file.to_string_lossy())
-    );
+    let mut text = format!("{settings}{base_lines}");
     if settings.full_page_writes {
         // An explicit request, unlike the default, overrides the included file.
         text += "full_page_writes = on\n";

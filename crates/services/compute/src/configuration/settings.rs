@@ -18,6 +18,7 @@ use serde_json::json;
 use crate::config::ComputeConfig;
 use crate::configuration::config_files::{LocalFiles, unstored};
 use crate::configuration::isolation::{self, Isolation};
+use crate::configuration::size::{self, SHARED_BUFFERS, Size, SizeDefaults};
 use crate::configuration::workers::WorkerPolicy;
 use crate::lifecycle::data_dir::OWN_CONFIG;
 
@@ -65,6 +66,7 @@ pub(crate) struct Settings {
     options: BTreeMap<String, String>,
     isolation: Isolation,
     pub(crate) workers: WorkerPolicy,
+    pub(crate) defaults: SizeDefaults,
 }
 
 impl Settings {
@@ -91,6 +93,7 @@ impl Settings {
             options,
             isolation,
             workers: WorkerPolicy::default(),
+            defaults: SizeDefaults::default(),
         };
         let files = settings.files();
         let in_files = |name| files.get(name).map(|setting| setting.value.as_str());
@@ -158,7 +161,23 @@ impl Settings {
             }
             settings.isolate_workers();
         }
+        if let Some(size) = Size::inherited()? {
+            settings.derive_defaults(size);
+        }
         Ok(settings)
+    }
+
+    pub(super) fn derive_defaults(&mut self, size: Size) {
+        let files = self.files();
+        let buffers = files.get(SHARED_BUFFERS);
+        let replaces_initdb = buffers.is_some_and(|setting| size::is_from_initdb(&self.data, setting));
+        self.defaults = SizeDefaults::new(size, replaces_initdb, |name| self.configured(name));
+    }
+
+    /// The lines of the sidecar's own file that stay while Postgres runs: the defaults of its size, and the user's files.
+    pub(crate) fn base_lines(&self) -> String {
+        let include = lakebed_pgconf::syntax::assignment("include", &self.main_file().to_string_lossy());
+        self.defaults.around(&include)
     }
 
     /// The part of isolation that also applies to a replica.

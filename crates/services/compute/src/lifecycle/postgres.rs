@@ -141,8 +141,13 @@ fn command(
     shm: &Path,
     owner: Owner,
 ) -> anyhow::Result<Command> {
-    own_config::write(&config.dir, &settings.main_file(), owner, &OwnSettings::default())
-        .with_context(|| format!("writing the configuration in {}", config.dir.display()))?;
+    own_config::write(
+        &config.dir,
+        &settings.base_lines(),
+        owner,
+        &OwnSettings::default(),
+    )
+    .with_context(|| format!("writing the configuration in {}", config.dir.display()))?;
     let data = config.data_dir();
     let mut command = preloading(config, owner);
     command.args(mode).arg("-D").arg(&data);

@@ -85,10 +85,12 @@ pub(super) fn pin_recovery(
 /// Postgres normally tracks at most 64 subtransactions of a transaction, and finds the parents of the others in
 /// `pg_subtrans`. Those of `open_xids` are unknown here, so unused slots of prepared transactions make room for all.
 pub(super) fn pin_limits(settings: &mut Settings, primary: [u32; 5], open_xids: usize) -> [u32; 5] {
+    settings.defaults.allow_any_primary();
     std::array::from_fn(|index| {
         let (name, default) = STANDBY_LIMITS[index];
         let configured = settings
             .configured(name)
+            .or_else(|| settings.defaults.get(name))
             .map_or(Some(default), |value| value.trim().parse().ok());
         let limit = configured.unwrap_or(0).max(primary[index]);
         let room = if name == "max_prepared_transactions" {

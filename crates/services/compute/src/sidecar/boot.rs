@@ -13,6 +13,7 @@ use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_page_client::history_lease::HistoryLease;
 use lakebed_page_client::pages::Placement;
 use lakebed_pghost::platform::Record;
+use lakebed_pghost::{DETACHES_VARIABLE, LOGICAL_MARKER_FILE};
 use lakebed_proposer::election::{last_record_start, lost, win};
 use lakebed_proposer::quorum::{Members, Standing, Won};
 use lakebed_survey::{ADOPT_VARIABLE, Mode};
@@ -27,6 +28,7 @@ use crate::configuration::config_files::ConfigFiles;
 use crate::configuration::full_page_writes::{Switch, Told};
 use crate::configuration::isolation::{self, Isolation};
 use crate::configuration::own_config::OwnConfig;
+use crate::configuration::rollback::Started;
 use crate::configuration::settings::Settings;
 use crate::extension_files::ExtensionFiles;
 use crate::feedback::Relay;
@@ -100,6 +102,8 @@ pub(super) async fn boot(
         Some(failed) => failed.adopt(&config, owner, &mut config_files).await?,
         None => Vec::new(),
     };
+    let started = Started::prepare(&data, owner, Some(config_files.stored()))?;
+    notices.extend(started.notice.clone());
     let (isolation, branched) = isolation_of(&instance, &backup.catalogue, &mut notices).await?;
     notices.iter().for_each(|notice| tracing::warn!("{notice}"));
     let mut settings = Settings::new(&config, branch.version, isolation)?;
@@ -130,6 +134,7 @@ pub(super) async fn boot(
         instance: &instance,
         settings: &settings,
         term: at.term,
+        start: at.lsn,
         standing: &commit.standing,
         shutdown: &interrupt.shutdown,
         mode,
@@ -137,6 +142,7 @@ pub(super) async fn boot(
     };
     let mut platform_notices = Vec::new();
     let checked = async {
+        check_detached(&data)?;
         let platform = check.run(record, &mut platform_notices).await?;
         upgraded::finish(&check, pending).await.map(|()| platform)
     };
@@ -161,7 +167,10 @@ pub(super) async fn boot(
         return Err(wound_down(&commit.standing));
     };
     if let Err(error) = ready {
-        FailedStart::record(&config, branch.timeline, &config_files);
+        // The next start would take a rollback that has not helped for the operator's repair.
+        if started.notice.is_none() {
+            FailedStart::record(&config, branch.timeline, &config_files);
+        }
         if postgres.has_exited().is_some() {
             clean_stop::save(&storage, &data, branch.format(), &commit.standing).await;
         }
@@ -180,6 +189,9 @@ pub(super) async fn boot(
     // Before gateways admit clients: replicas may have begun queries while no primary was running.
     collector.round().await;
     config_files.attach(storage.files.clone(), settings.clone());
+    if started.notice.is_some() {
+        config_files.carry().await;
+    }
     let boot = began.elapsed();
     tracing::info!(branch = branch.name, term = at.term.0, start = %at.lsn, ?boot, "Postgres accepts connections");
 
@@ -203,8 +215,19 @@ pub(super) async fn boot(
         inspect: manage_settings(&instance, running, commit, page_images, notices),
         wal_reader,
         config_files,
+        started,
         instance,
     })
+}
+
+/// The sequences of a logical follower's branch lag behind its rows until an agent has read them from the source.
+fn check_detached(data: &std::path::Path) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        std::env::var_os(DETACHES_VARIABLE).is_some() || !data.join(LOGICAL_MARKER_FILE).exists(),
+        "this branch of a logical follower needs an agent for its first start, which sets its sequences; \
+         connect to its endpoint once, suspend that, and try again"
+    );
+    Ok(())
 }
 
 /// The error of a start that a wind-down ended.
@@ -246,8 +269,8 @@ fn manage_settings(
     page_images: watch::Receiver<Option<Told>>,
     start_notices: Vec<String>,
 ) -> Inspect {
-    let (dir, main_file) = (running.config.dir.clone(), running.settings.main_file());
-    let own = OwnConfig::new(dir, main_file, instance.owner(), running.postgres.clone());
+    let (dir, base_lines) = (running.config.dir.clone(), running.settings.base_lines());
+    let own = OwnConfig::new(dir, base_lines, instance.owner(), running.postgres.clone());
     let own = Arc::new(own);
     let page_images = Switch::new(own.clone(), page_images, running.storage.files.libraries.clone());
     instance.spawn(page_images.clone().follow_libraries());

@@ -1,11 +1,13 @@
 //! Proposes what the core has planned as [`Repairs`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lakebed_controller_core::repairs::Repairs;
-use lakebed_placement::{Change, Command, Outcome};
+use lakebed_placement::{Change, Command, Outcome, ShardMove};
 use lakebed_proto::health::ROUND;
+use tokio::sync::Notify;
 
 use crate::controller::{Controller, PROPOSE_TIMEOUT};
 
@@ -13,6 +15,14 @@ use crate::controller::{Controller, PROPOSE_TIMEOUT};
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) async fn run(controller: Arc<Controller>) {
+    let measured = Notify::new();
+    tokio::join!(
+        super::shard_loads::run(&controller, &measured),
+        repair(&controller, &measured)
+    );
+}
+
+async fn repair(controller: &Controller, measured: &Notify) {
     let (mut applied, mut observed, mut conditions) = (
         controller.raft.status(),
         controller.observed.subscribe(),
@@ -22,18 +32,19 @@ pub(super) async fn run(controller: Arc<Controller>) {
         applied.mark_unchanged();
         let known = conditions.borrow_and_update().clone();
         let repairs = Repairs::plan(
+            &controller.shard_loads(),
             || controller.core(),
             &controller.raft.state(),
             observed.borrow_and_update(),
             &known,
             controller.config.auto_repair,
         );
-        let is_idle = repairs.is_empty();
-        let has_probe_failed = repairs.needs_store() && !reaches_store(&controller).await;
+        let (is_idle, reasons) = (repairs.is_empty(), repairs.reasons().clone());
+        let has_probe_failed = repairs.needs_store() && !reaches_store(controller).await;
         let commands = repairs.commands(&mut controller.core(), has_probe_failed);
         for command in commands {
             match controller.raft.propose(command.clone(), PROPOSE_TIMEOUT).await {
-                Ok(Outcome::Applied) => report(&controller, &command).await,
+                Ok(Outcome::Applied) => report(controller, &command, &reasons).await,
                 Ok(Outcome::Unchanged) => {}
                 Err(error) => tracing::info!(%error, "a repair was not applied; planning again"),
             }
@@ -46,6 +57,7 @@ pub(super) async fn run(controller: Arc<Controller>) {
                 Ok(()) = applied.changed() => {}
                 Ok(()) = observed.changed() => {}
                 () = tokio::time::sleep(ROUND), if has_findings => {}
+                () = measured.notified() => {}
                 _ = conditions.changed() => {}
             }
         }
@@ -60,13 +72,15 @@ async fn reaches_store(controller: &Controller) -> bool {
     tokio::time::timeout(ROUND / 2, store.ping()).await == Ok(Ok(()))
 }
 
-async fn report(controller: &Controller, command: &Command) {
+async fn report(controller: &Controller, command: &Command, reasons: &BTreeMap<ShardMove, String>) {
     match command {
         Command::Change(Change::MoveShards { moves }) => {
             controller.metrics.shard_moves.inc_by(moves.len() as u64);
             for planned in moves {
-                tracing::info!(tenant = %planned.tenant, shard = %planned.shard, from = %planned.from, to = %planned.to, "moving a shard");
-                let details = format!("shard={} from={} to={}", planned.shard, planned.from, planned.to);
+                let ShardMove { shard, from, to, .. } = planned;
+                let reason = reasons.get(planned).map_or("", String::as_str);
+                tracing::info!(tenant = %planned.tenant, %shard, %from, %to, reason, "moving a shard");
+                let details = format!("shard={shard} from={from} to={to} reason={reason}");
                 controller
                     .audit_own("MoveShard", &details, Some(planned.tenant))
                     .await;

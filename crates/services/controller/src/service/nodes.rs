@@ -2,12 +2,12 @@
 
 use lakebed_blobstore::address::is_same_store;
 use lakebed_control_client::controller::{version_from_wire, version_to_wire};
+use lakebed_controller_core::balance::shards::preview;
 use lakebed_controller_core::health::Process;
 use lakebed_controller_core::inventory::role_name;
 use lakebed_controller_core::nodes::protocol_in_use;
 use lakebed_controller_core::roster;
 use lakebed_controller_core::standing::Standing;
-use lakebed_placement::repair::rebalance_preview;
 use lakebed_placement::{Change, Command, Evacuation, NodeRole, Rejection};
 use lakebed_proto::v1;
 use lakebed_transport::version::{OLDEST_PROTOCOL, PROTOCOL, negotiate};
@@ -197,7 +197,7 @@ pub async fn rebalance(
     request: v1::RebalanceRequest,
 ) -> Result<v1::RebalanceResponse> {
     let moves = log.look(|state| {
-        let planned = rebalance_preview(state, &views.conditions(state)).into_iter();
+        let planned = preview(&views.shard_loads(), state, &views.conditions(state)).into_iter();
         let moves = planned.map(|planned| v1::PlannedMove {
             tenant: state
                 .tenants

@@ -52,7 +52,9 @@ pub async fn creation(
             return Ok(None);
         }
         let conditions = controller.conditions(state);
-        let shards = choose::live_shards(state, &conditions, count, None).map_err(wire::cannot_place)?;
+        let shards =
+            choose::weighted_shards(state, &conditions, count, None, controller.shard_loads().extra())
+                .map_err(wire::cannot_place)?;
         let safekeepers =
             choose::live_safekeepers(state, &conditions, safekeepers).map_err(wire::cannot_place)?;
         Ok(Some((shards, safekeepers)))

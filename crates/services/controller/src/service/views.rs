@@ -1,6 +1,7 @@
 //! Describes tenants, branches and endpoints, from the state and from what the leader has heard. Changes nothing.
 
 use lakebed_control_client::controller::Client;
+use lakebed_controller_core::balance::shard_loads::ShardLoads;
 use lakebed_controller_core::progress::{Progress, progress};
 use lakebed_controller_core::status::nodes::NodeReports;
 use lakebed_controller_core::{drain, tenants};
@@ -27,8 +28,22 @@ impl<'a> Views<'a> {
         Views(controller)
     }
 
+    /// The seconds between the renewals of a masked copy.
+    pub fn job_interval(self, job: u64) -> Option<u32> {
+        self.0
+            .raft
+            .tables()
+            .renewals()
+            .get(job)
+            .map(|row| row.every_seconds)
+    }
+
     pub fn conditions(self, state: &State) -> Conditions {
         self.0.conditions(state)
+    }
+
+    pub fn shard_loads(self) -> std::sync::Arc<ShardLoads> {
+        self.0.shard_loads()
     }
 
     pub fn node_reports(self, state: &State) -> NodeReports {

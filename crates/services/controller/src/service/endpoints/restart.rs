@@ -1,6 +1,7 @@
 //! Requests for [handovers](lakebed_controller_core::operations::handover): restarts and moves that keep connections.
 
 use lakebed_control_client::operations::RequestId;
+use lakebed_controller_core::balance::hosts::Move;
 use lakebed_placement::Rejection;
 use lakebed_placement::operation::handover::Handover;
 use lakebed_placement::operation::{Kind, Operation};
@@ -42,6 +43,16 @@ pub(super) async fn hand_over(
     request: v1::HandOverRequest,
     id: Option<RequestId>,
 ) -> Result<v1::HandOverResponse> {
+    hand_over_for(controller, request, id, None).await
+}
+
+/// As [`hand_over`], perhaps to relieve a host.
+pub(super) async fn hand_over_for(
+    controller: &Controller,
+    request: v1::HandOverRequest,
+    id: Option<RequestId>,
+    relief: Option<&Move>,
+) -> Result<v1::HandOverResponse> {
     let (log, views, name) = (Log::of(controller), Views::of(controller), &request.endpoint);
     let tenant = log.look(|state| Ok(views.find_endpoint(state, name)?.tenant.0.to_string()));
     let tag = operations::tag("handover", id, &request);
@@ -50,6 +61,10 @@ pub(super) async fn hand_over(
         let to = (!request.to_agent.is_empty()).then(|| wire::name(&request.to_agent));
         let found = views.find_endpoint(state, name)?;
         let mut own = Handover::new(found, to.transpose()?);
+        if relief.is_some_and(|order| own.from.as_ref() != Some(&order.from)) {
+            return Err(Status::aborted("the endpoint has moved meanwhile"));
+        }
+        own.pressure = relief.map(|order| order.reason.clone());
         (own.force, own.wait_ms, own.timeout_ms) = (request.force, request.wait_ms, request.timeout_ms);
         let (tenant, timeline) = (found.tenant.0, found.timeline.0);
         let name = found.tenant.1.name_of(timeline).cloned();
