@@ -113,7 +113,7 @@ fn every_mutant_is_caught() {
             0,
         ),
         (ProgressIsCompletion, BranchesAreReadable, 3),
-        (SettlesWithoutQuorum, QuorumsHaveCommits, 154),
+        (SettlesWithoutQuorum, QuorumsHaveCommits, 163),
         (UnconfirmedRelease, OwnersKeepShards, 0),
         (DeposedLeaderAnswers, AgentsKeepOwnComputes, 0),
         (StartIgnoresWriter, OnlyTakeoverFences, 0),
