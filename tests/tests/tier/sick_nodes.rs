@@ -5,6 +5,7 @@
 
 mod cells;
 mod clients;
+pub mod computes;
 mod trial;
 
 use std::sync::Mutex;

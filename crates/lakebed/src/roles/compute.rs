@@ -201,6 +201,8 @@ async fn serve(args: ComputeRunArgs, peers: &mut Vec<String>) -> anyhow::Result<
     let serving = CancellationToken::new();
     let server = lakebed_admin::AdminServer::new((health, move || status.status_json()), registry)
         .with_process(process)
+        .with_routes(super::compute_admin::progress_route(inspect.progress()))
+        .with_routes(super::compute_limits::routes(inspect.limits()))
         .with_routes(page_images::routes(inspect.page_images().clone()));
     admin
         .serve(server, address, &inspect.notices(), serving.clone())

@@ -6,8 +6,11 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use lakebed_admin::AdminServer;
+use lakebed_admin::axum::routing::get;
+use lakebed_admin::axum::{Json, Router};
 use lakebed_compute::ComputeConfig;
 use lakebed_pghost::own_user::{self, ADMIN_SOCKET};
+use lakebed_pghost::supervision::{PROGRESS_PATH, Progress};
 use serde_json::json;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
@@ -53,4 +56,9 @@ impl AdminAddress {
         }
         Ok(())
     }
+}
+
+/// What the agent polls to detect a hang.
+pub fn progress_route(progress: impl Fn() -> Progress + Clone + Send + Sync + 'static) -> Router {
+    Router::new().route(PROGRESS_PATH, get(move || std::future::ready(Json(progress()))))
 }

@@ -79,8 +79,12 @@ pub async fn run(
     let mut registry = Registry::default();
     registry.register_collector(Box::new(status.clone()));
     let serving = CancellationToken::new();
+    let progress = super::compute_admin::progress_route(status.progress());
     let source = (|| Health::Ok, move || status.json());
-    let server = AdminServer::new(source, registry).with_process(process);
+    let server = AdminServer::new(source, registry)
+        .with_process(process)
+        .with_routes(progress);
+    let server = server.with_routes(super::compute_limits::routes(replica.status().limits()));
     admin.serve(server, address, &notices, serving.clone()).await?;
     let ended = replica.run(shutdown).await;
     serving.cancel();

@@ -112,6 +112,14 @@ pub fn add_peers(
                 )
             }),
     );
+    let hangs = core.agents.hangs.iter();
+    let hangs = hangs.filter(|(name, _)| core.index.find(state, name).is_ok());
+    problems.extend(hangs.take(MAX_FAILED_ENDPOINTS).map(|(name, (agent, _))| {
+        problem(
+            format!("endpoint {name} hangs or has recently hung on agent {agent}"),
+            format!("the agent replaces a hung compute; see `lakebed endpoint show {name}`, and the wait states in the agent's log"),
+        )
+    }));
     let snapshots = core.snapshots.problems(state, unix_micros);
     problems.extend(snapshots.into_iter().take(MAX_FAILED_ENDPOINTS));
     status.lake_workers = core.workers.list(state);

@@ -12,7 +12,7 @@ use lakebed_proto::health::is_host_failure;
 use lakebed_proto::reason::{Failure, Reason};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader, Lines, Take};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, Lines, Take};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::error::Elapsed;
 use tokio_util::sync::CancellationToken;
@@ -72,11 +72,15 @@ impl Recipe {
     /// # Errors
     /// It ends before that, or takes too long: the error says what its log says.
     pub async fn start(&self) -> anyhow::Result<Running> {
-        self.start_unless(&CancellationToken::new()).await
+        self.start_unless(&CancellationToken::new(), None).await
     }
 
     /// As [`Recipe::start`], but kills the child if `cancel` comes before it serves.
-    pub(crate) async fn start_unless(&self, cancel: &CancellationToken) -> anyhow::Result<Running> {
+    pub(crate) async fn start_unless(
+        &self,
+        cancel: &CancellationToken,
+        input: Option<Vec<u8>>,
+    ) -> anyhow::Result<Running> {
         let program = std::env::current_exe().context("finding this program")?;
         let log = File::options().create(true).append(true).open(&self.log);
         let log = log.with_context(|| format!("opening {}", self.log.display()))?;
@@ -92,7 +96,7 @@ impl Recipe {
             .env_remove(crate::layout::PASSWORD_VARIABLE)
             .args(&self.arguments)
             .arg("--stop-with-parent")
-            .stdin(Stdio::null())
+            .stdin(input.as_ref().map_or_else(Stdio::null, |_| Stdio::piped()))
             .stdout(Stdio::piped())
             .stderr(log)
             // A Ctrl-C at the terminal is for the parent, which stops its children in order.
@@ -100,6 +104,9 @@ impl Recipe {
         let mut child = spawn(command)
             .await
             .with_context(|| format!("starting {}", self.name))?;
+        if let Some((mut pipe, input)) = child.stdin.take().zip(input) {
+            tokio::spawn(async move { pipe.write_all(&input).await });
+        }
         let out = child.stdout.take().context("its standard output")?;
         let mut output = BufReader::new(out.take(MAX_OUTPUT_BYTES)).lines();
         let ready = ready_line(&mut output, READY);
@@ -196,7 +203,20 @@ impl Running {
     }
 
     /// Stops it in order; kills it when that takes too long.
-    pub async fn stop(mut self, timeout: Duration) {
+    pub async fn stop(self, timeout: Duration) {
+        self.stop_and_read(timeout).await;
+    }
+
+    /// As [`Running::stop`], and returns the last line that it prints.
+    pub(crate) async fn stop_and_read(mut self, timeout: Duration) -> String {
+        let mut output = self.output;
+        let reader = tokio::spawn(async move {
+            let mut last = String::new();
+            while let Ok(Some(line)) = output.next_line().await {
+                last = line;
+            }
+            last
+        });
         let pid = self
             .child
             .id()
@@ -208,6 +228,8 @@ impl Running {
             eprintln!("{} did not stop within {timeout:?}; killing it", self.name);
             let _ = self.child.kill().await;
         }
+        let read = tokio::time::timeout(REPORT_TIMEOUT, reader).await;
+        read.ok().and_then(Result::ok).unwrap_or_default()
     }
 }
 
@@ -252,8 +274,6 @@ pub fn last_message(log: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncWriteExt;
-
     use super::*;
 
     #[tokio::test]

@@ -10,6 +10,7 @@ pub mod failed_start;
 pub(crate) mod instance;
 pub mod postgres;
 pub mod programs;
+pub(crate) mod progress;
 pub(crate) mod running;
 pub(crate) mod server_log;
 mod start_log;

@@ -25,6 +25,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::configuration::rollback::Started;
 use crate::lifecycle::instance::{Instance, KILL_TIMEOUT, STOP_TIMEOUT};
 use crate::lifecycle::running::Ended;
 pub use position::{Position, Target};
@@ -40,6 +41,7 @@ pub struct Replica {
     /// Returns after the shutdown, when the feedback is withdrawn.
     reporter: JoinHandle<()>,
     status: ReplicaStatus,
+    started: Started,
     instance: Instance,
 }
 
@@ -70,6 +72,7 @@ impl Replica {
         if ended == Ended::Stopped {
             tracing::info!("stopping Postgres");
             running.postgres.stop(STOP_TIMEOUT).await;
+            self.started.report(None);
         } else {
             tracing::error!(reason = %ended, "the replica cannot continue");
         }

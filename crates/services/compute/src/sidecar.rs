@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::commit::path::WalReader;
 use crate::config::ComputeConfig;
 use crate::configuration::config_files::ConfigFiles;
+use crate::configuration::rollback::Started;
 use crate::lifecycle::instance::{Instance, KILL_TIMEOUT, STOP_TIMEOUT};
 use crate::lifecycle::postgres::Postgres;
 pub use crate::lifecycle::running::Ended;
@@ -26,6 +27,7 @@ pub use status::Inspect;
 pub struct Sidecar {
     wal_reader: WalReader,
     config_files: ConfigFiles,
+    started: Started,
     inspect: Inspect,
     instance: Instance,
 }
@@ -142,6 +144,7 @@ impl Sidecar {
         instance.shut_down();
         drop(wal_reader);
         if ended == Ended::Stopped {
+            self.started.report(Some(config_files.stored()));
             running.storage.history.release().await;
         }
         data_dir::remove_outside_tablespaces(&data, &instance.config.dir, format.version);

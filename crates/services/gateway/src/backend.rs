@@ -20,21 +20,15 @@ use crate::wire::{BackendWire, Wire};
 
 /// Connects to Postgres or an older agent's PgBouncer. The caller limits the time.
 pub async fn connect(environment: &Environment, link: &Link, pooler: bool) -> io::Result<BackendWire> {
-    let (awake, route) = (link.awake(), link.route());
-    let stream = if environment.config.direct && link.is_local(environment) {
+    let awake = link.awake();
+    let stream = if is_direct(environment, link) {
         let port =
             u16::try_from(if pooler { awake.pooler_port } else { awake.port }).map_err(io::Error::other)?;
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
         stream.set_nodelay(true)?;
         stream.into()
     } else {
-        let request = v1::Tunnel {
-            endpoint: route.name.clone(),
-            ticket: awake.ticket,
-            pooler,
-            lake: None,
-        };
-        tunnel(&route.agent_address, &request).await?
+        tunnel(link, pooler).await?
     };
     // The port of a compute that has stopped may be another's by now.
     if link.has_ended() {
@@ -43,13 +37,33 @@ pub async fn connect(environment: &Environment, link: &Link, pooler: bool) -> io
     Ok(Wire::over(stream))
 }
 
-async fn tunnel(agent: &str, request: &v1::Tunnel) -> io::Result<Socket> {
-    let mut stream = stream::open(agent).await?;
+fn is_direct(environment: &Environment, link: &Link) -> bool {
+    environment.config.direct && link.is_local(environment)
+}
+
+/// Proves that the connections made so far lead to the link's compute. After a crash its successor has the same port, and the
+/// end of the link may arrive later. The agent opens a tunnel only while the compute with the link's ticket runs.
+pub async fn confirm(environment: &Environment, link: &Link) -> io::Result<()> {
+    if is_direct(environment, link) {
+        tunnel(link, false).await?;
+    }
+    Ok(())
+}
+
+async fn tunnel(link: &Link, pooler: bool) -> io::Result<Socket> {
+    let route = link.route();
+    let request = v1::Tunnel {
+        endpoint: route.name.clone(),
+        ticket: link.awake().ticket,
+        pooler,
+        lake: None,
+    };
+    let mut stream = stream::open(&route.agent_address).await?;
     // This timeout also ends a connection whose peer merely does not read, such as a COPY that waits for a lock. The link
     // notices a dead host.
     rustix::net::sockopt::set_tcp_user_timeout(&stream, 0)?;
     let mut out = BytesMut::from(&TUNNEL.bytes()[..]);
-    frame::put(request, &mut out).map_err(io::Error::other)?;
+    frame::put(&request, &mut out).map_err(io::Error::other)?;
     stream.write_all(&out).await?;
     stream.flush().await?;
     if stream.read_u8().await? == 0 {

@@ -14,9 +14,9 @@ use super::rig::{Raw, Rig, assert_has};
 use crate::endpoints::Hosted;
 use crate::http_api::Api;
 
-const PATIENT: &[&str] = &["--wait=20s", "--retry-for=2m"];
+pub(super) const PATIENT: &[&str] = &["--wait=20s", "--retry-for=2m"];
 
-fn handover<'a>(options: &[&[&'a str]]) -> Vec<&'a str> {
+pub(super) fn handover<'a>(options: &[&[&'a str]]) -> Vec<&'a str> {
     [
         &["endpoint", "restart", DIRECT, "--handover"][..],
         &options.concat(),
@@ -41,7 +41,7 @@ fn hand_over(cluster: &Hosted, options: &[&str]) -> Value {
     after
 }
 
-fn session(cluster: &Hosted, endpoint: &str, setup: &str) -> Raw {
+pub(super) fn session(cluster: &Hosted, endpoint: &str, setup: &str) -> Raw {
     let mut session = log_in(port(cluster), &format!("postgres@{endpoint}"));
     let responses = session.query(setup);
     assert!(!responses.contains('['), "{setup}: {responses}");

@@ -6,6 +6,7 @@ use std::{fmt, thread};
 use lakebed_tests::deployment::Deployment;
 use rustix::process::Signal;
 
+use super::computes::{Load, Part};
 use Fault::*;
 use Role::*;
 
@@ -35,6 +36,10 @@ pub enum Fault {
     ClockBehind,
     Frozen,
     Starved,
+    /// Of an agent's compute.
+    Hung(Part),
+    /// Likewise, but it must keep running.
+    Busy(Load),
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -74,6 +79,11 @@ impl Cell {
                         | Cell(Agent | Gateway, FromComputes | ToStore)
                 )
             })
+            .chain([Part::Postmaster, Part::Sidecar, Part::WalFlush].map(|part| Cell(Agent, Hung(part))))
+            .chain(
+                [Load::Slots, Load::Checkpoint, Load::NoPages, Load::NoQuorum]
+                    .map(|load| Cell(Agent, Busy(load))),
+            )
     }
 
     /// Whether the work must leave the node even if a light load does not suffer yet.
@@ -94,12 +104,15 @@ impl Cell {
                 Some(format!("pageserver {} is unhealthy", &victim[1..]))
             }
             Cell(Agent, Incoming) => Some(format!("agent {victim} is unhealthy")),
+            Cell(_, Hung(_)) => Some(format!("hung on agent {victim}")),
             _ => None,
         }
     }
 
-    pub fn inject(self, cluster: &Deployment, victim: &str, store_port: u16) {
+    pub fn inject(self, cluster: &Deployment, victim: &str, store_port: u16, url: &str) {
         match self.1 {
+            Hung(part) => part.freeze(cluster, url),
+            Busy(load) => load.apply(cluster, url),
             DiskFull => cluster.fill_disk(victim),
             DiskFailed => cluster.fail_disk(victim),
             DiskHung => cluster.faults(victim).hang_disk(),

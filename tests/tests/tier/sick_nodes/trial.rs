@@ -13,8 +13,9 @@ use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::sandbox;
 use serde_json::{Value, json};
 
-use super::cells::{Cell, Role};
+use super::cells::{Cell, Fault, Role};
 use super::clients::{Client, Session, create_tenant, output};
+use super::computes::hangs;
 use crate::campaign::number;
 
 const TICK: Duration = Duration::from_millis(250);
@@ -102,7 +103,7 @@ impl Trial {
         let victim = trial.victim(cell.0);
         println!("{cell}: hitting {victim}");
         let struck = Instant::now();
-        cell.inject(&trial.cluster, &victim, trial.store_port);
+        cell.inject(&trial.cluster, &victim, trial.store_port, &trial.url);
         trial.fault = Some((cell, victim.clone()));
         let has_moved = |trial: &Trial| trial.owner(cell.0).is_some_and(|owner| owner != victim);
         trial.wait(&format!("the work to leave {victim}"), |trial| {
@@ -112,6 +113,9 @@ impl Trial {
             trial.wait(&format!("the problem `{text}`"), |trial| {
                 trial.problems.iter().any(|problem| problem.contains(&text))
             });
+        }
+        if let Fault::Hung(_) = cell.1 {
+            trial.wait("the compute to be killed", |trial| hangs(&trial.cluster) == 1);
         }
         trial.wait_for_clients("during the fault");
         let (stall, summary) = trial.finish(struck);
@@ -146,6 +150,7 @@ impl Trial {
         }
         trial.wait_for_clients("on saturated processors");
         IS_OVER.store(true, Ordering::Relaxed);
+        assert_eq!(hangs(&trial.cluster), 0);
         trial.finish(began)
     }
 

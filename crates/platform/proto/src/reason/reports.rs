@@ -1,4 +1,4 @@
-//! The reasons of the failed endpoints in an agent's heartbeat.
+//! The reasons of the failed or hung endpoints in an agent's heartbeat.
 
 use std::collections::BTreeMap;
 
@@ -59,12 +59,12 @@ impl Heartbeat {
                 let failed = report
                     .status
                     .as_ref()
-                    .filter(|status| status.state() == v1::EndpointState::Failed)?;
+                    .filter(|status| status.state() == v1::EndpointState::Failed);
                 let reason = match &sent {
                     Some(sent) => Reason::try_from(*sent.reasons.get(index)?).ok()?,
-                    None => compat::reason(&failed.message),
+                    None => compat::reason(&failed?.message),
                 };
-                Some((report.name.clone(), reason))
+                (failed.is_some() || reason == Reason::ComputeHung).then(|| (report.name.clone(), reason))
             });
         Heartbeat {
             reasons: reasons.collect(),

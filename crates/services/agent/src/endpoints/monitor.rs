@@ -111,6 +111,7 @@ impl Passwords {
 
 pub(super) struct Monitor {
     access: Access,
+    options: String,
     session: Arc<tokio::sync::Mutex<Option<Arc<Client>>>>,
     logins: AtomicI64,
 }
@@ -119,9 +120,20 @@ impl Monitor {
     pub fn new(access: Access) -> Monitor {
         Monitor {
             access,
+            options: OPTIONS.to_owned(),
             session: Arc::default(),
             logins: AtomicI64::new(0),
         }
+    }
+
+    /// Its sessions start with these further settings.
+    pub fn with_settings(mut self, settings: &[(&String, &String)]) -> Monitor {
+        for (name, value) in settings {
+            // Postgres splits the options at any space that is not escaped.
+            let value: String = value.chars().flat_map(|c| ['\\', c]).collect();
+            self.options += &format!(" -c {name}={value}");
+        }
+        self
     }
 
     async fn session(&self, role: &str) -> anyhow::Result<Arc<Client>> {
@@ -158,7 +170,7 @@ impl Monitor {
             .user(role)
             .dbname(database)
             .application_name("lakebed")
-            .options(OPTIONS);
+            .options(&self.options);
         let refusal = match start(&config, self.access.connect_locally().await?).await {
             Ok(client) => return Ok(client),
             Err(error) => error,

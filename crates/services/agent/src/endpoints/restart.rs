@@ -1,13 +1,17 @@
 //! Replaces a compute while the gateways keep its sessions. [`lakebed_placement::restart`] makes the decisions.
 
-use std::collections::BTreeSet;
+mod checks;
+pub(super) mod rollback;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use futures::future::join_all;
 use lakebed_pghost::programs::version_of;
-use lakebed_pghost::settings;
+use lakebed_pghost::supervision::Revert;
+use lakebed_pghost::{requirements, settings};
 use lakebed_placement::restart::{Findings, Restart, Step};
 use lakebed_proto::metadata::REQUEST_ID;
 use lakebed_proto::resources::is_minimum;
@@ -21,6 +25,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Response, Status};
 
+use self::checks::Pending;
+use self::rollback::Rollback;
 use super::idle::MAX_REASONS;
 use super::run::Run;
 use super::service::Service;
@@ -51,6 +57,7 @@ pub(super) struct Succession {
     leaving: Option<(u64, Instant)>,
     /// The options of the previous compute, after the new ones have failed.
     fallback: Option<v1::EndpointOptions>,
+    rollback: Option<Rollback>,
 }
 
 impl Succession {
@@ -195,16 +202,28 @@ fn abridge(mut all: impl Iterator<Item = String>) -> Vec<String> {
     named
 }
 
-/// Stays the same through clean stops. `None` for a replica, or if the compute does not respond.
+/// Stays the same through clean stops. `None` for a replica, whose crash loses nothing.
 pub(super) async fn last_crash(run: &Run) -> Option<AsciiMetadataValue> {
-    let (_, body) = run.process.admin_get("/v1/status", STATUS_TIMEOUT).await.ok()?;
+    let (body, ticket) = (
+        run.process.admin_get("/v1/status", STATUS_TIMEOUT).await,
+        run.awake.borrow().ticket,
+    );
+    let Some((_, body)) = body.ok().filter(|(status, _)| status.is_success()) else {
+        // No other compute has this value, so sessions assume a crash.
+        return Some(ticket.into());
+    };
     let status: serde_json::Value = serde_json::from_slice(&body).ok()?;
     let lsn: Lsn = status["last_crash_lsn"].as_str()?.parse().ok()?;
     Some(lsn.0.into())
 }
 
 /// Tries the binaries and settings of the next compute. Binaries that were replaced in place cannot be rolled back.
-async fn check_successor(common: Common, run: &Run, options: v1::EndpointOptions) -> anyhow::Result<()> {
+async fn check_successor(
+    common: Common,
+    run: &Run,
+    options: v1::EndpointOptions,
+    libraries: BTreeMap<String, String>,
+) -> anyhow::Result<()> {
     let major = run.monitor.major_version(&options.admin_role).await?;
     let (version, process) = (PgVersion::try_from(major)?, run.process.clone());
     let owner = run.process.access.owner;
@@ -216,7 +235,16 @@ async fn check_successor(common: Common, run: &Run, options: v1::EndpointOptions
             "{} no longer has Postgres {major}",
             pg_bin.display()
         );
-        match settings::refusal_as(owner, &pg_bin, &options.settings.into_iter().collect()) {
+        // No rollback brings back a library that was uninstalled.
+        let missing = || {
+            requirements::refusal(
+                owner,
+                &pg_bin,
+                &libraries,
+                &["shared_preload_libraries".to_owned()],
+            )
+        };
+        match settings::refusal_as(owner, &pg_bin, &options.settings.into_iter().collect()).or_else(missing) {
             Some(refusal) => anyhow::bail!("Postgres would not start: {refusal}"),
             None => Ok(()),
         }
@@ -224,6 +252,48 @@ async fn check_successor(common: Common, run: &Run, options: v1::EndpointOptions
     timeout(CHECK_TIMEOUT, check)
         .await
         .context("the Postgres binaries do not respond")??
+}
+
+/// `None` if Postgres cannot be asked, which must not prevent a forced move.
+async fn read_pending(common: &Common, run: &Run, endpoint: &v1::EndpointInfo) -> Option<Pending> {
+    let mut options = common.settings.clone();
+    options.extend(
+        endpoint
+            .options
+            .iter()
+            .flat_map(|options| &options.settings)
+            .map(|(name, value)| format!("{name}={value}")),
+    );
+    let pending = Pending::read(run, &options).await;
+    pending
+        .inspect_err(|error| {
+            tracing::warn!(
+                endpoint = endpoint.name,
+                "cannot check the configuration: {error:#}"
+            )
+        })
+        .ok()
+}
+
+/// Stops a compute whose sessions are parked, and keeps what a rollback needs. The caller holds `slot.changing`.
+async fn stop(agent: &Agent, slot: &Slot, run: &Run, pending: Option<Pending>) {
+    let mut configuration = run.process.exit.keep_configuration();
+    agent.stop_run(slot).await;
+    let rollback = Rollback {
+        stopped: Instant::now(),
+        timeline: run.endpoint().timeline,
+        admin_role: pending.as_ref().map(|_| run.options().admin_role),
+        revert: configuration.try_recv().ok().map(|previous| {
+            let mut revert = Revert::default();
+            revert.previous = previous;
+            revert
+                .suspects
+                .extend(pending.into_iter().flat_map(|pending| pending.suspects));
+            revert
+        }),
+        is_first_start: false,
+    };
+    lock(&slot.state).succession.rollback = Some(rollback);
 }
 
 /// Does the slow work while the clients are still running.
@@ -234,7 +304,15 @@ async fn prepare(
     is_move: bool,
 ) -> anyhow::Result<()> {
     if !is_move {
-        check_successor(common.clone(), run, endpoint.options.clone().unwrap_or_default()).await?;
+        let pending = read_pending(common, run, endpoint).await;
+        let libraries = pending.map(|pending| pending.libraries).unwrap_or_default();
+        check_successor(
+            common.clone(),
+            run,
+            endpoint.options.clone().unwrap_or_default(),
+            libraries,
+        )
+        .await?;
         super::platform::check_successor(common, run).await?;
     }
     // It only shortens the stop.
@@ -307,11 +385,17 @@ async fn replace(
                 "a compute of `lakebed up` or `lakebed compute start` cannot move",
             ));
         }
+        let pending = read_pending(&agent.computes.common, &run, &endpoint).await;
+        if let Some(pending) = &pending
+            && let Some(refusal) = pending.refusal(&run, request.force, is_move).await
+        {
+            return Err(refuse(&refusal));
+        }
         match attempt(&run, &mut restart, hold, began).await {
             Step::Stop(ended) => {
                 tracing::info!(endpoint = name, ?ended, "sessions parked for a handover");
                 (replacement.ended, replacement.previous) = (ended, Some(run.process.options.clone()));
-                agent.stop_run(&slot).await;
+                stop(&agent, &slot, &run, pending).await;
                 lock(&slot.state).succession.by_hand = by_hand;
                 break changing;
             }
@@ -343,11 +427,27 @@ async fn start_or_fall_back(
     slot: &Arc<Slot>,
     previous: &v1::EndpointOptions,
 ) -> Option<String> {
-    let failure = start(agent, name, slot).await?;
+    let mark = |is_first_start| {
+        let mut state = lock(&slot.state);
+        state.has_reverted_files = false;
+        if let Some(rollback) = &mut state.succession.rollback {
+            rollback.is_first_start = is_first_start;
+        }
+    };
+    mark(true);
+    let failure = start(agent, name, slot).await;
+    mark(false);
+    let failure = failure?;
     lock(&slot.state).succession.fallback = Some(previous.clone());
     start(agent, name, slot).await;
-    lock(&slot.state).succession.fallback = None;
-    Some(failure)
+    let mut state = lock(&slot.state);
+    state.succession.fallback = None;
+    Some(match state.has_reverted_files {
+        true => format!(
+            "`lakebed endpoint show {name}` lists the changes of its configuration that were undone; {failure}"
+        ),
+        false => failure,
+    })
 }
 
 /// Starts the compute again if its move does not happen. The record of a cancelled move may end before the compute has stopped,

@@ -37,6 +37,14 @@ pub(super) struct Requests {
     pub(super) open: AtomicU64,
     pub(super) unlink: AtomicU64,
     pub(super) list: AtomicU64,
+    begun: AtomicU64,
+    ended: AtomicU64,
+}
+
+/// Counts the requests of all kinds.
+pub(crate) fn begun_and_ended(files: &Files) -> (u64, u64) {
+    let Requests { begun, ended, .. } = &files.requests;
+    (begun.load(Ordering::Relaxed), ended.load(Ordering::Relaxed))
 }
 
 /// Binds the socket, open to Postgres alone.
@@ -145,15 +153,17 @@ async fn converse(stream: UnixStream, files: &Arc<Files>, connected: &Notify) ->
         let question = Question::decode(header.kind, &body);
         let question = question.map_err(|error| io::Error::other(format!("malformed request: {error:?}")))?;
         let refused;
+        files.requests.begun.fetch_add(1, Ordering::Relaxed);
         let answered = tokio::select! {
             biased;
-            answered = answer(files, question) => answered,
+            answered = answer(files, question) => Ok(answered),
             // Drops the work on the question before the process learns that it is cancelled.
             cancelled = cancellation(&mut stream), if question.is_cancellable() => {
-                cancelled.map(|()| Ok(Some(Answer::Cancelled)))?
+                cancelled.map(|()| Ok(Some(Answer::Cancelled)))
             }
         };
-        let answer = match answered {
+        files.requests.ended.fetch_add(1, Ordering::Relaxed);
+        let answer = match answered? {
             Ok(Some(answer)) => answer,
             Ok(None) => continue,
             // The process is about to be stopped; let it see that.

@@ -25,6 +25,7 @@ use super::walsender::WalSender;
 use super::{Position, Replica, ReplicaStatus, configuration};
 use crate::config::ComputeConfig;
 use crate::configuration::isolation::Isolation;
+use crate::configuration::rollback::Started;
 use crate::configuration::settings::Settings;
 use crate::extension_files::ExtensionFiles;
 use crate::feedback::Relay;
@@ -96,6 +97,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     };
     prepare_recovery(&instance, at, &mut control, &in_progress)
         .context("preparing the data directory for recovery")?;
+    let started = Started::prepare(&data, owner, None)?;
     let mut settings = Settings::new(&config, branch.version, Isolation::default())?;
     let stored = backup.catalogue.configuration(false).await;
     let stored = stored.context("cannot determine whether the branch is isolated")?;
@@ -178,9 +180,11 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
         status: ReplicaStatus {
             running,
             follows,
+            start_notice: started.notice.clone(),
             start: lsn,
             progress,
         },
+        started,
         instance,
     })
 }

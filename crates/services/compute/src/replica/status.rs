@@ -19,6 +19,7 @@ use crate::metrics::{encode, encode_storage};
 pub struct ReplicaStatus {
     pub(super) running: Running,
     pub(super) follows: bool,
+    pub(super) start_notice: Option<String>,
     pub(super) start: Lsn,
     pub(super) progress: watch::Receiver<Progress>,
 }
@@ -26,7 +27,11 @@ pub struct ReplicaStatus {
 impl ReplicaStatus {
     /// Which parts of the configuration are not applied.
     pub fn notices(&self) -> Vec<String> {
-        self.running.notices()
+        self.start_notice
+            .iter()
+            .cloned()
+            .chain(self.running.notices())
+            .collect()
     }
 
     /// The replay LSN, and for a following replica its lag in bytes and seconds.
@@ -34,6 +39,16 @@ impl ReplicaStatus {
         let progress = self.progress.borrow();
         let lag = (progress.lag_bytes(), progress.lag(Instant::now()).as_secs_f64());
         (progress.replayed(), self.follows.then_some(lag))
+    }
+
+    /// For the agent's detection of hangs.
+    pub fn progress(&self) -> impl Fn() -> lakebed_pghost::supervision::Progress + Clone + use<> {
+        crate::lifecycle::progress::source(self.running.clone(), None)
+    }
+
+    /// Its limits on database size and local disk.
+    pub fn limits(&self) -> crate::limits::Limits {
+        self.running.storage.limits.clone()
     }
 
     /// The body of `/v1/status`.

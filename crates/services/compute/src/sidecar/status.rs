@@ -50,6 +50,16 @@ impl Inspect {
         self.running.prewarm.register(registry);
     }
 
+    /// For the agent's detection of hangs.
+    pub fn progress(&self) -> impl Fn() -> lakebed_pghost::supervision::Progress + Clone + use<> {
+        crate::lifecycle::progress::source(self.running.clone(), Some(self.metrics.commit.acks.clone()))
+    }
+
+    /// Its limits on database size and local disk.
+    pub fn limits(&self) -> crate::limits::Limits {
+        self.running.storage.limits.clone()
+    }
+
     /// The body of `/v1/status`.
     pub fn status_json(&self) -> serde_json::Value {
         let standing = self.metrics.commit.standing.borrow().clone();

@@ -90,6 +90,7 @@ impl Backend {
         }
         let password = account.key.as_ref().ok_or_else(unexpected)?;
         let mut wire = crate::backend::connect(environment, &member.link, false).await?;
+        crate::backend::confirm(environment, &member.link).await?;
         account.startup.encode(&mut wire.output);
         authenticate(&mut wire, password).await?;
         frontend::query(&mut wire.output, Profile::QUERY);

@@ -17,7 +17,7 @@ use lakebed_proto::{convert, v1};
 use lakebed_transport::Security;
 use tokio_util::sync::CancellationToken;
 
-use super::{ADMIN_ROLE, Directory, MARKER_FILE, destination};
+use super::{ADMIN_ROLE, Directory, destination};
 use crate::computes::{ASSIGNMENT_VARIABLE, Key};
 use crate::endpoints::Agent;
 use crate::target::Target;
@@ -47,7 +47,7 @@ pub(super) async fn create_timeline(
                 .append(true)
                 .open(initial.data().join("postgresql.conf"))?
                 .write_all(survey.configuration().as_bytes())?;
-            fs::write(initial.data().join(MARKER_FILE), "")
+            fs::write(initial.data().join(lakebed_pghost::LOGICAL_MARKER_FILE), "")
         })??;
     }
     let directory = DataDirectory::open(&initial.data(), None)?;
@@ -95,7 +95,7 @@ pub(super) async fn with_compute<T, F: Future<Output = anyhow::Result<T>>>(
     );
     let start = agent
         .computes
-        .start_as(key.clone(), &target, None, None, |recipe| {
+        .start_as(key.clone(), &target, None, None, None, |recipe| {
             recipe
                 .arguments
                 .extend(SETTINGS.map(|setting| format!("--set={setting}")));
