@@ -6,7 +6,8 @@ use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use lakebed_shim_abi::backpressure::{Consumer, MAX_PAUSES, PAUSE};
 use lakebed_shim_abi::region::Region;
 
-use crate::{errno, interrupt};
+use crate::postgres::interrupts;
+use crate::{death, errno, interrupt};
 
 /// Bytes that a process writes between two measurements.
 const STEP: usize = 128 << 10;
@@ -26,7 +27,33 @@ pub(crate) fn wal(region: &Region, bytes: usize) {
     consume(region, Consumer::Wal, bytes);
 }
 
+/// Before a statement extends a logged relation. It waits for as long as only pageservers can make room.
+pub(crate) fn wait_for_pageservers(region: &Region) {
+    while region.control().backpressure.awaits_pageservers()
+        && must_pause(region, Consumer::Transaction)
+        && pause_unless_interrupted()
+    {}
+}
+
+/// False if the statement is being cancelled.
+pub(crate) fn pause_unless_interrupted() -> bool {
+    if interrupts::is_pending() {
+        return false;
+    }
+    std::thread::sleep(PAUSE);
+    death::check();
+    true
+}
+
+fn must_pause(region: &Region, consumer: Consumer) -> bool {
+    let control = region.control();
+    control
+        .backpressure
+        .must_pause(consumer, || free_bytes().min(control.quotas.disk.free()))
+}
+
 fn consume(region: &Region, consumer: Consumer, bytes: usize) {
+    region.control().quotas.disk.add(bytes as u64);
     let left = ALLOWANCE.load(Relaxed).checked_sub(bytes);
     ALLOWANCE.store(left.unwrap_or(STEP), Relaxed);
     if left.is_some() {
@@ -34,7 +61,7 @@ fn consume(region: &Region, consumer: Consumer, bytes: usize) {
     }
     let _kept = errno::Kept::now();
     for _ in 0..MAX_PAUSES {
-        if !region.control().backpressure.must_pause(consumer, free_bytes) {
+        if !must_pause(region, consumer) {
             return;
         }
         std::thread::sleep(PAUSE);

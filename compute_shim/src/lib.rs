@@ -10,6 +10,7 @@
 //! * Extension [`libraries`]: loading one that may depend on full page writes waits until they are on.
 //! * A wait for a pageserver ends with an [`interrupt`] of Postgres, such as a query cancel.
 //! * Writes slow down while the disk is nearly full ([`backpressure`]).
+//! * A statement fails if it would grow the database or the local files beyond their [`limits`].
 //! * On an isolated branch, the background [`workers`] of extensions do not run.
 //! * A read [`replica`] publishes no WAL and cannot be promoted.
 //! * A compute with a [`user`] ID of its own has a Unix socket in place of its [`loopback`] port.
@@ -38,6 +39,7 @@ mod files;
 mod interrupt;
 mod iov;
 mod libraries;
+mod limits;
 mod listing;
 mod locales;
 mod log;

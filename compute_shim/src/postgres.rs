@@ -14,6 +14,7 @@ pub(crate) mod claims;
 pub(crate) mod commits;
 pub(crate) mod errors;
 pub(crate) mod functions;
+pub(crate) mod growth;
 mod hash_tables;
 pub(crate) mod hooks;
 pub(crate) mod interrupts;
@@ -43,6 +44,7 @@ pub(crate) const TABLES: &[&Table] = &[
     &backup::TABLE,
     &errors::TABLE,
     &functions::TABLE,
+    &growth::TABLE,
     &hash_tables::TABLE,
     &hooks::TABLE,
     &interrupts::TABLE,

@@ -7,7 +7,7 @@ use libc::{c_int, off_t, size_t, ssize_t};
 use crate::descriptor::{Access, Meaning, expose, meaning};
 use crate::iov::{Buffers, Transfer};
 use crate::place::{Name, path_of};
-use crate::{blocks, errno, log, real, start, wal, warm_read, watchdog};
+use crate::{blocks, errno, limits, log, real, start, wal, warm_read, watchdog};
 
 pub(crate) fn read<T: Transfer>(
     fd: c_int,
@@ -60,11 +60,16 @@ pub(crate) fn write<T: Transfer>(
         )),
         Meaning::Tracked(file) => {
             let from = from()?;
+            limits::admit(fd, offset, || from.bytes())?;
             at(fd, offset, from.bytes(), |offset| {
                 blocks::write(file, &from, offset)
             })
         }
-        Meaning::None | Meaning::Local => Ok(plain()),
+        Meaning::Local => {
+            limits::admit(fd, offset, || from().map_or(0, |from| from.bytes()))?;
+            Ok(plain())
+        }
+        Meaning::None => Ok(plain()),
     }
 }
 

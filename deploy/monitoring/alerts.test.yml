@@ -649,6 +649,26 @@ tests:
       - eval_time: 30m
         alertname: LakebedCertificateExpiring
         exp_alerts: []
+  - name: LakebedLimitNear fires
+    interval: 1m
+    input_series:
+      - {series: 'lakebed_limit_usage_ratio{job="lakebed",instance="n",tenant="t",limit="branches"}', values: '0.8+0x60'}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: LakebedLimitNear
+        exp_alerts:
+          - exp_labels: {job: lakebed, tenant: t, limit: branches, severity: warning}
+            exp_annotations:
+              summary: "Tenant t uses 80% of its limit on branches"
+              runbook_url: file:///usr/share/doc/lakebed/docs/runbook.md#lakebedlimitnear
+  - name: LakebedLimitNear stays quiet
+    interval: 1m
+    input_series:
+      - {series: 'lakebed_limit_usage_ratio{job="lakebed",instance="n",tenant="t",limit="branches"}', values: '0.7+0x60'}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: LakebedLimitNear
+        exp_alerts: []
   - name: LakebedFileDescriptorsLow fires
     interval: 1m
     input_series:

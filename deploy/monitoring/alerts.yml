@@ -218,6 +218,12 @@ groups:
         annotations:
           summary: "Lake jobs of {{ $labels.job }} have no worker"
           runbook_url: file:///usr/share/doc/lakebed/docs/runbook.md#lakebedlakejobswithoutworker
+      - alert: LakebedLimitNear
+        expr: max without (instance, zone) (lakebed_limit_usage_ratio) >= 0.8
+        labels: {severity: warning}
+        annotations:
+          summary: "Tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its limit on {{ $labels.limit }}"
+          runbook_url: file:///usr/share/doc/lakebed/docs/runbook.md#lakebedlimitnear
       - alert: LakebedClockSkew
         expr: abs(lakebed_node_clock_offset_seconds - on (job) group_left quantile by (job) (0.5, lakebed_node_clock_offset_seconds)) > 1
         for: 10m

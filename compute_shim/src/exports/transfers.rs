@@ -5,7 +5,7 @@ use libc::{c_int, c_uint, c_void, iovec, off_t, size_t, ssize_t};
 use crate::descriptor::{Access, Meaning, expose, meaning};
 use crate::iov::Buffers;
 use crate::status::Status;
-use crate::{backpressure, blocks, iov, real, start, transfer, wal};
+use crate::{backpressure, blocks, iov, limits, real, start, transfer, wal};
 
 exports! {
     pread pread64 __pread64: fn(fd: c_int, into: *mut c_void, len: size_t, offset: off_t) -> ssize_t {
@@ -82,6 +82,9 @@ exports! {
         0
     }
     posix_fallocate posix_fallocate64: fn(fd: c_int, offset: off_t, len: off_t) -> c_int {
+        if let Err(error) = limits::admit(fd, Some(offset), || usize::try_from(len).unwrap_or(0)) {
+            return Ok(error);
+        }
         if let Ok(Meaning::Tracked(file)) = meaning(fd) {
             backpressure::pages(&file.region, usize::try_from(len).unwrap_or(0));
         }

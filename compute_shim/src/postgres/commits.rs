@@ -30,12 +30,15 @@ pub(crate) fn last_commit_end() -> u64 {
 
 /// Whether the main thread is in the system call of `XLogWrite`. For any thread; false in other programs.
 pub(crate) fn is_writing_wal() -> bool {
+    is_in_io(b"WALWrite")
+}
+
+/// Whether the main thread reports this I/O wait event. By name, because minor releases add events.
+pub(super) fn is_in_io(name: &[u8]) -> bool {
     // SAFETY: the variable always points to this process's wait event. The names of I/O events are static C strings.
     is_server()
         && unsafe {
             let event = my_wait_event_info.read_volatile().read_volatile();
-            // By name, because minor releases add events.
-            event >> 24 == PG_WAIT_IO >> 24
-                && bytes(pgstat_get_wait_event(event)).eq_ignore_ascii_case(b"WALWrite")
+            event >> 24 == PG_WAIT_IO >> 24 && bytes(pgstat_get_wait_event(event)).eq_ignore_ascii_case(name)
         }
 }

@@ -24,6 +24,7 @@ declare! {
     }
     constants {
         ERROR: c_int = 21;
+        ERRCODE_DISK_FULL: c_int = 4293;
         ERRCODE_FEATURE_NOT_SUPPORTED: c_int = 1088;
         ERRCODE_INTERNAL_ERROR: c_int = 2600;
     }
@@ -67,6 +68,22 @@ fn report(code: c_int, message: &CStr, hint: Option<&CStr>) -> ! {
 pub(crate) unsafe fn is_internal_error() -> bool {
     // SAFETY: the caller's promise.
     unsafe { geterrcode() == ERRCODE_INTERNAL_ERROR }
+}
+
+/// Replaces the text and hint of the message if it has SQLSTATE 53100, and returns whether it has.
+///
+/// # Safety
+/// Postgres is assembling a message.
+pub(crate) unsafe fn reword_disk_full(message: &CStr, hint: &CStr) -> bool {
+    // SAFETY: the caller's promise. Both functions replace an earlier text.
+    unsafe {
+        let is_disk_full = geterrcode() == ERRCODE_DISK_FULL;
+        if is_disk_full {
+            errmsg_internal(c"%s".as_ptr(), message.as_ptr());
+            errhint(c"%s".as_ptr(), hint.as_ptr());
+        }
+        is_disk_full
+    }
 }
 
 /// Has Postgres call `callback` whenever it assembles a message, until it next resets its error contexts.

@@ -5,6 +5,7 @@
 mod checks;
 mod hosts;
 mod layers;
+mod limits;
 mod platforms;
 mod report;
 mod storage;
@@ -62,12 +63,16 @@ pub async fn run(args: DoctorArgs, as_json: bool) -> anyhow::Result<()> {
         layers: None,
         operations: Ok(Vec::new()),
         platforms: Ok(Default::default()),
+        limits: Ok(Vec::new()),
         followers: Ok(Vec::new()),
     };
     if let Ok(status) = &facts.status
         && status.inventory.is_some()
     {
         facts.followers = list_followers(&controllers)
+            .await
+            .map_err(|error| format!("{error:#}"));
+        facts.limits = list_limits(&controllers)
             .await
             .map_err(|error| format!("{error:#}"));
         facts.platforms = list_platforms(&controllers)
@@ -168,6 +173,20 @@ async fn list_platforms(controllers: &[String]) -> anyhow::Result<v1::PlatformLi
     let listed = tokio::time::timeout(REQUEST_TIMEOUT, crate::client::platform::list(channel)).await;
     match listed.context("the controller does not respond")? {
         Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Default::default()),
+        listed => listed.map_err(told),
+    }
+}
+
+/// Empty if the controllers are of an earlier release.
+async fn list_limits(controllers: &[String]) -> anyhow::Result<Vec<v1::LimitsOfTenant>> {
+    let channel = lakebed_transport::connect_lazy(&connect_any(controllers).await?.0)?;
+    let listed = tokio::time::timeout(
+        REQUEST_TIMEOUT,
+        crate::client::limits::list(channel, String::new()),
+    )
+    .await;
+    match listed.context("the controller does not respond")? {
+        Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),
         listed => listed.map_err(told),
     }
 }

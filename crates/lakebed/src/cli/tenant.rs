@@ -14,6 +14,24 @@ pub struct TenantArgs {
     pub command: TenantCommand,
 }
 
+#[derive(Debug, Args)]
+pub struct LimitArgs {
+    /// Name of the tenant.
+    #[arg(value_name = "TENANT")]
+    pub name: String,
+    /// Limit on the size of each branch's databases, such as 50GiB, or `none`.
+    #[arg(long, value_name = "SIZE")]
+    pub database_size: Option<Bound<Bytes>>,
+    /// Limit on branches, without snapshots, or `none`.
+    #[arg(long, value_name = "N")]
+    pub branches: Option<Bound<u64>>,
+    /// Limit on running endpoints, including replicas, or `none`.
+    #[arg(long, value_name = "N")]
+    pub computes: Option<Bound<u64>>,
+    #[command(flatten)]
+    pub client: ClientArgs,
+}
+
 #[derive(Debug, Subcommand)]
 pub enum TenantCommand {
     /// Create an empty tenant, or import a cleanly stopped Postgres cluster.
@@ -92,6 +110,14 @@ pub enum TenantCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Show or change a tenant's limits on database size, branches and running computes.
+    ///
+    /// Omitted limits are unchanged. Nothing that exceeds a new limit is stopped or deleted.
+    #[command(after_help = examples(&[
+        "tenant limits acme",
+        "tenant limits acme --database-size 50GiB --branches 20 --computes 5",
+    ]))]
+    Limits(LimitArgs),
     /// Encrypt a tenant's WAL and pages while it is in use.
     ///
     /// New data is encrypted at once, and existing data is rewritten in the background. This cannot be undone, and

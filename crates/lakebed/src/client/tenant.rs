@@ -79,6 +79,7 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
                 false => show_created(&client, &made.branch, &changes, as_json).await?,
             }
         }
+        TenantCommand::Limits(args) => super::limits::run(args, as_json).await?,
         TenantCommand::Set {
             name,
             window,

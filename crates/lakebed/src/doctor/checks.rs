@@ -30,6 +30,7 @@ pub struct Facts {
     /// `None` if this host does not read the store.
     pub layers: Option<LayerSearch>,
     pub followers: Result<Vec<Follower>, String>,
+    pub limits: Result<Vec<lakebed_proto::v1::LimitsOfTenant>, String>,
     pub platforms: Result<PlatformList, String>,
     pub operations: Result<Vec<OperationInfo>, String>,
 }
@@ -137,7 +138,10 @@ fn judge(topic: Topic, facts: &Facts, out: &mut Findings) -> Clean {
         }
         Topic::Store => storage::store(inventory, facts.layers.as_ref(), out),
         Topic::Clocks => hosts::clocks(inventory, facts.own_clock_micros, out),
-        Topic::Disks => hosts::disks(inventory, out),
+        Topic::Disks => {
+            super::limits::check(&facts.limits, out);
+            hosts::disks(inventory, out)
+        }
         Topic::SharedMemory => hosts::shared_memory(inventory, out),
         Topic::Versions => {
             super::platforms::check(&facts.platforms, out);

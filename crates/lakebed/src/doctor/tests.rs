@@ -71,6 +71,7 @@ fn healthy() -> Facts {
     Facts {
         followers: Ok(vec![v1::FollowerInfo::default().into()]),
         platforms: Ok(Default::default()),
+        limits: Ok(Vec::new()),
         operations: Ok(vec![v1::OperationInfo::default()]),
         own_clock_micros: inventory.clock_unix_micros,
         status: Ok(v1::ControllerStatus {

@@ -8,6 +8,7 @@ pub mod compute;
 mod compute_admin;
 pub mod compute_config;
 mod compute_exit;
+mod compute_limits;
 pub mod compute_replica;
 pub mod controller;
 mod controller_probe;

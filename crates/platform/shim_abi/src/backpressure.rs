@@ -3,6 +3,7 @@
 //! The sidecar publishes how much space should stay free. Each consumer measures the free space itself, so a slow sidecar
 //! does not let it run ahead. Freeing space takes SQL, WAL and checkpoints, which may need a lock that a waiting process holds.
 //! Therefore every wait is limited, and the consumers that eviction depends on may use part of the reserve.
+//! The exception is a wait for pageservers, which need nothing of Postgres: relations then stop growing for as long as it takes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -43,6 +44,7 @@ pub struct Backpressure {
     by_eviction: AtomicU64,
     pauses: AtomicU64,
     overfull: AtomicBool,
+    awaits_pageservers: AtomicBool,
 }
 
 impl Backpressure {
@@ -51,6 +53,16 @@ impl Backpressure {
         self.total.store(reserve.total, Ordering::Relaxed);
         self.by_eviction.store(reserve.by_eviction, Ordering::Relaxed);
         self.overfull.store(overfull, Ordering::Relaxed);
+    }
+
+    /// Sets whether eviction is waiting for pageservers.
+    pub fn set_awaits_pageservers(&self, awaits: bool) {
+        self.awaits_pageservers.store(awaits, Ordering::Relaxed);
+    }
+
+    /// Whether the growth of relations may wait beyond [`MAX_PAUSES`].
+    pub fn awaits_pageservers(&self) -> bool {
+        self.awaits_pageservers.load(Ordering::Relaxed)
     }
 
     /// Whether `consumer` must wait for a [`PAUSE`], which is then counted.

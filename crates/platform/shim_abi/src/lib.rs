@@ -27,6 +27,7 @@ pub mod holes;
 pub mod inodes;
 pub mod message;
 pub mod path;
+pub mod quota;
 pub mod read_ahead;
 pub mod region;
 pub mod ring;
@@ -36,7 +37,7 @@ pub mod word;
 /// First eight bytes of the shared region and of each connection.
 pub const MAGIC: u64 = u64::from_le_bytes(*b"lakebed\x01");
 /// Raised with every change of layout or message.
-pub const VERSION: u32 = 8;
+pub const VERSION: u32 = 9;
 
 /// Path of the shared region's file.
 pub const ENV_SHM: &str = "LAKEBED_SHM";

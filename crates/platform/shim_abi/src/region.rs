@@ -26,6 +26,7 @@ use crate::backpressure::Backpressure;
 use crate::file_table::FileTable;
 use crate::holes::Holes;
 use crate::inodes::{BUCKETS, InodeEntry, Inodes};
+use crate::quota::Quotas;
 use crate::ring::WalEntry;
 use crate::stop_reason::StopReason;
 use crate::{MAGIC, SEGMENT_BLOCKS, VERSION};
@@ -80,6 +81,8 @@ pub struct Control {
     pub stop_reason: StopReason,
     /// Changed by the sidecar.
     pub holes: Holes,
+    /// The limits on database size and local disk.
+    pub quotas: Quotas,
 }
 
 /// Positions of the WAL ring; see [`crate::ring`].

@@ -18,6 +18,7 @@ mod extension_files;
 mod feedback;
 pub mod files;
 mod lifecycle;
+pub mod limits;
 pub mod local_cache;
 mod messages;
 pub mod metrics;

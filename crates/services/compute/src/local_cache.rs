@@ -27,7 +27,7 @@ use lakebed_page_client::history_lease::HistoryLease;
 use lakebed_shim_abi::backpressure::Reserve;
 use lakebed_shim_abi::region::Region;
 use lakebed_types::Lsn;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +35,7 @@ use crate::commit::pace::Pace;
 use crate::config::ComputeConfig;
 use crate::files::evict::{Hand, Horizon, Pass};
 use crate::files::{FileCounters, Files};
+use crate::limits::Limits;
 use crate::replica::progress::Progress;
 use rounds::Rounds;
 use space::{AT_ONCE, Space, automatic_bound};
@@ -45,6 +46,10 @@ const LOOK: Duration = Duration::from_secs(1);
 const SHORTEST_LOOK: Duration = Duration::from_millis(20);
 /// Bytes per second at which scans may fill the files. They are measured before that rate could fill the disk.
 const FILL_RATE: f64 = (4u64 << 30) as f64;
+/// The time between two measurements while written pages exceed the bound.
+const OVERRUN_LOOK: Duration = Duration::from_millis(200);
+/// A request that waits for a pageserver is reported more often than this.
+const DELAY_REPORTS: Duration = Duration::from_secs(7);
 /// Pause after a round that failed or found nothing.
 const REST: Duration = Duration::from_secs(5);
 
@@ -57,7 +62,20 @@ pub struct LocalCache {
     /// The data directory.
     data: PathBuf,
     /// The free space of its file system, as was seen last.
+    disk_free: AtomicU64,
+    /// The part of that which the quota leaves.
     free: AtomicU64,
+    /// What the limit on local disk leaves for the files of pages.
+    quota: Mutex<Option<u64>>,
+    quota_measured: Notify,
+    /// Bytes of logged relations that waiting does not make evictable.
+    retained_pages: AtomicU64,
+    /// Bytes of WAL that have outlasted a checkpoint.
+    retained_wal: AtomicU64,
+    /// The current round needs nothing more of Postgres.
+    awaits_pageservers: AtomicBool,
+    /// When a request to a pageserver was last reported as delayed. A round's queries may depend on it.
+    delayed: Mutex<Option<Instant>>,
     /// Bytes that it has, as was seen last; only with a bound.
     pub bytes: AtomicU64,
     /// Those of them that never go.
@@ -102,6 +120,9 @@ impl LocalCache {
         self.bytes.store(bytes.all, Ordering::Relaxed);
         self.stay.store(bytes.stay, Ordering::Relaxed);
         let free = free_bytes(&self.data);
+        self.disk_free.store(free, Ordering::Relaxed);
+        let quota = *self.quota.lock().unwrap_or_else(PoisonError::into_inner);
+        let free = quota.map_or(free, |quota| free.min(quota.saturating_sub(bytes.all)));
         self.free.store(free, Ordering::Relaxed);
         self.restored
             .store(files.command_ids.restored(), Ordering::Relaxed);
@@ -112,10 +133,42 @@ impl LocalCache {
         }
     }
 
-    /// The time until the next measurement.
-    fn pause(&self) -> Duration {
-        let until_full = self.free.load(Ordering::Relaxed) as f64 / FILL_RATE;
-        Duration::from_secs_f64(until_full.min(LOOK.as_secs_f64())).max(SHORTEST_LOOK)
+    /// Waits until the next measurement is due.
+    async fn pause(&self, longest: Duration) {
+        let until_full = self.disk_free.load(Ordering::Relaxed) as f64 / FILL_RATE;
+        let pause = Duration::from_secs_f64(until_full.min(longest.as_secs_f64())).max(SHORTEST_LOOK);
+        let _ = tokio::time::timeout(pause, self.quota_measured.notified()).await;
+    }
+
+    pub(crate) fn set_quota(&self, quota: Option<u64>) {
+        *self.quota.lock().unwrap_or_else(PoisonError::into_inner) = quota;
+        if quota.is_some() {
+            self.quota_measured.notify_waiters();
+        }
+    }
+
+    /// The most bytes of logged relations, and of WAL, that this cache cannot free.
+    pub(crate) fn retained(&self) -> (u64, u64) {
+        match self.limit() {
+            0 => (u64::MAX, u64::MAX),
+            _ => (
+                self.retained_pages.load(Ordering::Relaxed),
+                self.retained_wal.load(Ordering::Relaxed),
+            ),
+        }
+    }
+
+    /// Follows a client's reports of delayed requests.
+    pub(crate) async fn note_delays(self: Arc<Self>, mut delays: watch::Receiver<String>) {
+        while delays.changed().await.is_ok() {
+            *self.delayed.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        }
+    }
+
+    fn awaits_pageservers(&self) -> bool {
+        let delayed = *self.delayed.lock().unwrap_or_else(PoisonError::into_inner);
+        self.awaits_pageservers.load(Ordering::Relaxed)
+            || delayed.is_some_and(|at| at.elapsed() < DELAY_REPORTS)
     }
 
     fn wait_for(&self, what: Option<String>) {
@@ -168,6 +221,7 @@ pub(crate) struct Storage {
     pub(crate) region: Region,
     pub(crate) files: Arc<Files>,
     pub(crate) cache: Arc<LocalCache>,
+    pub(crate) limits: Limits,
     pub(crate) history: HistoryLease,
     pub(crate) start: StartPoint,
 }
@@ -222,7 +276,15 @@ impl Evictor {
                     complained = false;
                     report.send_replace(pass);
                     if pass.freed < AT_ONCE {
-                        let _ = tokio::time::timeout(self.cache.pause(), horizons.changed()).await;
+                        let longest = if pass.is_short() && pass.recent > 0 {
+                            OVERRUN_LOOK
+                        } else {
+                            LOOK
+                        };
+                        tokio::select! {
+                            () = self.cache.pause(longest) => {}
+                            _ = horizons.changed() => {}
+                        }
                     }
                 }
                 Err(error) => {
@@ -257,10 +319,6 @@ impl Evictor {
         cache
             .throttled_ms
             .store(backpressure.waited_ms(), Ordering::Relaxed);
-        // A replica's rounds wait for replay, which is its only writer.
-        if matches!(self.writer, PageWriter::Replay(_)) || cache.is_blocked.load(Ordering::Relaxed) {
-            return backpressure.set(Reserve::default(), false);
-        }
         let pinned = match pass.is_short() {
             true => space
                 .files
@@ -268,6 +326,14 @@ impl Evictor {
                 .saturating_sub(pass.freed + pass.recent + pass.unwritten),
             false => 0,
         };
+        let is_blocked = cache.is_blocked.load(Ordering::Relaxed);
+        let retained = pinned.saturating_sub(space.files.stay) + if is_blocked { pass.recent } else { 0 };
+        cache.retained_pages.store(retained, Ordering::Relaxed);
+        // A replica's rounds wait for replay, which is its only writer.
+        if matches!(self.writer, PageWriter::Replay(_)) || is_blocked {
+            return backpressure.set(Reserve::default(), false);
+        }
+        backpressure.set_awaits_pageservers(cache.awaits_pageservers());
         let reserve = space.reserve(pinned, cache.removable_wal.load(Ordering::Relaxed));
         backpressure.set(reserve, space.is_overfull(pass.recent));
     }

@@ -4,6 +4,7 @@
 //! Doc comments on handlers and types are the text of the OpenAPI document.
 
 mod access;
+mod accounting;
 mod activity;
 mod agents;
 mod branches;
@@ -17,6 +18,7 @@ mod guard;
 mod history;
 mod inspect;
 mod lake;
+mod limits;
 mod look_back;
 mod operations;
 mod pages;
@@ -50,12 +52,15 @@ use utoipa_axum::router::OpenApiRouter;
 use crate::controller::Controller;
 use crate::query::running::Running;
 pub use crate::wire::endpoints::options::EndpointOptions;
+pub use accounting::{BranchUsage, Retainer, TenantUsage, UsageFigures};
 pub use agents::AgentLoad;
 pub use branches::Branch;
 pub use endpoints::Endpoint;
 pub use followers::view::{Follower, FollowerFinding, FollowerResult};
 pub use history::HistoryEvent;
 pub use lake::view::{CreatedLakeJob, LakeJob, LakeTable};
+pub use limits::TenantLimits;
+pub(crate) use limits::limit_name;
 pub use platforms::{PlatformAdoption, Platforms};
 use problem::Problem;
 use rules::Rules;
@@ -124,6 +129,7 @@ fn all_routes() -> impl Iterator<Item = rules::Route> {
         agents::routes(),
         platforms::routes(),
         tenants::routes(),
+        limits::routes(),
         encryption::routes(),
         branches::routes(),
         history::routes(),
@@ -138,6 +144,7 @@ fn all_routes() -> impl Iterator<Item = rules::Route> {
         queries::routes(),
         wal::routes(),
         storage::routes(),
+        accounting::routes(),
         pages::routes(),
         settings::routes(),
         operations::routes(),

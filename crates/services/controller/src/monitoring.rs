@@ -58,6 +58,8 @@ pub fn sample(controller: &Arc<Controller>, samples: &mut Samples) {
         samples.add("lakebed_cluster_backup_timestamp_seconds", &[], at.round());
     }
     sample_followers(controller, samples);
+    sample_limits(controller, samples);
+    crate::accounting::metrics::sample(controller, samples);
     let state = controller.raft.state();
     sample_lake(controller, &state, samples);
     let conditions = controller.conditions(&state);
@@ -92,6 +94,25 @@ pub fn sample(controller: &Arc<Controller>, samples: &mut Samples) {
             &[("tenant", name), ("tenant_id", &id)],
             count as f64,
         );
+    }
+}
+
+fn sample_limits(controller: &Controller, samples: &mut Samples) {
+    use lakebed_controller_core::limits::{describe, limited, ratio};
+    const MAX_SERIES: usize = 1000;
+    let tenants: Vec<_> = crate::followers::decide(controller, |core, state, tables| {
+        let ids = limited(core, state, tables).into_iter();
+        ids.map(|id| describe(core, state, tables, id)).collect()
+    });
+    let uses = tenants
+        .iter()
+        .flat_map(|of| of.uses.iter().map(|it| (of.tenant.as_str(), it)));
+    let mut uses: Vec<_> = uses.collect();
+    uses.sort_by(|a, b| ratio(b.1).total_cmp(&ratio(a.1)));
+    for (tenant, it) in uses.into_iter().take(MAX_SERIES) {
+        let limit = crate::http::limit_name(it.kind());
+        let labels = [("tenant", tenant), ("limit", &limit), ("endpoint", &it.endpoint)];
+        samples.add("lakebed_limit_usage_ratio", &labels, ratio(it));
     }
 }
 

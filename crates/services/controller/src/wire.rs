@@ -212,6 +212,9 @@ pub fn address(text: &str) -> Result<String, Status> {
 pub fn rejected(rejection: &Rejection) -> Status {
     let text = rejection.to_string();
     match rejection.kind() {
+        _ if *rejection == lakebed_placement::limits::TOO_MANY_BRANCHES => Status::failed_precondition(text),
+        // To agents and gateways, a failed precondition means that the endpoint has moved.
+        _ if *rejection == lakebed_placement::limits::TOO_MANY_COMPUTES => Status::resource_exhausted(text),
         RejectionKind::NotFound => Status::not_found(text),
         RejectionKind::AlreadyExists => Status::already_exists(text),
         RejectionKind::Precondition => Status::failed_precondition(text),

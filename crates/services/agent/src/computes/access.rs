@@ -100,11 +100,12 @@ impl Access {
         Ok(Pinned(file))
     }
 
-    /// Requests a path of the admin service, which is at `address` unless the compute is isolated.
-    pub(super) async fn admin_get(
+    /// Requests a path of the admin service, which is at `address` unless the compute is isolated. With a body, it is a `PUT`.
+    pub async fn admin_request(
         &self,
         address: &str,
         path: &str,
+        body: Option<serde_json::Value>,
         timeout: Duration,
     ) -> anyhow::Result<(reqwest::StatusCode, Vec<u8>)> {
         let client = reqwest::Client::builder()
@@ -120,7 +121,15 @@ impl Access {
             Some(socket) => (client.unix_socket(socket.path()), "localhost"),
             None => (client, address),
         };
-        let mut response = client.build()?.get(format!("http://{host}{path}")).send().await?;
+        let (client, url) = (client.build()?, format!("http://{host}{path}"));
+        let request = match body {
+            Some(body) => client
+                .put(url)
+                .header("content-type", "application/json")
+                .body(body.to_string()),
+            None => client.get(url),
+        };
+        let mut response = request.send().await?;
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await? {
             body.extend_from_slice(&chunk);

@@ -59,6 +59,15 @@ impl Agent {
             let target = Target::new(target.tenant(), &endpoint.branch);
             let slot = agent.slot(&endpoint.name);
             let _changing = slot.changing.lock().await;
+            // Its place within the tenant's limit on computes may have been released before the lock was taken.
+            if let Err(status) = agent
+                .controllers
+                .claim(&endpoint.name, &agent.info.name, true)
+                .await
+                && status.code() == Code::ResourceExhausted
+            {
+                return Err(status);
+            }
             let start = agent.computes.start(&target, Some(&endpoint), Some(wanted));
             let process = agent.start_with_passwords(&slot, &endpoint, start).await;
             super::platform::collect(&slot, &endpoint, &agent.computes.directory(&Key::of(&endpoint)));
@@ -91,8 +100,8 @@ impl Agent {
                 Ok(endpoint) => return Ok(Some(endpoint)),
                 Err(status) => status,
             };
-            needs_endpoint |=
-                status.code() == Code::DataLoss || Reason::of(&status) == Reason::BranchNotReady;
+            needs_endpoint |= matches!(status.code(), Code::DataLoss | Code::ResourceExhausted)
+                || Reason::of(&status) == Reason::BranchNotReady;
             if !needs_endpoint {
                 return Ok(None);
             }

@@ -133,10 +133,12 @@ impl Files {
     }
 
     /// Gives eviction time to catch up before fetched pages are written.
-    pub(super) async fn wait_for_room(&self) {
-        let backpressure = &self.slots.region.control().backpressure;
+    pub(super) async fn wait_for_room(&self, pages: usize) {
+        let control = self.slots.region.control();
+        let (backpressure, quota) = (&control.backpressure, &control.quotas.disk);
+        quota.add((pages * PAGE_SIZE) as u64);
         for _ in 0..MAX_PAUSES {
-            if !backpressure.must_pause(Consumer::Fetch, || free_bytes(&self.data)) {
+            if !backpressure.must_pause(Consumer::Fetch, || free_bytes(&self.data).min(quota.free())) {
                 return;
             }
             tokio::time::sleep(PAUSE).await;

@@ -22,6 +22,7 @@ mod save;
 pub mod server;
 mod slots;
 mod table;
+pub(crate) mod untouched;
 mod warm;
 
 use std::collections::{HashMap, HashSet};
@@ -462,7 +463,7 @@ impl Files {
                 *page = self.corrected(rel, block, std::mem::take(page)).await?;
             }
         }
-        self.wait_for_room().await;
+        self.wait_for_room(pages.len()).await;
         Ok(pages)
     }
 

@@ -31,6 +31,7 @@ use super::running::{Ended, Running};
 use crate::config::ComputeConfig;
 use crate::configuration::settings::Settings;
 use crate::files::{Files, server};
+use crate::limits::{self, Limits};
 use crate::local_cache::start_point::StartPoint;
 use crate::local_cache::{Evictor, LocalCache, PageWriter, Storage};
 use crate::old_wal::OldWal;
@@ -170,7 +171,9 @@ impl Instance {
         start: StartKind,
     ) -> anyhow::Result<Storage> {
         let config = &self.config;
+        let cache = Arc::new(LocalCache::new(config));
         for delays in [backup.pages.delays(), backup.catalogue.delays()] {
+            self.spawn(cache.clone().note_delays(delays.clone()));
             self.spawn(super::delay_log::run(delays, config.log_path()));
         }
         let files = Files::new(
@@ -188,7 +191,8 @@ impl Instance {
         Ok(Storage {
             region: self.region(),
             files,
-            cache: Arc::new(LocalCache::new(config)),
+            cache,
+            limits: Limits::new(self.region()),
             history: backup.history,
             start: backup.start,
         })
@@ -232,7 +236,7 @@ impl Instance {
         self.directory.keep();
     }
 
-    /// Starts log rotation, eviction, the tuning of read-ahead, and prewarming.
+    /// Starts log rotation, eviction, the limits, the tuning of read-ahead, and prewarming.
     pub(crate) fn start_maintenance(&self, storage: &Storage, writer: PageWriter) -> Prewarm {
         tokio::spawn(log_files::bound(self.config.dir.clone(), self.stop.clone()));
         let evictor = Evictor {
@@ -243,6 +247,7 @@ impl Instance {
             writer,
         };
         tokio::spawn(evictor.run_from(Some(storage.start.clone()), self.stop.clone()));
+        self.spawn(limits::run(storage.clone(), self.config.data_dir()));
         let miss_cost = crate::miss_cost::publish(storage.clone());
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(miss_cost));
         Prewarm::start(&self.config, self.branch.version, storage, &self.stop)

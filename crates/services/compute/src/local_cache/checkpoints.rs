@@ -14,7 +14,7 @@ use tokio::task::spawn_blocking;
 
 use super::session::Session;
 use super::space::needs_checkpoint;
-use super::{LocalCache, REST};
+use super::{LOOK, LocalCache, REST};
 use crate::files::evict::Pass;
 
 /// A segment that Postgres has created ahead of use is sparse, and takes no more than this.
@@ -64,7 +64,7 @@ pub(super) async fn run(
 
 /// After a pause, returns the current segment and the size of the finished ones from `first` on.
 async fn measure(cache: &LocalCache, first: &OsStr) -> (OsString, u64) {
-    tokio::time::sleep(cache.pause()).await;
+    cache.pause(LOOK).await;
     let pg_wal = cache.data.join("pg_wal");
     let mut segments = spawn_blocking(move || segments(&pg_wal))
         .await
@@ -72,6 +72,9 @@ async fn measure(cache: &LocalCache, first: &OsStr) -> (OsString, u64) {
     let (current, _) = segments.pop_last().unwrap_or_default();
     let removable: u64 = segments.split_off(first).values().sum();
     cache.removable_wal.store(removable, Ordering::Relaxed);
+    cache
+        .retained_wal
+        .store(segments.values().sum(), Ordering::Relaxed);
     (current, removable)
 }
 

@@ -84,6 +84,7 @@ impl<'a> Rounds<'a> {
         let period = (self.evictor.history.duration() * PERIOD_LEASES).max(REST);
         let (mut periodic, mut replayed) = (tokio::time::Instant::now() + period, self.replayed());
         loop {
+            cache.awaits_pageservers.store(false, Ordering::Relaxed);
             tokio::select! {
                 changed = self.passes.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep_until(periodic) => {
@@ -248,6 +249,10 @@ impl<'a> Rounds<'a> {
         let oldest = postgres.oldest().await?;
         let (end, _) = postgres.mark().await?;
         drop(postgres);
+        self.evictor
+            .cache
+            .awaits_pageservers
+            .store(true, Ordering::Relaxed);
         let mut wait = self.wait(format!("pageservers to ingest WAL up to {end}"));
         while pace.taken_in() < end {
             wait.a_moment().await;

@@ -14,8 +14,8 @@ use crate::files::names::database_of;
 #[derive(Clone, Debug)]
 pub(crate) struct StartPoint {
     catalogue: CatalogueClient,
-    /// Tablespace and database of every relation at the start.
-    databases: Vec<(u32, u32)>,
+    /// Where there may be relations at the start.
+    pub(crate) directories: Vec<String>,
 }
 
 impl StartPoint {
@@ -34,20 +34,23 @@ impl StartPoint {
         };
         let mut parents = below(below(vec!["pg_tblspc".to_owned()])?)?;
         parents.push("base".to_owned());
-        let paths = below(parents)?;
-        let databases = paths
-            .iter()
-            .map(String::as_str)
-            .chain(["global"])
-            .filter_map(database_of)
-            .collect();
-        Ok(StartPoint { catalogue, databases })
+        let mut directories = below(parents)?;
+        directories.push("global".to_owned());
+        Ok(StartPoint {
+            catalogue,
+            directories,
+        })
     }
 
     /// Gives up `lease`. Pages must be read at a later LSN already.
     pub(super) async fn leave(&self, lease: &HistoryLease) -> anyhow::Result<()> {
+        let databases: Vec<_> = self
+            .directories
+            .iter()
+            .filter_map(|path| database_of(path))
+            .collect();
         self.catalogue
-            .load_all(&self.databases)
+            .load_all(&databases)
             .await
             .context("listing the relations")?;
         lease.release().await;

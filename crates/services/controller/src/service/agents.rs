@@ -128,6 +128,7 @@ pub async fn claim_endpoint(
     });
     let (info, timeline, members) = found.await?;
     super::uses::admit(controller, info.timeline.as_ref()).await?;
+    super::limits::admit(controller, &info.name).await?;
     let Some(members) = members else { return Ok(info) };
     // Ends the leader's own maintenance, whose proposer would look like a compute.
     yield_to_compute(controller, timeline);

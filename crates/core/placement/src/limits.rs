@@ -1,0 +1,259 @@
+//! The limits of tenants. The log enforces those on counts, so concurrent requests and successive leaders cannot exceed them.
+//!
+//! An endpoint needs a [`Permit`] to start if its tenant limits computes. The permit stays with the endpoint when that moves.
+//! Every start renews it, which voids a release that was decided before the start.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use lakebed_types::{TenantId, TimelineId};
+use serde::{Deserialize, Serialize};
+
+use crate::endpoint::EndpointName;
+use crate::entry::{LogEntry, UpgradeStep};
+use crate::operation::{Kind, Operation, Operations, Phase};
+use crate::{Change, Command, Outcome, Rejection, State, Tenant};
+
+/// Refuses a further branch.
+pub const TOO_MANY_BRANCHES: Rejection = Rejection::Invalid(
+    "the tenant has reached its limit on branches; delete one, or raise the limit with `lakebed tenant limits TENANT --branches N`",
+);
+/// Refuses a further compute.
+pub const TOO_MANY_COMPUTES: Rejection = Rejection::Invalid(
+    "the tenant has reached its limit on running computes; suspend an endpoint, or raise the limit with `lakebed tenant limits \
+     TENANT --computes N`",
+);
+
+/// The limits of one tenant. 0 is no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Limits {
+    /// On the relations of each branch. Its compute enforces this one.
+    pub database_bytes: u64,
+    /// See [`count_branches`].
+    pub branches: u64,
+    /// On endpoints that run.
+    pub computes: u64,
+}
+
+/// Counts an endpoint as running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Permit {
+    /// The state's revision at the last start.
+    pub revision: u64,
+    /// The endpoint's generation then.
+    pub generation: u64,
+}
+
+/// A change of one tenant's row.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum LimitChange {
+    /// Changes the [`Limits`] that are given. What exceeds a new limit stays.
+    Set {
+        /// See [`Limits`].
+        database_bytes: Option<u64>,
+        /// See [`Limits`].
+        branches: Option<u64>,
+        /// See [`Limits`].
+        computes: Option<u64>,
+        /// The endpoints that get a permit if computes had no limit.
+        running: Vec<EndpointName>,
+    },
+    /// Grants or renews a permit for a start.
+    Admit(EndpointName),
+    /// Grants a permit, even above the limit, to an endpoint that already runs.
+    Count(EndpointName),
+    /// Takes back this permit of an endpoint that was found stopped in this generation.
+    Release(EndpointName, Permit, u64),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Row {
+    limits: Limits,
+    permits: BTreeMap<EndpointName, Permit>,
+}
+
+/// A row for each tenant that has a limit, with at most one permit for each endpoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TenantLimits(BTreeMap<TenantId, Row>);
+
+/// The branches that count: all that are neither deleted nor snapshots.
+pub fn count_branches(state: &State, tenant: &Tenant) -> u64 {
+    let timelines = tenant.branches.values();
+    timelines.filter(|id| state.snapshot(**id).is_none()).count() as u64
+}
+
+/// The endpoints of a tenant's branches, with their timelines and generations.
+pub fn endpoints_of(tenant: &Tenant) -> impl Iterator<Item = (&EndpointName, TimelineId, u64)> {
+    let live = tenant.branches.values().filter(|_| tenant.purge_unix_micros.is_none());
+    live.filter_map(|id| tenant.timelines.get_key_value(id)).flat_map(|(id, timeline)| {
+        let endpoints = timeline.endpoints.iter();
+        endpoints.map(move |(name, endpoint)| (name, *id, endpoint.generation))
+    })
+}
+
+/// A follower's promotion is rehearsed on a child that expires.
+fn rehearses(operation: &Operation, parent: Option<TimelineId>, expiry: Option<i64>) -> bool {
+    operation.kind.follow().is_some()
+        && operation.phase == Phase::Rehearsing
+        && parent == Some(operation.branch.timeline)
+        && expiry.is_some()
+}
+
+/// Whether an operation may have to start the endpoint. That of a handover has a permit if it was running.
+fn is_needed(operations: &Operations, tenant: &Tenant, id: TimelineId, name: &EndpointName) -> bool {
+    let timeline = tenant.timelines.get(&id).filter(|found| found.primary() == Some(name));
+    timeline.is_some_and(|timeline| {
+        operations.running().any(|operation| {
+            operation.concerns(id) && !matches!(operation.kind, Kind::Handover(_))
+                || rehearses(operation, timeline.parent, timeline.expires_unix_micros)
+        })
+    })
+}
+
+/// The tenant to which a user's command adds a branch. A restore or reset is never refused for its previous state.
+fn adds_branch(state: &State, operations: &Operations, command: &Command) -> Option<TenantId> {
+    match command {
+        Command::Change(Change::Tagged { tag, command }) => {
+            let id = adds_branch(state, operations, command)?;
+            state.tenants.get(&id)?.requested(&tag.id).is_none().then_some(id)
+        }
+        Command::CreateBranch { tenant, name, parent, expires_unix_micros, .. } => {
+            let is_rehearsal = operations.running().any(|it| rehearses(it, Some(*parent), *expires_unix_micros));
+            (!is_rehearsal && !state.tenants.get(tenant)?.branches.contains_key(name)).then_some(*tenant)
+        }
+        Command::Change(Change::UndeleteBranch { tenant, timeline, .. }) => {
+            state.snapshot(*timeline).is_none().then_some(*tenant)
+        }
+        _ => None,
+    }
+}
+
+impl TenantLimits {
+    /// The limits of a tenant.
+    pub fn of(&self, tenant: TenantId) -> Limits {
+        self.0.get(&tenant).map(|row| row.limits).unwrap_or_default()
+    }
+
+    /// The tenants that have a limit.
+    pub fn tenants(&self) -> impl Iterator<Item = TenantId> {
+        self.0.keys().copied()
+    }
+
+    /// The permits of a tenant that limits computes.
+    pub fn permits_of(&self, tenant: TenantId) -> Option<&BTreeMap<EndpointName, Permit>> {
+        let row = self.0.get(&tenant).filter(|row| row.limits.computes > 0);
+        row.map(|row| &row.permits)
+    }
+
+    /// Whether [`LimitChange::Admit`] would be accepted.
+    pub fn admits(&self, state: &State, operations: &Operations, id: TenantId, name: &EndpointName) -> bool {
+        let (Some(permits), Some(tenant)) = (self.permits_of(id), state.tenants.get(&id)) else {
+            return true;
+        };
+        permits.contains_key(name)
+            || (permits.len() as u64) < self.of(id).computes
+            || endpoints_of(tenant).any(|(own, timeline, _)| own == name && is_needed(operations, tenant, timeline, name))
+    }
+
+    /// Refuses an entry that would exceed the limit on branches.
+    pub(crate) fn permits(&self, state: &State, operations: &Operations, entry: &LogEntry) -> Result<(), Rejection> {
+        let growing = match entry {
+            _ if self.0.is_empty() => None,
+            LogEntry::Command(stamped) => adds_branch(state, operations, &stamped.command),
+            LogEntry::Upgrade { tenant, step: UpgradeStep::Begin { parent, .. }, .. } => {
+                let is_switched = operations.running().any(|operation| operation.seals(*parent));
+                (!is_switched).then_some(*tenant)
+            }
+            _ => None,
+        };
+        let is_full = |id: TenantId| {
+            let (limit, tenant) = (self.of(id).branches, state.tenants.get(&id));
+            limit > 0 && tenant.is_some_and(|tenant| count_branches(state, tenant) >= limit)
+        };
+        match growing.is_some_and(is_full) {
+            true => Err(TOO_MANY_BRANCHES),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn apply(
+        &mut self,
+        state: &State,
+        operations: &Operations,
+        id: TenantId,
+        change: LimitChange,
+    ) -> Result<Outcome, Rejection> {
+        let tenant = state.tenants.get(&id).ok_or_else(|| Rejection::NoTenant(id.to_string()))?;
+        let revision = state.version().map_or(0, |version| version.revision);
+        let find = |name: &EndpointName| {
+            let found = endpoints_of(tenant).find(|(own, ..)| *own == name);
+            let found = found.map(|(_, timeline, generation)| (timeline, Permit { revision, generation }));
+            found.ok_or_else(|| Rejection::NoEndpoint(name.clone()))
+        };
+        let before = self.0.get(&id).cloned().unwrap_or_default();
+        let mut row = before.clone();
+        match change {
+            LimitChange::Set { database_bytes, branches, computes, running } => {
+                row.limits = Limits {
+                    database_bytes: database_bytes.unwrap_or(row.limits.database_bytes),
+                    branches: branches.unwrap_or(row.limits.branches),
+                    computes: computes.unwrap_or(row.limits.computes),
+                };
+                if before.limits.computes == 0 {
+                    let counted = running.iter().filter_map(|name| Some((name.clone(), find(name).ok()?.1)));
+                    row.permits = counted.collect();
+                }
+            }
+            LimitChange::Admit(name) if !self.admits(state, operations, id, &name) => {
+                return Err(TOO_MANY_COMPUTES);
+            }
+            LimitChange::Admit(name) | LimitChange::Count(name) => {
+                let (_, permit) = find(&name)?;
+                row.permits.insert(name, permit);
+            }
+            LimitChange::Release(name, permit, generation) => {
+                let (timeline, now) = find(&name)?;
+                let is_paused = operations.running().any(|operation| operation.concerns(timeline));
+                if row.permits.get(&name) == Some(&permit) && now.generation == generation && !is_paused {
+                    row.permits.remove(&name);
+                }
+            }
+        }
+        if row.limits.computes == 0 {
+            row.permits.clear();
+        }
+        if row == before {
+            return Ok(Outcome::Unchanged);
+        }
+        match row == Row::default() {
+            true => self.0.remove(&id),
+            false => self.0.insert(id, row),
+        };
+        Ok(Outcome::Applied)
+    }
+
+    pub(crate) fn settle(&mut self, state: &State) {
+        self.0.retain(|id, row| {
+            let Some(tenant) = state.tenants.get(id) else {
+                return false;
+            };
+            if !row.permits.is_empty() {
+                let names: BTreeSet<_> = endpoints_of(tenant).map(|(name, ..)| name).collect();
+                row.permits.retain(|name, _| names.contains(name));
+            }
+            true
+        });
+    }
+
+    /// The computes that have survived are counted again.
+    pub(crate) fn recovered(&mut self) {
+        self.0.values_mut().for_each(|row| row.permits.clear());
+    }
+
+    pub(crate) fn absorb(&mut self, other: TenantLimits) {
+        self.0.extend(other.0);
+    }
+}

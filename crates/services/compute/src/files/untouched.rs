@@ -1,0 +1,49 @@
+//! The relation files that only the tier has. With the local files, they give the size of the database.
+
+use std::collections::HashMap;
+use std::sync::PoisonError;
+
+use lakebed_shim_abi::file_table::FileState;
+use lakebed_types::{ForkNumber, PAGE_SIZE};
+
+use super::names::{database_of, possible_files, segment_blocks};
+use super::{FileError, Files, PathState};
+
+/// Their sizes in bytes, by path.
+pub(crate) type Untouched = HashMap<String, u64>;
+
+/// The files that these directories had at the start. It takes one request for each.
+pub(crate) async fn list(files: &Files, directories: &[String]) -> Result<Untouched, FileError> {
+    let mut sizes = Untouched::new();
+    for directory in directories {
+        let Some((tablespace, database)) = database_of(directory) else {
+            continue;
+        };
+        for (rel, listed) in files.relations(directory, tablespace, database).await? {
+            let blocks = match rel.fork {
+                // Its exact size can take a page read.
+                ForkNumber::Fsm => Some(listed),
+                _ => files.source(rel).await?.1,
+            };
+            let segments = (0..).map_while(|segment| segment_blocks(blocks, segment));
+            let bytes = segments.map(|blocks| u64::from(blocks) * PAGE_SIZE as u64);
+            sizes.extend(possible_files(directory, rel, listed).into_iter().zip(bytes));
+        }
+    }
+    Ok(sizes)
+}
+
+/// Removes those that have been opened or unlinked.
+pub(crate) fn update(files: &Files, sizes: &mut Untouched) {
+    sizes.retain(|path, _| {
+        let shared = files.table.find(path).map(|file| file.state());
+        let own = files
+            .paths
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(path)
+            .cloned();
+        !matches!(shared, Some(FileState::Present(_) | FileState::Missing))
+            && own.is_none_or(|state| matches!(state.try_lock().as_deref(), Ok(PathState::Unknown) | Err(_)))
+    });
+}

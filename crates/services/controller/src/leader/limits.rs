@@ -1,0 +1,114 @@
+//! Asks agents about the computes that have [limits](lakebed_controller_core::limits).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use lakebed_controller_core::limits::{self, Doubt};
+use lakebed_placement::replicated::TableChange;
+use lakebed_proto::v1;
+use lakebed_proto::v1::compute_limits_client::ComputeLimitsClient;
+use lakebed_types::TenantId;
+use tonic::Code;
+
+use crate::controller::Controller;
+use crate::followers::decide;
+use crate::nodes::NodeError;
+use crate::service::{AgentCalls, Log};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Less than an agent waits for its claim.
+const TIMEOUT: Duration = Duration::from_secs(1);
+const CONCURRENT_CALLS: usize = 32;
+
+/// Runs while this member manages the cluster.
+pub(crate) async fn run(controller: Arc<Controller>) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        if !Log::of(&controller).has_tables() {
+            continue;
+        }
+        let (doubts, agents) = decide(&controller, |core, state, tables| {
+            let doubts = tables
+                .limits()
+                .tenants()
+                .flat_map(|id| limits::doubts(core, state, tables, id, false));
+            let agents = core
+                .agents
+                .list()
+                .into_iter()
+                .filter(|agent| agent.alive && agent.running > 0);
+            (doubts.collect(), agents.map(|agent| agent.address).collect())
+        });
+        let uses = ask_all(&controller, doubts, agents, false).await;
+        controller.decide(|core, state| limits::record(core, state, uses));
+    }
+}
+
+/// Releases the permits of a tenant's computes that have stopped, for a start that is waiting.
+pub(crate) async fn settle(controller: &Controller, tenant: TenantId) {
+    let doubts = decide(controller, |core, state, tables| {
+        limits::doubts(core, state, tables, tenant, true)
+    });
+    ask_all(controller, doubts, Vec::new(), true).await;
+}
+
+/// Makes one call to each agent that has a doubt or is among `agents`.
+async fn ask_all(
+    controller: &Controller,
+    doubts: Vec<Doubt>,
+    agents: Vec<String>,
+    is_waiting: bool,
+) -> Vec<v1::LimitUse> {
+    let mut by_agent: BTreeMap<_, _> = agents
+        .into_iter()
+        .map(|agent| (Some(agent), Vec::new()))
+        .collect();
+    for doubt in doubts {
+        by_agent.entry(doubt.agent.clone()).or_default().push(doubt);
+    }
+    let calls =
+        futures::stream::iter(by_agent).map(|(agent, doubts)| ask(controller, agent, doubts, is_waiting));
+    calls.buffer_unordered(CONCURRENT_CALLS).concat().await
+}
+
+/// Proposes what the agent confirms, and returns the usage of its computes.
+async fn ask(
+    controller: &Controller,
+    agent: Option<String>,
+    mut doubts: Vec<Doubt>,
+    is_waiting: bool,
+) -> Vec<v1::LimitUse> {
+    let mut uses = Vec::new();
+    if let Some(address) = agent {
+        let mut request = v1::InspectLimitsRequest::default();
+        request.endpoints = doubts.iter().map(|doubt| doubt.endpoint.clone()).collect();
+        let call = async |channel| ComputeLimitsClient::new(channel).inspect_limits(request).await;
+        match AgentCalls::of(controller)
+            .connections()
+            .call(&address, TIMEOUT, call)
+            .await
+        {
+            Ok(response) => {
+                doubts.retain(|doubt| doubt.is_confirmed_by(&response));
+                uses = response.uses;
+            }
+            // The heartbeats of an earlier release must suffice.
+            Err(NodeError::Answered { status, .. })
+                if status.code() == Code::Unimplemented && !is_waiting => {}
+            Err(_) => doubts.clear(),
+        }
+    }
+    for doubt in doubts {
+        let change = TableChange::Limits(doubt.tenant, doubt.change);
+        if let Err(status) = Log::of(controller).propose_table(change).await {
+            tracing::debug!(
+                endpoint = doubt.endpoint,
+                error = status.message(),
+                "cannot change a permit"
+            );
+        }
+    }
+    uses
+}

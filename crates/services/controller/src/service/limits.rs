@@ -1,0 +1,95 @@
+//! The limits of tenants.
+
+use lakebed_auth::Principal;
+use lakebed_controller_core::limits;
+use lakebed_placement::limits::{LimitChange, TOO_MANY_COMPUTES};
+use lakebed_placement::replicated::TableChange;
+use lakebed_proto::v1;
+use tonic::Status;
+
+use super::{Log, Result, lists};
+use crate::controller::Controller;
+use crate::followers::decide;
+use crate::leader::limits::settle;
+use crate::wire;
+
+const PAGE_SIZE: u32 = 1000;
+/// A smaller limit is probably a number that lacks its unit.
+const MIN_DATABASE_BYTES: u64 = 1 << 20;
+
+pub async fn list_limits(
+    controller: &Controller,
+    reader: &Principal,
+    request: v1::ListLimitsRequest,
+) -> Result<v1::LimitList> {
+    controller.read_barrier().await?;
+    decide(controller, |core, state, tables| {
+        let tenants = match request.tenant.as_str() {
+            "" => limits::limited(core, state, tables),
+            name => [wire::tenant(state, name)?.0].into(),
+        };
+        let visible = tenants.into_iter().filter(|id| reader.sees(Some(*id)));
+        let (items, mut list) = (
+            visible.map(|id| (id.to_string(), id)).collect(),
+            v1::LimitList::default(),
+        );
+        (list.tenants, list.next_page_token) = lists::page(items, PAGE_SIZE, &request.page_token, |id| {
+            limits::describe(core, state, tables, id)
+        });
+        Ok(list)
+    })
+}
+
+pub async fn set_limits(
+    controller: &Controller,
+    request: v1::SetLimitsRequest,
+) -> Result<v1::LimitsOfTenant> {
+    let checked = |limit: Option<v1::NewLimit>, least: u64, rule: &str| match limit.map(|limit| limit.value) {
+        Some(Some(value)) if value < least => {
+            Err(Status::invalid_argument(format!("the limit on {rule}, or none")))
+        }
+        value => Ok(value.map(Option::unwrap_or_default)),
+    };
+    let log = Log::of(controller);
+    let tenant = log.tenant_id(&request.tenant).await?;
+    let change = LimitChange::Set {
+        database_bytes: checked(
+            request.database_bytes,
+            MIN_DATABASE_BYTES,
+            "database size must be at least 1MiB",
+        )?,
+        branches: checked(request.branches, 1, "branches must be at least 1")?,
+        computes: checked(request.computes, 1, "computes must be at least 1")?,
+        running: controller.decide(|core, state| limits::running(core, state, tenant)),
+    };
+    log.commit_table(TableChange::Limits(tenant, change)).await?;
+    Ok(decide(controller, |core, state, tables| {
+        limits::describe(core, state, tables, tenant)
+    }))
+}
+
+/// Gets an endpoint its permit for a start, if its tenant limits computes.
+pub async fn admit(controller: &Controller, endpoint: &str) -> Result<()> {
+    let limited = decide(controller, |core, state, tables| {
+        let found = core.index.find(state, endpoint)?;
+        let permits = tables.limits().permits_of(found.tenant.0);
+        Ok::<_, Status>(permits.map(|_| (found.tenant.0, found.name.clone())))
+    });
+    let Some((tenant, name)) = limited? else {
+        return Ok(());
+    };
+    // The log decides. This only keeps repeated refusals out of it.
+    let has_room = || {
+        decide(controller, |_, state, tables| {
+            tables.limits().admits(state, tables.operations(), tenant, &name)
+        })
+    };
+    if !has_room() {
+        settle(controller, tenant).await;
+        if !has_room() {
+            return Err(wire::rejected(&TOO_MANY_COMPUTES));
+        }
+    }
+    let change = TableChange::Limits(tenant, LimitChange::Admit(name));
+    Log::of(controller).propose_table(change).await.map(drop)
+}
