@@ -54,8 +54,10 @@ pub(super) fn estimate(tally: &Tally) -> Vec<v1::Retainer> {
     }
     // So far, a timeline's share is only that of its parent's history.
     let purges: Vec<_> = branches
-        .keys()
-        .map(|id| (Holder::Timeline(*id), estimate.purge(*id)))
+        .iter()
+        // A live root has the tenant's data, not old data.
+        .filter(|(_, branch)| branch.kind != Kind::Branch || branch.parent.is_some())
+        .map(|(id, _)| (Holder::Timeline(*id), estimate.purge(*id)))
         .collect();
     estimate.shares.extend(purges);
     for (kind, bytes) in [
@@ -142,17 +144,13 @@ impl<'a> Estimate<'a> {
                 .map(|(_, bytes)| *bytes as f64)
                 .sum::<f64>()
         };
+        let freed = |bytes: f64, lsn| (bytes - after(lsn).max(stored.last_wal as f64)).max(0.0);
         for (lsn, holder) in holders {
-            let retained = after(lsn);
-            self.add(
-                holder,
-                Share {
-                    retained,
-                    exclusive: retained - after(lsn.max(second)),
-                },
-            );
+            let (retained, exclusive) = (after(lsn), freed(after(lsn), second));
+            self.add(holder, Share { retained, exclusive });
         }
-        self.add(Holder::Tenant("wal_archive"), Share::sole(stored.expired_wal));
+        let (retained, exclusive) = (stored.expired_wal as f64, freed(stored.bytes.wal as f64, 0));
+        self.add(Holder::Tenant("wal_archive"), Share { retained, exclusive });
     }
 
     /// The page versions of a timeline that a trim at `lsn` removes.

@@ -53,6 +53,8 @@ pub(super) struct Stored {
     pub wal: BTreeMap<u64, u64>,
     /// Archived WAL before all of those.
     pub expired_wal: u64,
+    /// The newest whole segment and what follows it, which never expire.
+    pub last_wal: u64,
 }
 
 pub(super) struct Tally {
@@ -148,7 +150,10 @@ impl Tally {
         let class = match object.path.split_once("/timelines/") {
             None if epoch != branch.wal_epoch => return None,
             None => {
-                let end = WalObject::parse(&object.path).map_or(0, |wal| wal.end.0);
+                let (end, is_whole) =
+                    WalObject::parse(&object.path).map_or((0, false), |wal| (wal.end.0, wal.whole));
+                // A listing is in the order of LSNs.
+                stored.last_wal = object.bytes + if is_whole { 0 } else { stored.last_wal };
                 let needed = stored.wal.range_mut(..end).next_back();
                 *needed.map_or(&mut stored.expired_wal, |(_, bytes)| bytes) += object.bytes;
                 WAL

@@ -160,7 +160,7 @@ fn every_object_has_one_class_and_an_unknown_one_is_not_zero() {
     assert_eq!(sizes(total), [3023, 1515, 1000, 4, 504].map(Some));
     assert_eq!(sizes(branches[&id(1)]), [96, 0, 0, 0, 96].map(Some));
     let freed = ["retention", "rewind", "leftovers", "recovery", "deleted"].map(|kind| share(&tally, kind).1);
-    assert_eq!(freed, [1004, 8, 144, 256, 96]);
+    assert_eq!(freed, [1000, 8, 144, 256, 96]);
 
     store(&mut tally, in_shard("1-2", 0, "layers/c"), 1);
     assert_eq!(

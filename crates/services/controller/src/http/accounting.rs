@@ -174,7 +174,7 @@ impl From<v1::Retainer> for Retainer {
                 "purged branches and old shards".to_owned(),
                 "run `lakebed scrub` if they stay",
             ),
-            kind => (format!("{kind} {name}"), "delete and purge it"),
+            kind => (format!("{kind} {name}"), "purge it, if it is not needed"),
         };
         Retainer {
             kind: it.kind,
