@@ -87,11 +87,15 @@ pub fn count_branches(state: &State, tenant: &Tenant) -> u64 {
 
 /// The endpoints of a tenant's branches, with their timelines and generations.
 pub fn endpoints_of(tenant: &Tenant) -> impl Iterator<Item = (&EndpointName, TimelineId, u64)> {
-    let live = tenant.branches.values().filter(|_| tenant.purge_unix_micros.is_none());
-    live.filter_map(|id| tenant.timelines.get_key_value(id)).flat_map(|(id, timeline)| {
-        let endpoints = timeline.endpoints.iter();
-        endpoints.map(move |(name, endpoint)| (name, *id, endpoint.generation))
-    })
+    let live = tenant
+        .branches
+        .values()
+        .filter(|_| tenant.purge_unix_micros.is_none());
+    live.filter_map(|id| tenant.timelines.get_key_value(id))
+        .flat_map(|(id, timeline)| {
+            let endpoints = timeline.endpoints.iter();
+            endpoints.map(move |(name, endpoint)| (name, *id, endpoint.generation))
+        })
 }
 
 /// A follower's promotion is rehearsed on a child that expires.
@@ -104,7 +108,10 @@ fn rehearses(operation: &Operation, parent: Option<TimelineId>, expiry: Option<i
 
 /// Whether an operation may have to start the endpoint. That of a handover has a permit if it was running.
 fn is_needed(operations: &Operations, tenant: &Tenant, id: TimelineId, name: &EndpointName) -> bool {
-    let timeline = tenant.timelines.get(&id).filter(|found| found.primary() == Some(name));
+    let timeline = tenant
+        .timelines
+        .get(&id)
+        .filter(|found| found.primary() == Some(name));
     timeline.is_some_and(|timeline| {
         operations.running().any(|operation| {
             operation.concerns(id) && !matches!(operation.kind, Kind::Handover(_))
@@ -120,8 +127,16 @@ fn adds_branch(state: &State, operations: &Operations, command: &Command) -> Opt
             let id = adds_branch(state, operations, command)?;
             state.tenants.get(&id)?.requested(&tag.id).is_none().then_some(id)
         }
-        Command::CreateBranch { tenant, name, parent, expires_unix_micros, .. } => {
-            let is_rehearsal = operations.running().any(|it| rehearses(it, Some(*parent), *expires_unix_micros));
+        Command::CreateBranch {
+            tenant,
+            name,
+            parent,
+            expires_unix_micros,
+            ..
+        } => {
+            let is_rehearsal = operations
+                .running()
+                .any(|it| rehearses(it, Some(*parent), *expires_unix_micros));
             (!is_rehearsal && !state.tenants.get(tenant)?.branches.contains_key(name)).then_some(*tenant)
         }
         Command::Change(Change::UndeleteBranch { tenant, timeline, .. }) => {
@@ -155,15 +170,25 @@ impl TenantLimits {
         };
         permits.contains_key(name)
             || (permits.len() as u64) < self.of(id).computes
-            || endpoints_of(tenant).any(|(own, timeline, _)| own == name && is_needed(operations, tenant, timeline, name))
+            || endpoints_of(tenant)
+                .any(|(own, timeline, _)| own == name && is_needed(operations, tenant, timeline, name))
     }
 
     /// Refuses an entry that would exceed the limit on branches.
-    pub(crate) fn permits(&self, state: &State, operations: &Operations, entry: &LogEntry) -> Result<(), Rejection> {
+    pub(crate) fn permits(
+        &self,
+        state: &State,
+        operations: &Operations,
+        entry: &LogEntry,
+    ) -> Result<(), Rejection> {
         let growing = match entry {
             _ if self.0.is_empty() => None,
             LogEntry::Command(stamped) => adds_branch(state, operations, &stamped.command),
-            LogEntry::Upgrade { tenant, step: UpgradeStep::Begin { parent, .. }, .. } => {
+            LogEntry::Upgrade {
+                tenant,
+                step: UpgradeStep::Begin { parent, .. },
+                ..
+            } => {
                 let is_switched = operations.running().any(|operation| operation.seals(*parent));
                 (!is_switched).then_some(*tenant)
             }
@@ -186,7 +211,10 @@ impl TenantLimits {
         id: TenantId,
         change: LimitChange,
     ) -> Result<Outcome, Rejection> {
-        let tenant = state.tenants.get(&id).ok_or_else(|| Rejection::NoTenant(id.to_string()))?;
+        let tenant = state
+            .tenants
+            .get(&id)
+            .ok_or_else(|| Rejection::NoTenant(id.to_string()))?;
         let revision = state.version().map_or(0, |version| version.revision);
         let find = |name: &EndpointName| {
             let found = endpoints_of(tenant).find(|(own, ..)| *own == name);
@@ -196,14 +224,21 @@ impl TenantLimits {
         let before = self.0.get(&id).cloned().unwrap_or_default();
         let mut row = before.clone();
         match change {
-            LimitChange::Set { database_bytes, branches, computes, running } => {
+            LimitChange::Set {
+                database_bytes,
+                branches,
+                computes,
+                running,
+            } => {
                 row.limits = Limits {
                     database_bytes: database_bytes.unwrap_or(row.limits.database_bytes),
                     branches: branches.unwrap_or(row.limits.branches),
                     computes: computes.unwrap_or(row.limits.computes),
                 };
                 if before.limits.computes == 0 {
-                    let counted = running.iter().filter_map(|name| Some((name.clone(), find(name).ok()?.1)));
+                    let counted = running
+                        .iter()
+                        .filter_map(|name| Some((name.clone(), find(name).ok()?.1)));
                     row.permits = counted.collect();
                 }
             }

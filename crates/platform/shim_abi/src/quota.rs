@@ -60,7 +60,8 @@ impl Quota {
 
     /// What the limit leaves.
     pub fn free(&self) -> u64 {
-        self.used().map_or(u64::MAX, |used| self.limit().saturating_sub(used))
+        self.used()
+            .map_or(u64::MAX, |used| self.limit().saturating_sub(used))
     }
 
     /// Counts growth.
