@@ -75,6 +75,41 @@ fn child(tier: &Deployment, tenant: &str) -> Client {
     Client::connect(&url(tier, &format!("{tenant}-dev")), NoTls).unwrap()
 }
 
+/// A renewal keeps the copy's connection string and its other branches, and has the source's latest sequences.
+fn renew_masked_copy(source: &Cluster, tier: &mut Deployment) {
+    tier.settings.lake = format!("pg_bin = '{}'", source.installation().bin_dir.display());
+    tier.up("l1");
+    let policy = tier.home().join("policy.toml");
+    std::fs::write(
+        &policy,
+        "[tables.public]\norders.columns = 'keep'\nlog.columns.line = 'hash'",
+    )
+    .unwrap();
+    let policy = format!("--policy={}", policy.display());
+    tier.run(&[
+        "lake",
+        "copy",
+        "staging",
+        "--branch=shop/main",
+        &policy,
+        "--every=24h",
+        "--wait",
+    ]);
+    let (main, mut dev, before) = (
+        url(tier, "staging-main"),
+        child(tier, "staging"),
+        source.sql(ROWS),
+    );
+    write(source, tier);
+    source.sql("select setval('tickets', 70)");
+    tier.run(&["lake", "refresh", "staging", "--wait"]);
+    let mut main = Client::connect(&main, NoTls).unwrap();
+    assert_eq!(value(&mut main, ROWS), source.sql(ROWS));
+    assert_eq!(value(&mut main, "select nextval('tickets')"), "71");
+    assert_eq!(value(&mut dev, ROWS), before);
+    tier.run(&["lake", "delete", "staging"]);
+}
+
 #[test]
 fn a_managed_service_is_branched_refreshed_and_left_with_a_way_back() {
     let settings = Settings {
@@ -127,21 +162,27 @@ fn a_managed_service_is_branched_refreshed_and_left_with_a_way_back() {
     assert_eq!(value(&mut dev, first), "(1003,3,0)");
     assert_eq!(source.sql(LEFTOVERS), "1|1");
 
+    renew_masked_copy(&source, &mut tier);
+
+    wait_until("a comparison", || {
+        show(&tier, "shop")["current_as_of"].is_string()
+    });
+    // The warning does not wait for the next periodic comparison.
     source.sql("alter table orders add note text default 'new'");
+    for verb in ["create", "reset"] {
+        let stale = tier.command(&["branch", verb, "shop/stale"]).output().unwrap();
+        let warning = String::from_utf8_lossy(&stale.stderr);
+        assert!(
+            warning.contains("may lack changes") && warning.contains("table public.orders"),
+            "{stale:?}"
+        );
+    }
     wait_until("the report", || {
         show(&tier, "shop")["problems"]
             .to_string()
             .contains("table public.orders")
     });
     tier.refuses(&["follow", "promote", "shop"], "table public.orders");
-    let stale = tier
-        .command(&["branch", "create", "shop/stale"])
-        .output()
-        .unwrap();
-    assert!(
-        String::from_utf8_lossy(&stale.stderr).contains("may lack changes"),
-        "{stale:?}"
-    );
     tier.run(&["follow", "refresh", "shop"]);
     write(&source, &tier);
     assert_eq!(
@@ -167,7 +208,7 @@ fn a_managed_service_is_branched_refreshed_and_left_with_a_way_back() {
             &mut main,
             "insert into orders default values returning (id, note)"
         ),
-        "(1005,new)"
+        "(1006,new)"
     );
     assert_eq!(source.sql(LEFTOVERS), "0|0");
 

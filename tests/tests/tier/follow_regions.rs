@@ -114,6 +114,15 @@ fn move_in_with_a_way_back(region: &Hosted) {
         follow(region, "show", &[])["awaits_source"] == true
     });
     stock.stop(Stop::Clean);
+    let first_session = || {
+        let slots = "select count(*) from pg_replication_slots having not pg_is_in_recovery()";
+        region.try_client(ENDPOINT).ok()?.query_one(slots, &[]).ok()
+    };
+    wait_until("the primary", || {
+        first_session()
+            .inspect(|row| assert_eq!(row.get::<_, i64>(0), 1, "a client precedes the way back"))
+            .is_some()
+    });
     wait_until("the promotion", || {
         follow(region, "show", &[])["phase"] == "promoted"
     });

@@ -1,9 +1,11 @@
 //! The first copy. Each database is dumped at the snapshot of its new slot, so its subscription continues exactly there.
 
 use std::path::Path;
-use std::sync::atomic::AtomicU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, ensure};
+use futures::future::BoxFuture;
 use postgres_protocol::escape::escape_literal;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -13,24 +15,32 @@ use crate::definitions::Definitions;
 use crate::destination::Destination;
 use crate::dump::Dump;
 use crate::finding::{Finding, Severity, list};
+use crate::ledger::Ledger;
+use crate::relay::Relay;
 use crate::source::Source;
 use crate::state::{Kind, SERVER, State};
 use crate::{relay, slots, views};
 
 const BEGIN: &str = "begin isolation level repeatable read read only";
 
+/// Succeeds if the feed's epoch was current at some moment after the call.
+pub type EpochCheck<'a> = &'a (dyn Fn() -> BoxFuture<'a, anyhow::Result<()>> + Sync);
+
 /// A source and a destination, which can reach it while this value lives.
 pub struct Feed {
     pub(crate) source: Source,
     pub(crate) destination: Destination,
     pub(crate) plan: Plan,
-    _relay: AbortOnDropHandle<()>,
+    pub(crate) relay: Arc<Relay>,
+    _listener: AbortOnDropHandle<()>,
 }
 
 /// What the source's database was like at the snapshot.
 #[derive(Default)]
 struct Copied {
     slot: String,
+    /// The LSN at which the slot was created.
+    start: String,
     definitions: Vec<[String; 2]>,
     views: Vec<[String; 2]>,
 }
@@ -48,8 +58,16 @@ impl Feed {
     /// # Errors
     /// Its socket cannot be created.
     pub fn open(source: Source, destination: Destination, plan: Plan) -> anyhow::Result<Feed> {
+        let relay = Arc::new(Relay {
+            source: source.clone(),
+            destination: destination.clone(),
+            ledger: Ledger::new(destination.clone()),
+            dump: Default::default(),
+            is_subscribing: false.into(),
+        });
         Ok(Feed {
-            _relay: relay::listen(source.clone(), &destination)?,
+            _listener: relay::listen(relay.clone())?,
+            relay,
             source,
             destination,
             plan,
@@ -63,6 +81,7 @@ impl Feed {
     pub async fn copy(
         &self,
         epoch: u64,
+        check_epoch: EpochCheck<'_>,
         pg_bin: &Path,
         copied_bytes: &AtomicU64,
     ) -> anyhow::Result<Vec<Finding>> {
@@ -84,6 +103,7 @@ impl Feed {
                 .copy_database(
                     &name,
                     slots::name(self.plan.id, epoch, number),
+                    check_epoch,
                     pg_bin,
                     copied_bytes,
                 )
@@ -100,6 +120,15 @@ impl Feed {
             for (name, copied) in databases {
                 state.set(Kind::Definition, &name, &copied.definitions).await?;
                 state.set(Kind::View, &name, &copied.views).await?;
+                if !copied.slot.is_empty() {
+                    let values = [&copied.slot, &name, &copied.start]
+                        .map(|text| escape_literal(text))
+                        .join(", ");
+                    state
+                        .0
+                        .execute(&format!("insert into lakebed.follow_slots values ({values})"))
+                        .await?;
+                }
                 slots.push([name, copied.slot]);
             }
             state.set(Kind::Slot, SERVER, &slots).await?;
@@ -113,6 +142,11 @@ impl Feed {
                 )
                 .await?;
             state.0.execute("commit").await?;
+            for [database, slot] in &slots {
+                if !slot.is_empty() {
+                    self.subscribe(database, slot).await?;
+                }
+            }
         }
         Ok(omitted_settings(&omitted).into_iter().collect())
     }
@@ -121,12 +155,21 @@ impl Feed {
         &self,
         database: &str,
         name: String,
+        check_epoch: EpochCheck<'_>,
         pg_bin: &Path,
         copied_bytes: &AtomicU64,
     ) -> anyhow::Result<Copied> {
         let (reader, mut copied) = (self.source.open(database).await?, Copied::default());
-        if !self.plan.only_copies && slots::publish(&reader, &name).await? {
-            let walsender = self.source.open_replication(database).await?;
+        let mut walsender = None;
+        if !self.plan.only_copies {
+            let opened = self.source.open_replication(database).await?;
+            for session in [&reader, &opened] {
+                session.execute(&format!("set application_name = {name}")).await?;
+            }
+            check_epoch().await?;
+            walsender = slots::publish(&reader, &name).await?.then_some(opened);
+        }
+        if let Some(walsender) = walsender {
             // It waits for the running transactions, and blocks none.
             walsender.execute("set lock_timeout = '10min'").await?;
             let slot = walsender
@@ -134,7 +177,7 @@ impl Feed {
                     "CREATE_REPLICATION_SLOT {name} LOGICAL pgoutput (SNAPSHOT 'export')"
                 ))
                 .await;
-            let [_, _, snapshot] =
+            let [_, start, snapshot] =
                 slot.context("cannot create the slot, which waits for the source's running transactions")?;
             reader
                 .execute(&format!(
@@ -142,7 +185,7 @@ impl Feed {
                     escape_literal(&snapshot)
                 ))
                 .await?;
-            copied.slot = name;
+            (copied.slot, copied.start) = (name, start);
         } else {
             reader.execute(BEGIN).await?;
         }
@@ -173,23 +216,28 @@ impl Feed {
             snapshot: &snapshot,
             with_unlogged_rows: self.plan.only_copies,
             copied_bytes,
+            process: &self.relay.dump,
         };
         dump.run().await?;
-        if !slot.is_empty() {
-            let writer = self.destination.open(database).await?;
-            // A table's owner may be subject to row security, which stops an apply worker.
-            let as_superuser = if writer.number("show server_version_num").await? >= 160_000 {
-                ", run_as_owner"
-            } else {
-                ""
-            };
-            let statement = format!(
-                "create subscription {slot} connection {} publication {slot}
-                with (create_slot = false, copy_data = false, streaming = off {as_superuser})",
-                escape_literal(&relay::connection(database))
-            );
-            writer.execute(&statement).await?;
-        }
         Ok(copied)
+    }
+
+    async fn subscribe(&self, database: &str, slot: &str) -> anyhow::Result<()> {
+        let writer = self.destination.open(database).await?;
+        // A table's owner may be subject to row security, which stops an apply worker.
+        let as_superuser = if writer.number("show server_version_num").await? >= 160_000 {
+            ", run_as_owner"
+        } else {
+            ""
+        };
+        let statement = format!(
+            "create subscription {slot} connection {} publication {slot}
+                with (create_slot = false, copy_data = false, streaming = off {as_superuser})",
+            escape_literal(&relay::connection(database))
+        );
+        self.relay.is_subscribing.store(true, Ordering::SeqCst);
+        let created = writer.execute(&statement).await;
+        self.relay.is_subscribing.store(false, Ordering::SeqCst);
+        created
     }
 }

@@ -22,7 +22,7 @@ pub struct Destination {
     pub(crate) port: u16,
     pub(crate) owner: Owner,
     pub(crate) role: String,
-    connect: Connect,
+    pub(crate) connect: Connect,
 }
 
 /// The source's event triggers must not fire for these sessions.

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use lakebed_pgcopy::sequences::IS_ATTACHED;
 
 use crate::destination::Destination;
 use crate::finding::{Finding, Severity, list};
 use crate::sequences::{self, Values};
 use crate::source::Source;
-use crate::state::{IS_ATTACHED, Kind, SERVER, State};
+use crate::state::{Kind, SERVER, State};
 use crate::way_back;
 
 /// Limit on reading one database's sequences, while a client waits for the start.

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, ensure};
@@ -33,6 +34,7 @@ pub(crate) struct Dump<'a> {
     pub(crate) snapshot: &'a str,
     pub(crate) with_unlogged_rows: bool,
     pub(crate) copied_bytes: &'a AtomicU64,
+    pub(crate) process: &'a relay::DumpProcess,
 }
 
 impl Dump<'_> {
@@ -43,12 +45,12 @@ impl Dump<'_> {
                 join pg_class c on c.oid = objid join pg_namespace n on n.oid = relnamespace where {IS_OMITTED}"
         );
         let excluded = self.reader.texts(&excluded).await?;
-        let schema = output(
+        let dump = self.spawn_dump(
             self.dump(&excluded)
                 .args(["--section=pre-data", "--section=post-data"]),
-            &[],
-        )
-        .await?;
+        )?;
+        let schema = collect(dump, &[]).await?;
+        self.forget_dump();
         let chosen = self.choose(&schema).await?;
         self.destination.create(LIST_FILE, |path| {
             File::create_new(path)?.write_all(chosen.as_bytes())
@@ -60,6 +62,7 @@ impl Dump<'_> {
         )
         .await?;
         self.rows(&excluded).await?;
+        self.forget_dump();
         // The snapshot holds back the source's vacuum.
         self.reader.execute("commit").await?;
         output(
@@ -117,7 +120,7 @@ impl Dump<'_> {
         dump.arg("--section=data")
             .args((!self.with_unlogged_rows).then_some("--no-unlogged-table-data"));
         let ((dump, _, mut from), (restore, mut to, _unread)) =
-            (spawn(&mut dump)?, spawn(&mut self.restore())?);
+            (self.spawn_dump(&mut dump)?, spawn(&mut self.restore())?);
         let from = &mut from;
         let pipe = async move {
             let mut buffer = vec![0; 64 << 10];
@@ -176,6 +179,17 @@ impl Dump<'_> {
         command
     }
 
+    /// Starts `pg_dump`, and lets it use the relay.
+    fn spawn_dump(&self, command: &mut Command) -> anyhow::Result<Spawned> {
+        let mut process = self.process.lock().unwrap_or_else(PoisonError::into_inner);
+        spawn(command).inspect(|(child, ..)| *process = child.id())
+    }
+
+    /// Another process may get the ID of one that has exited.
+    fn forget_dump(&self) {
+        *self.process.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
     fn restore(&self) -> Command {
         let mut command = self.client("pg_restore", self.destination.port);
         // The feed's own commits follow, and wait for all earlier WAL.
@@ -210,7 +224,9 @@ impl Dump<'_> {
     }
 }
 
-fn spawn(command: &mut Command) -> anyhow::Result<(Child, ChildStdin, ChildStdout)> {
+type Spawned = (Child, ChildStdin, ChildStdout);
+
+fn spawn(command: &mut Command) -> anyhow::Result<Spawned> {
     let child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -241,7 +257,10 @@ async fn finish(mut child: Child) -> anyhow::Result<()> {
 }
 
 async fn output(command: &mut Command, input: &[u8]) -> anyhow::Result<Vec<u8>> {
-    let (child, mut stdin, stdout) = spawn(command)?;
+    collect(spawn(command)?, input).await
+}
+
+async fn collect((child, mut stdin, stdout): Spawned, input: &[u8]) -> anyhow::Result<Vec<u8>> {
     let feed = async move {
         let _ = stdin.write_all(input).await;
         Ok(())

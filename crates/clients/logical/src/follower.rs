@@ -24,7 +24,7 @@ const REFRESH: &str = "take a new copy with `lakebed follow refresh`";
 
 /// An error after which only a new copy helps.
 #[derive(Debug)]
-pub struct Broken(String);
+pub struct Broken(pub(crate) String);
 
 impl std::fmt::Display for Broken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -46,6 +46,8 @@ pub struct Status {
     pub retained_bytes: u64,
     /// The source's `max_slot_wal_keep_size`.
     pub retention_limit_bytes: Option<u64>,
+    /// The copy has all changes from before this moment. It is never later than the last comparison of the definitions.
+    pub current_as_of: Option<Instant>,
     /// An error means that the copy is not current, whatever the LSNs are.
     pub findings: Vec<Finding>,
 }
@@ -89,6 +91,9 @@ pub struct Follower<'a> {
     next_comparison: Instant,
     /// The source's transactions at the last comparison.
     compared_at: String,
+    /// The start of a comparison without differences, and the source's LSN then, until that is applied.
+    awaited: Option<(Instant, u64)>,
+    current_as_of: Option<Instant>,
 }
 
 impl<'a> Follower<'a> {
@@ -131,6 +136,8 @@ impl<'a> Follower<'a> {
             omitted,
             next_comparison: Instant::now(),
             compared_at: String::new(),
+            awaited: None,
+            current_as_of: None,
         })
     }
 
@@ -168,6 +175,13 @@ impl<'a> Follower<'a> {
                     .push(Severity::Error.finding("materialized_views", message, ""));
             }
         }
+        if let Some((at, _)) = self
+            .awaited
+            .take_if(|(_, lsn)| *lsn <= status.applied_lsn && status.findings.is_empty())
+        {
+            self.current_as_of = Some(at);
+        }
+        status.current_as_of = self.current_as_of;
         status.findings.extend(self.omitted.clone());
         Ok(status)
     }
@@ -177,6 +191,7 @@ impl<'a> Follower<'a> {
             "select slot_name, confirmed_flush_lsn - '0/0', restart_lsn - '0/0' from pg_replication_slots
             where wal_status <> 'lost' and to_jsonb(pg_replication_slots) ->> 'invalidation_reason' is null";
         let slots = self.server.rows::<3>(slots).await?;
+        let acknowledged = self.feed.relay.ledger.acknowledged().await?;
         let workers = "select subname, received_lsn - '0/0', apply_error_count from pg_stat_subscription join pg_stat_subscription_stats using (subname)";
         let workers = self.state.0.rows::<3>(workers).await?;
         let [end, limit] = self.server.row("select pg_current_wal_flush_lsn() - '0/0', pg_size_bytes(current_setting('max_slot_wal_keep_size'))").await?;
@@ -194,6 +209,7 @@ impl<'a> Follower<'a> {
                 )));
             };
             let confirmed = confirmed.parse()?;
+            acknowledged.check(&scope.slot, Lsn(confirmed))?;
             status.applied_lsn = status.applied_lsn.min(confirmed);
             status.retained_bytes = status.retained_bytes.max(end.saturating_sub(restart.parse()?));
             let [_, received, errors] = workers
@@ -257,7 +273,10 @@ impl<'a> Follower<'a> {
             },
         ) = (Instant::now(), self.feed);
         // Every change of a catalog ends a transaction.
-        let transactions = self.server.text("select pg_current_snapshot()").await?;
+        let [transactions, lsn] = self
+            .server
+            .row("select pg_current_snapshot(), pg_current_wal_flush_lsn() - '0/0'")
+            .await?;
         let existing = source.databases(&self.server).await?;
         for (name, scope) in &mut self.scopes {
             let opened;
@@ -293,7 +312,22 @@ impl<'a> Follower<'a> {
         }
         self.compared_at = transactions;
         self.next_comparison = Instant::now() + COMPARISON_INTERVAL.max(began.elapsed() * COMPARISON_SHARE);
-        Ok(self.differences())
+        let differences = self.differences();
+        if differences.is_empty() {
+            self.awaited.get_or_insert((began, lsn.parse()?));
+        }
+        Ok(differences)
+    }
+
+    /// Copies the sequences, and returns an LSN of the copy at which none lags behind the rows.
+    ///
+    /// # Errors
+    /// As [`Follower::resume`].
+    pub async fn copy_sequences(&mut self) -> anyhow::Result<Lsn> {
+        let ledger = &self.feed.relay.ledger;
+        ledger
+            .with_sequences(async { self.compare().await.map(drop) })
+            .await
     }
 
     /// Recomputes the materialized views that the source had refreshed by `applied_lsn`. That can take long.

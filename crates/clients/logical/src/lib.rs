@@ -18,6 +18,7 @@ mod dump;
 mod finding;
 mod follower;
 mod installed;
+mod ledger;
 mod quiescence;
 mod relay;
 mod sequences;
@@ -25,13 +26,14 @@ mod session;
 mod slots;
 mod source;
 mod state;
+mod subscription;
 #[cfg(test)]
 mod tests;
 mod views;
 pub mod way_back;
 
 pub use check::{Plan, Survey, check, not_carried_over};
-pub use copy::Feed;
+pub use copy::{EpochCheck, Feed};
 pub use destination::{Connect, Destination};
 pub use detach::{detach, followed};
 pub use finding::{Finding, Severity};

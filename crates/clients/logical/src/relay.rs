@@ -2,9 +2,12 @@
 //!
 //! Subscriptions name it relative to the data directory. A branch of the destination has no such socket, so it can neither
 //! consume nor drop the source's slots, however it is started.
+//! Other computes may run as the same user, so the socket serves only the copy's `pg_dump` and the destination's subscriptions.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -12,19 +15,21 @@ use bytes::BytesMut;
 use lakebed_pgwire::startup::Request;
 use lakebed_pgwire::{ServerError, reply};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixListener;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::check::MAX_DATABASES;
 use crate::destination::Destination;
+use crate::ledger::Ledger;
 use crate::source::{Socket, Source};
+use crate::subscription;
 
 /// It only names the socket.
 pub(crate) const PORT: u16 = 1;
 /// Postgres's own limit.
 const MAX_STARTUP_BYTES: usize = 10_000;
-const BUFFER_BYTES: usize = 64 << 10;
+pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
 /// A value in a connection string.
 pub(crate) fn quote(value: &str) -> String {
@@ -39,8 +44,22 @@ pub(crate) fn connection(database: &str) -> String {
     )
 }
 
-/// Serves the destination's user until the result is dropped, which also ends the connections.
-pub(crate) fn listen(source: Source, destination: &Destination) -> anyhow::Result<AbortOnDropHandle<()>> {
+/// The process ID of the running `pg_dump`. It is locked while that starts.
+pub(crate) type DumpProcess = Mutex<Option<u32>>;
+
+/// What the connections share.
+pub(crate) struct Relay {
+    pub(crate) source: Source,
+    pub(crate) destination: Destination,
+    pub(crate) ledger: Ledger,
+    pub(crate) dump: DumpProcess,
+    /// `CREATE SUBSCRIPTION` runs, which queries the source's catalog.
+    pub(crate) is_subscribing: AtomicBool,
+}
+
+/// Serves until the result is dropped, which also ends the connections.
+pub(crate) fn listen(relay: Arc<Relay>) -> anyhow::Result<AbortOnDropHandle<()>> {
+    let destination = &relay.destination;
     let (name, directory) = (format!(".s.PGSQL.{PORT}"), File::open(&destination.directory)?);
     // The directory's own path may be too long for a socket.
     let short = format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
@@ -61,38 +80,79 @@ pub(crate) fn listen(source: Source, destination: &Destination) -> anyhow::Resul
             if connections.len() < 2 * MAX_DATABASES
                 && client.peer_cred().is_ok_and(|peer| peer.uid() == user)
             {
-                connections.spawn(carry(source.clone(), client, false));
+                connections.spawn(serve(relay.clone(), client));
             }
         }
     })))
 }
 
-/// Carries one connection until either side closes it.
+fn process_of(socket: &UnixStream) -> Option<u32> {
+    socket.peer_cred().ok()?.pid()?.try_into().ok()
+}
+
+fn parent_of(process: u32) -> Option<u32> {
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    // The program's name, in parentheses, is followed by the state and the parent.
+    stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+}
+
+async fn serve(relay: Arc<Relay>, mut client: UnixStream) {
+    let process = process_of(&client);
+    if process.is_some() && process == *relay.dump.lock().unwrap_or_else(PoisonError::into_inner) {
+        return carry(relay.source.clone(), client, false).await;
+    }
+    let started = async {
+        let postmaster = process_of(&(relay.destination.connect)().await?);
+        ensure!(
+            postmaster.is_some() && postmaster == process.and_then(parent_of),
+            "this socket serves only the follower's own subscriptions"
+        );
+        let mut server = open(&relay.source, &mut client, true).await?;
+        let slot = subscription::start(&relay, &mut client, &mut server).await?;
+        Ok((server, slot))
+    };
+    match started.await {
+        Ok((mut server, slot)) => {
+            // The subscription reconnects, and the follower reports one that keeps failing.
+            let _ = subscription::stream(&relay.ledger, &slot, client, &mut server).await;
+            close(server).await;
+        }
+        Err(error) => refuse(client, error).await,
+    }
+}
+
+/// Carries one connection, without restrictions, until either side closes it.
 pub(crate) async fn carry(source: Source, mut client: impl Socket, is_replication: bool) {
     match open(&source, &mut client, is_replication).await {
-        Ok(server) => {
+        Ok(mut server) => {
             let ((mut from_client, mut to_client), (from_server, mut to_server)) =
-                (tokio::io::split(client), tokio::io::split(server));
+                (tokio::io::split(client), tokio::io::split(&mut server));
             let mut from_server = tokio::io::BufReader::with_capacity(BUFFER_BYTES, from_server);
             tokio::select! {
                 _ = tokio::io::copy(&mut from_client, &mut to_server) => {}
                 _ = tokio::io::copy_buf(&mut from_server, &mut to_client) => {}
             }
-            let _ = tokio::time::timeout(Duration::from_secs(1), to_server.shutdown()).await;
+            close(server).await;
         }
-        Err(error) => {
-            let refusal = ServerError {
-                severity: "FATAL".to_owned(),
-                code: "08006".to_owned(),
-                message: format!("{error:#}"),
-                detail: String::new(),
-                hint: String::new(),
-            };
-            let mut out = BytesMut::new();
-            reply::error(&mut out, &refusal);
-            let _ = client.write_all(&out).await;
-        }
+        Err(error) => refuse(client, error).await,
     }
+}
+
+async fn close(mut server: impl Socket) {
+    let _ = tokio::time::timeout(Duration::from_secs(1), server.shutdown()).await;
+}
+
+async fn refuse(mut client: impl Socket, error: anyhow::Error) {
+    let refusal = ServerError {
+        severity: "FATAL".to_owned(),
+        code: "08006".to_owned(),
+        message: format!("{error:#}"),
+        detail: String::new(),
+        hint: String::new(),
+    };
+    let mut out = BytesMut::new();
+    reply::error(&mut out, &refusal);
+    let _ = client.write_all(&out).await;
 }
 
 async fn open(
@@ -113,7 +173,7 @@ async fn open(
         .into_iter()
         .filter_map(|name| Some((name, get(name)?)))
         .collect();
-    if is_replication || startup.is_replication() {
+    if is_replication {
         parameters.push(("replication", "database"));
     }
     let (server, greeting) = source

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use lakebed_pgcopy::sequences::FED_COLUMNS;
 use postgres_protocol::escape::escape_literal;
 
 use crate::session::Session;
@@ -65,11 +66,8 @@ pub(crate) async fn write(writer: &Session, values: &Values, known: &Values) -> 
 /// Each sequence, whether it ascends, and a query for the farthest value in the numeric columns that own it or have it as their
 /// default.
 const COLUMNS: &str = "
-    with uses(sequence, relation, number) as (
-        select objid, refobjid, refobjsubid from pg_depend where (classid, refclassid) = (1259, 1259) and deptype in ('a', 'i')
-        union select refobjid, adrelid, adnum from pg_attrdef d join pg_depend on (classid, objid, refclassid) = (d.tableoid, d.oid, 1259))
     select seqrelid::regclass, seqincrement > 0, string_agg(query, ' union all ')
-    from pg_sequence left join (uses join pg_class c on c.oid = relation and relkind in ('r', 'p')
+    from pg_sequence left join (fed join pg_class c on c.oid = relation and relkind in ('r', 'p')
             join pg_attribute on (attrelid, attnum) = (relation, number)
             join pg_type t on t.oid = atttypid and array[t.oid, typbasetype]::regtype[] && '{int2,int4,int8,numeric}')
         on sequence = seqrelid and not seqcycle,
@@ -83,7 +81,7 @@ const COLUMNS: &str = "
 pub(crate) async fn advance(writer: &Session, later: &Values) -> anyhow::Result<[Vec<String>; 2]> {
     let (own, mut values, mut estimated, mut unknown) =
         (read(writer).await?, Values::new(), Vec::new(), Vec::new());
-    for [name, ascends, columns] in writer.rows(COLUMNS).await? {
+    for [name, ascends, columns] in writer.rows(&format!("with {FED_COLUMNS} {COLUMNS}")).await? {
         let Some(mut value) = own.get(&name).copied() else {
             continue;
         };

@@ -2,6 +2,9 @@
 //!
 //! Their name has the epoch of the feed that took the copy. A feed removes only those of its own and earlier epochs, so one that
 //! was frozen cannot replace its successor's slot.
+//!
+//! Nor can it create one after [`release`]. It names its sessions, then has its epoch confirmed, and creates only in those sessions,
+//! which `release` ends first.
 
 use anyhow::{Context as _, ensure};
 use lakebed_types::Lsn;
@@ -26,7 +29,8 @@ pub(crate) fn name(id: u64, epoch: u64, database: usize) -> String {
 pub(crate) async fn publish(session: &Session, name: &str) -> anyhow::Result<bool> {
     let tables = session
         .texts(&format!(
-            "select 'only ' || c.oid::regclass from pg_class c where {} order by c.oid",
+            "select 'only ' || c.oid::regclass from pg_class c where {}
+                and c.oid::regclass::text not in ('lakebed.follow_state', 'lakebed.follow_slots') order by c.oid",
             is_published()
         ))
         .await?;
@@ -99,6 +103,14 @@ pub async fn release(source: &Source, id: u64, epoch: u64) -> anyhow::Result<()>
         )
     };
     let server = source.open_any().await?;
+    let creators = format!("from pg_stat_activity where {}", is_own("application_name"));
+    server
+        .execute(&format!("select pg_terminate_backend(pid, 5000) {creators}"))
+        .await?;
+    ensure!(
+        server.is_true(&format!("select count(*) = 0 {creators}")).await?,
+        "a session of an earlier copy has not ended yet"
+    );
     drop_where(&server, &is_own("slot_name"))
         .await
         .context("cannot drop the slots on the source")?;

@@ -5,11 +5,6 @@ use postgres_protocol::escape::escape_literal;
 use crate::destination::Destination;
 use crate::session::{Session, array};
 
-/// In the database `postgres`: whether the server is a follower, or a branch of one that [`crate::detach`] has not prepared yet.
-/// Only a superuser can make a table of the first superuser, whose OID is 10.
-pub(crate) const IS_ATTACHED: &str =
-    "select exists (select from pg_class where oid = to_regclass('lakebed.follow_state') and relowner = 10)";
-
 /// The database under which rows about the whole server are stored.
 pub(crate) const SERVER: &str = "";
 
@@ -46,7 +41,7 @@ impl State {
         destination.open("postgres").await.map(State)
     }
 
-    /// Masked copies omit the schema `lakebed`. The way back publishes every table, so this one needs a replica identity.
+    /// Masked copies omit the schema `lakebed`. Publishing for the way back refuses a table without a replica identity.
     pub(crate) async fn create(&self) -> anyhow::Result<()> {
         self.0
             .execute(
@@ -54,13 +49,14 @@ impl State {
             create table lakebed.follow_state (kind text, database text, name text, value text);
             alter table lakebed.follow_state replica identity full",
             )
-            .await
+            .await?;
+        self.0.execute(crate::ledger::CREATE).await
     }
 
     pub(crate) async fn remove(&self) -> anyhow::Result<()> {
         self.0
             .execute(
-                "drop table lakebed.follow_state;
+                "drop table lakebed.follow_state, lakebed.follow_slots;
             do $$ begin drop schema lakebed; exception when dependent_objects_still_exist then null; end $$",
             )
             .await

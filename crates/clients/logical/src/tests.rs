@@ -198,7 +198,12 @@ async fn copy(
     )
     .unwrap();
     let findings = feed
-        .copy(epoch, &installation.bin_dir, &AtomicU64::new(0))
+        .copy(
+            epoch,
+            &|| Box::pin(async { Ok(()) }),
+            &installation.bin_dir,
+            &AtomicU64::new(0),
+        )
         .await
         .unwrap();
     assert_mentions(&findings, "temp_tablespaces of role app");
@@ -259,12 +264,17 @@ async fn a_source_is_copied_followed_branched_and_left_with_a_way_back() {
             "select rolconfig[1], pg_has_role('app', 'reader', 'usage') from pg_roles where rolname = 'app'";
         assert_eq!(cluster.sql(role), origin.sql(role));
 
+        shop(&origin, "select setval('tickets', 40)");
+        follower.copy_sequences().await.unwrap();
+        assert_eq!(shop(&cluster, "select last_value from tickets"), "40");
+
         // These rows are later than the sequences that the follower has.
         shop(
             &origin,
             "insert into orders default values; insert into lines (of) values (1), (2); select setval('tickets', 50)",
         );
         wait_until("the rows", || shop(&cluster, ROWS) == shop(&origin, ROWS));
+        assert_eq!(cluster.sql(lakebed_pgcopy::sequences::LAGGING_DATABASES), "sh'op");
         cluster.stop(Stop::Clean);
         for reachable in [Some(&source), None] {
             let mut child = cluster.copy();
@@ -398,6 +408,7 @@ async fn what_does_not_replicate_is_reported_and_maintenance_is_not() {
         poll_until(&mut follower, is_current).await;
         assert_eq!(shop(&cluster, "select * from total, doubled"), "101|200");
 
+        let unchanged = Instant::now();
         let publication = slots::name(7, 1, 1);
         let paused = format!(
             "alter publication {publication} set (publish = ''); alter publication {publication} set (publish = 'insert,update,delete,truncate')"
@@ -439,6 +450,8 @@ async fn what_does_not_replicate_is_reported_and_maintenance_is_not() {
                 shop(&origin, "drop table added; drop index by_line");
             }
         }
+        let current = follower.poll().await.unwrap().current_as_of;
+        assert!(current.is_some_and(|at| at < unchanged));
         shop(&origin, "alter table private drop constraint private_pkey");
         follower.compare().await.unwrap();
         shop(&origin, "update private set id = 1");
@@ -469,5 +482,88 @@ async fn what_does_not_replicate_is_reported_and_maintenance_is_not() {
         });
         release(&source, 7, 1).await.unwrap();
         assert!(follower.poll().await.unwrap_err().is::<Broken>());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_slot_is_guarded_against_other_clients_and_frozen_feeds() {
+    for installation in majors(Installation::default_15()) {
+        let (origin, mut cluster) = (start(&installation), start(&installation));
+        origin.sql("create role keeper login superuser password 'p'; create table t (id serial primary key)");
+        let (source, bin, bytes) = (source(&origin, "p"), &installation.bin_dir, AtomicU64::new(0));
+        let open =
+            |cluster: &Cluster| Feed::open(source.clone(), destination(cluster), Plan::default()).unwrap();
+
+        // The follower is deleted just after its epoch was confirmed.
+        let spare = start(&installation);
+        open(&spare)
+            .copy(1, &|| Box::pin(release(&source, 0, 2)), bin, &bytes)
+            .await
+            .unwrap_err();
+        assert_eq!(
+            origin.sql("select count(*), (select count(*) from pg_publication) from pg_replication_slots"),
+            "0|0"
+        );
+
+        let (feed, slot) = (open(&cluster), slots::name(0, 3, 0));
+        feed.copy(3, &|| Box::pin(async { Ok(()) }), bin, &bytes)
+            .await
+            .unwrap();
+        origin.sql("insert into t default values");
+        poll_until(&mut Follower::resume(&feed).await.unwrap(), is_current).await;
+        let mut neighbour = lakebed_pgtest::as_postgres(&bin.join("psql"));
+        let login = format!(
+            "host={} port={} dbname=postgres",
+            cluster.home().display(),
+            relay::PORT
+        );
+        assert!(
+            !neighbour
+                .args([&login, "-Xc", "select 1"])
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
+
+        cluster.stop(Stop::Crash);
+        wait_until("the walsender's exit", || {
+            origin.sql("select active from pg_replication_slots") == "f"
+        });
+        origin.sql(&format!(
+            "select pg_copy_logical_replication_slot('{slot}', 'intact'); insert into t default values;
+            alter database postgres set default_transaction_read_only = on"
+        ));
+        for interference in [
+            format!("select pg_replication_slot_advance('{slot}', pg_current_wal_flush_lsn())"),
+            format!(
+                "select count(*) from pg_logical_slot_get_binary_changes('{slot}', null, null, 'proto_version', '1', 'publication_names', '{slot}')"
+            ),
+            format!(
+                "select pg_drop_replication_slot('{slot}'); select pg_create_logical_replication_slot('{slot}', 'pgoutput')"
+            ),
+        ] {
+            origin.sql(&format!(
+                "{interference}; begin read write; insert into t default values; commit"
+            ));
+            // The subscription connects before anything has looked at the slot.
+            let refusals = |cluster: &Cluster| cluster.log().matches("another client has").count();
+            cluster.start(&SETTINGS);
+            let earlier = refusals(&cluster);
+            wait_until("the refusal", || {
+                refusals(&cluster) > earlier || cluster.sql("select count(*) from t") != "1"
+            });
+            assert_eq!(cluster.sql("select count(*) from t"), "1", "{interference}");
+            let mut follower = Follower::resume(&feed).await.unwrap();
+            assert!(follower.poll().await.unwrap_err().is::<Broken>());
+            assert!(!matches!(follower.try_end(false).await, Ok(End::Proved(_))));
+            cluster.stop(Stop::Clean);
+            let is_idle = "select count(*) = 0 from pg_stat_replication";
+            wait_until("the walsender's exit", || origin.sql(is_idle) == "t");
+            origin.sql(&format!("select pg_drop_replication_slot('{slot}'); select pg_copy_logical_replication_slot('intact', '{slot}')"));
+        }
+        cluster.start(&SETTINGS);
+        poll_until(&mut Follower::resume(&feed).await.unwrap(), is_current).await;
+        assert_eq!(cluster.sql("select count(*) from t"), "5");
     }
 }

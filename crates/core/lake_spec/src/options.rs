@@ -32,6 +32,9 @@ pub struct Options {
     /// Sync: cut timestamps to microseconds, instead of stopping at one that has nanoseconds.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub truncate_nanoseconds: bool,
+    /// Copy: the interval at which it is renewed. The controllers keep it in a table, and workers do not get it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub every_seconds: Option<u32>,
 }
 
 /// A decimal type for one column or for all, written `[[SCHEMA.]TABLE.COLUMN=]PRECISION,SCALE`.

@@ -75,6 +75,17 @@ impl Definition {
             || options.source_time_zone.is_some()
             || options.truncate_nanoseconds;
         match &self.spec {
+            spec if options.every_seconds.is_some() => {
+                ensure!(
+                    matches!(spec, Spec::Copy(_)) && !has_sync_options && options.numeric.is_empty(),
+                    "only a copy has a schedule, and it has no other option"
+                );
+                ensure!(
+                    options.every_seconds != Some(0),
+                    "the interval of a copy must be positive"
+                );
+                Ok(())
+            }
             Spec::Export(spec) if !has_sync_options => export_options(spec, options),
             Spec::Sync(_) if options.numeric.is_empty() => sync_options(options),
             spec => {

@@ -252,6 +252,17 @@ impl State {
 
     /// The endpoint of a copy's new tenant.
     pub fn copy_endpoint(&self, job: &Job) -> Option<Located<'_>> {
+        // A renewal fills a further root of the tenant.
+        if let (CopyState::Running(None), Spec::Copy(copy)) = (&job.copy, &job.spec) {
+            let (id, tenant) = self.find_tenant(&copy.tenant)?;
+            let mut endpoints = tenant
+                .branches
+                .values()
+                .flat_map(|timeline| self.timeline_endpoints(id, *timeline));
+            return endpoints.find(|found| {
+                found.endpoint.lake_job == Some(job.id) && found.endpoint.mode == Mode::Primary
+            });
+        }
         let (CopyState::Running(Some(id)) | CopyState::Done(id)) = job.copy else {
             return None;
         };

@@ -19,6 +19,8 @@ pub(crate) struct DatabasePlan {
     pub(crate) tables: Vec<TablePlan>,
     /// The OID and name of each synced table.
     pub(crate) synced: Vec<(u32, String)>,
+    /// Its sequences may be behind its rows, as on a logical follower.
+    pub(crate) sequences_lag: bool,
 }
 
 pub(crate) struct TablePlan {
@@ -83,15 +85,19 @@ impl TablePlan {
     }
 }
 
-/// A plan for each database that can be read. `client` is any session of `source`.
+/// A plan for each database that can be read. `client` is a session of `source` in the database `postgres`.
 pub(crate) async fn make(
     source: &dyn Postgres,
     client: &Client,
     policy: &Policy,
 ) -> anyhow::Result<Vec<DatabasePlan>> {
     let (mut catalogs, mut tables) = (Vec::new(), Vec::new());
+    let lagging = crate::sequences::lagging_databases(client).await?;
     for database in cluster::databases(client).await? {
         let session = Session::open(source, &database.name).await?;
+        if lagging.contains(&database.name) {
+            crate::sequences::check_lagging(&session.client, &database.name).await?;
+        }
         let catalog = catalog::read(&session.client).await;
         let catalog =
             catalog.with_context(|| format!("cannot read the catalog of database {:?}", database.name))?;
@@ -109,6 +115,7 @@ pub(crate) async fn make(
     for (database, catalog) in catalogs {
         let tables = catalog.relations.into_iter().zip(rules.by_ref());
         let plan = DatabasePlan {
+            sequences_lag: lagging.contains(&database.name),
             name: database.name,
             transfer_encoding: if database.is_sql_ascii {
                 "SQL_ASCII"

@@ -6,7 +6,8 @@
 
 use std::collections::HashMap;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
+use lakebed_pgcopy::sequences::{FED_COLUMNS, IS_ATTACHED, LAGGING_DATABASES};
 use lakebed_policy::permuted_range;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::Client;
@@ -16,14 +17,8 @@ use crate::failure::{execute, is_transient, over_rows, query};
 use crate::plan::{DatabasePlan, TablePlan};
 use crate::report::Report;
 
-/// Sequences that can be read, with the tables and columns that own them or take their defaults from them.
+/// Sequences that can be read, with the tables and columns that own them or take their defaults from them. It follows [`FED_COLUMNS`].
 const SEQUENCES: &str = "
-    with fed (sequence, relation, number) as (
-        select objid, refobjid, refobjsubid from pg_depend
-        where classid = 'pg_class'::regclass and refclassid = classid and deptype in ('a', 'i')
-        union
-        select refobjid, adrelid, adnum from pg_depend join pg_attrdef e on (e.tableoid, e.oid) = (classid, objid)
-        where refclassid = 'pg_class'::regclass),
     callers (body, target) as materialized (
         select translate(lower(prosrc), '.\"', ''''),
             case when tgrelid is null or prosrc ~* '(insert|merge)[[:space:]]+into' then 0::oid
@@ -46,9 +41,6 @@ const KEYS: &str = "
     where (indisunique or indisexclusion) and not exists (
         select from pg_constraint where contype = 'f' and conrelid = attrelid and confrelid <> conrelid and attnum = any(conkey))
     order by 1, 2";
-
-/// Whether the source is a logical follower, whose sequences lag behind its rows.
-const IS_FOLLOWER: &str = "select from pg_subscription where starts_with(subname, 'lakebed_follow_')";
 
 type Column<'a> = (&'a TablePlan, String);
 
@@ -77,7 +69,7 @@ pub(crate) async fn copy(
     report: &Report<'_>,
 ) -> anyhow::Result<()> {
     let tables = plan.by_oid();
-    let sequences = read(reader, writer, &tables).await?;
+    let sequences = read(reader, writer, &tables, plan.sequences_lag).await?;
     let mut unfed: Vec<Column> = Vec::new();
     for row in query(reader, KEYS).await? {
         let (oid, column): (u32, &str) = (row.get(0), row.get(1));
@@ -254,15 +246,43 @@ impl UnfedKeys<'_> {
     }
 }
 
+/// The databases of a logical follower whose sequences may be behind their rows. `client` is in the database `postgres`.
+pub(crate) async fn lagging_databases(client: &Client) -> anyhow::Result<Vec<String>> {
+    if !query(client, IS_ATTACHED).await?.iter().any(|row| row.get(0)) {
+        return Ok(Vec::new());
+    }
+    Ok(query(client, LAGGING_DATABASES)
+        .await?
+        .iter()
+        .map(|row| row.get(0))
+        .collect())
+}
+
+/// Refuses such a database unless numeric columns show how far each sequence has come.
+pub(crate) async fn check_lagging(reader: &Client, database: &str) -> anyhow::Result<()> {
+    let rows = query(reader, &format!("with {FED_COLUMNS}, {SEQUENCES}")).await?;
+    let unknown = rows
+        .iter()
+        .filter(|row| !row.get::<_, bool>(5) && !row.get::<_, bool>(10));
+    let names: Vec<String> = unknown.take(10).map(|row| row.get(0)).collect();
+    ensure!(
+        names.is_empty(),
+        "these sequences of database {database:?} could repeat values, because logical replication does not carry them: {}. \
+         Copy the follower while it reaches its source, or copy a branch of it that you have connected to once",
+        names.join(", ")
+    );
+    Ok(())
+}
+
 /// The source's sequences that the copy has too.
 async fn read<'a>(
     reader: &Client,
     writer: &Client,
     tables: &HashMap<u32, &'a TablePlan>,
+    may_lag: bool,
 ) -> anyhow::Result<Vec<Sequence<'a>>> {
     let mut sequences = Vec::new();
-    let is_follower = !query(reader, IS_FOLLOWER).await?.is_empty();
-    for row in query(reader, SEQUENCES).await? {
+    for row in query(reader, &format!("with {FED_COLUMNS}, {SEQUENCES}")).await? {
         let (name, increment): (String, i64) = (row.get(0), row.get(2));
         if !exists(writer, &name).await? {
             continue;
@@ -293,7 +313,7 @@ async fn read<'a>(
                 .collect(),
         };
         let feeds_numbers: bool = row.get(10);
-        if is_follower
+        if may_lag
             && feeds_numbers
             && !sequence.cycles
             && let Some(key) = furthest_key(reader, &sequence.columns, first, last).await?

@@ -48,6 +48,9 @@ pub enum LakeCommand {
         /// Name of the new tenant. Default: the job's name.
         #[arg(long, value_name = "TENANT")]
         into: Option<String>,
+        /// Take a new copy this often, and reset the tenant's branch `main` to it. Its other branches keep their data.
+        #[arg(long, value_name = "DURATION", value_parser = lakebed_input::positive_seconds)]
+        every: Option<u32>,
     },
     /// List the jobs of all tenants, or of the one in --connect.
     List(super::ListArgs),

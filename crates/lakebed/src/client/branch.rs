@@ -59,7 +59,6 @@ pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
                 );
             }
             let at = point::optional(at.as_deref())?.unwrap_or(At::AtHead(v1::BranchAtHead {}));
-            let is_at_head = matches!(at, At::AtHead(_));
             let request = v1::CreateBranchRequest {
                 tenant: tenant.clone(),
                 name,
@@ -69,10 +68,7 @@ pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
                 request_id: String::new(),
             };
             let created = in_time(controller.create_branch(request)).await?;
-            let branch = created.map_err(told)?.into_inner();
-            if is_at_head {
-                super::follow::warn_if_stale(&client, &tenant, &branch.parent_name).await;
-            }
+            let (branch, _) = super::restore::print_notices(created.map_err(told)?);
             if quiet && !as_json {
                 return super::session::print_for_new(&client, &branch).await;
             }

@@ -21,7 +21,6 @@ use crate::progress::during;
 use crate::roles::shutdown_on_signals;
 
 const MAX_LIST_BYTES: usize = 64 << 20;
-const WARNING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Runs one of them.
 pub async fn run(command: FollowCommand, as_json: bool) -> anyhow::Result<()> {
@@ -119,23 +118,6 @@ pub async fn list(channel: Channel, tenant: String) -> anyhow::Result<Vec<Follow
             .collect()),
         Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
         Err(status) => Err(told(status)),
-    }
-}
-
-/// Warns if a new branch's parent is a follower that may not be current. Says nothing if the controllers do not answer.
-pub async fn warn_if_stale(args: &ClientArgs, tenant: &str, parent: &str) {
-    let listed = async { list(channel(args).await?, tenant.to_owned()).await };
-    let Ok(Ok(followers)) = tokio::time::timeout(WARNING_TIMEOUT, listed).await else {
-        return;
-    };
-    for follower in followers.iter().filter(|it| it.branch == parent) {
-        let problem = match (follower.phase.as_str(), follower.problems.first()) {
-            ("promoted" | "deleting", _) => continue,
-            (_, Some(problem)) => problem.message.as_str(),
-            ("refreshing", None) => "a new copy is being taken",
-            _ => continue,
-        };
-        eprintln!("warning: {tenant}/{parent} may lack changes of its source: {problem}");
     }
 }
 
@@ -264,14 +246,14 @@ async fn promote(args: PromoteArgs, as_json: bool) -> anyhow::Result<v1::Followe
     );
     let must_stop = !args.force && args.lsn.is_none();
     let follower = wait::for_promotion(target, &mut response, must_stop, &interrupted).await?;
-    if let Some(connection) = connection(&target.client, &follower.endpoint).await {
+    if let Some([connection, standby]) = connections(&target.client, &follower).await {
         eprintln!("{} accepts writes at {connection}", target.follower);
         let is_physical = follower.options.as_ref().is_some_and(|options| !options.logical);
         let needs_copy = response.findings.iter().any(|it| it.check == "way-back");
         if must_stop && is_physical && !args.no_way_back && !needs_copy {
             eprintln!(
                 "unless a warning rules out the way back, start the old source as a standby, with the file standby.signal, a password, and:\n  \
-                 primary_conninfo = '{connection}'\n  primary_slot_name = 'lakebed_way_back'"
+                 primary_conninfo = '{standby}'\n  primary_slot_name = 'lakebed_way_back'"
             );
         }
     }
@@ -279,9 +261,10 @@ async fn promote(args: PromoteArgs, as_json: bool) -> anyhow::Result<v1::Followe
     Ok(response)
 }
 
-async fn connection(args: &ClientArgs, endpoint: &str) -> Option<String> {
+/// The connection strings of the admin role, and of the follower's own role, which may replicate.
+async fn connections(args: &ClientArgs, follower: &v1::FollowerInfo) -> Option<[String; 2]> {
     let request = v1::EndpointRef {
-        name: endpoint.to_owned(),
+        name: follower.endpoint.clone(),
     };
     let found = super::controller(args)
         .await
@@ -290,7 +273,18 @@ async fn connection(args: &ClientArgs, endpoint: &str) -> Option<String> {
         .get_endpoint(request)
         .await
         .ok()?;
-    connection_string(found.get_ref(), Login::admin(found.get_ref()))
+    let (endpoint, source) = (
+        found.get_ref(),
+        lakebed_walclient::hosts_from_environment(&follower.source),
+    );
+    let mut standby = Login::admin(endpoint);
+    if let Ok(hosts) = &source {
+        standby.role = &hosts.targets()[0].user;
+    }
+    Some([
+        connection_string(endpoint, Login::admin(endpoint))?,
+        connection_string(endpoint, standby)?,
+    ])
 }
 
 async fn demote(

@@ -33,12 +33,18 @@ pub async fn run(command: LakeCommand, as_json: bool) -> anyhow::Result<()> {
             return create(&args.job, spec::export(&args)?, args.restart, as_json).await;
         }
         LakeCommand::Sync(args) => return create(&args.job, spec::sync(&args)?, false, as_json).await,
-        LakeCommand::Copy { job, policy, into } => {
+        LakeCommand::Copy {
+            job,
+            policy,
+            into,
+            every,
+        } => {
             let copy = CopySpec {
                 tenant: into.unwrap_or_else(|| job.name.clone()),
                 policy: spec::policy(&policy)?,
             };
-            let definition = Definition::new(Spec::Copy(copy), Options::default());
+            let mut definition = Definition::new(Spec::Copy(copy), Options::default());
+            definition.options.every_seconds = every;
             return create(&job, definition, false, as_json).await;
         }
         LakeCommand::List(args) => return show::list(list(&args).await?, as_json),

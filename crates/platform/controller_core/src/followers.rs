@@ -1,6 +1,7 @@
 //! Which agent runs the feed of a [follower](lakebed_placement::followers), and what its reports lead to.
 
 pub mod info;
+pub mod rehearsal;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,6 +37,8 @@ pub struct Feeds {
     checked_by: BTreeMap<u64, (Duration, Name)>,
     /// The last agent that was given each feed, also after its epoch has ended.
     fed_by: BTreeMap<u64, Name>,
+    /// By follower, during a promotion.
+    pub rehearsals: BTreeMap<u64, rehearsal::Rehearsal>,
 }
 
 impl Feeds {
@@ -46,6 +49,7 @@ impl Feeds {
             failures: BTreeMap::new(),
             checked_by: BTreeMap::new(),
             fed_by: BTreeMap::new(),
+            rehearsals: BTreeMap::new(),
         }
     }
 
@@ -185,8 +189,8 @@ fn candidates<'a>(core: &'a Leader, loads: &BTreeMap<Name, usize>) -> Vec<(&'a N
     all
 }
 
-/// One agent of each platform, for a step that any can take. The one that last had the feed comes first, because only it can stop
-/// that feed from creating a dropped slot again.
+/// One agent of each platform, for a step that any can take. The one that last had the feed comes first, because it can stop
+/// that feed, which may still hold the slot.
 pub fn step_agents(core: &Leader, followers: &Followers, follower: u64) -> Vec<Name> {
     let (mut all, mut chosen) = (candidates(core, &loads(followers)), Vec::new());
     all.sort_by_key(|(agent, _)| core.feeds.fed_by.get(&follower) != Some(*agent));
@@ -252,6 +256,9 @@ pub fn plan<'a>(
     core.feeds.reports.retain(|id, _| followers.get(*id).is_some());
     core.feeds.failures.retain(|id, _| followers.get(*id).is_some());
     core.feeds.fed_by.retain(|id, _| followers.get(*id).is_some());
+    core.feeds
+        .rehearsals
+        .retain(|id, _| tables.operations().of_follower(*id).is_some());
     let now = core.feeds.peers.now();
     core.feeds
         .checked_by

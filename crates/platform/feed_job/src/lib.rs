@@ -61,6 +61,12 @@ pub struct JobStatus {
     /// What a promotion would not carry over, as last seen.
     #[prost(message, repeated)]
     pub promotion: Vec<v1::FollowerFinding>,
+    /// No later commit has created a table, index or database. 0 if that is unknown.
+    #[prost(uint64)]
+    pub schema_lsn: u64,
+    /// Rises when the worker asks whether its epoch is current. If so, the agent writes this number back, as eight bytes.
+    #[prost(uint64)]
+    pub epoch_checks: u64,
 }
 
 /// Writes a message after its length. It is not cancel-safe.

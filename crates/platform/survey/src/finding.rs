@@ -10,6 +10,10 @@ use crate::{Transition, Uses};
 
 /// In a compute's directory: the [`Finding`] of a start that has read the catalogs or has suspect indexes, as JSON.
 pub const FINDING_FILE: &str = "platform.json";
+/// In a compute's directory: what a start without a record has found, if the host suits the branch. Only computes interpret it.
+pub const SURVEY_FILE: &str = "survey.json";
+/// In the environment of a primary: an LSN, a space, and a [`SURVEY_FILE`] that holds at that LSN.
+pub const SURVEY_VARIABLE: &str = "LAKEBED_SURVEY";
 const MAX_OBJECTS: usize = 1000;
 
 /// The part of a platform that a running compute has, or that a branch needs.

@@ -9,7 +9,7 @@ mod server;
 mod uses;
 
 pub use decision::{ADOPT_VARIABLE, Decision, Mode, Transition};
-pub use finding::{FINDING_FILE, Finding, Object, Platform};
+pub use finding::{FINDING_FILE, Finding, Object, Platform, SURVEY_FILE, SURVEY_VARIABLE};
 pub use origin::Origin;
 pub use rules::{MAJOR_VERSION, change_of, component};
 pub use server::{Connections, Server};

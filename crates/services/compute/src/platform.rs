@@ -1,6 +1,7 @@
 //! Compares the host with the platform that the branch was written on. See `docs/internals/platforms.md`.
 
 pub(crate) mod primary;
+mod rehearsal;
 pub(crate) mod replica;
 pub(crate) mod single_user;
 pub(crate) mod upgraded;

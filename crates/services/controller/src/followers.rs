@@ -1,5 +1,6 @@
 //! What the handlers, the operations and the leader's task share for [followers](lakebed_controller_core::followers).
 
+pub(crate) mod freshness;
 pub(crate) mod sources;
 pub(crate) mod steps;
 

@@ -1,6 +1,6 @@
 //! Runs [operations](lakebed_controller_core::operations). A request stores a record and waits; the leader's [`driver`] does the rest.
 
-mod computes;
+pub(crate) mod computes;
 pub(crate) mod driver;
 pub(crate) mod follow;
 mod handover;

@@ -40,6 +40,8 @@ pub struct RunningServer {
     pub name: String,
     /// The slot that keeps WAL from the backup's start on.
     pub slot: String,
+    /// A follower's.
+    pub guard: Option<slot::Guard>,
     /// Most KiB that it sends in a second.
     pub rate_kib: Option<u32>,
     /// Its configuration on this host, if the user named it.
@@ -82,7 +84,10 @@ impl RunningServer {
     async fn back_up(&self, target: &ImportTarget) -> anyhow::Result<ImportResponse> {
         let (mut connection, server, address) = self.source.primary(&self.name).await?;
         let locations = file_locations(&mut connection).await?;
-        let created = slot::create(&mut connection, &self.slot).await?;
+        let created = match &self.guard {
+            Some(guard) => guard.create(&address, &self.slot).await?,
+            None => slot::create(&mut connection, &self.slot).await?,
+        };
         self.created_slot.fetch_or(created, Ordering::Relaxed);
         let mut files = Files::start(target).await?;
         self.progress.enter(Phase::BaseBackup);
@@ -241,6 +246,7 @@ mod tests {
             cluster.sql("select pid from pg_stat_activity where backend_type = 'checkpointer'");
         let checkpointer = Pid::from_raw(checkpointer.parse().unwrap()).unwrap();
         let server = RunningServer {
+            guard: None,
             source: format!("postgresql://postgres@127.0.0.1:{port}/postgres")
                 .parse::<lakebed_pgwire::Target>()
                 .unwrap()

@@ -202,6 +202,7 @@ impl WalClient {
             connection: self.source.primary(&self.config.standby_name).await?.0,
             name: &self.config.standby_name,
             slot: &self.slot,
+            guard: None,
             lineage: std::slice::from_ref(branch),
             progress: &self.progress,
         };
@@ -292,6 +293,7 @@ impl WalClient {
             source: self.source.clone(),
             name: self.config.standby_name.clone(),
             slot: self.slot.clone(),
+            guard: None,
             config: self.source_config.clone(),
             created_slot: self.created_slot.clone(),
             rate_kib: self.config.backup_rate_kib,

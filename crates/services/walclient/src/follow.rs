@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use lakebed_proposer::local_wal::Chunk;
 use lakebed_types::Lsn;
 use lakebed_wal::page::WalFormat;
-use lakebed_wal::stream::{StreamError, WalDecoder};
+use lakebed_wal::stream::{RawRecord, StreamError, WalDecoder};
 
 use crate::checkpoint::{CHECKPOINT_SHUTDOWN, xlog_type};
 use crate::wal_timeline::Relabel;
@@ -36,6 +36,31 @@ pub enum FollowError {
     },
 }
 
+/// Whether a record ends a transaction that may have created a table, index or database. The first two take an exclusive lock,
+/// and the last forces a synchronous commit.
+fn may_change_schema(record: &RawRecord) -> bool {
+    const RMGR_XACT: u8 = 1;
+    const COMMIT_WITH_INFO: u8 = 0x80;
+    const PREPARE: u8 = 0x10;
+    const COMMIT_PREPARED: u8 = 0x30;
+    const HAS_EXCLUSIVE_LOCKS: u32 = 1 << 6;
+    const FORCE_SYNC_COMMIT: u32 = 1 << 31;
+    let info = record.bytes[16];
+    // The flags follow the commit time.
+    let flags = || {
+        Some(u32::from_le_bytes(
+            record.decode().ok()?.main_data.get(8..12)?.try_into().ok()?,
+        ))
+    };
+    record.bytes[17] == RMGR_XACT
+        && match info & 0xF0 {
+            COMMIT_WITH_INFO => {
+                flags().is_none_or(|flags| flags & (HAS_EXCLUSIVE_LOCKS | FORCE_SYNC_COMMIT) != 0)
+            }
+            _ => matches!(info & 0x70, PREPARE | COMMIT_PREPARED),
+        }
+}
+
 /// See the module header.
 #[derive(Debug)]
 pub struct Follower {
@@ -45,6 +70,8 @@ pub struct Follower {
     pending: BytesMut,
     /// The end of the last record, if that is a shutdown checkpoint.
     shutdown: Option<Lsn>,
+    /// The end of the last record that [may change the schema](may_change_schema).
+    pub schema_lsn: Lsn,
     next: Lsn,
 }
 
@@ -56,6 +83,7 @@ impl Follower {
             decoder: WalDecoder::new(format, start, previous),
             pending: BytesMut::new(),
             shutdown: None,
+            schema_lsn: start,
             next: start,
         }
     }
@@ -86,6 +114,9 @@ impl Follower {
             match self.decoder.next_raw() {
                 Ok(Some(record)) => {
                     self.shutdown = (xlog_type(&record) == Some(CHECKPOINT_SHUTDOWN)).then_some(record.end);
+                    if may_change_schema(&record) {
+                        self.schema_lsn = record.end;
+                    }
                     ends.push(record.end);
                 }
                 Ok(None) => break,
@@ -135,6 +166,43 @@ mod tests {
 
     fn follower() -> Follower {
         Follower::new(FORMAT, START, Lsn(0x100_1E00))
+    }
+
+    #[tokio::test]
+    async fn only_the_commit_of_a_new_object_counts_as_a_schema_change() {
+        let mut server = lakebed_pgtest::Cluster::init();
+        server.start(&["fsync=off", "autovacuum=off", "max_prepared_transactions=1"]);
+        let target = format!("host={} user=postgres", server.home().display())
+            .parse()
+            .unwrap();
+        let address = crate::source::Address {
+            target,
+            options: None,
+        };
+        let format = address.connect("test").await.unwrap().1.format;
+        let end = || {
+            server
+                .sql("select pg_logical_emit_message(true, '', '')")
+                .parse::<Lsn>()
+                .unwrap()
+        };
+        for (statements, counts) in [
+            ("create table t (name text)", true),
+            ("insert into t values ('a'); analyze t", false),
+            ("create index concurrently on t (name)", true),
+            ("begin; savepoint s; create index on t (name); commit", true),
+            ("begin; create table u (); prepare transaction 'p'", true),
+            ("commit prepared 'p'", true),
+            ("create database d strategy file_copy", true),
+        ] {
+            let (from, _, to) = (end(), server.sql(statements), end());
+            let file = server.sql(&format!("select 'pg_wal/' || pg_walfile_name('{from}')"));
+            let segment = Bytes::from(std::fs::read(server.data_dir().join(file)).unwrap());
+            let [first, last] = [from, to].map(|lsn| lsn.0 as usize % segment.len());
+            let mut follower = Follower::new(format, from, Lsn::INVALID);
+            follower.take(from, segment.slice(first..last)).unwrap();
+            assert_eq!(follower.schema_lsn > from, counts, "{statements}");
+        }
     }
 
     #[test]

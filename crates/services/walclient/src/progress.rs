@@ -71,6 +71,8 @@ pub struct Progress {
     pub server_end: AtomicU64,
     /// End of what a quorum has.
     pub committed: AtomicU64,
+    /// No commit that was received after this LSN has created a table, index or database.
+    pub schema: AtomicU64,
     /// Bytes of WAL received since the start of this process.
     pub received_bytes: AtomicU64,
     /// Times that the stream was begun again.
@@ -94,6 +96,7 @@ impl Default for Progress {
             consistent: AtomicU64::new(0),
             server_end: AtomicU64::new(0),
             committed: AtomicU64::new(0),
+            schema: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
             restarts: AtomicU64::new(0),
         }

@@ -92,6 +92,8 @@ pub struct Session<'a> {
     pub name: &'a str,
     /// Its slot.
     pub slot: &'a str,
+    /// A follower's, with the server's address.
+    pub guard: Option<(&'a slot::Guard, &'a crate::source::Address)>,
     /// The branch that it feeds, and the ancestors that it may read.
     pub lineage: &'a [Branch],
     pub progress: &'a Progress,
@@ -132,6 +134,18 @@ impl Session<'_> {
         }
     }
 
+    /// Creates the slot unless it exists, and returns whether it did.
+    pub async fn create_slot(&mut self) -> anyhow::Result<bool> {
+        match (
+            slot::restart_lsn(&mut self.connection, self.slot).await?,
+            self.guard,
+        ) {
+            (Some(_), _) => Ok(false),
+            (None, Some((guard, address))) => guard.create(address, self.slot).await,
+            (None, None) => slot::create(&mut self.connection, self.slot).await,
+        }
+    }
+
     /// Streams until the server has shut down cleanly, and returns the end of its WAL, which is then on a quorum.
     ///
     /// # Errors
@@ -155,10 +169,8 @@ impl Session<'_> {
         let branch = &self.lineage[0];
         let follower = Follower::new(branch.format(), start, writer.last_record(branch).await?);
         // A promoted standby lacks the slot.
-        let created = slot::restart_lsn(&mut self.connection, self.slot)
-            .await?
-            .is_none()
-            && slot::create(&mut self.connection, self.slot).await?;
+        let created = self.create_slot().await?;
+        self.progress.schema.fetch_max(start.0, Ordering::Relaxed);
         let command = format!(
             "START_REPLICATION SLOT {} PHYSICAL {start} TIMELINE {timeline}",
             identifier(self.slot)
@@ -247,6 +259,9 @@ impl Session<'_> {
                     .received_bytes
                     .fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 if let Some(chunk) = follower.take(begin, bytes).map_err(Final::Follow)? {
+                    self.progress
+                        .schema
+                        .fetch_max(follower.schema_lsn.0, Ordering::Relaxed);
                     writer.append(chunk);
                 }
                 (server_end, false)

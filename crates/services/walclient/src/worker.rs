@@ -24,7 +24,7 @@ use lakebed_proto::v1::{self, FeedStep, FeedTask};
 use lakebed_transport::Security;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::backup::RunningServer;
 use crate::progress::{Phase, Progress};
@@ -33,6 +33,9 @@ use crate::source::Source;
 use crate::writer::Writer;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// Until a new copy is consistent, for which its user waits.
+const FIRST_REPORT_INTERVAL: Duration = Duration::from_millis(20);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the job on standard input.
 ///
@@ -55,8 +58,17 @@ async fn serve() -> anyhow::Result<()> {
     let job: Job = lakebed_feed_job::receive(&mut input).await?;
     let (status, progress) = (watch::Sender::default(), Arc::new(Progress::default()));
     let (mut changes, mut writer) = (status.subscribe(), None);
+    let (confirmations, confirmed) = watch::channel(0);
     let work = async {
-        let done = async { Worker::new(job, status, progress.clone())?.run(&mut writer).await };
+        let done = async {
+            let (guard, requests) = mpsc::channel(1);
+            let worker = Worker::new(job, status, progress.clone(), slot::Guard(guard))?;
+            let status = worker.status.clone();
+            tokio::select! {
+                result = worker.run(&mut writer) => result,
+                () = confirm_epoch(requests, status, confirmed) => Ok(()),
+            }
+        };
         if let Err(error) = done.await {
             progress.trouble(format!("{error:#}"));
         }
@@ -64,7 +76,14 @@ async fn serve() -> anyhow::Result<()> {
     };
     let report = async {
         loop {
-            let changed = tokio::time::timeout(REPORT_INTERVAL, changes.changed()).await;
+            let is_new =
+                progress.committed.load(Ordering::Relaxed) < progress.consistent.load(Ordering::Relaxed);
+            let interval = if is_new {
+                FIRST_REPORT_INTERVAL
+            } else {
+                REPORT_INTERVAL
+            };
+            let changed = tokio::time::timeout(interval, changes.changed()).await;
             let status = with_progress(changes.borrow_and_update().clone(), &progress);
             lakebed_feed_job::send(&mut output, &status).await?;
             if matches!(changed, Ok(Err(_))) {
@@ -72,14 +91,39 @@ async fn serve() -> anyhow::Result<()> {
             }
         }
     };
+    let listen = async {
+        while let Ok(number) = input.read_u64().await {
+            confirmations.send_replace(number);
+        }
+    };
     let result = tokio::select! {
         result = futures::future::try_join(work, report) => result.map(drop),
-        _ = input.read_u8() => Ok(()),
+        () = listen => Ok(()),
     };
     if let Some(writer) = writer {
         writer.resign().await;
     }
     result
+}
+
+/// Passes the requests of a [`slot::Guard`] to the agent.
+async fn confirm_epoch(
+    mut requests: mpsc::Receiver<oneshot::Sender<()>>,
+    status: watch::Sender<JobStatus>,
+    mut confirmed: watch::Receiver<u64>,
+) {
+    while let Some(reply) = requests.recv().await {
+        status.send_modify(|status| status.epoch_checks += 1);
+        let asked = status.borrow().epoch_checks;
+        if let Ok(Ok(_)) = tokio::time::timeout(
+            CONFIRMATION_TIMEOUT,
+            confirmed.wait_for(|number| *number == asked),
+        )
+        .await
+        {
+            let _ = reply.send(());
+        }
+    }
 }
 
 fn with_progress(mut status: JobStatus, progress: &Progress) -> JobStatus {
@@ -100,6 +144,7 @@ fn with_progress(mut status: JobStatus, progress: &Progress) -> JobStatus {
     if shown.activity.is_empty() {
         shown.activity = phase.name().replace('_', " ");
     }
+    status.schema_lsn = load(&progress.schema);
     status
 }
 
@@ -109,6 +154,7 @@ struct Worker {
     feed: v1::Feed,
     options: v1::FollowerOptions,
     source: Source,
+    guard: slot::Guard,
     /// Its `application_name`.
     name: String,
     status: watch::Sender<JobStatus>,
@@ -116,7 +162,12 @@ struct Worker {
 }
 
 impl Worker {
-    fn new(job: Job, status: watch::Sender<JobStatus>, progress: Arc<Progress>) -> anyhow::Result<Worker> {
+    fn new(
+        job: Job,
+        status: watch::Sender<JobStatus>,
+        progress: Arc<Progress>,
+        guard: slot::Guard,
+    ) -> anyhow::Result<Worker> {
         if !job.credentials.is_empty() {
             Security::client(Path::new(&job.credentials), None)?.install();
         }
@@ -135,6 +186,7 @@ impl Worker {
         Ok(Worker {
             name: name.unwrap_or_else(|| "lakebed".to_owned()),
             source: hosts.into(),
+            guard,
             options: feed.options.clone().unwrap_or_default(),
             job,
             feed,
@@ -187,6 +239,7 @@ impl Worker {
             name: self.name.clone(),
             slot: self.options.slot.clone(),
             rate_kib: Some(self.options.max_rate_kib).filter(|rate| *rate > 0),
+            guard: Some(self.guard.clone()),
             config: None,
             created_slot: Arc::default(),
             progress: self.progress.clone(),

@@ -86,12 +86,12 @@ impl State {
         found.ok_or_else(|| LakeRejection::Superseded.into())
     }
 
-    fn job_mut(&mut self, id: u64) -> Result<&mut Job, Rejection> {
+    pub(crate) fn job_mut(&mut self, id: u64) -> Result<&mut Job, Rejection> {
         let found = self.lake_mut()?.jobs.values_mut().find(|job| job.id == id);
         found.ok_or_else(|| LakeRejection::Superseded.into())
     }
 
-    fn job_to_stay(&self, id: u64) -> Result<(&Name, &Job), Rejection> {
+    pub(crate) fn job_to_stay(&self, id: u64) -> Result<(&Name, &Job), Rejection> {
         match self.job(id)? {
             (name, job) if job.deleting => Err(LakeRejection::Deleting(name.clone()).into()),
             found => Ok(found),
@@ -291,6 +291,18 @@ impl State {
         Ok(Outcome::Applied)
     }
 
+    pub(crate) fn publish_copy(&mut self, id: u64, target: TenantId, summary: Vec<CopyEntry>) -> Applied {
+        let stored = self
+            .jobs()
+            .flat_map(|(_, job)| &job.summary)
+            .map(CopyEntry::bytes);
+        let room = MAX_SUMMARIES_BYTES
+            .saturating_sub(stored.sum())
+            .max(MIN_SUMMARY_BYTES);
+        self.job_mut(id)?.summary = CopyEntry::fit(summary, room);
+        self.end_copy(id, CopyState::Done(target))
+    }
+
     fn target_endpoints(&mut self, tenant: TenantId) -> impl Iterator<Item = &mut Endpoint> {
         let timelines = self.tenants.get_mut(&tenant).into_iter();
         let timelines = timelines.flat_map(|tenant| tenant.timelines.values_mut());
@@ -360,15 +372,7 @@ impl State {
                 }
                 self.target_endpoints(target)
                     .for_each(|endpoint| endpoint.lake_job = None);
-                let stored = self
-                    .jobs()
-                    .flat_map(|(_, job)| &job.summary)
-                    .map(CopyEntry::bytes);
-                let room = MAX_SUMMARIES_BYTES
-                    .saturating_sub(stored.sum())
-                    .max(MIN_SUMMARY_BYTES);
-                self.job_mut(id)?.summary = CopyEntry::fit(summary, room);
-                self.end_copy(id, CopyState::Done(target))
+                self.publish_copy(id, target, summary)
             }
             (CopyStep::Fail(mut reason), _) => {
                 let stored = self.jobs().map(|(_, job)| match &job.copy {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use lakebed_types::{Generation, Lsn, NodeId, TimelineId};
+use lakebed_types::{Generation, Lsn, NodeId, TenantId, TimelineId};
 
 use super::{Follower, STALE, Stage};
 use crate::apply::upgrade::check_shards;
@@ -63,14 +63,14 @@ pub(super) fn discard_refresh(state: &mut State, row: &mut Follower) {
     }
 }
 
-pub(super) fn imported(
+/// Every shard has stored the import of a new root.
+pub(crate) fn imported(
     state: &mut State,
-    row: &Follower,
+    (tenant, id): (TenantId, TimelineId),
     cluster: ClusterIdentity,
     lsns @ (start_lsn, ..): (Lsn, Lsn, Lsn),
     (shards, generation): (u32, Generation),
 ) -> Result<(), Rejection> {
-    let (tenant, id) = (row.branch.tenant, row.written());
     check_import(lsns, cluster)?;
     check_shards(state, tenant, shards, generation)?;
     let copy = state.timeline_mut(tenant, id)?;

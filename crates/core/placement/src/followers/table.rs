@@ -290,7 +290,7 @@ fn edit_row(
         } => {
             copies::imported(
                 state,
-                row,
+                (row.branch.tenant, row.written()),
                 cluster,
                 (start_lsn, last_record, consistent_lsn),
                 shards,

@@ -188,10 +188,14 @@ fn the_lagging_sequences_of_a_logical_follower_pass_its_rows() {
     let (source, target) = (started(&pristine), started(&pristine));
     source.sql(
         "create sequence codes; create table t (id serial primary key, code text default nextval('codes')); insert into t values (7);
-        create subscription lakebed_follow_1 connection 'host=/nonexistent' publication p with (connect = false)",
+        create schema lakebed; create table lakebed.follow_state ();
+        create table lakebed.follow_slots as select 'postgres' as database, false as has_sequences",
     );
     let job = TestJob::new(Stock::new(&source));
     let policy = "[tables.public.t]\ncolumns = 'keep'";
+    let error = copy(&job, policy, Stock::new(&target), &installation).unwrap_err();
+    assert!(error.contains("does not carry them: public.codes."), "{error}");
+    source.sql("alter sequence codes cycle");
     copy(&job, policy, Stock::new(&target), &installation).unwrap();
     assert_eq!(target.sql("select nextval('t_id_seq')"), "8");
 }

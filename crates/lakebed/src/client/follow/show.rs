@@ -76,6 +76,7 @@ pub fn details(follower: &Follower) {
             "refreshed every",
             it.every_seconds.map(|seconds| format!("{seconds} s")),
         ),
+        ("current as of", it.current_as_of),
         ("committed LSN", it.committed_lsn),
         ("lag of the quorum", it.lag_bytes.map(size)),
         (

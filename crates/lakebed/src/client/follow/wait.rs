@@ -17,7 +17,7 @@ use crate::cli::FollowerTarget;
 use crate::client::{channel, told};
 use crate::progress::Progress;
 
-const POLL: Duration = Duration::from_millis(100);
+const POLL: Duration = Duration::from_millis(50);
 /// How long the controllers may be unreachable, or a feed may fail without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -45,7 +45,7 @@ pub enum Call {
     Isolate,
     /// Activates the branch, with the settings that the way back needs.
     Activate,
-    /// Prepares the way back on the running primary.
+    /// Checks the way back on the running primary.
     Open(EndpointName),
 }
 

@@ -5,6 +5,7 @@
 mod directory;
 pub(super) mod logical;
 mod physical;
+pub(crate) mod promotion;
 mod steps;
 mod worker;
 
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lakebed_control_client::controller::connect_any;
+use lakebed_control_client::controller::{connect_any, told};
 use lakebed_proto::v1::feed_steps_server::{FeedSteps, FeedStepsServer};
 use lakebed_proto::v1::feeds_client::FeedsClient;
 use lakebed_proto::v1::{self, FeedStep};
@@ -89,6 +90,21 @@ impl Feeds {
             *lock(&self.client) = None;
         }
         result
+    }
+
+    /// Waits until a leader confirms that the epoch is current, or refuses.
+    async fn check_epoch(&self, feed: v1::FeedRef) -> anyhow::Result<()> {
+        loop {
+            // Only the feed of the current epoch gets a token.
+            match self
+                .call(SYNC_TIMEOUT, async |mut client| client.get_feed_token(feed).await)
+                .await
+            {
+                Ok(_) => return Ok(()),
+                Err(status) if status.code() == Code::Aborted => return Err(told(status)),
+                Err(_) => tokio::time::sleep(SYNC_INTERVAL).await,
+            }
+        }
     }
 
     async fn connect(&self) -> anyhow::Result<FeedsClient<Channel>> {
@@ -254,6 +270,11 @@ impl FeedSteps for Steps {
         }
         let response = match request.step() {
             FeedStep::Stop => v1::FeedStepResponse::default(),
+            FeedStep::Sync => {
+                agent.feeds.news.notify_one();
+                v1::FeedStepResponse::default()
+            }
+            FeedStep::ReadSurvey => promotion::read_survey(agent, &feed.endpoint.unwrap_or_default())?,
             _ if is_logical(&feed) => logical::step(agent, request).await?,
             _ => steps::run(agent, &feed, &request).await?,
         };

@@ -171,6 +171,7 @@ impl Agent {
         let before = self.previous_passwords(slot, endpoint).await.map_err(explain)?;
         let process = start.await?;
         super::feeds::logical::detach(self, &endpoint.tenant_name, &process).await?;
+        super::feeds::promotion::create_way_back(self, endpoint, &process).await;
         if let Some(before) = before
             && let Err(status) = self.write_passwords(slot, endpoint, &process, &before).await
         {

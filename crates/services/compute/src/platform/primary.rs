@@ -11,10 +11,11 @@ use lakebed_proposer::election::lost;
 use lakebed_proposer::quorum::Standing;
 use lakebed_proto::reason::Reason;
 use lakebed_survey::{Decision, Finding, Mode, Origin, Platform, Server, Transition, Uses};
-use lakebed_types::Term;
+use lakebed_types::{Lsn, Term};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::rehearsal::Survey;
 use super::single_user::SingleUser;
 use super::{MARKER, publish, refusal};
 use crate::configuration::settings::Settings;
@@ -34,6 +35,7 @@ pub(crate) struct Check<'a> {
     pub(crate) instance: &'a Instance,
     pub(crate) settings: &'a Settings,
     pub(crate) term: Term,
+    pub(crate) start: Lsn,
     pub(crate) standing: &'a watch::Receiver<Standing>,
     pub(crate) shutdown: &'a CancellationToken,
     pub(crate) mode: Mode,
@@ -61,6 +63,16 @@ impl Check<'_> {
                 publish(self.instance, &Finding::of_suspect(&platform));
             }
             return Ok(platform);
+        }
+        let current = Record::of(host);
+        if record.is_none()
+            && self.mode == Mode::Refuse
+            && let Some(survey) = Survey::given(&current, self.start)
+        {
+            publish(self.instance, &survey.finding);
+            notices.extend(survey.notices);
+            self.note(&current).await;
+            return Ok(Platform::running(host, current.suspect));
         }
         let (mut server, mut standing) = (
             SingleUser::new(self.instance, self.settings),
@@ -129,6 +141,9 @@ impl Check<'_> {
             }
             Decision::Note(record) => {
                 publish(instance, &finding);
+                if !transition.is_recorded() {
+                    Survey::publish(instance, &record, finding, notices.clone());
+                }
                 self.note(&record).await;
                 return Ok(record);
             }

@@ -44,6 +44,7 @@ export function createBranch(parent, point, done) {
     }
     done(made);
     toast(`Created branch ${body.name}`);
+    for (const text of made.notices ?? []) toast(text, { isError: true });
   };
   openForm(
     { title: `New branch from ${parent.name}`, verb: "Create branch", submit },

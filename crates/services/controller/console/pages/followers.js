@@ -108,6 +108,7 @@ function summary(it) {
     ["Source", it.source],
     ["Replication", it.logical ? "logical" : "physical"],
     ["Progress", progress(it)],
+    ["Current as of", it.current_as_of && when(it.current_as_of)],
     ["Waiting for", it.waiting_for],
     ["Last contact", it.contact_age_ms !== null && `${duration(it.contact_age_ms / 1000)} ago`],
     ["WAL retained on the source", bytes(it.retained_bytes) + limit],

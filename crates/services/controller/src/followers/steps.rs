@@ -136,3 +136,13 @@ pub(crate) async fn clean_up(controller: &Controller, row: &Follower) -> Result<
     }
     super::propose(controller, row.edit(Edit::CleanedUp)).await
 }
+
+/// Tells the agent of an epoch that has begun since `before`. It would find out within a second anyway.
+pub(crate) async fn announce(controller: &Controller, before: &Follower) {
+    if let Ok(now) = super::get(controller, before.id)
+        && now.epoch != before.epoch
+    {
+        let sync = request(FeedStep::Sync, Default::default());
+        let _ = run_on(controller, now.agent.as_ref(), sync, Duration::from_secs(1)).await;
+    }
+}

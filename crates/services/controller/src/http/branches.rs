@@ -77,6 +77,9 @@ pub struct Branch {
     expires: Option<String>,
     #[schema(format = DateTime)]
     restorable_until: Option<String>,
+    /// Warnings, such as that its parent is a follower that is not current. Only in the response to its creation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    notices: Option<Vec<String>>,
 }
 
 fn ids(timeline: Option<&v1::TimelineRef>) -> (String, String) {
@@ -109,6 +112,7 @@ impl From<v1::BranchInfo> for Branch {
             parent: values::text(info.parent_name),
             source: None,
             backup_of: None,
+            notices: None,
             endpoint: values::text(info.endpoint),
             tenant: info.tenant_name,
             name: info.name,
@@ -182,17 +186,12 @@ async fn create_branch(
         ttl_seconds: fields::positive("ttl_seconds", new.ttl_seconds).map_err(Problem::invalid)?,
         request_id: values::request_id(&headers)?,
     };
-    Ok((
-        StatusCode::CREATED,
-        Json(
-            api.client()
-                .await?
-                .create_branch(request)
-                .await?
-                .into_inner()
-                .into(),
-        ),
-    ))
+    let created = api.client().await?.create_branch(request).await?;
+    let branch = Branch {
+        notices: Some(crate::notices::of(&created)).filter(|notices| !notices.is_empty()),
+        ..created.into_inner().into()
+    };
+    Ok((StatusCode::CREATED, Json(branch)))
 }
 
 /// Show a branch.

@@ -32,6 +32,7 @@ pub(super) async fn run(controller: Arc<Controller>) {
     loop {
         tokio::select! {
             Some(key) = tasks.next() => drop(busy.remove(&key)),
+            () = controller.follower_news.notified() => ticks.reset_immediately(),
             _ = ticks.tick() => followers::decide(&controller, |core, state, tables| {
                 controller.password_keys.prune(tables.followers());
                 let planned = plan(core, state, tables, unix_micros()).into_iter().map(|(row, work)| (row, Some(work)));
@@ -67,7 +68,11 @@ async fn attempt(controller: &Controller, row: Follower, work: Option<Work>) -> 
 
 async fn carry_out(controller: &Controller, row: &Follower, work: Work) -> Result<()> {
     let goal = match work {
-        Work::Propose(change) => return followers::propose(controller, change).await,
+        Work::Propose(change) => {
+            followers::propose(controller, change).await?;
+            steps::announce(controller, row).await;
+            return Ok(());
+        }
         Work::CleanUp => return steps::clean_up(controller, row).await,
         Work::MarkConsistent(copy) => {
             let lineage = controller.raft.state().lineage(row.branch.tenant, copy);

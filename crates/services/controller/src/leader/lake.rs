@@ -1,12 +1,15 @@
-//! Gives lake jobs to workers.
+//! Gives lake jobs to workers, and starts the masked copies that are due.
 
 use std::sync::Arc;
 
 use lakebed_placement::lake::LakeChange;
+use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Change, Name};
 
 use super::TICK;
 use crate::controller::Controller;
+use crate::raft_node::unix_micros;
+use crate::service::Log;
 
 /// Runs while this member manages the cluster.
 pub(crate) async fn run(controller: Arc<Controller>) {
@@ -24,6 +27,19 @@ pub(crate) async fn run(controller: Arc<Controller>) {
             let assigned = controller.change(Change::Lake(LakeChange::Assign(moves)));
             if let Ok(Err(status)) = tokio::time::timeout(TICK * 2, assigned).await {
                 tracing::warn!(error = status.message(), "cannot assign lake jobs; retrying");
+            }
+        }
+        let due = {
+            let state = controller.raft.state();
+            controller.raft.tables().renewals().due(&state, unix_micros())
+        };
+        for change in due {
+            if let Err(status) = Log::of(&controller)
+                .propose_table(TableChange::Renewal(change.into()))
+                .await
+            {
+                tracing::warn!(error = status.message(), "cannot renew a masked copy; retrying");
+                break;
             }
         }
         tokio::time::sleep(TICK).await;

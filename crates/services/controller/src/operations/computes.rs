@@ -65,7 +65,7 @@ pub(super) async fn pause(controller: &Controller, branch: &BranchRef, pause: &m
 }
 
 /// Stops a held branch's endpoints. Refuses while any other compute runs on it; one that starts later asks for the name once more.
-pub(super) async fn stop(controller: &Controller, branch: &BranchRef) -> Result<()> {
+pub(crate) async fn stop(controller: &Controller, branch: &BranchRef) -> Result<()> {
     release(controller, branch, true).await
 }
 

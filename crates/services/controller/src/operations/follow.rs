@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use lakebed_controller_core::followers::rehearsal::Rehearsal;
 use lakebed_controller_core::inheritance::primary_of;
 use lakebed_controller_core::operations::Report;
 use lakebed_controller_core::operations::follow::Call;
@@ -13,7 +14,7 @@ use lakebed_placement::records::BranchRef;
 use lakebed_proposer::epoch;
 use lakebed_proto::v1::{self, FeedStep};
 use lakebed_types::Lsn;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 use super::journal::Journal;
 use super::{computes, isolation};
@@ -51,7 +52,7 @@ pub(super) async fn act(journal: Journal<'_>, operation: &Operation, call: Call)
         ))
     };
     match call {
-        Call::Rehearse => rehearse(controller, operation).await?,
+        Call::Rehearse => rehearse(controller, operation, row.id).await?,
         Call::EndRehearsal => end_rehearsal(controller, operation).await?,
         Call::AwaitEnd(limit) => {
             return await_end(journal, &row, request(FeedStep::AwaitEnd).await?, limit).await;
@@ -130,7 +131,7 @@ fn rehearsal_name(operation: &Operation) -> String {
     format!("rehearsal-{}", operation.id)
 }
 
-async fn rehearse(controller: &Controller, operation: &Operation) -> Result<()> {
+async fn rehearse(controller: &Controller, operation: &Operation, follower: u64) -> Result<()> {
     // An earlier leader may have left its child.
     end_rehearsal(controller, operation).await?;
     let (tenant, name) = (operation.branch.tenant.to_string(), rehearsal_name(operation));
@@ -141,7 +142,7 @@ async fn rehearse(controller: &Controller, operation: &Operation) -> Result<()> 
         ttl_seconds: REHEARSAL_TIMEOUT.as_secs(),
         ..Default::default()
     };
-    branches::create_branch(controller, request).await?;
+    let lsn = Lsn(branches::create_branch(controller, request).await?.start_lsn);
     let child = Views::of(controller).branch_ref(&tenant, &name).await?;
     let primary = primary_of(&controller.raft.state(), child.tenant, child.timeline);
     let (endpoint, _) = primary.ok_or_else(|| Status::aborted("the branch of the rehearsal was deleted"))?;
@@ -156,7 +157,62 @@ async fn rehearse(controller: &Controller, operation: &Operation) -> Result<()> 
                 ),
             )
         })?;
+    if let Ok(survey) = read_survey(controller, &endpoint).await {
+        let rehearsal = Rehearsal::new(operation.branch.timeline, lsn, survey);
+        controller.core().feeds.rehearsals.insert(follower, rehearsal);
+    }
+    // A compute whose timeline is purged first takes a whole lease to stop.
+    let _ = computes::stop_readers(controller, &child).await;
     end_rehearsal(controller, operation).await
+}
+
+async fn read_survey(controller: &Controller, endpoint: &EndpointName) -> Result<String> {
+    let endpoint = Views::of(controller).endpoint_info(endpoint.as_str()).await?;
+    let agent = wire::name(&endpoint.agent)?;
+    let feed = v1::Feed {
+        endpoint: Some(endpoint),
+        ..Default::default()
+    };
+    let request = steps::request(FeedStep::ReadSurvey, feed);
+    Ok(steps::run_on(controller, Some(&agent), request, STOP_TIMEOUT)
+        .await?
+        .survey)
+}
+
+/// Adds to a claim what a physical follower's primary needs during its promotion. A client may wake it before the operation does.
+pub(crate) fn order_first_start(
+    controller: &Controller,
+    mut claim: Response<v1::EndpointInfo>,
+) -> Response<v1::EndpointInfo> {
+    let info = claim.get_ref();
+    let order = followers::decide(controller, |core, _, tables| {
+        let (_, timeline) = lakebed_proto::convert::timeline(info.timeline.as_ref()).ok()?;
+        let row = tables.followers().all().find(|row| {
+            row.branch.timeline == timeline && row.stage == Stage::Promoted && !row.options.logical
+        })?;
+        let Goal::Promote(promotion) = &tables.operations().of_follower(row.id)?.kind.follow()?.goal else {
+            return None;
+        };
+        let survey = core
+            .feeds
+            .rehearsals
+            .get(&row.id)
+            .and_then(|it| it.survey_at(timeline, row.promoted_lsn));
+        (info.mode() == v1::EndpointMode::Primary).then(|| v1::FirstStart {
+            way_back_slot: if promotion.way_back {
+                steps::WAY_BACK_SLOT
+            } else {
+                ""
+            }
+            .to_owned(),
+            lsn: row.promoted_lsn.0,
+            survey: survey.unwrap_or_default().to_owned(),
+        })
+    });
+    if let Some(order) = order {
+        order.write(claim.metadata_mut());
+    }
+    claim
 }
 
 async fn end_rehearsal(controller: &Controller, operation: &Operation) -> Result<()> {
@@ -204,6 +260,9 @@ async fn await_end(
         response = steps::run_on(controller, row.agent.as_ref(), request, limit) => response?,
         _ = journal.wait_for(has_moved) => return Err(Status::unavailable("the feed was restarted")),
     };
+    if let Some(rehearsal) = controller.core().feeds.rehearsals.get_mut(&row.id) {
+        rehearsal.source_ended(Lsn(response.schema_lsn), Lsn(response.lsn));
+    }
     let notices = match force {
         true => response.findings.iter().map(steps::text).collect(),
         false => steps::notices(&response)?,

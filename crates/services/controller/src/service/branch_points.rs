@@ -34,6 +34,11 @@ impl<'a> BranchPoints<'a> {
                 "the copy of this branch's source is incomplete; see `lakebed follow list`",
             ));
         }
+        if self.0.raft.tables().renewals().is_incomplete(timeline) {
+            return Err(tonic::Status::failed_precondition(
+                "this masked copy is incomplete; see `lakebed lake list`",
+            ));
+        }
         let point = self.find_in_copy(lineage, id, timeline, at).await?;
         let state = self.0.raft.state();
         let parent = state

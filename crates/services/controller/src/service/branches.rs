@@ -266,3 +266,29 @@ pub fn expires(ttl_seconds: u64) -> Option<i64> {
         .saturating_mul(1_000_000);
     (ttl_seconds != 0).then(|| unix_micros().saturating_add(micros))
 }
+
+/// As [`create_branch`], with a warning if it is made from the head of a follower that is not current.
+pub async fn create_and_warn(
+    controller: &Controller,
+    request: v1::CreateBranchRequest,
+) -> super::Answer<v1::BranchInfo> {
+    let (from, is_at_head) = (
+        wire::branch_name(&request.from),
+        matches!(request.at, None | Some(WireAt::AtHead(_))),
+    );
+    let created = create_branch(controller, request).await?;
+    let source = || {
+        let state = controller.raft.state();
+        state
+            .find_tenant(&created.tenant_name)?
+            .1
+            .branches
+            .get(&from.ok()?)
+            .copied()
+    };
+    let warning = match source().filter(|_| is_at_head) {
+        Some(source) => crate::followers::freshness::warning(controller, source).await,
+        None => None,
+    };
+    Ok(crate::notices::respond(created, warning))
+}

@@ -33,12 +33,15 @@ async fn feeds(controller: &Controller, rows: Vec<Follower>) -> v1::FeedList {
 pub async fn sync_feeds(controller: &Controller, request: v1::SyncFeedsRequest) -> Result<v1::FeedList> {
     let agent = wire::name(&request.agent)?;
     controller.read_barrier().await?;
-    let rows = followers::decide(controller, |core, _, tables| {
+    let rows: Vec<_> = followers::decide(controller, |core, _, tables| {
         sync(core, tables, &agent, request.reports)
             .into_iter()
             .cloned()
             .collect()
     });
+    if rows.iter().any(Follower::is_copying) {
+        controller.follower_news.notify_one();
+    }
     Ok(feeds(controller, rows).await)
 }
 

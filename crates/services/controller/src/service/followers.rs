@@ -223,6 +223,7 @@ pub async fn create(controller: &Controller, request: v1::CreateFollowerRequest)
     let row = Follower::new(id, name, branch, source, options);
     followers::propose(controller, FollowerChange::Create(row.into(), create.into())).await?;
     controller.keys.changed();
+    controller.follower_news.notify_one();
     controller.backed_up().await;
     respond(controller, id, findings)
 }

@@ -5,6 +5,7 @@ use lakebed_lake_spec::{Definition, Spec, State as JobState};
 use lakebed_placement::lake::{CopyState, Job, LakeChange};
 use lakebed_placement::records::RecordChange;
 use lakebed_placement::records::lake::LakeRecordChange;
+use lakebed_placement::renewals::RenewalChange;
 use lakebed_placement::{Name, State};
 use lakebed_proto::access::MANAGERS;
 use lakebed_proto::reason::Reason;
@@ -14,7 +15,7 @@ use tonic::Status;
 
 use super::endpoints::get_endpoint;
 use super::mask_keys::draw_mask_key;
-use super::{AgentCalls, Log, Result, Views, lists, mask_keys};
+use super::{AgentCalls, Log, Result, Views, lists, mask_keys, renewals};
 use crate::audit::Entry;
 use crate::controller::Controller;
 use crate::wire::{self, lake};
@@ -56,6 +57,7 @@ fn describe_job(
     let endpoint = endpoint.map(|found| views.describe(found)).unwrap_or_default();
     let (tenant_name, branch) = lake::branch_of(state, job);
     let mut definition = state.job_definition(job);
+    definition.options.every_seconds = views.job_interval(job.id);
     if detail != Detail::Policy {
         definition.spec = definition.spec.without_policy_text();
     }
@@ -114,7 +116,10 @@ pub async fn create_job(
     let log = Log::of(controller);
     let views = Views::of(controller);
     let (name, branch) = (wire::name(&request.name)?, wire::branch_name(&request.branch)?);
-    let Definition { spec, options, .. } = lake::definition(&request.spec)?;
+    let Definition {
+        spec, mut options, ..
+    } = lake::definition(&request.spec)?;
+    let interval = options.every_seconds.take();
     let found = log.look(|state| {
         let (tenant, owner) = wire::tenant(state, &request.tenant)?;
         let (timeline, found) = wire::branch(owner, &branch)?;
@@ -152,7 +157,7 @@ pub async fn create_job(
         mask_key,
         set_wal_level,
     };
-    let created = if options.is_empty() && wrapped.is_none() {
+    let created = if options.is_empty() && wrapped.is_none() && interval.is_none() {
         log.commit(create).await
     } else {
         let change = LakeRecordChange::Create {
@@ -160,7 +165,10 @@ pub async fn create_job(
             options,
             mask_key: wrapped,
         };
-        log.commit_record(RecordChange::Lake(change)).await
+        match interval {
+            Some(seconds) => renewals::commit(log, RenewalChange::Create(change.into(), seconds)).await,
+            None => log.commit_record(RecordChange::Lake(change)).await,
+        }
     };
     if let Some(entry) = entry {
         let status = created.clone().err().unwrap_or_else(|| Status::ok("created"));
@@ -228,6 +236,10 @@ pub async fn control_job(
         .look(|state| Ok(lake::find(state, &request.name)?.1.id))
         .await?;
     let change = match request.action() {
+        v1::LakeAction::Refresh if views.job_interval(job).is_some() => {
+            renewals::commit(log, RenewalChange::Order(job)).await?;
+            return get_job(log, views, caller, &request.name).await;
+        }
         v1::LakeAction::Refresh => LakeChange::Refresh(job),
         v1::LakeAction::Pause => LakeChange::Pause { job, paused: true },
         v1::LakeAction::Resume => LakeChange::Pause { job, paused: false },

@@ -108,9 +108,12 @@ pub(super) async fn plan_reset(
     let source = Log::of(controller)
         .look(|state| reset_source(state, &branch, &request.from))
         .await?;
+    let warning = crate::followers::freshness::warning(controller, source).await;
     let mut new = replacement(controller, &branch, (source, At::Head), &request.keep_as).await?;
     (new.settings_from, new.discard) = (source, request.keep_as.is_empty());
-    operations::new(branch, Kind::Reset(new), tag)
+    let mut operation = operations::new(branch, Kind::Reset(new), tag)?;
+    warning.iter().for_each(|warning| operation.notice(warning));
+    Ok(operation)
 }
 
 fn reset_source(state: &State, branch: &BranchRef, from: &str) -> Result<TimelineId> {

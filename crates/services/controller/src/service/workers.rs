@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::lake::USE_POLICY;
 use super::tenants::{create_tenant_as, finish_import_as};
-use super::{BranchPoints, Log, Result};
+use super::{BranchPoints, Log, Result, renewals};
 use crate::audit::Entry;
 use crate::branch_point::At;
 use crate::controller::Controller;
@@ -29,7 +29,7 @@ fn claimed(state: &State, claim: Claim) -> Result<(&Name, &Job)> {
 
 pub async fn register_worker(
     controller: &Controller,
-    mut request: v1::RegisterLakeWorkerRequest,
+    (shares_slots, mut request): (bool, v1::RegisterLakeWorkerRequest),
 ) -> Result<v1::RegisterLakeWorkerResponse> {
     let log = Log::of(controller);
     let (vitals, received) = (request.vitals.take(), unix_micros());
@@ -55,7 +55,7 @@ pub async fn register_worker(
         if !workers.is_alive(&name) && !request.stopping {
             tracing::info!(worker = %name, "lake worker registered");
         }
-        workers.heartbeat(&name, &request)?;
+        workers.heartbeat_with(&name, &request, shares_slots)?;
         let mut changes = Vec::new();
         for (claim, status, removed) in reports {
             let own = state.claimed_job(claim).ok();
@@ -154,20 +154,32 @@ pub async fn advance_copy(
 ) -> Result<v1::AdvanceLakeCopyResponse> {
     let log = Log::of(controller);
     let claim = lake::claim(request.claim.as_ref())?;
-    let mut created = None;
+    controller.read_barrier().await?;
+    let (mut created, root) = (None, renewals::root(controller, claim));
     match request.step {
         None => return Err(Status::invalid_argument("the request has no step")),
-        Some(Step::Begin(_)) => {
-            let step = first_step(log, BranchPoints::of(controller), claim).await?;
-            audited_step(controller, caller, claim, step, "copy started").await?;
+        Some(Step::Begin(_)) => begin_copy(controller, caller, claim).await?,
+        Some(Step::CreateTenant(_)) => {
+            created = Some(match renewals::target(controller, claim) {
+                Some(tenant) => renewals::begin(controller, claim, tenant).await?,
+                None => create_copy_tenant(controller, claim).await?,
+            })
         }
-        Some(Step::CreateTenant(_)) => created = Some(create_copy_tenant(controller, claim).await?),
-        Some(Step::Imported(imported)) => finish_copy_import(controller, claim, imported).await?,
-        Some(Step::Publish(_)) => {
-            let step = log.look(|state| last_step(&controller.core().workers, claimed(state, claim)?.1));
-            let step = step.await?;
-            audited_step(controller, caller, claim, step, "copy completed").await?;
-        }
+        Some(Step::Imported(imported)) => match root {
+            Some(root) => renewals::imported(controller, claim, root, imported).await?,
+            None => finish_copy_import(controller, claim, imported).await?,
+        },
+        Some(Step::Publish(_)) => match root {
+            Some(root) => {
+                let publish = Box::pin(renewals::publish(controller, claim, root));
+                audited(controller, caller, claim, "copy renewed", publish).await?
+            }
+            None => {
+                let step = log.look(|state| last_step(&controller.core().workers, claimed(state, claim)?.1));
+                let publish = log.commit(LakeChange::Copy(claim, step.await?));
+                audited(controller, caller, claim, "copy completed", publish).await?
+            }
+        },
         Some(Step::Fail(reason)) => {
             let step = CopyStep::Fail(storable(reason));
             log.commit(LakeChange::Copy(claim, step)).await?;
@@ -176,25 +188,46 @@ pub async fn advance_copy(
     Ok(v1::AdvanceLakeCopyResponse { created })
 }
 
-async fn first_step(log: Log<'_>, points: BranchPoints<'_>, claim: Claim) -> Result<CopyStep> {
+async fn begin_copy(controller: &Controller, caller: &Caller, claim: Claim) -> Result<()> {
+    let log = Log::of(controller);
     let found = log.look(|state| {
         let (_, job) = claimed(state, claim)?;
         Ok((state.lineage(job.tenant, job.timeline), job.tenant, job.timeline))
     });
     let (lineage, tenant, timeline) = found.await?;
-    Ok(CopyStep::Begin {
-        lsn: points.find(&lineage, tenant, timeline, At::Head).await?.lsn,
-        endpoint_id: random::number().map_err(|error| Status::internal(error.to_string()))?,
-    })
+    let at = crate::followers::freshness::lsn_with_sequences(controller, timeline)
+        .await
+        .map_or(At::Head, At::Lsn);
+    let lsn = BranchPoints::of(controller)
+        .find(&lineage, tenant, timeline, at)
+        .await?
+        .lsn;
+    let endpoint_id = random::number().map_err(|error| Status::internal(error.to_string()))?;
+    let begin = async {
+        let outcome = log
+            .commit(LakeChange::Copy(claim, CopyStep::Begin { lsn, endpoint_id }))
+            .await?;
+        // A second beginning ends the claim.
+        claimed(&controller.raft.state(), claim)?;
+        Ok(outcome)
+    };
+    audited(
+        controller,
+        caller,
+        claim,
+        &format!("copy started at {lsn}"),
+        begin,
+    )
+    .await
 }
 
 /// Takes a step only once the audit log has it.
-async fn audited_step(
+async fn audited(
     controller: &Controller,
     caller: &Caller,
     claim: Claim,
-    step: CopyStep,
     result: &str,
+    step: impl Future<Output = Result<Outcome>>,
 ) -> Result<()> {
     let log = Log::of(controller);
     let entry = log.look(|state| {
@@ -204,17 +237,8 @@ async fn audited_step(
         Ok(Entry::new(caller, USE_POLICY, &details, Some(job.tenant)))
     });
     let entry = entry.await?;
-    let result = match &step {
-        CopyStep::Begin { lsn, .. } => format!("{result} at {lsn}"),
-        _ => result.to_owned(),
-    };
     controller.audit_begin(&entry).await?;
-    let begins = matches!(step, CopyStep::Begin { .. });
-    let mut outcome = log.commit(LakeChange::Copy(claim, step)).await;
-    // A second beginning ends the claim.
-    if begins && outcome.is_ok() && controller.raft.state().claimed_job(claim).is_err() {
-        outcome = Err(lake::refused(LakeRejection::Superseded));
-    }
+    let outcome = step.await;
     let status = match &outcome {
         Ok(Outcome::Applied) => Status::ok(result),
         Ok(Outcome::Unchanged) => Status::ok("repeated"),

@@ -182,6 +182,7 @@ async fn connection(
         connection,
         name: &worker.name,
         slot,
+        guard: Some((&worker.guard, &address)),
         lineage,
         progress: &worker.progress,
     };
@@ -192,7 +193,7 @@ async fn connection(
         // Even without a fork, only a new timeline leaves the former primary's slots behind.
         let end = writer.flush().await?;
         session.verify(end).await?;
-        slot::create(&mut session.connection, slot).await?;
+        session.create_slot().await?;
         Ok(Ending::Forked(end))
     };
     let error = tokio::select! {
@@ -262,7 +263,7 @@ async fn locate_fork(
             )))
         }
         Some(fork) if fork >= consistent => {
-            slot::create(&mut connection, &worker.options.slot).await?;
+            worker.guard.create(address, &worker.options.slot).await?;
             Ok(Ending::Forked(fork))
         }
         _ => Ok(Ending::Broken(format!(

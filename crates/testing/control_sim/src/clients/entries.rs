@@ -26,6 +26,7 @@ use crate::pageserver::{Manifest, Store};
 const DAY_MICROS: i64 = 86_400_000_000;
 /// Golden entries, whose contents matter to no model.
 const LAKE: &str = include_str!("../../../../../tests/fixtures/controller-lake-8.jsonl");
+const RENEWALS: &str = include_str!("../../../../../tests/fixtures/controller-renewals-9.jsonl");
 const ACCESS: &str = include_str!("../../../../../tests/fixtures/controller-access-4.jsonl");
 
 fn any_branch(clients: &mut Clients, log: &Log, tenant: TenantId) -> Option<BranchRef> {
@@ -289,10 +290,12 @@ pub fn administration(clients: &mut Clients, log: &Log, tenant: TenantId) -> Opt
                 });
             }
             10 | 11 => {
-                let line = LAKE
-                    .lines()
-                    .choose(random)?
-                    .replace(&"01".repeat(16), &tenant.to_string());
+                let mut line = LAKE.lines().choose(random)?.to_owned();
+                if log.state.0.tables().is_enabled() && log.now.as_secs().is_multiple_of(2) {
+                    let create = RENEWALS.lines().next()?;
+                    line = format!(r#"[9,{{"tables":{{"at_unix_micros":0,"change":{create}}}}}]"#);
+                }
+                let line = line.replace(&"01".repeat(16), &tenant.to_string());
                 return decode(line.replace(&"02".repeat(16), &timeline.to_string()));
             }
             12 | 13 => {

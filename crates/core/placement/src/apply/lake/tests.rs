@@ -396,3 +396,85 @@ fn a_job_keeps_only_its_own_branch_from_expiring() {
     let has_work = |id| crate::expiry::has_work(&state, &Default::default(), timeline_id(id));
     assert_eq!([1, 2].map(has_work), [false, true]);
 }
+
+#[test]
+fn a_scheduled_copy_is_renewed_in_a_new_root_and_an_abandoned_root_is_purged() {
+    use crate::entry::LogEntry;
+    use crate::records::lake::LakeRecordChange;
+    use crate::renewals::RenewalChange::*;
+    use crate::replicated::{Replicated, TableChange, Tables};
+
+    let (mut tables, mut log, tenant) = (Tables::default(), Vec::new(), tenant_id(9));
+    let mut change = |tables: &mut Tables, state: &mut State, change| {
+        let change = TableChange::Renewal(Box::new(change));
+        log.push(serde_json::to_vec(&change).unwrap());
+        let outcome = tables.apply(
+            state,
+            &LogEntry::Tables {
+                at_unix_micros: 100,
+                change,
+            },
+        );
+        let whole = Replicated::new(state.clone(), tables.clone());
+        assert_eq!(Replicated::decode(&whole.encode().unwrap()).unwrap(), whole);
+        log.push(serde_json::to_vec(tables.renewals()).unwrap());
+        outcome
+    };
+    let create = LakeRecordChange::Create {
+        create: create("j", copy("masked")).into(),
+        options: Default::default(),
+        mask_key: None,
+    };
+    change(&mut tables, &mut with_dev(), Create(create.into(), 60)).unwrap();
+    let state = &mut copying();
+    let (id, due) = (job(state).id, |tables: &Tables, state: &State, seconds: i64| {
+        tables.renewals().due(state, seconds * 1_000_000)
+    });
+    assert_eq!(due(&tables, state, 61), []);
+    run(state, step(state, CopyStep::Publish(Vec::new()))).unwrap();
+    assert_eq!(due(&tables, state, 59), []);
+
+    for (root, fails) in [(timeline_id(20), true), (timeline_id(21), false)] {
+        assert_eq!(due(&tables, state, 61), [Order(id)]);
+        change(&mut tables, state, Order(id)).unwrap();
+        apply(state, step(state, BEGIN).into()).unwrap();
+        let claim = job(state).claim();
+        change(&mut tables, state, Begin(claim, root, [NodeId(1)].into())).unwrap();
+        change(&mut tables, state, Imported(claim, CLUSTER, Lsn(1000), Lsn(900))).unwrap();
+        apply(
+            state,
+            Command::TimelineReady {
+                tenant,
+                timeline: root,
+                created_on: [NodeId(1)].into(),
+            },
+        )
+        .unwrap();
+        assert_eq!(state.copy_endpoint(job(state)).unwrap().timeline.0, root);
+        assert!(tables.renewals().is_incomplete(root));
+        if fails {
+            change(&mut tables, state, Publish(claim, Vec::new())).unwrap_err();
+            apply(state, step(state, CopyStep::Fail("why".to_owned())).into()).unwrap();
+            change(&mut tables, state, Filled(claim)).unwrap_err();
+            assert_eq!(due(&tables, state, 0), [Discard(id)]);
+            change(&mut tables, state, Discard(id)).unwrap();
+        } else {
+            change(&mut tables, state, Filled(claim)).unwrap();
+            change(&mut tables, state, Publish(claim, Vec::new())).unwrap();
+        }
+        assert_eq!(state.tenants[&tenant].branches.len(), if fails { 1 } else { 2 });
+    }
+    assert_eq!(job(state).copy, CopyState::Done(tenant));
+    assert!(private_endpoints(state).is_empty());
+    apply(
+        state,
+        LakeChange::Pause {
+            job: id,
+            paused: true,
+        }
+        .into(),
+    )
+    .unwrap();
+    assert_eq!(due(&tables, state, 600), []);
+    golden("controller-renewals-9.jsonl", log.into_iter());
+}

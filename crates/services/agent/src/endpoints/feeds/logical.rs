@@ -21,8 +21,6 @@ pub(super) use task::run;
 
 /// The superuser that `initdb` makes.
 const ADMIN_ROLE: &str = "postgres";
-/// An empty file in the data directory of a copy with subscriptions. It spares every other start a query.
-const MARKER_FILE: &str = "lakebed.logical";
 
 /// The feeds that run, by ID and epoch.
 #[derive(Default)]

@@ -28,6 +28,8 @@ pub(super) struct SourceState {
     /// The end of its WAL at a clean shutdown, and when that was reported.
     pub stopped: Option<(u64, Instant)>,
     pub is_lakebed: bool,
+    /// See [`JobStatus::schema_lsn`].
+    pub schema_lsn: u64,
     /// What would not carry over, as last seen.
     pub findings: Vec<v1::FollowerFinding>,
 }
@@ -163,7 +165,7 @@ impl Feed {
             let known = source.stopped.filter(|(lsn, _)| *lsn == status.stopped_lsn);
             source.stopped =
                 known.or_else(|| (status.stopped_lsn != 0).then(|| (status.stopped_lsn, Instant::now())));
-            source.committed = committed;
+            (source.committed, source.schema_lsn) = (committed, status.schema_lsn);
             source.is_lakebed |= status.source_is_lakebed;
             if !status.promotion.is_empty() {
                 source.findings.clone_from(&status.promotion);

@@ -22,9 +22,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(50);
 
-const CREATE_SLOT: &str = "select coalesce(
-    (select restart_lsn from pg_replication_slots where slot_name = $1),
-    (select lsn from pg_create_physical_replication_slot($1::name, true)))::text";
+const SLOT_START: &str =
+    "select coalesce(min(restart_lsn), '0/0')::text from pg_replication_slots where slot_name = $1";
 const FLUSHED: &str = "select pg_current_wal_flush_lsn()::text";
 /// What the slowest physical feed has confirmed, or the fastest standby if none has a feed's default name.
 const CONFIRMED: &str = "select coalesce(min(coalesce(flush_lsn, '0/0')) filter (where application_name = 'lakebed'), max(flush_lsn), '0/0')::text
@@ -59,6 +58,11 @@ pub(super) async fn run(
             let message =
                 format!("the source cannot be checked now, so this list may be out of date: {error:#}");
             let mut response = finding(Severity::Warning, "source", message, "");
+if request.lsn != 0 {
+let message = format!("Lakebed takes --lsn on trust, because it cannot ask the source: if {} is not from the source's latest demotion, commits that have not arrived are missing", Lsn(request.lsn));
+let fix = "compare it with `demoted at` in `lakebed follow show` in the other region";
+response.findings.extend(finding(Severity::Warning, "end", message, fix).findings);
+}
             if let Some(running) = agent.feeds.find(feed) {
                 response
                     .findings
@@ -70,9 +74,7 @@ pub(super) async fn run(
         FeedStep::Open => open(agent, feed, request).await.map_err(unavailable),
         FeedStep::HandOver => hand_over(agent, feed, request).await.map_err(unavailable),
         FeedStep::FindEnd => in_worker(agent, request).await.map_err(unavailable),
-        FeedStep::Stop | FeedStep::Unspecified => {
-            Err(Status::unimplemented("this agent does not know the step"))
-        }
+        _ => Err(Status::unimplemented("this agent does not know the step")),
     }
 }
 
@@ -109,6 +111,7 @@ fn proof_of_end(
 ) -> Option<v1::FeedStepResponse> {
     let proved = |lsn| v1::FeedStepResponse {
         lsn,
+        schema_lsn: source.schema_lsn,
         ..Default::default()
     };
     let refused = |message: &str, fix| {
@@ -168,7 +171,7 @@ async fn query(
         .await
 }
 
-/// Retains the promoted primary's WAL for the old source.
+/// Checks the slot that the primary's first start has created for the old source.
 async fn open(
     agent: &Arc<Agent>,
     feed: &v1::Feed,
@@ -178,7 +181,16 @@ async fn open(
     if slot.is_empty() {
         return Ok(v1::FeedStepResponse::default());
     }
-    let from = query(agent, feed, CREATE_SLOT, Some(slot)).await?;
+    let from = query(agent, feed, SLOT_START, Some(slot)).await?;
+    if !from.is_valid() {
+        let message = format!("the slot {slot} could not be created, so the old source needs a new copy");
+        return Ok(finding(
+            Severity::Error,
+            "way_back",
+            message,
+            "see the agent's log",
+        ));
+    }
     let cluster = feed
         .branch
         .as_ref()
@@ -187,7 +199,7 @@ async fn open(
     Ok(way_back(slot, from, Lsn(request.lsn), cluster.wal_segment_bytes))
 }
 
-/// Clients may have caused a checkpoint before the slot was created. It retains whole segments, from that of `from` on.
+/// A slot retains whole segments, from that of `from` on. The start's own checkpoints may have crossed into the next.
 fn way_back(slot: &str, from: Lsn, promoted: Lsn, segment_bytes: u32) -> v1::FeedStepResponse {
     let (severity, message) = match from.0 - from.0 % u64::from(segment_bytes.max(1)) <= promoted.0 {
         true => (
@@ -265,7 +277,7 @@ mod tests {
                 committed: 800,
                 stopped: stopped.map(|second| (800, at(second))),
                 is_lakebed,
-                findings: Vec::new(),
+                ..Default::default()
             };
             let request = v1::FeedStepRequest {
                 lsn,

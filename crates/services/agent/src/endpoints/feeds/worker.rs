@@ -8,7 +8,9 @@ use lakebed_feed_job::{Job, JobStatus, PROGRAM_NAME, receive, send};
 use lakebed_proto::v1::{self, FeedStep, FeedTask};
 use lakebed_transport::Security;
 use lakebed_types::PgVersion;
+use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::directory::Directory;
@@ -84,13 +86,25 @@ pub(super) async fn run(
         .context("cannot start the feed's process")?;
     let (mut input, mut output) = child.stdin.take().zip(child.stdout.take()).context("no pipes")?;
     let mut last = JobStatus::default();
-    let statuses = async {
+    let (checks, mut asked) = watch::channel(0);
+    let orders = async {
         send(&mut input, &job).await?;
+        let mut answered = 0;
+        loop {
+            answered = *asked.wait_for(|number| *number > answered).await?;
+            if agent.feeds.check_epoch(reference).await.is_ok() {
+                // A worker that has exited meanwhile says why in its status.
+                let _ = input.write_u64(answered).await;
+            }
+        }
+    };
+    let statuses = async {
         while let Ok(status) = tokio::time::timeout(SILENCE, receive(&mut output))
             .await
             .context("the feed's process hangs")?
         {
             observe(&status);
+            checks.send_replace(status.epoch_checks);
             last = status;
         }
         anyhow::Ok(())
@@ -104,6 +118,7 @@ pub(super) async fn run(
     };
     tokio::select! {
         result = statuses => result?,
+        failure = orders => return failure,
         () = renew, if needs_token => {}
         () = stop.cancelled() => {}
     }

@@ -83,6 +83,9 @@ pub struct Follower {
     pub retention_limit_bytes: Option<u64>,
     /// Time since the source last responded.
     pub contact_age_ms: Option<u64>,
+    /// A logical follower has all changes from before this time. It is never later than the last comparison of the schemas.
+    #[schema(format = DateTime)]
+    pub current_as_of: Option<String>,
     /// Why it is broken or retrying.
     pub error: Option<String>,
     /// What the feed has noticed. A list has at most three.
@@ -145,6 +148,15 @@ impl From<v1::FollowerInfo> for Follower {
             contact_age_ms: progress
                 .contact_age_ms
                 .map(|age| age.saturating_add(wire.report_age_ms)),
+            current_as_of: progress
+                .current_age_ms
+                .filter(|_| phase != FollowerPhase::Refreshing)
+                .and_then(|age| {
+                    let micros = i64::try_from(age.saturating_add(wire.report_age_ms))
+                        .ok()?
+                        .checked_mul(1000)?;
+                    time(crate::raft_node::unix_micros() - micros)
+                }),
             error: text(wire.error),
             findings: progress.findings.into_iter().map(Into::into).collect(),
             problems: problems.into_iter().map(Into::into).collect(),

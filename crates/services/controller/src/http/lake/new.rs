@@ -98,6 +98,8 @@ struct NewCopy {
     policy: String,
     /// Name of the new tenant. Default: the job's name.
     into: Option<NewName>,
+    /// Renew the tenant's branch `main` this often.
+    every_seconds: Option<u32>,
 }
 
 /// An Iceberg REST catalog.
@@ -172,6 +174,7 @@ impl NewLakeJob {
             options.source_time_zone.clone_from(&sync.source_time_zone);
             options.truncate_nanoseconds = sync.truncate_nanoseconds.unwrap_or_default();
         }
+        options.every_seconds = self.copy.as_ref().and_then(|copy| copy.every_seconds);
         Ok(options)
     }
 

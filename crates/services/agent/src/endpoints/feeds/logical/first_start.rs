@@ -7,7 +7,7 @@ use lakebed_proto::reason::Reason;
 use lakebed_proto::v1;
 use tonic::{Code, Status};
 
-use super::{MARKER_FILE, Order, destination};
+use super::{Order, destination};
 use crate::computes::{Key, Process, as_user};
 use crate::endpoints::Agent;
 
@@ -19,7 +19,10 @@ pub(in crate::endpoints) async fn detach(
     tenant: &str,
     process: &Arc<Process>,
 ) -> Result<(), Status> {
-    let marker = process.directory.join("data").join(MARKER_FILE);
+    let marker = process
+        .directory
+        .join("data")
+        .join(lakebed_pghost::LOGICAL_MARKER_FILE);
     if !matches!(process.key, Key::Branch(_)) || marker.symlink_metadata().is_err() {
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! The steps of the controllers' operations, for a logical follower.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use lakebed_logical::way_back;
@@ -91,6 +91,12 @@ pub(in crate::endpoints::feeds) async fn step(
                 )],
             };
         }
+        FeedStep::Compare => {
+            response = ask(handle, Question::Differences(Instant::now()))
+                .await
+                .map_err(unavailable)?
+        }
+        FeedStep::CopySequences => response = ask(handle, Question::Sequences).await.map_err(unavailable)?,
         FeedStep::AwaitEnd if request.force => {
             let known = handle.as_ref().map(progress).unwrap_or_default();
             response.lsn = known.committed_lsn;

@@ -30,6 +30,10 @@ const COPY_RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from
 pub(super) enum Question {
     /// What stands in the way of a promotion.
     Obstacles,
+    /// The changes from before this moment that do not replicate.
+    Differences(Instant),
+    /// An LSN of the branch at which no sequence lags behind the rows.
+    Sequences,
     /// The proof of the end, however long it takes.
     End { with_way_back: bool },
 }
@@ -50,6 +54,7 @@ struct Task {
     requests: tokio::sync::Mutex<mpsc::Receiver<Request>>,
     copied_bytes: AtomicU64,
     contact: Mutex<Option<Instant>>,
+    current_as_of: Mutex<Option<Instant>>,
 }
 
 pub(in crate::endpoints::feeds) async fn run(
@@ -78,6 +83,7 @@ pub(in crate::endpoints::feeds) async fn run(
         requests: requests.into(),
         copied_bytes: AtomicU64::new(0),
         contact: Mutex::default(),
+        current_as_of: Mutex::default(),
     };
     tokio::select! {
         () = Box::pin(task.retry(&feed, &orders)) => {}
@@ -102,6 +108,9 @@ impl Task {
             self.progress(|progress| {
                 progress.copied_bytes = self.copied_bytes.load(Ordering::Relaxed);
                 progress.total_bytes = progress.total_bytes.max(progress.copied_bytes);
+                // The report may wait for a whole interval before it is sent.
+                progress.current_age_ms =
+                    lock(&self.current_as_of).map(|at| (at.elapsed() + POLL_INTERVAL).as_millis() as u64);
                 progress.contact_age_ms = lock(&self.contact).map(|at| at.elapsed().as_millis() as u64);
             });
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -216,7 +225,12 @@ impl Task {
         let work = |destination| async move {
             let feed = open(order, destination)?;
             let findings = feed
-                .copy(self.feed.epoch, &survey.pg_bin, &self.copied_bytes)
+                .copy(
+                    self.feed.epoch,
+                    &|| Box::pin(self.agent.feeds.check_epoch(self.feed)),
+                    &survey.pg_bin,
+                    &self.copied_bytes,
+                )
                 .await?;
             self.progress(|progress| {
                 progress.findings.extend(to_wire(findings));
@@ -260,9 +274,14 @@ impl Task {
         let mut follower = Follower::resume(feed).await?;
         let notes = lakebed_logical::not_carried_over(&order.source, &order.plan).await?;
         let (mut pending, mut awaited): (Vec<Request>, Vec<Finding>) = Default::default();
+        // Requests that arrive together share a comparison.
+        let (mut compared, mut differences) = (None, Vec::new());
         loop {
             let status = follower.poll().await?;
             self.note_contact();
+            if status.current_as_of.is_some() {
+                *lock(&self.current_as_of) = status.current_as_of;
+            }
             self.progress(|progress| {
                 (progress.source_lsn, progress.committed_lsn) = (status.source_lsn, status.applied_lsn);
                 (progress.retained_bytes, progress.retention_limit_bytes) =
@@ -304,6 +323,13 @@ impl Task {
                         ]
                         .concat(),
                     ),
+                    Question::Differences(asked) => {
+                        if compared < Some(asked) {
+                            (compared, differences) = (Some(Instant::now()), follower.compare().await?);
+                        }
+                        (0, differences.clone())
+                    }
+                    Question::Sequences => (follower.copy_sequences().await?.0, Vec::new()),
                     Question::End { with_way_back } => match follower.try_end(with_way_back).await? {
                         End::Proved(lsn) => (lsn.0, Vec::new()),
                         End::Refused(findings) => (0, findings),
