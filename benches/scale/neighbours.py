@@ -170,7 +170,10 @@ class Benchmark:
         for _ in range(15):
             if self.measure("settling", 1) < idle + 0.3:
                 break
+        # Under load, the cluster's own threads stay runnable for longer.
         with spinning(busy - idle):
+            excess = self.measure("calibration", 3) / busy
+        with spinning((busy - idle) / excess):
             self.measure("outside", seconds)
         phases = {phase: summary(self.samples[phase]) for phase in ("alone", "neighbours", "outside")}
         ratios = {f"{kind}_ratio": round(phases["neighbours"][f"{kind}_p99_ms"] / phases["outside"][f"{kind}_p99_ms"], 2) for kind in KINDS}

@@ -55,8 +55,8 @@ pub struct PageserverConfig {
     /// Secondaries poll object storage at the same interval, and less often for idle shards.
     #[serde(default = "default_idle_s")]
     pub idle_s: u64,
-    /// Limit on local layers, including those not yet uploaded; use at least 8 times `flush_bytes`. The least
-    /// recently read are evicted. If
+    /// Limit on local layers, including those not yet uploaded; use at least 8 times `flush_bytes`. Unused data
+    /// is evicted first, then that of scans and of the largest tenant. If
     /// unset or `"none"`, only `disk_reserve_bytes` applies.
     #[serde(default)]
     pub disk_budget_bytes: Option<u64>,

@@ -1,14 +1,15 @@
 //! A sparse file with some chunks of an object.
 //!
-//! A *chunk* is the least that is fetched. A *segment* is the most, and the unit of eviction, which punches holes in the
+//! A *chunk* is the least that is fetched. A *segment* is the most. Eviction takes a [`Group`], and punches holes in the
 //! file. Reads take no lock: they compare the versions of their chunks before and after.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use lakebed_layer::format::ReadError;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::disk_space::Space;
-use super::last_read::LastRead;
+use super::last_read::{LastRead, ReaderSet};
 use super::layer_disk::LayerDisk;
 
 /// At 20 ms and 100 MB/s, the transfer of a chunk adds little to the latency.
@@ -64,6 +65,8 @@ struct Chunk {
     version: AtomicU64,
     pins: Mutex<u32>,
     is_unread: AtomicBool,
+    /// A [`ReaderSet`] of its segment.
+    readers: AtomicU16,
     fetching: tokio::sync::Mutex<()>,
 }
 
@@ -76,7 +79,10 @@ impl Chunk {
     fn withdraw(&self) -> bool {
         let pins = self.pins();
         let is_free = *pins == 0 && self.is_present();
-        self.version.fetch_add(u64::from(is_free), SeqCst);
+        if is_free {
+            self.readers.store(0, Relaxed);
+            self.version.fetch_add(1, SeqCst);
+        }
         is_free
     }
 
@@ -124,6 +130,13 @@ impl Segment {
     }
 }
 
+/// The chunks of a segment that the same branches have read. A scan thus cannot enlarge what another branch is charged for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Group {
+    segment: usize,
+    pub readers: ReaderSet,
+}
+
 /// Keeps chunks from eviction until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Pinned(Arc<Chunks>, Range<usize>);
@@ -161,6 +174,13 @@ impl Chunks {
 
     fn reader(&self) -> Owner {
         Owner::current().unwrap_or(self.owner)
+    }
+
+    fn touch(&self, number: usize) {
+        let reader = self.segments[number / self.width]
+            .last_read
+            .touch(&self.disk, self.reader());
+        self.chunks[number].readers.fetch_or(reader, Relaxed);
     }
 
     /// The disk space that it takes.
@@ -204,9 +224,7 @@ impl Chunks {
             if versions() == before {
                 for number in numbers {
                     self.chunks[number].is_unread.store(false, Relaxed);
-                    self.segments[number / self.width]
-                        .last_read
-                        .touch(&self.disk, self.reader());
+                    self.touch(number);
                 }
                 return done;
             }
@@ -258,7 +276,7 @@ impl Chunks {
         let segment = &self.segments[numbers.start / self.width];
         for (number, bytes) in numbers.zip(bytes.chunks(CHUNK_BYTES as usize)) {
             let (chunk, length) = (&self.chunks[number], bytes.len() as u64);
-            segment.last_read.touch(&self.disk, self.reader());
+            self.touch(number);
             let mut space = Space::of(&self.disk, 0);
             space.grow(length);
             let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
@@ -273,22 +291,30 @@ impl Chunks {
         Ok(())
     }
 
-    /// The segments that take space, by number, with their bytes and last reads.
-    pub fn resident(&self) -> impl Iterator<Item = (usize, u64, &LastRead)> {
-        let resident = self
-            .segments
-            .iter()
-            .enumerate()
-            .filter(|(_, segment)| segment.bytes.load(Relaxed) > 0);
-        resident.map(|(number, segment)| (number, segment.bytes.load(Relaxed), &segment.last_read))
+    /// The groups that take space, with their bytes and the reads of their segments.
+    pub fn resident(&self) -> impl Iterator<Item = (Group, u64, &LastRead)> {
+        let segments =
+            (0..self.segments.len()).filter(|number| self.segments[*number].bytes.load(Relaxed) > 0);
+        segments.flat_map(move |segment| {
+            let mut groups = BTreeMap::new();
+            let chunks = &self.chunks[self.around(segment * self.width, self.width)];
+            for chunk in chunks.iter().filter(|chunk| chunk.is_present()) {
+                *groups.entry(chunk.readers.load(Relaxed)).or_default() += CHUNK_BYTES;
+            }
+            let read = &self.segments[segment].last_read;
+            groups
+                .into_iter()
+                .map(move |(readers, bytes)| (Group { segment, readers }, bytes, read))
+        })
     }
 
-    /// Evicts the unpinned chunks of a segment, and returns their bytes. After an error, only dropping the file frees them.
-    pub fn evict(&self, segment: usize) -> io::Result<u64> {
+    /// Evicts the unpinned chunks of a group, and returns their bytes. After an error, only dropping the file frees them.
+    pub fn evict(&self, Group { segment, readers }: Group) -> io::Result<u64> {
         let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         // The number may be from an earlier copy, in a longer form.
         let segment = segment.min(self.segments.len() - 1);
         let numbers = self.around(segment * self.width, self.width);
+        let numbers = numbers.filter(|number| self.chunks[*number].readers.load(Relaxed) == readers);
         let numbers: Vec<usize> = numbers.filter(|number| self.chunks[*number].withdraw()).collect();
         let unread = numbers
             .iter()
@@ -362,7 +388,7 @@ mod tests {
         let _pinned = chunks.pin(3..4);
         let evict_and_restore = || {
             chunks
-                .evict(0)
+                .evict(chunks.resident().next().unwrap().0)
                 .and_then(|_| chunks.write(0, &vec![1; CHUNK_BYTES as usize]))
         };
         assert!(

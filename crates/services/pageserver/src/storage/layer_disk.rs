@@ -4,7 +4,7 @@
 //! [`LayerHandle`] can be evicted, and it gets one once it is uploaded. The others are limited to shares of the budget:
 //! a quarter for flushes, a quarter for compactions, and an eighth for optional downloads.
 //!
-//! **Eviction** takes whole layers and segments of partial ones, in the order of [`lakebed_layer::eviction`] and, among those in use,
+//! **Eviction** takes whole layers and chunks of partial ones, in the order of [`lakebed_layer::eviction`] and, among those in use,
 //! of `working_sets`. Time is a *tick* of about a second, so that a read needs no clock. A waiting read keeps
 //! what was fetched for it.
 //!
@@ -31,8 +31,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::memory::Memory;
 use crate::read::block_cache::{BlockCache, BlocksOfFile};
+use crate::storage::chunks::Group;
 use crate::storage::disk_space::{Room, Share};
-use crate::storage::last_read::LastRead;
+use crate::storage::last_read::{LastRead, ReaderSet};
 use crate::storage::layer_handle::LayerHandle;
 use crate::storage::partial_layer::PartialLayer;
 use crate::storage::working_sets::{Cached, eviction_order};
@@ -457,6 +458,10 @@ impl LayerDisk {
         self.too_much(bytes) == 0
     }
 
+    pub(super) fn is_half_empty(&self) -> bool {
+        self.has_room(self.used_bytes.load(Ordering::Relaxed))
+    }
+
     /// Bytes that have to go before `bytes` more may come.
     fn too_much(&self, bytes: u64) -> u64 {
         let Some(policy) = &self.policy else { return 0 };
@@ -509,10 +514,10 @@ impl LayerDisk {
         let freed = eviction::evict(
             candidates,
             needed.saturating_add(slack),
-            |(handle, segment, tick)| {
+            |(handle, group, tick)| {
                 self.evicted_read.fetch_max(tick, Ordering::Relaxed);
-                match segment {
-                    Some(segment) => handle.evict_segment(segment),
+                match group {
+                    Some(group) => handle.evict_group(group),
                     None if handle.evict() => {
                         self.metrics.evictions.inc();
                         handle.desc.bytes
@@ -537,24 +542,29 @@ impl LayerDisk {
         for handle in handles {
             // These two kinds have ranks of their own.
             let competes = !handle.is_secondary() && handle.desc.kind != LayerKind::Catalogue;
-            let mut offer = |segment, bytes, read: &LastRead| {
-                let reads = if competes { read.recent(self) } else { Vec::new() };
+            let mut offer = |group: Option<Group>, bytes, read: &LastRead| {
+                let readers = group.map_or(ReaderSet::MAX, |group| group.readers);
+                let reads = if competes {
+                    read.recent(self, readers)
+                } else {
+                    Vec::new()
+                };
                 cached.push(Cached { bytes, reads });
-                found.push((&**handle, segment, read.get()));
+                found.push((&**handle, group, read.get()));
             };
             if handle.is_local() {
                 offer(None, handle.desc.bytes, &handle.read);
             } else if let Some(chunks) = handle.chunks() {
                 chunks
                     .resident()
-                    .for_each(|(segment, bytes, read)| offer(Some(segment), bytes, read));
+                    .for_each(|(group, bytes, read)| offer(Some(group), bytes, read));
                 if chunks.bytes() == 0 && handle.last_read() + OPEN_TICKS < self.tick() {
                     handle.close_partial();
                 }
             }
         }
         let ordered = found.into_iter().zip(eviction_order(cached));
-        let ranked = ordered.map(|((handle, segment, read), position)| {
+        let ranked = ordered.map(|((handle, group, read), position)| {
             // Data in use ranks above every time of a read.
             let rank = Rank::of(
                 handle.desc.kind,
@@ -565,7 +575,7 @@ impl LayerDisk {
             } else {
                 rank
             };
-            (rank, (handle, segment, read.unwrap_or_default().0))
+            (rank, (handle, group, read.unwrap_or_default().0))
         });
         ranked.collect()
     }
@@ -631,8 +641,8 @@ impl LayerDisk {
     }
 }
 
-/// A layer or one of its segments, and the tick of its last read.
-type Candidate<'a> = (&'a LayerHandle, Option<usize>, u64);
+/// A layer or some of its chunks, and the tick of its last read.
+type Candidate<'a> = (&'a LayerHandle, Option<Group>, u64);
 
 /// See [`LayerDisk::reading`].
 pub(crate) struct Reading<'a>(&'a LayerDisk);

@@ -15,12 +15,14 @@ const READ_AHEAD_BYTES: u64 = 12 * PART_BYTES;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Read {
     pub owner: Owner,
+    /// The tick of its first read.
+    pub since: u64,
     pub at: (u64, u64),
     /// The branch has read it only during cold scans.
     pub is_scan: bool,
 }
 
-/// A layer or segment.
+/// A layer, or a group of its chunks.
 #[derive(Debug)]
 pub(super) struct Cached {
     pub bytes: u64,
@@ -77,7 +79,12 @@ pub(super) fn eviction_order(mut items: Vec<Cached>) -> Vec<Option<u64>> {
         }
         charge(index, item, &mut all, &mut scans);
     }
-    let allowance = match all.uses.len() {
+    let owners: BTreeSet<Owner> = items
+        .iter()
+        .flat_map(|item| &item.reads)
+        .map(|read| read.owner)
+        .collect();
+    let allowance = match owners.len() {
         1 => u64::MAX,
         _ => (all.bytes / 8).max(READ_AHEAD_BYTES.min(all.bytes / 3)),
     };
@@ -117,6 +124,7 @@ mod tests {
                 self.time += 1;
                 self.layers.entry(layer).or_default().push(Read {
                     owner,
+                    since: 0,
                     at: (self.time, 0),
                     is_scan,
                 });
@@ -141,7 +149,9 @@ mod tests {
     fn scans_take_an_eighth_of_a_disk_that_others_use_and_all_of_their_own() {
         let mut disk = Disk::default();
         disk.read((1, 1), 0..56, false);
-        disk.read((1, 2), 0..200, true);
+        // A scan is not cold while it reads cached layers.
+        disk.read((1, 2), 0..56, false);
+        disk.read((1, 2), 56..200, true);
         disk.read((2, 1), 1000..1200, true);
         assert_eq!(
             [0..56, 196..200, 1196..1200].map(|layers| disk.has(layers)),

@@ -10,7 +10,8 @@ use std::time::Instant;
 use lakebed_types::PageKey;
 
 use super::{Held, LayerHandle, Local, Miss, Purpose};
-use crate::storage::chunks::{CHUNK_BYTES, Chunks, NotFetched};
+use crate::storage::chunks::{CHUNK_BYTES, Chunks, Group, NotFetched};
+use crate::storage::last_read::ReaderSet;
 use crate::storage::layer_disk::Urgency;
 use crate::storage::layer_store::{Layer, LayerStoreError};
 use crate::storage::partial_layer::PartialLayer;
@@ -48,10 +49,10 @@ impl LayerHandle {
         self.change(|state| state.partial.take_if(unused));
     }
 
-    /// Evicts a segment of the partial copy, and returns the bytes that this frees.
-    pub(crate) fn evict_segment(&self, segment: usize) -> u64 {
+    /// Evicts chunks of the partial copy, and returns the bytes that this frees.
+    pub(crate) fn evict_group(&self, group: Group) -> u64 {
         let Some(chunks) = self.chunks() else { return 0 };
-        chunks.evict(segment).unwrap_or_else(|error| {
+        chunks.evict(group).unwrap_or_else(|error| {
             tracing::debug!(layer = %self.desc.id, %error, "cannot punch a hole; evicting all ranges of the layer");
             self.change(|state| state.partial.take());
             chunks.bytes()
@@ -125,8 +126,17 @@ impl LayerHandle {
     /// Starts a download in the background if it pays. Unlike a partial copy, the file outlasts idleness and restarts.
     fn consider_download(self: &Arc<Self>, partial: &PartialLayer, read_ahead: u64) {
         let disk = self.files.disk();
+        let reader = self.files.reader();
+        // The other readers would be charged for the whole layer, however little of it they need.
+        let is_shared = || {
+            self.read
+                .recent(disk, ReaderSet::MAX)
+                .iter()
+                .any(|read| read.owner != reader)
+        };
         if partial.wants_whole(read_ahead)
-            && let Some(room) = disk.room_to_download(self.files.reader(), self.desc.bytes)
+            && (!is_shared() || disk.is_half_empty())
+            && let Some(room) = disk.room_to_download(reader, self.desc.bytes)
             && partial.try_whole()
             && let Ok(mut outcome) = self.join_or_begin(&Miss::before_it_is_missed(self), Urgency::Read)
         {
