@@ -87,6 +87,7 @@ mod tablespaces;
 mod unreplayable;
 mod up;
 mod upgrade;
+mod usage;
 mod versions;
 mod wal_chain;
 mod wal_client;

@@ -34,6 +34,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "operation",
             "endpoint",
             "tenant",
+            "usage",
             "follow",
             "config",
             "lake",

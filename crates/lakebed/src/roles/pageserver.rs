@@ -97,7 +97,7 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
     let server = server?;
     probed?;
     keys.serve(OfPageserver(server.node()));
-    let key_routes = keys.routes();
+    let services = lakebed_control_client::meter::add_service(keys.routes());
     make_private(&config.data_dir);
     if let Some(objects) = store.local_directory() {
         make_private(objects);
@@ -156,7 +156,7 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
         .with_disk(&config.data_dir)
         .with_store(server.node().root_store().clone());
     let address = server.address()?;
-    let mut serving = tokio::spawn(server.serve_with(key_routes));
+    let mut serving = tokio::spawn(server.serve_with(services));
     admission.await_from(&node.controllers, Proof::Registration);
     say_ready(address, admin);
     if node.controllers.is_empty() {

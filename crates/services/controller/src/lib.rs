@@ -15,6 +15,7 @@
 //! * `operations`: restores, resets, renames, upgrades and handovers, step by step.
 //! * `followers`: the sources of followers, and the calls to their agents.
 //! * `reconciler`: calls on nodes until they are what the state says. `nodes`: connections.
+//! * `accounting`: what each tenant and branch uses.
 //! * `query`: SQL for the HTTP API.
 //! * [`monitoring`]: the cluster's metrics and scrape targets.
 //! * `branch_point`: which LSN a new branch starts from. `in_use`: whether a compute is connected.
@@ -26,6 +27,7 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod accounting;
 pub mod ancestry;
 mod audit;
 mod branch_point;
