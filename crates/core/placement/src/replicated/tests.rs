@@ -1,4 +1,5 @@
 mod golden;
+mod limits;
 
 use lakebed_types::{Lsn, NodeId};
 
