@@ -22,7 +22,7 @@ inBrowser(async (page) => {
 
   await open(page, context.token);
   await region(page, "Workers")
-    .getByRole("row", { name: /w1.*up.*1 of 4/ })
+    .getByRole("row", { name: /w1.*up.*1 in 4 slots/ })
     .waitFor();
   await page.getByRole("link", { name: "shop" }).click();
   await button(page, "Show policy").waitFor();

@@ -18,7 +18,7 @@ pub struct LakeConfig {
     /// IP address and port of the admin HTTP service. If unset, a free loopback port is used.
     #[serde(default)]
     pub admin_listen: Option<SocketAddr>,
-    /// The most jobs that are assigned to this worker.
+    /// The most jobs that work at once. Up to 16 synced tables count as one, and take turns to refresh.
     #[serde(default = "default_max_jobs")]
     pub max_jobs: NonZeroU32,
     /// Limit on the buffers of each job; at least 16 MiB.

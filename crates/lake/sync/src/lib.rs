@@ -9,6 +9,7 @@
 
 mod audit;
 mod avro;
+mod batch_budget;
 mod binary;
 pub mod columns;
 mod delete_index;
@@ -31,4 +32,4 @@ mod target;
 mod value;
 
 pub use registry::State;
-pub use run::{remove, run, run_with};
+pub use run::{remove, run, run_sharing, run_with};

@@ -9,19 +9,17 @@ use anyhow::{Context as _, ensure};
 use arrow_schema::{DataType, FieldRef, Schema, TimeUnit};
 use bytes::{Buf, Bytes};
 use lakebed_lake_store::{PageLimits, Store};
-use parquet::arrow::ProjectionMask;
-use parquet::arrow::arrow_reader::{
-    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
-};
+use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader};
+use parquet::arrow::{ProjectionMask, parquet_to_arrow_field_levels};
 use parquet::basic::Type as PhysicalType;
 use parquet::column::reader::ColumnReaderImpl;
 use parquet::data_type::Int96Type;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
 use parquet::file::reader::{ChunkReader, Length};
-use parquet::file::serialized_reader::SerializedPageReader;
 use tokio::runtime::Handle;
 
+use crate::batch_budget::{Group, MAX_ROW_BYTES, value_bytes};
 use crate::error::Permanent;
 use crate::fidelity::Fidelity;
 use crate::schema::Field;
@@ -30,10 +28,6 @@ use crate::value::{Column, Scalar, check_id, position};
 const MIN_WINDOW_BYTES: u64 = 64 << 10;
 const MAX_WINDOW_BYTES: u64 = 4 << 20;
 const MAX_BATCH_ROWS: u64 = 8192;
-/// A decoded value takes at most this much besides its bytes.
-const VALUE_BYTES: u64 = 20;
-/// A row is decoded whole. Postgres accepts no larger one either.
-const MAX_ROW_BYTES: u64 = 1 << 30;
 
 /// What a table's metadata says about a file.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -188,13 +182,8 @@ impl ParquetFile {
             };
             let windows = Arc::new(Windows::new(&self.object, MAX_WINDOW_BYTES, 1));
             for group in metadata.row_groups().iter().filter(|group| group.num_rows() > 0) {
-                let pages = SerializedPageReader::new(
-                    windows.clone(),
-                    group.column(leaf),
-                    usize::try_from(group.num_rows())?,
-                    None,
-                )?;
-                let mut reader = ColumnReaderImpl::<Int96Type>::new(schema.column(leaf), Box::new(pages));
+                let group = Group::new(windows.clone(), metadata, group, self.memory_bytes);
+                let mut reader = ColumnReaderImpl::<Int96Type>::new(schema.column(leaf), group.pages(leaf)?);
                 loop {
                     let (mut defined, mut repeated, mut values) = (Vec::new(), Vec::new(), Vec::new());
                     let read = reader.read_records(
@@ -206,6 +195,7 @@ impl ParquetFile {
                     if read.with_context(|| format!("cannot read {}", self.object.path))? == (0, 0, 0) {
                         break;
                     }
+                    group.end_batch();
                     let checked = values.iter().try_for_each(|value| fidelity.check_int96(value));
                     checked.map_err(|loss| Permanent(format!("column {name:?} has {loss}")))?;
                 }
@@ -236,12 +226,13 @@ impl ParquetFile {
             .collect();
         let count = leaves.len() + 1;
         let window_bytes = (self.memory_bytes / 8 / count as u64).clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES);
-        let windows = Windows::new(&self.object, window_bytes, count);
+        let windows = Arc::new(Windows::new(&self.object, window_bytes, count));
+        let levels = parquet_to_arrow_field_levels(schema, mask, Some(self.metadata.schema().fields()))?;
         let otherwise = |field: &Field| constants.iter().position(|(key, _)| *key == field.key());
         let otherwise: Vec<Option<usize>> = fields.iter().map(otherwise).collect();
 
         let mut end = 0u64;
-        for (index, group) in self.metadata.metadata().row_groups().iter().enumerate() {
+        for group in self.metadata.metadata().row_groups() {
             let rows = u64::try_from(group.num_rows())?;
             let mut next = end;
             end = end.saturating_add(rows);
@@ -251,7 +242,7 @@ impl ParquetFile {
             let chunks = leaves.iter().map(|leaf| group.column(*leaf));
             let bytes = chunks
                 .map(|chunk| {
-                    let width = VALUE_BYTES + u64::try_from(chunk.column_descr().type_length()).unwrap_or(0);
+                    let width = value_bytes(chunk.column_descr());
                     let values = chunk.num_values().unsigned_abs().max(rows);
                     width
                         .saturating_mul(values)
@@ -264,13 +255,19 @@ impl ParquetFile {
                 self.object.path
             );
             let batch_rows = (self.memory_bytes / 32 / (bytes / rows).max(1)).clamp(1, MAX_BATCH_ROWS);
-            let batches =
-                ParquetRecordBatchReaderBuilder::new_with_metadata(windows.clone(), self.metadata.clone())
-                    .with_projection(mask.clone())
-                    .with_row_groups(vec![index])
-                    .with_batch_size(batch_rows as usize)
-                    .build()?;
-            for batch in batches {
+            let group = Group::new(
+                windows.clone(),
+                self.metadata.metadata(),
+                group,
+                self.memory_bytes,
+            );
+            for batch in ParquetRecordBatchReader::try_new_with_row_groups(
+                &levels,
+                &group,
+                batch_rows.min(rows) as usize,
+                None,
+            )? {
+                group.end_batch();
                 let batch = batch.with_context(|| format!("cannot read {}", self.object.path))?;
                 let mut columns = Vec::with_capacity(fields.len());
                 for (field, constant) in fields.iter().zip(&otherwise) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{anyhow, ensure};
 use lakebed_lake_job::{Compute, Job, Session};
 use lakebed_lake_spec::{Options, State, SyncMode, SyncSpec, TableStatus};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 
@@ -38,6 +39,19 @@ pub async fn run(job: Job, spec: SyncSpec) -> anyhow::Result<()> {
 /// # Errors
 /// The specification or an option is invalid.
 pub async fn run_with(job: Job, spec: SyncSpec, options: Options) -> anyhow::Result<()> {
+    run_sharing(job, spec, options, &Semaphore::new(1)).await
+}
+
+/// As [`run_with`]. It holds one of `slots` while it works in Postgres.
+///
+/// # Errors
+/// As [`run_with`].
+pub async fn run_sharing(
+    job: Job,
+    spec: SyncSpec,
+    options: Options,
+    slots: &Semaphore,
+) -> anyhow::Result<()> {
     schema::check_name("schema", &spec.table.schema)?;
     schema::check_name("table", &spec.table.name)?;
     ensure!(
@@ -53,6 +67,7 @@ pub async fn run_with(job: Job, spec: SyncSpec, options: Options) -> anyhow::Res
     let mut follower = Follower {
         job: &job,
         spec: &spec,
+        slots,
         source: Source::new(&job, &spec, &options)?,
         served: job.status.borrow().refreshed,
         held: None,
@@ -145,6 +160,7 @@ struct Failure {
 struct Follower<'a> {
     job: &'a Job,
     spec: &'a SyncSpec,
+    slots: &'a Semaphore,
     source: Source<'a>,
     /// The last request for which a refresh succeeded.
     served: u64,
@@ -245,6 +261,10 @@ impl Follower<'_> {
         if attempt.requests > self.served && !is_retry {
             self.report_state(State::Copying, None);
         }
+        let _slot = tokio::select! {
+            slot = self.slots.acquire() => slot?,
+            never = report_lag(job, self.behind_since) => match never {},
+        };
         let session = Session::open(job.postgres.as_ref(), &spec.database).await?;
         let client = &session.client;
         let refreshed = if attempt.revision.is_some() {

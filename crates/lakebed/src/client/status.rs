@@ -123,7 +123,7 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
     if !status.lake_workers.is_empty() {
         let mut list = table(&["LAKE WORKER", "ZONE", "STATE", "JOBS"]);
         for worker in &status.lake_workers {
-            let jobs = format!("{} of {}", worker.jobs, worker.max_jobs);
+            let jobs = format!("{} in {} slots", worker.jobs, worker.max_jobs);
             let state = if worker.alive { "up" } else { "down" };
             list.add_row([
                 worker.name.as_str(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use lakebed_lake_spec::Status as JobStatus;
+use lakebed_lake_spec::{Spec, Status as JobStatus};
 use lakebed_placement::lake::{Claim, Job, LakeChange};
 use lakebed_placement::liveness::{Heartbeat, Timeouts};
 use lakebed_placement::{Name, State};
@@ -17,12 +17,30 @@ const MAX_WORKERS: usize = 1000;
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many earlier processes of a worker are recognised.
 const MAX_REPLACED: usize = 8;
+/// An idle sync keeps only its table's metadata.
+const SYNCS_PER_SLOT: u64 = 16;
 
 pub(crate) struct Worker {
     info: v1::LakeWorkerInfo,
     process: u64,
     replaced: Vec<u64>,
     has_stopped: bool,
+    shares_slots: bool,
+}
+
+impl Worker {
+    fn capacity(&self) -> u64 {
+        u64::from(self.info.max_jobs) * SYNCS_PER_SLOT
+    }
+
+    /// Other jobs take whole slots, so one sync already keeps a slot free for refreshes.
+    fn cost(&self, is_sync: bool) -> u64 {
+        if is_sync && self.shares_slots {
+            1
+        } else {
+            SYNCS_PER_SLOT
+        }
+    }
 }
 
 /// The last status of a job.
@@ -55,6 +73,16 @@ impl Workers {
 
     /// Records a heartbeat. A new process takes its name over at once, and the one that it replaced is refused.
     pub fn heartbeat(&mut self, name: &Name, request: &v1::RegisterLakeWorkerRequest) -> Result<(), Status> {
+        self.heartbeat_with(name, request, false)
+    }
+
+    /// As [`heartbeat`](Self::heartbeat), for a worker whose syncs may share slots.
+    pub fn heartbeat_with(
+        &mut self,
+        name: &Name,
+        request: &v1::RegisterLakeWorkerRequest,
+        shares_slots: bool,
+    ) -> Result<(), Status> {
         self.peers.check_room(name, MAX_WORKERS, "lake workers")?;
         let mut replaced = Vec::new();
         match self.peers.get(name) {
@@ -75,6 +103,7 @@ impl Workers {
             process: request.process,
             replaced,
             has_stopped: request.stopping,
+            shares_slots,
         };
         self.peers.record(name.clone(), worker, Heartbeat::default());
         Ok(())
@@ -128,37 +157,43 @@ impl Workers {
         self.peers.forget_silent(MEMORY);
         self.moves(
             runnable(state)
-                .map(|job| (job.claim(), job.worker.as_ref()))
+                .map(|job| {
+                    (
+                        job.claim(),
+                        job.worker.as_ref(),
+                        matches!(job.spec, Spec::Sync(_)),
+                    )
+                })
                 .collect(),
         )
     }
 
     /// The moves that give each of `jobs` to a live worker with room, oldest job first. A job stays with a silent worker
     /// while no other can take it, since that one may only be cut off from the controllers.
-    fn moves(&self, mut jobs: Vec<(Claim, Option<&Name>)>) -> Vec<(Claim, Option<Name>)> {
+    fn moves(&self, mut jobs: Vec<(Claim, Option<&Name>, bool)>) -> Vec<(Claim, Option<Name>)> {
         jobs.sort();
         let alive = self.peers.iter().filter(|(name, _)| self.is_alive(name));
-        let mut loads: BTreeMap<&Name, (u32, &Worker)> =
+        let mut loads: BTreeMap<&Name, (u64, &Worker)> =
             alive.map(|(name, worker)| (name, (0, worker))).collect();
         let mut homeless = Vec::new();
-        for (claim, owner) in jobs {
+        for (claim, owner, is_sync) in jobs {
             match owner.and_then(|name| loads.get_mut(name)) {
-                Some((load, worker)) if *load < worker.info.max_jobs => *load += 1,
-                Some(_) => homeless.push((claim, true)),
+                Some((load, worker)) if *load + worker.cost(is_sync) <= worker.capacity() => {
+                    *load += worker.cost(is_sync)
+                }
+                Some(_) => homeless.push((claim, is_sync, true)),
                 None if owner.is_some_and(|name| self.peers.is_awaited(name)) => {}
-                None => homeless.push((claim, false)),
+                None => homeless.push((claim, is_sync, false)),
             }
         }
         let mut moves = Vec::new();
-        for (claim, is_surplus) in homeless {
-            let usable = loads
-                .iter_mut()
-                .filter(|(name, (load, worker))| *load < worker.info.max_jobs && self.peers.is_fresh(name));
-            let share =
-                |load: u32, worker: &Worker| u64::from(load) * 1_000_000 / u64::from(worker.info.max_jobs);
-            match usable.min_by_key(|(_, (load, worker))| share(*load, worker)) {
-                Some((name, (load, _))) => {
-                    *load += 1;
+        for (claim, is_sync, is_surplus) in homeless {
+            let usable = loads.iter_mut().filter(|(name, (load, worker))| {
+                *load + worker.cost(is_sync) <= worker.capacity() && self.peers.is_fresh(name)
+            });
+            match usable.min_by_key(|(_, (load, worker))| *load * 1_000_000 / worker.capacity()) {
+                Some((name, (load, worker))) => {
+                    *load += worker.cost(is_sync);
                     moves.push((claim, Some((*name).clone())));
                 }
                 None if is_surplus => moves.push((claim, None)),
@@ -184,15 +219,19 @@ mod tests {
             ..Default::default()
         };
         wait(&mut workers.peers, second);
-        workers.heartbeat(&name.parse().unwrap(), &request)
+        workers.heartbeat_with(&name.parse().unwrap(), &request, name != "o")
     }
 
-    /// `owners` has a letter for each job, `-` for none. So has the result, with `.` for a job that stays.
+    /// `owners` has a letter for each job, `-` for none, `+` for a sync without one. So has the result, with `.` for a job that stays.
     fn plan(workers: &mut Workers, owners: &str, second: u64) -> String {
         wait(&mut workers.peers, second);
         let names: Vec<Option<Name>> = owners.chars().map(|name| name.to_string().parse().ok()).collect();
         let claims = (0..).map(|job| Claim { job, generation: 0 });
-        let jobs = claims.zip(names.iter().map(Option::as_ref)).collect();
+        let jobs = claims
+            .zip(&names)
+            .zip(owners.chars())
+            .map(|((claim, name), letter)| (claim, name.as_ref(), letter == '+'))
+            .collect();
         let mut result = vec![".".to_owned(); names.len()];
         for (claim, worker) in workers.moves(jobs) {
             result[claim.job as usize] = worker.map_or("-".to_owned(), String::from);
@@ -216,6 +255,22 @@ mod tests {
         workers.peers.advance(Duration::from_secs(40));
         beat(&mut workers, "b", 2, 40).unwrap();
         assert_eq!(plan(&mut workers, "a", 40), ".");
+    }
+
+    #[test]
+    fn syncs_share_a_slot_unless_the_worker_is_of_an_earlier_release() {
+        for (name, expected) in [
+            ("a", "a".repeat(16) + "."),
+            ("o", "o".to_owned() + &".".repeat(16)),
+        ] {
+            let mut workers = Workers::new(TIMEOUTS);
+            beat(&mut workers, name, 1, 1).unwrap();
+            assert_eq!(
+                plan(&mut workers, &format!("-{}", "+".repeat(17)), 1),
+                format!("{name}{expected}")
+            );
+            assert_eq!(plan(&mut workers, "+--", 1), format!("{name}{name}."));
+        }
     }
 
     #[test]

@@ -251,10 +251,16 @@ impl Assigned {
             refreshes: self.refreshes.subscribe(),
             status: self.status.clone(),
         };
+        let _slot = match spec {
+            Spec::Sync(_) => None,
+            _ => Some(self.shared.slots.acquire().await?),
+        };
         let work = match (spec, is_deleting) {
             (Spec::Export(spec), false) => lakebed_lake_export::run_with(job, spec, options, erasure).boxed(),
             (Spec::Export(spec), true) => lakebed_lake_export::remove(job, spec).boxed(),
-            (Spec::Sync(spec), false) => lakebed_lake_sync::run_with(job, spec, options).boxed(),
+            (Spec::Sync(spec), false) => {
+                lakebed_lake_sync::run_sharing(job, spec, options, &self.shared.slots).boxed()
+            }
             (Spec::Sync(spec), true) => lakebed_lake_sync::remove(job, spec).boxed(),
             (Spec::Copy(spec), _) => masked_copy::run(self, job, spec).boxed(),
         };

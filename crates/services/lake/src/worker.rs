@@ -10,13 +10,13 @@ use lakebed_control_client::controller::Client;
 use lakebed_control_client::controllers::Controllers;
 use lakebed_daemon::NodeSettings;
 use lakebed_daemon::lake::LakeConfig;
-use lakebed_proto::v1;
+use lakebed_proto::{metadata, v1};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tonic::{Code, Status};
 
 use crate::scratch::Home;
@@ -38,6 +38,8 @@ pub struct Shared {
     /// The number of heartbeats that were answered and followed.
     pub heartbeats: watch::Sender<u64>,
     pub failures: Counter,
+    /// Each stands for `job_memory_bytes`.
+    pub slots: Semaphore,
 }
 
 #[derive(Default)]
@@ -86,6 +88,7 @@ impl Worker {
             runtime,
             shared: Arc::new(Shared {
                 home: Home::take(&config.data_dir)?,
+                slots: Semaphore::new(config.max_jobs.get() as usize),
                 config,
                 controllers: Controllers::new(controllers.clone()),
                 heartbeats: watch::Sender::new(0),
@@ -169,7 +172,11 @@ impl Worker {
                 ..vitals
             }),
         };
-        let call = |mut client: Client| async move { client.register_lake_worker(request).await };
+        let call = |mut client: Client| async move {
+            let mut request = tonic::Request::new(request);
+            request.metadata_mut().insert(metadata::SHARES_SLOTS, 1.into());
+            client.register_lake_worker(request).await
+        };
         self.controllers.call(TIMEOUT, call).await
     }
 

@@ -70,6 +70,22 @@ def long_list() -> bytes:
     return file[:start] + zigzag(2**27 - 1) + file[start + 4 :]
 
 
+def skewed_list() -> bytes:
+    """One list of 60 million nulls among small rows."""
+    count, out = 60_000_000, pa.BufferOutputStream()
+    lists = pa.ListArray.from_arrays([0] + [count] * 100, pa.nulls(count, pa.bool_()))
+    pq.write_table(pa.table({"id": range(100), "v": lists}), out)
+    return out.getvalue().to_pybytes()
+
+
+def shared_prefixes() -> bytes:
+    """One page of 1 MiB with 1,100 MiB of strings."""
+    rows, out = pa.table({"id": range(1100), "v": pa.chunked_array([pa.array(["x" * 2**20])] * 1100)}), pa.BufferOutputStream()
+    encoding = {"v": "DELTA_BYTE_ARRAY"}
+    pq.write_table(rows, out, use_dictionary=False, column_encoding=encoding, data_page_size=2**24, write_statistics=False)
+    return out.getvalue().to_pybytes()
+
+
 def java(file: bytes) -> bytes:
     return file.replace(b"parquet-cpp-arrow", b"parquet-mr       ")
 

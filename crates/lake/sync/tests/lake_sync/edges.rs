@@ -208,6 +208,16 @@ t.table.transaction().upgrade_table_version(2).commit_transaction(); use_version
         "",
         "more than 1 GiB",
     ],
+    [
+        "delta(p, {'type': 'array', 'elementType': 'boolean', 'containsNull': True}, skewed_list())",
+        "",
+        "some rows need more than 1 GiB",
+    ],
+    [
+        "delta(p, 'string', shared_prefixes())",
+        "",
+        "some rows need more than 1 GiB",
+    ],
     ["delta(p, 'long', nested(100_000))", "", "more than 64 levels"],
     [
         "delta(p, 'long', first_page(2**31 - 1, 1))",

@@ -1,7 +1,9 @@
 //! When a job wakes Postgres.
 
 use lakebed_lake_spec::{State, SyncMode};
+use lakebed_laketest::TestJob;
 use lakebed_pgtest::wait_until;
+use tokio::sync::Semaphore;
 
 use crate::lab::{Lab, Running};
 
@@ -116,4 +118,24 @@ Path(t.location, 'metadata/new').replace(Path(t.location, 'metadata/version-hint
     set_standbys(lab, "");
     job.test.until("success", |status| status.lag_ms == Some(0)).await;
     assert_eq!(lab.sql("select id from undone"), "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_holds_a_slot_only_while_it_refreshes() {
+    static SLOTS: Semaphore = Semaphore::const_new(0);
+    let mut lab = Lab::new(None);
+    let spec = lab.table("Delta", "live", "people(range(10))", SyncMode::Continuous);
+    let test = TestJob::new(lab.stock.clone());
+    tokio::spawn(lakebed_lake_sync::run_sharing(
+        test.job.clone(),
+        spec,
+        Default::default(),
+        &SLOTS,
+    ));
+    test.until("its lag", |status| status.lag_ms >= Some(1000)).await;
+    assert_eq!(lab.sql("select to_regclass('live') is null"), "t");
+    SLOTS.add_permits(1);
+    test.until("its rows", |status| status.tables[0].rows == Some(10))
+        .await;
+    wait_until("the slot's return", || SLOTS.available_permits() == 1);
 }

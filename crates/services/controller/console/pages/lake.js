@@ -82,7 +82,7 @@ function workerCard(signal) {
             { title: "Worker", cell: (it) => it.name },
             { title: "State", cell: (it) => (it.alive ? status("up", "good") : status("down", "bad")) },
             { title: "Zone", class: "optional", cell: (it) => it.zone ?? UNKNOWN },
-            { title: "Jobs", class: "number", cell: (it) => `${it.jobs} of ${it.max_jobs}` },
+            { title: "Jobs", class: "number", cell: (it) => `${it.jobs} in ${it.max_jobs} slots` },
           ],
           items,
         );
