@@ -31,7 +31,7 @@ SCHEMA = (
 # Each row fills a page and does not compress.
 INSERT = "insert into t select n % 64, encrypt(repeat('x', 8000)::bytea, int4send(n), 'aes') from generate_series(1, {}) n"
 SMALL_PAGES, SCANNED_PAGES, LOADED_PAGES = 16_000, 12_000, 2000
-DISK_BUDGET, COMPUTE_CACHE = 48 << 20, 32 << 20
+DISK_BUDGET, COMPUTE_CACHE = 64 << 20, 32 << 20
 KINDS = ("commit", "cold_read")
 BURST, BURST_SECONDS = 8, 4
 SPIN = """
@@ -205,7 +205,7 @@ def main() -> None:
         os.chmod(home, 0o755)
         cluster = Cluster(Path(home).resolve(), options.lakebed.resolve(), options.pg_bin.resolve())
         stack.callback(cluster.stop)
-        cluster.start(30, DISK_BUDGET, COMPUTE_CACHE, ["flush_bytes = '16MiB'"])
+        cluster.start(30, DISK_BUDGET, COMPUTE_CACHE, [f"flush_bytes = {DISK_BUDGET // 8}"])
         print(json.dumps(Benchmark(cluster, stack).run(options.seconds)), flush=True)
 
 
