@@ -630,3 +630,29 @@ fn the_layers_of_a_snapshot_are_thinned_together_and_concatenated_late() {
     assert_eq!(rewritten_layers(16, 80, &[80], &[80]), 0);
     assert_eq!(rewritten_layers(17, 80, &[80], &[80]), 3);
 }
+
+#[test]
+fn an_idle_branch_frees_the_history_of_a_deleted_snapshot() {
+    let level0 = with_level0(&LayerMap::default(), &[(1, (0, 9))]);
+    let (pages, of) = level0.partitions().next().unwrap();
+    // The last commit is at 400, and the checkpoint after it supersedes one small value.
+    let mut superseded = crate::Superseded::default();
+    superseded.add(Lsn(31), 10_000);
+    superseded.add(Lsn(410), 90);
+    let merged = Merged {
+        pages,
+        of: of.clone(),
+        through: Lsn(500),
+        current: Some(desc(10, LayerKind::Current, (1, 500), Some((0, 9)))),
+        history: Some(desc(20, LayerKind::History, (1, 390), Some((0, 9)))),
+        superseded: Some(superseded),
+        pinned: Vec::new(),
+        reclaimed: None,
+    };
+    let map = level0.apply(&Edit::Merge(Box::new(merged))).unwrap().0;
+    let known = (&DeadBytes::default(), &Replayed::default());
+    let next = |points| next_compaction(&map, &points, &POLICY, known);
+    assert_eq!(next(ReadPoints::since(Lsn(400)).and(Lsn(30))), None);
+    let after = next(ReadPoints::since(Lsn(400)));
+    assert!(matches!(after, Some(Compaction::Rewrite(job)) if job.kind == RewriteKind::Thin));
+}

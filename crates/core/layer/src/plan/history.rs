@@ -137,7 +137,9 @@ impl<'a> Window<'a> {
                 !self.points.contains(Lsn(until.0.saturating_sub(1)))
                     || self.is_mostly_freed(desc, superseded)
             }
-            Some(until) => until.0 - self.horizon.0 > self.span && quarters() >= 3,
+            Some(until) if until.0 - self.horizon.0 > self.span => quarters() >= 3,
+            // On an idle branch the horizon stays at the last commit, so the few versions after it never expire.
+            Some(_) => self.span < desc.bytes / SPAN_DIVISOR && superseded.expired(16, self.points) >= 15,
             None => false,
         }
     }
