@@ -21,7 +21,7 @@ use lakebed_pghost::own_user::CLIENT_SOCKETS;
 use lakebed_pghost::supervision::{ROLLBACK_VARIABLE, Revert};
 use lakebed_placement::takeovers::Assignment;
 use lakebed_proto::reason::Reason;
-use lakebed_proto::resources::is_minimum;
+use lakebed_proto::resources::{Resources, is_minimum};
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
 use lakebed_survey::{ADOPT_VARIABLE, Mode};
 use lakebed_types::Lsn;
@@ -83,6 +83,14 @@ pub struct Wanted {
     pub pg_bin: Option<PathBuf>,
     /// See [`READ_ONLY`].
     pub read_only: bool,
+}
+
+/// What a handover dictates for one start.
+#[derive(Default)]
+pub(crate) struct Attempt {
+    pub revert: Option<Revert>,
+    /// The only size to try.
+    pub size: Option<Resources>,
 }
 
 #[derive(Debug, Default)]
@@ -221,7 +229,8 @@ impl Computes {
         endpoint: Option<&v1::EndpointInfo>,
         by_hand: Option<Wanted>,
     ) -> Result<Arc<Process>, Status> {
-        self.start_in(Mode::Refuse, target, endpoint, by_hand, None).await
+        self.start_in(Mode::Refuse, target, endpoint, by_hand, Attempt::default())
+            .await
     }
 
     /// As [`start`](Self::start), with a choice of what to do if the branch was written on another platform.
@@ -231,14 +240,36 @@ impl Computes {
         target: &Target,
         endpoint: Option<&v1::EndpointInfo>,
         by_hand: Option<Wanted>,
-        revert: Option<Revert>,
+        attempt: Attempt,
     ) -> Result<Arc<Process>, Status> {
         let key = endpoint.map_or_else(|| Key::Branch(target.clone()), Key::of);
-        let locales = (lakebed_locales::CACHE_VARIABLE, lakebed_locales::cache());
-        let variable = (ADOPT_VARIABLE, mode.as_str().to_owned());
-        let adjust = |recipe: &mut Recipe| recipe.environment.extend([variable, locales]);
-        self.start_as(key, target, endpoint, by_hand, revert, adjust)
-            .await
+        let start = |size| {
+            let locales = (lakebed_locales::CACHE_VARIABLE, lakebed_locales::cache());
+            let variable = (ADOPT_VARIABLE, mode.as_str().to_owned());
+            let adjust = |recipe: &mut Recipe| recipe.environment.extend([variable, locales]);
+            let attempt = Attempt {
+                revert: attempt.revert.clone(),
+                size: Some(size),
+            };
+            Box::pin(self.start_as(key.clone(), target, endpoint, by_hand.clone(), attempt, adjust))
+        };
+        if let Some(size) = attempt.size {
+            return start(size).await;
+        }
+        let size = endpoint
+            .map(|endpoint| self.size_of(endpoint))
+            .unwrap_or_default();
+        let (process, notice) = crate::size::start_or_omit(size, start).await?;
+        lock(&process.info).notices.extend(notice);
+        Ok(process)
+    }
+
+    /// The size of an endpoint that was just claimed.
+    pub fn size_of(&self, endpoint: &v1::EndpointInfo) -> Resources {
+        crate::size::of(
+            self.policies.of(endpoint),
+            &endpoint.options.clone().unwrap_or_default(),
+        )
     }
 
     /// As [`start`](Self::start), under any key and with further arguments or variables.
@@ -248,7 +279,7 @@ impl Computes {
         target: &Target,
         endpoint: Option<&v1::EndpointInfo>,
         by_hand: Option<Wanted>,
-        revert: Option<Revert>,
+        Attempt { revert, size }: Attempt,
         adjust: impl FnOnce(&mut Recipe),
     ) -> Result<Arc<Process>, Status> {
         let changing = lock(&self.entries)
@@ -315,7 +346,6 @@ impl Computes {
             .and_then(|endpoint| endpoint.options.clone())
             .unwrap_or_default();
         options.settings.remove(PASSWORDS_FROM);
-        let size = endpoint.map(|endpoint| crate::size::of(self.policies.of(endpoint), &options));
         let cgroup = Cgroup::create(&key.file_name(), Limits::of(&options));
         options.settings.retain(|name, _| !is_minimum(name));
         let info = v1::ComputeInfo {

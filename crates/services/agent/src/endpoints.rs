@@ -97,6 +97,8 @@ struct SlotState {
     /// The last handover undid changes of the configuration files.
     has_reverted_files: bool,
     hangs: hang::Hangs,
+    /// The ticket of the last compute that failed, with the endpoint's ID and generation then.
+    crashed: Option<((u64, u64), u64)>,
     /// A compute that was started by hand is stopped while its branch is replaced. The next start takes its place.
     paused: Option<Wanted>,
 }
@@ -379,9 +381,9 @@ impl Agent {
             let start = async {
                 let wanted = lock(&slot.state).succession.to_start(endpoint.clone());
                 let mode = lock(&slot.state).platform.mode(&wanted);
-                let start = |revert| {
+                let start = |attempt| {
                     self.computes
-                        .start_in(mode, &target, Some(&wanted), by_hand.clone(), revert)
+                        .start_in(mode, &target, Some(&wanted), by_hand.clone(), attempt)
                 };
                 let process = Box::pin(restart::rollback::start(&self.computes, slot, &wanted, start)).await;
                 platform::collect(slot, &wanted, &self.computes.directory(&Key::of(&wanted)));
@@ -392,7 +394,7 @@ impl Agent {
                 })
             };
             let process = self.start_with_passwords(slot, &endpoint, start).await?;
-            Ok::<_, Status>(self.watch(slot, endpoint, process).await)
+            self.watch(slot, endpoint, process).await
         };
         let started = started.await;
         lock(&slot.state).starting = false;
@@ -451,10 +453,16 @@ impl Agent {
         slot: &Arc<Slot>,
         endpoint: v1::EndpointInfo,
         process: Arc<Process>,
-    ) -> Arc<Run> {
+    ) -> Result<Arc<Run>, Status> {
         tracing::info!(endpoint = endpoint.name, port = process.port, "endpoint started");
         let policy = self.computes.policies.of(&endpoint);
-        let run = Run::start(endpoint, policy, process).await;
+        let run = match Run::start(endpoint, policy, process.clone()).await {
+            Ok(run) => run,
+            Err(status) => {
+                self.computes.stop(&process.key, Some(&process)).await;
+                return Err(status);
+            }
+        };
         self.metrics.starts.inc();
         self.metrics.running.inc();
         let mut state = lock(&slot.state);
@@ -464,7 +472,7 @@ impl Agent {
         state.succession = restart::Succession::default();
         self.spawn_watcher(slot.clone(), run.clone());
         tokio::spawn(hang::watch(slot.clone(), run.clone(), self.metrics.hangs.clone()));
-        run
+        Ok(run)
     }
 
     /// Not `async`, because the task may start the next compute, which leads back here.
@@ -560,6 +568,10 @@ impl Agent {
     async fn detach_run(&self, slot: &Slot) -> Option<Arc<Run>> {
         let run = lock(&slot.state).run.take()?;
         lock(&slot.state).changed = Some(Instant::now());
+        if run.process.info().state() == ComputeState::Failed {
+            let (endpoint, ticket) = (run.endpoint(), run.awake.borrow().ticket);
+            lock(&slot.state).crashed = Some(((endpoint.id, endpoint.generation), ticket));
+        }
         self.metrics.running.dec();
         run.end();
         Some(run)

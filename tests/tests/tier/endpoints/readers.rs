@@ -130,8 +130,18 @@ fn the_read_only_name_follows_its_branch_and_its_access_rules() {
     let [mut parked, _pooled] = sessions;
     cluster.run(&["endpoint", "suspend", "acme-dev-ro-1"]);
     assert_eq!(value(&mut parked, "table t"), "2");
+    cluster.run(&["endpoint", "suspend", "acme-dev-ro-1"]);
+    let crashed = cluster.sql(name, POSTMASTER);
+    let starts = || cluster.show("acme-dev-ro-1")["starts"].as_u64();
+    let before = starts();
+    kill_process(Pid::from_raw(crashed.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+    wait_until("the next compute", || starts() > before);
+    let mut survivor = cluster.client(name);
+    assert!(parked.batch_execute("table t").is_err(), "it missed the crash");
+    cluster.run(&["endpoint", "restart", "acme-dev-ro-1", "--handover"]);
+    assert_eq!(value(&mut survivor, "table t"), "2");
     cluster.run(&["branch", "reset", "acme/dev"]);
-    assert!(parked.batch_execute("table t").is_err());
+    assert!(survivor.batch_execute("table t").is_err());
     cluster.run(&["branch", "rename", "acme/dev", "staging"]);
     assert_eq!(cluster.sql(name, "table t"), "1");
 

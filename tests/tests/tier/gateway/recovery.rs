@@ -49,6 +49,10 @@ fn a_hung_compute_is_replaced_and_all_its_sessions_get_an_error() {
 
     let first = cluster.json(&["endpoint", "start", DIRECT]).remove(0)["agent"].clone();
     hang(&cluster, Part::Postmaster);
+    assert_has(
+        &cluster.process(first.as_str().unwrap()).metrics(),
+        "lakebed_agent_hangs_total 1\n",
+    );
     assert_has(&parked.query("table t"), "did not stop cleanly");
     assert_has(
         &cluster.show(DIRECT)["notices"].to_string(),
@@ -110,6 +114,7 @@ fn a_bad_configuration_is_refused_or_undone_by_a_handover() {
     }
 
     kept.query("alter system set work_mem = '9MB'");
+    cluster.update(DIRECT, &["--size=8x1GiB"]);
     for (setting, value, options) in [
         ("ssl", "on", &[][..]),
         // Postgres starts, but admits no role.
@@ -124,6 +129,10 @@ fn a_bad_configuration_is_refused_or_undone_by_a_handover() {
             fails(&["--to-agent=a2"], "a move cannot roll back");
         }
         fails(options, "runs again on agent a1");
+        if options.is_empty() {
+            // The new size might have been the cause.
+            assert_has(&kept.query("show max_worker_processes"), "(8)");
+        }
         assert_has(
             &kept.query("select *, current_setting('work_mem') from t"),
             "(7,9MB)",

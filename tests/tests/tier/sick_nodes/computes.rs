@@ -56,14 +56,13 @@ fn while_paused(cluster: &Deployment, role: &str, work: impl FnOnce()) {
     nodes.iter().for_each(|node| cluster.process(node).resume());
 }
 
-/// The computes that all agents have killed.
-pub fn hangs(cluster: &Deployment) -> u64 {
+/// The computes that all agents have killed. In a sandbox, the test cannot reach their metrics.
+pub fn hangs(cluster: &Deployment) -> usize {
     let count = |agent: &String| {
-        let metrics = cluster.process(agent).metrics();
-        let count = metrics
-            .lines()
-            .find_map(|line| line.strip_prefix("lakebed_agent_hangs_total "));
-        count.unwrap().parse::<u64>().unwrap()
+        let log = cluster.process(agent).log();
+        log.lines()
+            .filter(|line| line.contains("ERROR") && line.contains("hung and was killed"))
+            .count()
     };
     cluster.names("a").iter().map(count).sum()
 }

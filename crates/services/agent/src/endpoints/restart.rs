@@ -66,8 +66,8 @@ impl Succession {
         if let (Some(options), Some(previous)) = (&mut endpoint.options, &self.fallback) {
             options.settings.retain(|name, _| is_minimum(name));
             options.settings.extend(previous.settings.clone());
-            // The next heartbeat applies the stored limit, if that is safe.
-            options.memory_bytes = previous.memory_bytes;
+            // The next heartbeat applies the stored limits, if that is safe.
+            (options.memory_bytes, options.cpu_millis) = (previous.memory_bytes, previous.cpu_millis);
         }
         endpoint
     }
@@ -202,8 +202,13 @@ fn abridge(mut all: impl Iterator<Item = String>) -> Vec<String> {
     named
 }
 
-/// Stays the same through clean stops. `None` for a replica, whose crash loses nothing.
-pub(super) async fn last_crash(run: &Run) -> Option<AsciiMetadataValue> {
+/// Stays the same through clean stops. A replica stores nothing, so only its crashes since it came to this agent are known.
+pub(super) async fn last_crash(slot: &Slot, run: &Run) -> Option<AsciiMetadataValue> {
+    let endpoint = run.endpoint();
+    if endpoint.mode() != v1::EndpointMode::Primary {
+        let (assignment, ticket) = lock(&slot.state).crashed?;
+        return (assignment == (endpoint.id, endpoint.generation)).then(|| ticket.into());
+    }
     let (body, ticket) = (
         run.process.admin_get("/v1/status", STATUS_TIMEOUT).await,
         run.awake.borrow().ticket,
@@ -291,6 +296,7 @@ async fn stop(agent: &Agent, slot: &Slot, run: &Run, pending: Option<Pending>) {
                 .extend(pending.into_iter().flat_map(|pending| pending.suspects));
             revert
         }),
+        size: run.process.size,
         is_first_start: false,
     };
     lock(&slot.state).succession.rollback = Some(rollback);

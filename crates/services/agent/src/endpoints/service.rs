@@ -202,7 +202,7 @@ impl v1::agent_server::Agent for Service {
         let attach = move |run| (suspend::attach(Arc::clone(&run), inbound, can_hand_over), run);
         let (orders, run) = self.0.wake(&name, attach).await?;
         let mut response = Response::new(orders);
-        if let Some(lsn) = super::restart::last_crash(&run).await {
+        if let Some(lsn) = super::restart::last_crash(&self.0.slot(&name), &run).await {
             response.metadata_mut().insert(LAST_CRASH, lsn);
         }
         Ok(response)

@@ -46,8 +46,10 @@ pub struct Round {
     pub length: Duration,
     /// In the order of [`Part::ALL`]. `None` if the part has responded, or cannot be probed.
     pub silent: [Option<Silence>; 3],
-    /// The sidecar has just reported that Postgres waits for the tier or is throttled.
+    /// The sidecar has just reported that Postgres waits for the tier.
     pub awaits_tier: bool,
+    /// Backpressure has delayed Postgres. That excuses no stopped process, which itself keeps the cache from making room.
+    pub is_throttled: bool,
     pub is_stopping: bool,
 }
 
@@ -76,7 +78,7 @@ impl Detector {
                 None | Some(Silence::Paging) => Duration::ZERO,
                 Some(_) if is_excused => before,
                 Some(Silence::Stopped) => before + round.length,
-                Some(_) if round.is_stopping => before,
+                Some(_) if round.is_stopping || round.is_throttled => before,
                 Some(Silence::Blocked) => before + round.length,
                 Some(Silence::Runnable(used)) => before + used.min(round.length),
             };
@@ -117,7 +119,7 @@ mod tests {
 
         /// Minutes in which a compute that does not hang is silent, and then one response.
         fn busy_spell(&mut self) -> Vec<Round> {
-            let (cause, blocked) = (self.below(7), Some(Silence::Blocked));
+            let (cause, blocked) = (self.below(8), Some(Silence::Blocked));
             let mut rounds = Vec::from_iter((0..self.below(200)).map(|_| self.round()));
             for (index, round) in rounds.iter_mut().enumerate() {
                 let starved = Some(Silence::Runnable(Duration::from_millis(self.below(20))));
@@ -128,6 +130,7 @@ mod tests {
                     3 => (round.silent, round.is_stopping) = ([blocked; 3], true),
                     4 => (round.silent, round.length) = ([Some(Silence::Stopped); 3], 2 * TIMEOUT),
                     5 if index % 3 == 0 => round.silent = [Some(Silence::Paging); 3],
+                    6 => (round.silent, round.is_throttled) = ([None, blocked, blocked], true),
                     _ if index % 10 == 0 => {}
                     _ => round.silent = [blocked; 3],
                 }
@@ -156,6 +159,7 @@ mod tests {
                 ];
                 round.silent[part..].fill(Some(ways[how as usize]));
                 round.is_stopping = how == 0 && seed % 2 == 0;
+                round.is_throttled = how == 0 && part > 0 && seed % 3 == 0;
                 // An outage in between delays the verdict, but does not begin the count again.
                 round.awaits_tier = part > 0 && random.below(4) == 0;
                 lasted += round.length * u32::from(!round.awaits_tier);

@@ -110,6 +110,7 @@ impl Probes {
             silent: Part::ALL.map(|part| self.explain(part, is_silent[part as usize])),
             length: began.elapsed(),
             awaits_tier,
+            is_throttled: self.progress.throttled_ms != before.throttled_ms,
             is_stopping: self.run.process.is_stopping(),
         }
     }
@@ -173,7 +174,6 @@ impl Probes {
 fn awaits_tier(before: &Progress, now: &Progress) -> bool {
     now.awaits_quorum && now.durable_lsn == before.durable_lsn
         || now.requests > now.responses && now.responses == before.responses
-        || now.throttled_ms != before.throttled_ms
 }
 
 /// Sends nothing, and waits for Postgres to close the connection. That needs no free slot, and is neither a session nor an error.

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use lakebed_pghost::supervision::{Revert, Scope};
 use lakebed_proto::reason::Reason;
+use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
 use tonic::{Code, Status};
 
 use super::checks::login_refusal;
-use crate::computes::{Computes, Process};
+use crate::computes::{Attempt, Computes, Process};
 use crate::endpoints::Slot;
 use crate::lock;
 
@@ -25,6 +26,7 @@ pub(super) struct Rollback {
     pub admin_role: Option<String>,
     /// `None` if the files have not changed since its start.
     pub revert: Option<Revert>,
+    pub size: Resources,
     /// The new options have yet to be tried. The files stay as they are meanwhile.
     pub is_first_start: bool,
 }
@@ -34,13 +36,22 @@ pub(in crate::endpoints) async fn start<F: Future<Output = Result<Arc<Process>, 
     computes: &Computes,
     slot: &Slot,
     endpoint: &v1::EndpointInfo,
-    start: impl Fn(Option<Revert>) -> F,
+    start: impl Fn(Attempt) -> F,
 ) -> Result<Arc<Process>, Status> {
     let rollback = lock(&slot.state).succession.rollback.clone();
     let applies = |own: &Rollback| own.timeline == endpoint.timeline && own.stopped.elapsed() < RETURN_TIME;
     let Some(rollback) = rollback.filter(applies) else {
-        return start(None).await;
+        return start(Attempt::default()).await;
     };
+    let size = match rollback.is_first_start {
+        true => Some(computes.size_of(endpoint)),
+        false => lock(&slot.state)
+            .succession
+            .fallback
+            .as_ref()
+            .map(|_| rollback.size),
+    };
+    let start = move |revert| start(Attempt { revert, size });
     let role = rollback.admin_role.as_deref();
     let failure = match admitting(computes, role, start(None).await).await {
         Err(failure) if !matches!(Reason::of(&failure), Reason::EndpointMoved | Reason::KeyRevoked) => {

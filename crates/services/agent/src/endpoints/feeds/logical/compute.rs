@@ -95,7 +95,7 @@ pub(super) async fn with_compute<T, F: Future<Output = anyhow::Result<T>>>(
     );
     let start = agent
         .computes
-        .start_as(key.clone(), &target, None, None, None, |recipe| {
+        .start_as(key.clone(), &target, None, None, Default::default(), |recipe| {
             recipe
                 .arguments
                 .extend(SETTINGS.map(|setting| format!("--set={setting}")));
