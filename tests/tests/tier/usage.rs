@@ -156,6 +156,13 @@ fn usage_matches_the_bucket_predicts_deletions_and_admits_gaps() {
     cluster.refuses(&["usage", "--branch=acme/dev"], "has no branch dev");
     cluster.refuses(&["usage", "--last=32d"], "1h to 31d");
 
+    // `main` now has a parent, but is still not something to purge.
+    cluster.run(&["branch", "reset", "acme/main", "--from=idle", "--keep-as=old"]);
+    let usage = usage_when("the reset", &|usage| {
+        named(&usage["retainers"], "old").is_object() && current(usage) > Some(0)
+    });
+    assert!(named(&usage["retainers"], "main").is_null(), "{usage}");
+
     for node in ["p101", "a1"] {
         cluster.0.take(node).kill();
     }

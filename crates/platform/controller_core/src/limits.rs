@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use lakebed_placement::State;
 use lakebed_placement::endpoint::EndpointName;
 use lakebed_placement::limits::{LimitChange, count_branches, endpoints_of};
 use lakebed_placement::replicated::Tables;
+use lakebed_placement::{Name, State};
 use lakebed_proto::v1::{self, EndpointState, LimitKind};
 use lakebed_types::{TenantId, TimelineId};
 
@@ -16,6 +16,18 @@ const MAX_LISTED: usize = 100;
 
 /// What agents last reported, by endpoint.
 pub(crate) type Sizes = BTreeMap<String, (TimelineId, Vec<v1::LimitUse>)>;
+
+/// Why a tenant's permits are checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Occasion {
+    /// Only what heartbeats suggest is checked.
+    Periodic,
+    /// A start has found no room, and a compute may just have stopped.
+    WaitingStart,
+    /// Computes had no limit until now, so a start that needed no permit may be under way.
+    NewLimit,
+}
 
 /// A change of a permit that heartbeats suggest. They may be stale, so the endpoint's agent is asked first.
 #[derive(Debug)]
@@ -29,49 +41,77 @@ pub struct Doubt {
     pub agent: Option<String>,
     /// What to propose.
     pub change: LimitChange,
+    occasion: Occasion,
 }
 
 impl Doubt {
     /// Whether the agent's response, requested after this doubt arose, confirms the change.
     pub fn is_confirmed_by(&self, response: &v1::LimitInspection) -> bool {
         match self.change {
+            LimitChange::Count(_) if self.occasion == Occasion::NewLimit => {
+                !response.stopped.contains(&self.endpoint)
+            }
             LimitChange::Count(_) => response.running.contains(&self.endpoint),
             _ => response.stopped.contains(&self.endpoint),
         }
     }
 }
 
-/// The tenant's endpoints that were last reported as running.
-pub fn running(core: &Leader, state: &State, id: TenantId) -> Vec<EndpointName> {
-    let timelines = state
-        .tenants
-        .get(&id)
-        .into_iter()
-        .flat_map(|tenant| tenant.timelines.values());
-    let endpoints = timelines
+/// The endpoints of a tenant's branches that `select` accepts, given their agent and name.
+fn endpoints(state: &State, id: TenantId, select: impl Fn(Option<&Name>, &str) -> bool) -> Vec<EndpointName> {
+    let tenant = state.tenants.get(&id).into_iter();
+    tenant
+        .flat_map(|tenant| tenant.timelines.values())
         .filter(|timeline| timeline.deleted.is_none())
-        .flat_map(|timeline| &timeline.endpoints);
-    endpoints
-        .filter(|(name, it)| {
-            core.agents.status(it.agent.as_ref(), name.as_str()).state() == EndpointState::Running
-        })
+        .flat_map(|timeline| &timeline.endpoints)
+        .filter(|(name, it)| select(it.agent.as_ref(), name.as_str()))
         .map(|(name, _)| name.clone())
         .collect()
 }
 
-/// The permits that may be missing or unused. If a start `is_waiting`, that includes those of computes that may just have stopped.
+/// The tenant's endpoints that are known to be running, starting or failing over.
+pub fn active(Leader { agents, .. }: &Leader, state: &State, id: TenantId) -> Vec<EndpointName> {
+    endpoints(state, id, |agent, name| {
+        agents.is_orphan(name) || agent.is_some_and(|agent| agents.is_active(agent, name))
+    })
+}
+
+/// The addresses of the agents that run an endpoint with a limit on a size.
+pub fn measuring_agents(
+    Leader { agents, index, .. }: &Leader,
+    state: &State,
+    tables: &Tables,
+) -> Vec<String> {
+    let is_limited = |name: &String| {
+        index.find(state, name).is_ok_and(|found| {
+            tables.limits().of(found.tenant.0).database_bytes > 0
+                || tables.policies().of(found).local_disk_bytes > 0
+        })
+    };
+    let names = agents.peers.iter().map(|(agent, _)| agent);
+    names
+        .filter(|agent| agents.active(agent).any(is_limited))
+        .filter_map(|agent| agents.address(agent).map(str::to_owned))
+        .collect()
+}
+
+/// The permits that may be missing or unused.
 /// An endpoint keeps its permit while it is between two agents, or an operation has stopped it.
 pub fn doubts(
     core: &Leader,
     state: &State,
     tables: &Tables,
     tenant: TenantId,
-    is_waiting: bool,
+    occasion: Occasion,
 ) -> Vec<Doubt> {
     let Some(permits) = tables.limits().permits_of(tenant) else {
         return Vec::new();
     };
-    let (agents, running) = (&core.agents, running(core, state, tenant));
+    let agents = &core.agents;
+    let running = endpoints(state, tenant, |agent, name| match occasion {
+        Occasion::NewLimit => agent.is_some_and(|agent| agents.address(agent).is_some()),
+        _ => agents.status(agent, name).state() == EndpointState::Running,
+    });
     let uncounted = running.iter().filter(|name| !permits.contains_key(name));
     let doubt = |name: &EndpointName| {
         let found = core.index.find(state, name.as_str()).ok()?;
@@ -86,7 +126,7 @@ pub fn doubts(
                         .running()
                         .any(|it| it.concerns(found.timeline.0));
                 let may_be_stopped = owner.is_none_or(|agent| !agents.may_run(agent, name.as_str()))
-                    || is_waiting && address.is_some() && permit.generation == generation;
+                    || occasion != Occasion::Periodic && address.is_some() && permit.generation == generation;
                 (may_be_stopped && !is_resuming)
                     .then(|| LimitChange::Release(name.clone(), *permit, generation))?
             }
@@ -96,17 +136,26 @@ pub fn doubts(
             endpoint: name.to_string(),
             agent: address.map(str::to_owned),
             change,
+            occasion,
         })
     };
     permits.keys().chain(uncounted).filter_map(doubt).collect()
 }
 
-/// Takes the reports of all agents. The database size of an endpoint that has stopped is kept.
-pub fn record(Leader { sizes, index, .. }: &mut Leader, state: &State, reports: Vec<v1::LimitUse>) {
+/// Takes the reports of all agents. The database size of an endpoint that has stopped is kept while its tenant has that limit.
+pub fn record(
+    Leader { sizes, index, .. }: &mut Leader,
+    state: &State,
+    tables: &Tables,
+    reports: Vec<v1::LimitUse>,
+) {
     let timeline = |name: &str| index.find(state, name).ok().map(|found| found.timeline.0);
     sizes.retain(|name, (of, uses)| {
         uses.retain(|it| it.kind() == LimitKind::DatabaseSize);
-        !uses.is_empty() && timeline(name) == Some(*of)
+        !uses.is_empty()
+            && index.find(state, name).is_ok_and(|found| {
+                found.timeline.0 == *of && tables.limits().of(found.tenant.0).database_bytes > 0
+            })
     });
     for report in reports {
         if let Some(of) = timeline(&report.endpoint) {

@@ -90,6 +90,7 @@ pub(crate) async fn run(storage: Storage, data: PathBuf) {
     let (control, quotas) = (storage.region.control(), storage.limits.quotas());
     let (mut listing, mut untouched) = (pin!(list(&storage)), None);
     let (mut due, mut added, mut waited_ms) = (Instant::now(), 0, 0);
+    let mut last_cause = None;
     loop {
         if !quotas.are_set() && quotas.is_answered(quotas.requested()) {
             storage.limits.changed.notified().await;
@@ -100,12 +101,17 @@ pub(crate) async fn run(storage: Storage, data: PathBuf) {
         let (began, mut pause) = (Instant::now(), POLL);
         if began >= due || has_grown || has_waited || !quotas.is_answered(quotas.requested()) {
             (added, waited_ms) = (quotas.disk.added(), control.backpressure.waited_ms());
-            let (storage, data) = (storage.clone(), data.clone());
+            let (own, data) = (storage.clone(), data.clone());
             let measured = tokio::task::spawn_blocking(move || {
-                measure(&storage, &data, untouched.as_mut());
-                untouched
+                measure(&own, &data, untouched.as_mut());
+                // The first changes when a statement is refused, and the second when a slot is dropped.
+                let slots = data.join("pg_replslot").metadata().and_then(|it| it.modified());
+                (untouched, (own.limits.quotas().requested(), slots.ok()))
             });
-            let Ok(rest) = measured.await else { return };
+            let Ok((rest, cause)) = measured.await else { return };
+            if last_cause.replace(cause) != Some(cause) && quotas.is_disk_exhausted.load(SeqCst) {
+                storage.cache.retry_wal_removal();
+            }
             untouched = rest;
             due = began + REFRESH.max(began.elapsed() * 100);
             pause = POLL.max(began.elapsed() * 4);

@@ -72,6 +72,8 @@ pub struct LocalCache {
     retained_pages: AtomicU64,
     /// Bytes of WAL that have outlasted a checkpoint.
     retained_wal: AtomicU64,
+    /// Another checkpoint should try to remove them.
+    retries_wal: AtomicBool,
     /// The current round needs nothing more of Postgres.
     awaits_pageservers: AtomicBool,
     /// When a request to a pageserver was last reported as delayed. A round's queries may depend on it.
@@ -155,6 +157,13 @@ impl LocalCache {
                 self.retained_pages.load(Ordering::Relaxed),
                 self.retained_wal.load(Ordering::Relaxed),
             ),
+        }
+    }
+
+    /// Requests a checkpoint if WAL has outlasted the last one, because its slot may have advanced or been dropped.
+    pub(crate) fn retry_wal_removal(&self) {
+        if self.retained_wal.load(Ordering::Relaxed) > 0 {
+            self.retries_wal.store(true, Ordering::Relaxed);
         }
     }
 

@@ -63,9 +63,11 @@ fn a_statement_fails_at_a_size_limit_and_waits_for_a_stalled_pageserver() {
             ..Settings::default()
         };
         let cluster = Hosted::on(Deployment::start(settings, &["s1", "p101", "g1", "a1"]));
-        cluster.update(MAIN, &["--set", "shared_buffers=4MB"]);
+        // Autovacuum would change the sizes, and make the load read catalogs from the stalled pageserver.
+        cluster.update(MAIN, &["--set", "shared_buffers=4MB", "--set", "autovacuum=off"]);
         limit_database_size(&cluster);
         limit_local_disk(&cluster);
+        retain_wal(&cluster);
         stall_pageserver(&cluster);
     }
 }
@@ -146,10 +148,36 @@ fn limit_local_disk(cluster: &Hosted) {
     );
     assert_refused(client, &fill("scratch", 70), LIMIT);
     assert_refused(client, &fill("own", 1), LIMIT);
-    assert_refused(client, "select count(*) from generate_series(1, 2000000)", LIMIT);
+    assert_refused(
+        client,
+        "select count(*) from unnest(array_fill(repeat('x', 1000), '{20000}'))",
+        LIMIT,
+    );
     value(client, "select count(*) from generate_series(1, 100000)");
     value(client, "drop table scratch");
     value(client, &fill("own", 1));
+}
+
+/// Another file leaves less room than one segment takes.
+fn retain_wal(cluster: &Hosted) {
+    let client = &mut cluster.client(MAIN);
+    for statement in [
+        "select pg_create_physical_replication_slot('lagging', true)",
+        "copy new from program 'fallocate -l 113M filler'",
+        "select pg_switch_wal()",
+        "select pg_logical_emit_message(true, '', ''), pg_switch_wal()",
+    ] {
+        client.batch_execute(statement).expect(statement);
+    }
+    let grow = "create table grown as select 1; drop table grown";
+    wait_until("the slot to exhaust the disk", || {
+        client
+            .batch_execute(grow)
+            .is_err_and(|error| error.code() == Some(&SqlState::DISK_FULL))
+    });
+    value(client, "select pg_drop_replication_slot('lagging')");
+    wait_until("the removal of its WAL", || client.batch_execute(grow).is_ok());
+    value(client, "copy new from program 'rm filler'");
 }
 
 /// The table becomes larger than the local disk.
@@ -186,7 +214,9 @@ fn counts_hold_under_concurrent_requests_and_block_no_repair() {
     let mut cluster = Hosted::start(&["a1", "a2"]);
     let api = Api(cluster.process("c1").admin.clone());
     api.expect(422, PATCH, json!({ "branches": 0 }));
-    api.expect(200, PATCH, json!({ "branches": 3, "computes": 1 }));
+    // A compute counts before a heartbeat has reported it.
+    let limits = api.expect(200, PATCH, json!({ "branches": 3, "computes": 1 }));
+    assert_eq!(limits["running"], json!([MAIN]));
     // Returns the names for which the command has succeeded.
     let race = |command: [&str; 2], names: Vec<String>, refusal: &str| {
         let commands = names
@@ -214,7 +244,16 @@ fn counts_hold_under_concurrent_requests_and_block_no_repair() {
         "{refusal}"
     );
     cluster.run(&["endpoint", "suspend", MAIN, "--force"]);
-    let started = race(["endpoint", "start"], created, "limit on running computes");
+    let mut started = Vec::new();
+    // Both are refused if the agent is slow to confirm the suspension.
+    wait_until("a start", || {
+        started = race(
+            ["endpoint", "start"],
+            created.clone(),
+            "limit on running computes",
+        );
+        !started.is_empty()
+    });
     assert_eq!(
         (started.len(), &api.get("/v1/tenants/acme/limits")["running"]),
         (1, &json!(started))

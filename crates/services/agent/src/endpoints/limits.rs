@@ -14,6 +14,8 @@ use crate::lock;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Requests before a start fails.
+const ATTEMPTS: u32 = 3;
 /// From this share of a limit on, the endpoint has a notice.
 const NOTICE_PERCENT: u64 = 80;
 /// The key in a compute's response, and the name for people.
@@ -34,9 +36,15 @@ impl Usage {
         usage["used_bytes"].as_u64().zip(usage["allowed_bytes"].as_u64())
     }
 
+    fn failure(&self) -> Option<String> {
+        let response = lock(&self.0);
+        let error = response.as_ref()?.as_ref().err()?;
+        Some(format!("cannot give the compute its limits: {error}"))
+    }
+
     pub fn notices(&self) -> Vec<String> {
-        if let Some(Err(error)) = &*lock(&self.0) {
-            return vec![format!("cannot give the compute its limits: {error}")];
+        if let Some(failure) = self.failure() {
+            return vec![failure];
         }
         let notice = |(_, key, name)| {
             let (used, allowed) = self.get(key)?;
@@ -48,16 +56,24 @@ impl Usage {
     }
 }
 
-/// Sets the limits before gateways admit clients, and follows their changes.
-pub(super) async fn enforce(run: &Arc<Run>) {
+/// Sets the limits before gateways admit clients, and follows their changes. After an error, the compute must not serve.
+pub(super) async fn enforce(run: &Arc<Run>) -> Result<(), Status> {
     let (mut changes, run) = (run.policy.subscribe(), run.clone());
-    send(&run).await;
+    for attempt in 1.. {
+        send(&run).await;
+        match run.limits.failure() {
+            None => break,
+            Some(failure) if attempt == ATTEMPTS => return Err(Status::aborted(failure)),
+            Some(_) => tokio::time::sleep(INTERVAL).await,
+        }
+    }
     tokio::spawn(run.over.clone().run_until_cancelled_owned(async move {
         loop {
             let _ = tokio::time::timeout(INTERVAL, changes.changed()).await;
             send(&run).await;
         }
     }));
+    Ok(())
 }
 
 async fn send(run: &Run) {

@@ -68,7 +68,7 @@ impl Run {
         mut endpoint: v1::EndpointInfo,
         policy: v1::EndpointPolicy,
         process: Arc<Process>,
-    ) -> Arc<Run> {
+    ) -> Result<Arc<Run>, tonic::Status> {
         (endpoint.status, endpoint.gateway) = (None, None);
         let awake = v1::Awake {
             endpoint: Some(endpoint),
@@ -108,7 +108,7 @@ impl Run {
                 replica: serde_json::Value::Null,
             }),
         });
-        super::limits::enforce(&run).await;
+        super::limits::enforce(&run).await?;
         run.tend_pooler().await;
         let kept = run.clone();
         tokio::spawn(run.over.clone().run_until_cancelled_owned(async move {
@@ -136,7 +136,7 @@ impl Run {
                 .clone()
                 .run_until_cancelled_owned(lake::limit_slots(run.clone())),
         );
-        run
+        Ok(run)
     }
 
     /// Ends the gateways' streams.

@@ -74,7 +74,7 @@ impl Agent {
             let process = process?;
             if !slot.run().is_some_and(|run| Arc::ptr_eq(&run.process, &process)) {
                 agent.stop_run(&slot).await;
-                agent.watch(&slot, endpoint, process.clone()).await;
+                agent.watch(&slot, endpoint, process.clone()).await?;
             }
             Ok(process.info())
         })

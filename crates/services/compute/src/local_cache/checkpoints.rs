@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -26,8 +27,9 @@ pub(super) async fn run(
     postgres: &tokio_postgres::Config,
     passes: watch::Receiver<Pass>,
 ) {
-    // What outlasts a checkpoint, such as the WAL of a slot, is no reason for another.
+    // What outlasts a checkpoint, such as the WAL of a slot, is no reason for another, unless it makes statements fail.
     let (mut first_segment, mut unwritten_before) = (OsString::new(), 0);
+    let mut next_retry = Instant::now();
     loop {
         let (current, removable) = measure(cache, &first_segment).await;
         let unwritten = passes.borrow().unwritten;
@@ -37,7 +39,9 @@ pub(super) async fn run(
             } else {
                 unwritten
             };
-        if !needs_checkpoint(frees, cache.free.load(Ordering::Relaxed)) {
+        if Instant::now() >= next_retry && cache.retries_wal.swap(false, Ordering::Relaxed) {
+            next_retry = Instant::now() + REST;
+        } else if !needs_checkpoint(frees, cache.free.load(Ordering::Relaxed)) {
             continue;
         }
         let mut checkpoint = pin!(async { Session::open(postgres).await?.checkpoint().await });

@@ -59,6 +59,8 @@ pub(super) struct Layout {
     /// Those that a split is filling.
     pub future_shards: Vec<String>,
     pub branches: BTreeMap<TimelineId, Branch>,
+    /// The branches that have replaced a root by a restore, reset or upgrade.
+    pub root_successors: Vec<TimelineId>,
 }
 
 impl Layout {
@@ -103,6 +105,11 @@ impl Layout {
             future_shards: tenant
                 .shards_to_be()
                 .map(|(shard, _)| paths::shard(id, shard))
+                .collect(),
+            root_successors: branches
+                .iter()
+                .filter(|(_, branch)| branch.parent.is_none())
+                .filter_map(|(id, _)| state.backup_of(*id))
                 .collect(),
             branches,
         }

@@ -60,6 +60,12 @@ pub(super) fn estimate(tally: &Tally) -> Vec<v1::Retainer> {
         .map(|(id, _)| (Holder::Timeline(*id), estimate.purge(*id)))
         .collect();
     estimate.shares.extend(purges);
+    // Never suggest purging a root that has been restored.
+    for id in &tally.layout.root_successors {
+        if branches.get(id).is_some_and(|branch| branch.kind == Kind::Branch) {
+            estimate.shares.remove(&Holder::Timeline(*id));
+        }
+    }
     for (kind, bytes) in [
         ("rewind", tally.replaced),
         ("recovery", tally.other_epochs),

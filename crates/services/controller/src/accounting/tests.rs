@@ -50,6 +50,7 @@ fn tree(root: Kind, others: &[(Kind, u8, u64)]) -> Tally {
         shards: vec!["t/0-2".to_owned(), "t/1-2".to_owned()],
         future_shards: vec!["t/0-4".to_owned()],
         branches,
+        root_successors: Vec::new(),
     };
     Tally::new(layout, 100)
 }

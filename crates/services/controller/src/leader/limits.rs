@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use lakebed_controller_core::limits::{self, Doubt};
+use lakebed_controller_core::limits::{self, Doubt, Occasion};
 use lakebed_placement::replicated::TableChange;
 use lakebed_proto::v1;
 use lakebed_proto::v1::compute_limits_client::ComputeLimitsClient;
@@ -33,25 +33,22 @@ pub(crate) async fn run(controller: Arc<Controller>) {
             let doubts = tables
                 .limits()
                 .tenants()
-                .flat_map(|id| limits::doubts(core, state, tables, id, false));
-            let agents = core
-                .agents
-                .list()
-                .into_iter()
-                .filter(|agent| agent.alive && agent.running > 0);
-            (doubts.collect(), agents.map(|agent| agent.address).collect())
+                .flat_map(|id| limits::doubts(core, state, tables, id, Occasion::Periodic));
+            (doubts.collect(), limits::measuring_agents(core, state, tables))
         });
-        let uses = ask_all(&controller, doubts, agents, false).await;
-        controller.decide(|core, state| limits::record(core, state, uses));
+        let uses = ask_all(&controller, doubts, agents, Occasion::Periodic).await;
+        decide(&controller, |core, state, tables| {
+            limits::record(core, state, tables, uses)
+        });
     }
 }
 
-/// Releases the permits of a tenant's computes that have stopped, for a start that is waiting.
-pub(crate) async fn settle(controller: &Controller, tenant: TenantId) {
+/// Corrects a tenant's permits without waiting for heartbeats.
+pub(crate) async fn settle(controller: &Controller, tenant: TenantId, occasion: Occasion) {
     let doubts = decide(controller, |core, state, tables| {
-        limits::doubts(core, state, tables, tenant, true)
+        limits::doubts(core, state, tables, tenant, occasion)
     });
-    ask_all(controller, doubts, Vec::new(), true).await;
+    ask_all(controller, doubts, Vec::new(), occasion).await;
 }
 
 /// Makes one call to each agent that has a doubt or is among `agents`.
@@ -59,7 +56,7 @@ async fn ask_all(
     controller: &Controller,
     doubts: Vec<Doubt>,
     agents: Vec<String>,
-    is_waiting: bool,
+    occasion: Occasion,
 ) -> Vec<v1::LimitUse> {
     let mut by_agent: BTreeMap<_, _> = agents
         .into_iter()
@@ -69,7 +66,7 @@ async fn ask_all(
         by_agent.entry(doubt.agent.clone()).or_default().push(doubt);
     }
     let calls =
-        futures::stream::iter(by_agent).map(|(agent, doubts)| ask(controller, agent, doubts, is_waiting));
+        futures::stream::iter(by_agent).map(|(agent, doubts)| ask(controller, agent, doubts, occasion));
     calls.buffer_unordered(CONCURRENT_CALLS).concat().await
 }
 
@@ -78,7 +75,7 @@ async fn ask(
     controller: &Controller,
     agent: Option<String>,
     mut doubts: Vec<Doubt>,
-    is_waiting: bool,
+    occasion: Occasion,
 ) -> Vec<v1::LimitUse> {
     let mut uses = Vec::new();
     if let Some(address) = agent {
@@ -94,9 +91,10 @@ async fn ask(
                 doubts.retain(|doubt| doubt.is_confirmed_by(&response));
                 uses = response.uses;
             }
-            // The heartbeats of an earlier release must suffice.
+            // The heartbeats of an earlier release must suffice. With credentials, it refuses an RPC that it does not know.
             Err(NodeError::Answered { status, .. })
-                if status.code() == Code::Unimplemented && !is_waiting => {}
+                if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)
+                    && occasion == Occasion::Periodic => {}
             Err(_) => doubts.clear(),
         }
     }

@@ -1,7 +1,7 @@
 //! The limits of tenants.
 
 use lakebed_auth::Principal;
-use lakebed_controller_core::limits;
+use lakebed_controller_core::limits::{self, Occasion};
 use lakebed_placement::limits::{LimitChange, TOO_MANY_COMPUTES};
 use lakebed_placement::replicated::TableChange;
 use lakebed_proto::v1;
@@ -60,9 +60,13 @@ pub async fn set_limits(
         )?,
         branches: checked(request.branches, 1, "branches must be at least 1")?,
         computes: checked(request.computes, 1, "computes must be at least 1")?,
-        running: controller.decide(|core, state| limits::running(core, state, tenant)),
+        running: controller.decide(|core, state| limits::active(core, state, tenant)),
     };
+    let was_unlimited = controller.raft.tables().limits().of(tenant).computes == 0;
     log.commit_table(TableChange::Limits(tenant, change)).await?;
+    if was_unlimited {
+        settle(controller, tenant, Occasion::NewLimit).await;
+    }
     Ok(decide(controller, |core, state, tables| {
         limits::describe(core, state, tables, tenant)
     }))
@@ -85,7 +89,7 @@ pub async fn admit(controller: &Controller, endpoint: &str) -> Result<()> {
         })
     };
     if !has_room() {
-        settle(controller, tenant).await;
+        settle(controller, tenant, Occasion::WaitingStart).await;
         if !has_room() {
             return Err(wire::rejected(&TOO_MANY_COMPUTES));
         }
