@@ -388,6 +388,12 @@ impl Agents {
             && !self.drains.contains(agent)
     }
 
+    /// Whether `agent` is in the zone of any of `others`.
+    pub(crate) fn shares_zone(&self, agent: &Name, others: &[&Name]) -> bool {
+        let zone = |name: &Name| self.peers.get(name).map(|known| &known.info.zone);
+        others.iter().any(|other| zone(other) == zone(agent))
+    }
+
     /// The least loaded of the agents with room that have the lowest `rank`, if possible none of `siblings` and outside their zones.
     pub(crate) fn choose<R: Ord>(
         &self,
@@ -396,10 +402,6 @@ impl Agents {
         minimum: Resources,
         rank: impl Fn(&Name) -> R,
     ) -> Option<Name> {
-        let zones: Vec<&String> = siblings
-            .iter()
-            .filter_map(|name| Some(&self.peers.get(name)?.info.zone))
-            .collect();
         let all = self.peers.iter();
         let usable = all.filter(|(name, _)| self.accepts(name, endpoint, minimum));
         let best = usable.min_by_key(|(name, agent)| {
@@ -407,7 +409,7 @@ impl Agents {
             (
                 rank(name),
                 siblings.contains(name),
-                zones.contains(&&agent.info.zone),
+                self.shares_zone(name, siblings),
                 self.loads.is_under_pressure(name),
                 load,
             )

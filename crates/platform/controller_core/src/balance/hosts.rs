@@ -233,7 +233,7 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables, unix_micros: i64)
             loads.may_try(found.name.as_str(), now) && !changing.contains(&found.timeline.0)
         });
         let chosen = candidates.iter().find_map(|(found, used)| {
-            let (to, expected) = target(core, *found, &loads.hosts[&from], *used)?;
+            let (to, expected) = target(core, *found, &from, *used)?;
             let reason = format!(
                 "{pressure}, and agent {to} should reach {:.0} %",
                 expected * 100.0
@@ -299,8 +299,9 @@ fn candidates<'a>(
 }
 
 /// The suitable agent that would be the least used with the endpoint, and that share.
-fn target(core: &Leader, found: Located<'_>, source: &Host, used: [f64; 2]) -> Option<(Name, f64)> {
+fn target(core: &Leader, found: Located<'_>, from: &Name, used: [f64; 2]) -> Option<(Name, f64)> {
     let (agents, options, siblings) = (&core.agents, found.endpoint.options(), siblings(found));
+    let source = &agents.loads.hosts[from];
     let limits = [f64::from(options.cpu_millis), options.memory_bytes as f64];
     let need = [0, 1].map(|part| match limits[part] > 0.0 {
         true => limits[part].min(used[part] * GROWTH),
@@ -315,6 +316,7 @@ fn target(core: &Leader, found: Located<'_>, source: &Host, used: [f64; 2]) -> O
         // A smaller host must not shrink the endpoint, and one failure must not take a primary with its replica.
         (0..2).all(|part| host.capacity[part] >= limits[part].min(source.capacity[part]))
             && !siblings.contains(agent)
+            && (!agents.shares_zone(agent, &siblings) || agents.shares_zone(from, &siblings))
             && agents.accepts(agent, found.name.as_str(), minimum(found))
             && agents.platforms.objection(agent, found).is_none()
             && fit(agents, agent, found) == Fit::Good

@@ -41,6 +41,7 @@ fn agent(number: usize) -> Name {
 struct Host {
     other_programs: [f64; 2],
     is_silent: bool,
+    zone: &'static str,
 }
 
 struct Compute {
@@ -160,7 +161,8 @@ impl World {
         let mut reports = BTreeMap::new();
         for host in 0..self.hosts.len() {
             let load = self.report(host);
-            let request = heartbeat(0, load.computes.iter().map(|own| own.endpoint.clone()));
+            let mut request = heartbeat(0, load.computes.iter().map(|own| own.endpoint.clone()));
+            request.agent.as_mut().unwrap().zone = self.hosts[host].zone.to_owned();
             endpoints::heartbeat(&mut self.core, &self.log.state, &agent(host), request).unwrap();
             if !self.hosts[host].is_silent && self.random.random_bool(0.99) {
                 reports.insert(agent(host), load);
@@ -343,4 +345,15 @@ fn only_a_suitable_agent_with_room_is_a_target() {
         world.run(HOUR)
     });
     assert_eq!(moves, [1, 0, 0, 0, 0, 0, 0]);
+
+    // The zones of the source, the replica and the only target.
+    let moves = [["a", "b", "b"], ["a", "b", "a"], ["a", "b", "c"], ["", "", ""]].map(|zones| {
+        let mut world = World::new(0, 3, &[(0, [0.3, 0.1], true), (0, [1.0, 0.1], false)]);
+        for (host, zone) in world.hosts.iter_mut().zip(zones) {
+            host.zone = zone;
+        }
+        has_replica(&mut world);
+        world.run(HOUR)
+    });
+    assert_eq!(moves, [0, 1, 1, 1]);
 }
