@@ -104,7 +104,7 @@ pub(super) async fn get(
     let timeline = &timeline;
     let obtained = missing.into_iter().map(|(at, key, error)| async move {
         let begin = Instant::now();
-        let mut read = later(node, timeline, (*key, lsn), is_scan, error).await;
+        let mut read = later(node, slices, timeline, (*key, lsn), is_scan, error).await;
         if let Ok((_, cost)) = &mut read {
             cost.took = begin.elapsed();
             served(node, timeline, lsn, &[(*key, *cost)]);
@@ -126,6 +126,7 @@ pub(super) async fn get(
 /// Makes a read again that could not be made at once.
 async fn later(
     node: &Arc<Node>,
+    slices: &TimeSlices,
     timeline: &Arc<Timeline>,
     (key, lsn): (PageKey, Lsn),
     is_scan: bool,
@@ -139,7 +140,7 @@ async fn later(
         missing => missing,
     };
     let read = || page(node, timeline, (key, lsn), is_scan);
-    timeline.obtaining_after(error, read).await
+    timeline.obtaining_in_turns(error, slices, read).await
 }
 
 fn page(

@@ -29,6 +29,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::maintenance::background::at_normal_priority;
 use crate::memory::Memory;
 use crate::read::block_cache::{BlockCache, BlocksOfFile};
 use crate::storage::chunks::Group;
@@ -482,12 +483,14 @@ impl LayerDisk {
     }
 
     /// Keeps the limits while `bytes`, which are counted already, are written. Cheap enough for every block.
-    pub(super) fn evict_for(&self, bytes: u64) {
+    pub(super) fn evict_for(self: &Arc<Self>, bytes: u64) {
         if self.unchecked_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= CHECK_BYTES {
             self.checks.fetch_add(1, Ordering::Relaxed);
             // Each attempt goes through all layers of the node.
-            if self.exhausted.load(Ordering::Relaxed) != self.tick() {
-                self.evict(0, SLACK_BYTES.min(self.capacity / 32));
+            if self.exhausted.load(Ordering::Relaxed) != self.tick() && !self.has_room(0) {
+                // Every cold read waits for a running eviction.
+                let disk = self.clone();
+                at_normal_priority(move || disk.evict(0, SLACK_BYTES.min(disk.capacity / 32)));
             }
             // Only now, so that other writers wait for the eviction too.
             self.unchecked_bytes.store(0, Ordering::Relaxed);

@@ -34,6 +34,7 @@ use crate::read::page_cache::PageCache;
 use crate::storage::layer_handle::LayerHandle;
 use crate::storage::layer_store::LayerSink;
 use crate::storage::manifest_copy::ManifestCopy;
+use crate::time_slices::TimeSlices;
 
 /// Reads.
 impl Timeline {
@@ -112,7 +113,20 @@ impl Timeline {
         error: E,
         read: impl FnMut() -> Result<T, E>,
     ) -> Result<T, E> {
-        self.common.fetcher.obtaining_after(error, read).await
+        self.common.fetcher.obtaining_after(error, None, read).await
+    }
+
+    /// As [`Timeline::obtaining_after`], with a turn for each attempt: one fetch can wake a thousand reads of a scan.
+    pub(crate) async fn obtaining_in_turns<T, E: MayMiss>(
+        &self,
+        error: E,
+        slices: &TimeSlices,
+        read: impl FnMut() -> Result<T, E>,
+    ) -> Result<T, E> {
+        self.common
+            .fetcher
+            .obtaining_after(error, Some(slices), read)
+            .await
     }
 
     /// As [`Timeline::obtaining`], on a thread of the runtime that may block.

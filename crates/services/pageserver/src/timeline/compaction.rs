@@ -353,7 +353,7 @@ impl Compactor {
                 let damage = error.to_string();
                 self.common
                     .fetcher
-                    .obtaining_after(error, || Ok::<_, TimelineError>(()))
+                    .obtaining_after(error, None, || Ok::<_, TimelineError>(()))
                     .await?;
                 Err(TimelineError::MergeMetDamage(damage))
             }

@@ -23,6 +23,7 @@ use crate::storage::layer_disk::Urgency;
 use crate::storage::layer_handle::{Held, LayerHandle, Miss, Purpose};
 use crate::storage::layer_store::{Layer, LayerStoreError};
 use crate::storage::manifest::Place;
+use crate::time_slices::TimeSlices;
 
 /// How long a read waits for all layers that it misses together.
 pub const OBTAIN_WAIT: Duration = Duration::from_secs(30);
@@ -167,12 +168,13 @@ impl Fetcher {
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
-        self.obtaining_after(error, read).await
+        self.obtaining_after(error, None, read).await
     }
 
     pub async fn obtaining_after<T, E: MayMiss>(
         &self,
         mut error: E,
+        slices: Option<&TimeSlices>,
         mut read: impl FnMut() -> Result<T, E>,
     ) -> Result<T, E> {
         let (deadline, mut held, mut misses) = (Instant::now() + OBTAIN_WAIT, Vec::new(), 0);
@@ -185,7 +187,11 @@ impl Fetcher {
                 held.retain(Held::is_small);
             }
             held.extend(self.owner.scope(Box::pin(self.cure(miss, deadline))).await?);
-            error = match self.owner.run(&mut read) {
+            let outcome = match slices {
+                Some(slices) => Box::pin(slices.run(self.owner, 1, &mut read)).await,
+                None => self.owner.run(&mut read),
+            };
+            error = match outcome {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
@@ -198,7 +204,7 @@ impl Fetcher {
     pub fn obtaining_here<T, E: MayMiss>(&self, mut read: impl FnMut() -> Result<T, E>) -> Result<T, E> {
         match self.owner.run(&mut read) {
             Err(error) if error.miss().is_some() => {
-                tokio::runtime::Handle::current().block_on(self.obtaining_after(error, read))
+                tokio::runtime::Handle::current().block_on(self.obtaining_after(error, None, read))
             }
             done => done,
         }
