@@ -18,7 +18,8 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 
 from cluster import Cluster, Failure
@@ -32,7 +33,7 @@ SCHEMA = (
 INSERT = "insert into t select n % 64, encrypt(repeat('x', 8000)::bytea, int4send(n), 'aes') from generate_series(1, {}) n"
 SMALL_PAGES, SCANNED_PAGES, LOADED_PAGES = 16_000, 12_000, 2000
 DISK_BUDGET, COMPUTE_CACHE = 64 << 20, 32 << 20
-KINDS = ("commit", "cold_read")
+KINDS = ("commit", "cold_read", "store_request")
 BURST, BURST_SECONDS = 8, 4
 SPIN = """
 import random, sys, time
@@ -105,6 +106,7 @@ class Benchmark:
         cluster.lose_pageserver_disk()
         endpoints = ("small-dev", "small-dev", "load-dev", "scan-dev", "scan-dev")
         self.writer, self.reader, self.loader, self.scanner, self.bitmap_scanner = (Session(cluster, name, stack) for name in endpoints)
+        self.store = stack.enter_context(closing(HTTPConnection("127.0.0.1", cluster.http_port["store"], timeout=60)))
         self.writer.run("create table commits (n int)")
         self.bitmap_scanner.run("set enable_seqscan = off", "set enable_indexscan = off")
         # No page is read twice, so the compute never has it.
@@ -150,12 +152,18 @@ class Benchmark:
         def read() -> None:
             samples["cold_read"].append(self.reader.run(f"select k from t where ctid = '({next(self.pages)},1)'"))
 
+        def request() -> None:
+            began = time.monotonic()
+            self.store.request("HEAD", "/bench/absent")
+            self.store.getresponse().read()
+            samples["store_request"].append((time.monotonic() - began) * 1000)
+
         def count_runnable() -> None:
             time.sleep(0.02)
             runnable.append(int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0]) - 1)
 
         before = busy_seconds()
-        with repeating(commit, read, count_runnable):
+        with repeating(commit, read, request, count_runnable):
             time.sleep(seconds)
             samples["busy_cores"].append((busy_seconds() - before) / seconds)
         samples["runnable"] += runnable
