@@ -30,6 +30,7 @@ spec:
   serviceName: agent
   replicas: 2
   podManagementPolicy: Parallel
+  minReadySeconds: 30                     # for DNS caches, before the next agent hands endpoints to it
   selector:
     matchLabels: {app: agent}
   template:

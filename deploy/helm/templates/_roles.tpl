@@ -3,7 +3,7 @@
 controller: {stage: 0, port: {name: grpc, number: 7000}, admin: 7100, grace: 90, quorum: true, minReadySeconds: 10}
 safekeeper: {stage: 1, port: {name: grpc, number: 7001}, admin: 7101, grace: 90, quorum: true, minReadySeconds: 30}
 pageserver: {stage: 2, port: {name: grpc, number: 7002}, admin: 7102, grace: 90}
-agent: {stage: 4, port: {name: grpc, number: 7005}, admin: 7105, grace: 630}
+agent: {stage: 4, port: {name: grpc, number: 7005}, admin: 7105, grace: 630, minReadySeconds: 30}
 gateway: {stage: 3, port: {name: postgres, number: 5432}, admin: 7104, grace: 30}
 {{- if .Values.lake.replicas }}
 lake: {stage: 4, admin: 7106, grace: 30}

@@ -20,8 +20,12 @@ fn tier_on(endpoint: &str) -> Tier {
 
 /// Restarts the only node of a role, as a process of the test's own.
 fn restart(tier: &mut Tier, role: &str) -> Process {
+    tier.kill_role(&format!("{role}-1"));
+    start(tier, role)
+}
+
+fn start(tier: &Tier, role: &str) -> Process {
     let name = format!("{role}-1");
-    tier.kill_role(&name);
     let config = format!("--config={}", tier.home().join(format!("{name}.toml")).display());
     let log = tier.home().join(format!("{name}.log"));
     fs::remove_file(&log).unwrap();
@@ -98,12 +102,16 @@ fn a_restarted_safekeeper_is_ready_only_when_its_compute_has_reached_it() {
         shards: 1,
         ..Shape::default()
     });
-    let compute = tier.compute("main", "compute");
+    tier.kill_role("safekeeper-1");
+    tier.client(&["branch", "create", "missed"]);
+    let compute = tier.compute("missed", "compute");
     compute.connection().batch_execute("create table t ()").unwrap();
     compute.sidecar.pause();
-    let safekeeper = restart(&mut tier, "safekeeper");
+    let safekeeper = start(&tier, "safekeeper");
     wait_until("the safekeeper to wait", || {
-        safekeeper.readiness().1.contains("its compute has not connected")
+        let (code, reason) = safekeeper.readiness();
+        assert_eq!(code, 503);
+        reason.contains("its compute has not connected")
     });
     compute.sidecar.resume();
     wait_until("the safekeeper to be ready", || safekeeper.readiness().0 == 200);

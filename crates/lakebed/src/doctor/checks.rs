@@ -128,6 +128,8 @@ fn judge(topic: Topic, facts: &Facts, out: &mut Findings) -> Clean {
         Topic::Cluster => {
             blocked_operations(facts, out);
             for (host, reason) in &facts.refused_hosts {
+                // It can quote the refused request.
+                let reason = reason.replace(char::is_control, " ");
                 out.add(
                     Warning,
                     format!("a node or client at {host} is being refused: {reason}"),

@@ -89,7 +89,8 @@ pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
     // Commits need neither object storage nor the other timelines, so their later failures do not affect readiness.
     let admission = Admission::default();
     let awaited = admission.clone();
-    let catch_up = (!node.controllers.is_empty()).then(|| CatchUp::watch(safekeeper.clone()));
+    let catch_up =
+        (!node.controllers.is_empty()).then(|| CatchUp::watch(safekeeper.clone(), node.controllers.clone()));
     let readiness = move || Health::from(awaited.problem().or_else(|| catch_up.as_ref()?.problem()));
     let source = (health, move || status.status_json()).with_readiness(readiness);
     let admin = config.admin_listen.unwrap_or_else(any_local_port);

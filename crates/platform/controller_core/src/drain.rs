@@ -21,6 +21,8 @@ const RETRY: Duration = Duration::from_secs(10);
 const RETRY_START: Duration = Duration::from_secs(300);
 /// A departure ends unless the agent announces it again within this time.
 const DEPARTURE_TIME: Duration = Duration::from_secs(30);
+/// Time for open transactions in a departure's forced move. No operator has asked to end them, so it exceeds the default.
+const LAST_WAIT_MS: u32 = 10_000;
 const MAX_REASONS: usize = 16;
 
 #[derive(Default)]
@@ -123,7 +125,8 @@ pub fn depart(
     let mut progress = v1::DepartureProgress::default();
     progress.leaving = moving.is_some().into();
     for name in core.agents.active(agent).filter(|name| Some(*name) != moving) {
-        match !drain.immovable.contains(name) && has_successor(core, state, name) {
+        let may_leave = has_successor(core, state, name) || !force && may_get_successor(core, state, name);
+        match may_leave && !drain.immovable.contains(name) {
             true => progress.leaving += 1,
             false => progress.staying += 1,
         }
@@ -166,6 +169,8 @@ pub struct Move {
     pub endpoint: String,
     /// Sessions that block the move are ended.
     pub force: bool,
+    /// Time for open transactions; 0 for the default.
+    pub wait_ms: u32,
     /// Its handover, if that is running already.
     pub operation: Option<OperationId>,
 }
@@ -174,6 +179,17 @@ fn has_successor(core: &Leader, state: &State, endpoint: &str) -> bool {
     core.index
         .find(state, endpoint)
         .is_ok_and(|found| successor(core, found).is_some())
+}
+
+/// Whether only its health rules another agent out. One that has just restarted fails checks until DNS caches have its new address.
+fn may_get_successor(core: &Leader, state: &State, endpoint: &str) -> bool {
+    let agents = &core.agents;
+    core.index.find(state, endpoint).is_ok_and(|found| {
+        let others = agents.peers.iter().map(|(other, _)| other);
+        others
+            .filter(|other| agents.accepts(other, endpoint, minimum(found)))
+            .any(|other| agents.platforms.objection(other, found).is_none())
+    })
 }
 
 /// Takes over the moves that an earlier leader began. Report the end of each to [`finished`].
@@ -190,6 +206,7 @@ pub fn resume(core: &mut Leader, state: &State, operations: &Operations) -> Vec<
                 to: to.clone(),
                 endpoint: own.endpoint.to_string(),
                 force: own.force,
+                wait_ms: own.wait_ms,
                 operation: Some(operation.id),
             });
             moves.extend(drain.moving.clone());
@@ -243,6 +260,10 @@ fn next_move(core: &Leader, state: &State, agent: &Name) -> Option<Move> {
                 to: successor(core, found)?,
                 endpoint: name.clone(),
                 force: drain.force,
+                wait_ms: match drain.departure {
+                    Some(Departure { force: true, .. }) => LAST_WAIT_MS,
+                    _ => 0,
+                },
                 operation: None,
             })
     })

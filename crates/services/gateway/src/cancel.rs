@@ -238,10 +238,10 @@ impl Cancels {
     }
 
     /// The sessions of an endpoint, each with the process ID of its present backend, or 0.
-    pub fn sessions(&self, endpoint: &str) -> Vec<(u32, Arc<Description>)> {
+    pub fn sessions(&self, endpoint: &v1::EndpointInfo) -> Vec<(u32, Arc<Description>)> {
         let state = lock(&self.state);
         let all = state.issued.values().flatten();
-        all.filter(|issued| issued.description.endpoint == endpoint)
+        all.filter(|issued| issued.description.is_of(endpoint))
             .map(|issued| {
                 let backend = issued.target.as_ref().filter(|target| !target.pooler);
                 (

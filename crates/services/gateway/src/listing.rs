@@ -21,7 +21,7 @@ const MAX_NAME_BYTES: usize = 63;
 
 /// What is fixed about a session.
 pub struct Description {
-    pub endpoint: String,
+    endpoint: (String, u64, Option<v1::TimelineRef>),
     session: v1::ClientSession,
 }
 
@@ -37,20 +37,26 @@ impl Description {
         (session.pooled, session.tls) = (account.pooler, client.tls.is_some());
         session.start_unix_micros = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as i64);
         session.gateway = gateway.to_owned();
+        let route = link.route();
         Description {
-            endpoint: link.route().name.clone(),
+            endpoint: (route.name.clone(), route.id, route.timeline.clone()),
             session,
         }
+    }
+
+    /// A parked session can outlive its endpoint, whose name another tenant may then take.
+    pub fn is_of(&self, route: &v1::EndpointInfo) -> bool {
+        let (name, id, timeline) = &self.endpoint;
+        (id, name, timeline) == (&route.id, &route.name, &route.timeline)
     }
 }
 
 /// Runs until the link ends. An older agent refuses the stream.
 pub async fn report(cancels: Arc<Cancels>, link: Arc<Link>, agent: Channel) {
-    let endpoint = link.route().name.clone();
     let reporting = async {
         let (lists, receiver) = mpsc::channel(1);
         let mut first = v1::SessionList::default();
-        first.endpoint.clone_from(&endpoint);
+        first.endpoint.clone_from(&link.route().name);
         lists.send(first).await.ok()?;
         let mut agent = ComputeSessionsClient::new(agent);
         let mut queries = agent
@@ -59,7 +65,7 @@ pub async fn report(cancels: Arc<Cancels>, link: Arc<Link>, agent: Channel) {
             .ok()?
             .into_inner();
         while let Some(query) = queries.message().await.ok()? {
-            let mut found = cancels.sessions(&endpoint);
+            let mut found = cancels.sessions(&link.route());
             found.retain(|(pid, _)| query.pid == 0 || query.pid == *pid);
             let mut list = v1::SessionList::default();
             list.omitted = found.len().saturating_sub(MAX_LISTED) as u32;

@@ -66,7 +66,7 @@ impl Succession {
                 let pids = siblings.pids();
                 ensure!(
                     pids.len() <= MAX_OLD_PROCESSES,
-                    "{MAX_OLD_PROCESSES} old processes still have sessions; wait, or stop one of `old_processes` in /v1/status"
+                    "{MAX_OLD_PROCESSES} old processes still have sessions; wait, or stop one of {pids:?} that {PID_FILE} does not name"
                 );
                 sockets
             }

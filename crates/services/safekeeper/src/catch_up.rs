@@ -7,10 +7,14 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::join_all;
-use lakebed_proto::v1::SafekeeperTimelineStatus as Status;
+use lakebed_control_client::controller::Client;
+use lakebed_control_client::controllers::Controllers;
+use lakebed_proto::reason::{LabelledStatus, Topic};
+use lakebed_proto::v1::{GetControllerStatusRequest, SafekeeperTimelineStatus as Status};
 use lakebed_types::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
+use tonic::Response;
 
 use crate::Safekeeper;
 use crate::storage::data_dir::Name;
@@ -20,18 +24,26 @@ const CONCURRENT_TIMELINES: usize = 32;
 /// How long a timeline counts if no other member reports on it. It may have been deleted, or the controllers, which know the
 /// members' addresses, may be down.
 const SILENCE_TIME: Duration = Duration::from_secs(60);
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(2);
+/// An outage of the controllers must not stop a rollout.
+const OUTAGE_TIME: Duration = Duration::from_secs(8);
+/// Nor must a timeline that cannot be created, for example because its tenant has revoked its key.
+const CREATION_TIME: Duration = Duration::from_secs(300);
 
 /// The progress of a safekeeper that has started. Once it has caught up, that is final.
 pub struct CatchUp(watch::Receiver<Option<String>>);
 
 impl CatchUp {
-    /// Compares each timeline with its other members until it has caught up.
-    pub fn watch(safekeeper: Arc<Safekeeper>) -> CatchUp {
+    /// Waits for the timelines that it has missed, then compares each with its other members until it has caught up.
+    pub fn watch(safekeeper: Arc<Safekeeper>, controllers: Vec<String>) -> CatchUp {
         let (problem, receiver) = watch::channel(Some(
             "starting: comparing its timelines with the other safekeepers".to_owned(),
         ));
         let ending = safekeeper.ending().clone();
-        tokio::spawn(ending.run_until_cancelled_owned(follow(safekeeper, problem)));
+        tokio::spawn(ending.run_until_cancelled_owned(async move {
+            await_creations(safekeeper.config().node_id, controllers, &problem).await;
+            follow(safekeeper, problem).await;
+        }));
         CatchUp(receiver)
     }
 
@@ -39,6 +51,31 @@ impl CatchUp {
     pub fn problem(&self) -> Option<String> {
         self.0.borrow().clone()
     }
+}
+
+/// A quorum suffices to create a branch, so only the controllers know all of this node's timelines.
+async fn await_creations(node: u64, controllers: Vec<String>, problem: &watch::Sender<Option<String>>) {
+    let get = |mut client: Client| async move {
+        let request = LabelledStatus::request(GetControllerStatusRequest {
+            addresses_only: true,
+            ..Default::default()
+        });
+        let response = client.get_status(request).await;
+        response.map(LabelledStatus::decode).map(Response::new)
+    };
+    let (controllers, began, mut limit) = (Controllers::new(controllers), Instant::now(), OUTAGE_TIME);
+    while began.elapsed() < limit {
+        let asking = controllers.call_idempotent(CONTROLLER_TIMEOUT, get, |_| false);
+        if let (_, Ok(status)) = asking.await {
+            let Some(why) = status.waiting_for(&[Topic::Node(node)]).pop() else {
+                return;
+            };
+            problem.send_replace(Some(format!("starting: {why}")));
+            limit = CREATION_TIME;
+        }
+        sleep(INTERVAL).await;
+    }
+    tracing::warn!("no controller has confirmed that this safekeeper has all its timelines");
 }
 
 async fn follow(safekeeper: Arc<Safekeeper>, problem: watch::Sender<Option<String>>) {

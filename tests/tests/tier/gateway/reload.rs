@@ -204,6 +204,7 @@ fn sessions_outlast_reloads_and_their_agent() {
     check(&mut sessions);
 
     sessions.truncate(1);
+    let mut parked = log_in(&cluster, HEADER, "acme-main");
     wait_until("a suspension", || {
         cluster
             .command(&["endpoint", "suspend", "acme-main"])
@@ -221,11 +222,19 @@ fn sessions_outlast_reloads_and_their_agent() {
     drop(sessions);
     assert!(cluster.0.take("g1").wait().success());
 
+    // A new endpoint must not list the clients of an earlier one with its name.
+    cluster.run(&["endpoint", "delete", "acme-main"]);
+    cluster.run(&["endpoint", "create", "acme-main", "--branch=acme/main"]);
     let (mut idle, mut busy) = (
         log_in(&cluster, HEADER, "acme-main"),
         log_in(&cluster, HEADER, "acme-main"),
     );
     busy.query("begin");
+    wait_until("the new endpoint's sessions", || {
+        let listed = cluster.json(&["endpoint", "sessions", "acme-main"]);
+        assert!(listed.len() <= 2, "{listed:?}");
+        listed.len() == 2
+    });
     third.signal_host(rustix::process::Signal::TERM);
     third.resume();
     wait_until("/readyz to fail", || third.readiness().0 == 503);
@@ -233,6 +242,7 @@ fn sessions_outlast_reloads_and_their_agent() {
     assert_has(&open(&cluster, HEADER, "acme-main").responses(), "[57P03");
     assert_eq!(busy.query("commit"), "C Z");
     assert_eq!(busy.responses(), STOPPING);
-    drop((idle, busy));
+    assert_eq!(parked.responses(), STOPPING);
+    drop((idle, busy, parked));
     assert!({ third }.wait().success());
 }

@@ -1,6 +1,6 @@
 //! Safekeepers and pageservers in the cluster's status.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lakebed_placement::liveness::Timeouts;
@@ -18,6 +18,25 @@ pub fn location(state: &State, node: NodeId) -> v1::NodeLocation {
     v1::NodeLocation {
         node_id: node.0,
         address: state.address(node).unwrap_or_default().to_owned(),
+    }
+}
+
+/// Adds a line for each safekeeper that has missed the creation of one of its timelines, which it cannot know itself.
+pub fn add_missed_creations(state: &State, lines: &mut Vec<String>, labels: &mut StatusLabels) {
+    /// Keeps the labels below the limit on metadata.
+    const MAX_NODES: usize = 256;
+    let timelines = state
+        .tenants
+        .values()
+        .flat_map(|tenant| tenant.timelines.values());
+    let nodes: BTreeSet<&NodeId> = timelines
+        .filter(|timeline| timeline.state == TimelineState::Active && timeline.deleted.is_none())
+        .flat_map(|timeline| timeline.safekeepers.current.difference(&timeline.created_on))
+        .collect();
+    for node in nodes.into_iter().take(MAX_NODES) {
+        let line = format!("safekeeper {node} lacks a branch that was created while it was unavailable");
+        let label = StatusLabel::new(Reason::Unspecified, Some(*node));
+        push(lines, &mut labels.waiting_for, line, label);
     }
 }
 

@@ -10,6 +10,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// How long it waits while nothing can move. This covers an election, and an agent that has just started.
 const STALL_TIME: Duration = Duration::from_secs(10);
 /// After this long without progress, moves end the sessions that block them, as the stop would. That keeps the other sessions.
+/// A long drain waits a tenth of its limit instead.
 const BLOCKED_TIME: Duration = Duration::from_secs(30);
 
 /// Returns whether the agent has become empty. `announce` is told whether to force the moves.
@@ -30,7 +31,7 @@ where
             if running() < fewest {
                 (shrunk_at, fewest) = (Instant::now(), running());
             }
-            force |= shrunk_at.elapsed() >= BLOCKED_TIME || began.elapsed() >= limit / 2;
+            force |= shrunk_at.elapsed() >= BLOCKED_TIME.max(limit / 10) || began.elapsed() >= limit / 2;
             match announce(force).await {
                 Ok(progress) if progress.leaving > 0 => {
                     (leaving, moving_at) = (progress.leaving, Instant::now())
@@ -53,12 +54,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_drain_forces_blocked_moves_and_never_waits_in_vain() {
-        for (case, expected) in [
-            ("free", (true, 0)),
-            ("blocked", (true, 30)),
-            ("no room", (false, 10)),
-            ("no leader", (false, 10)),
-            ("endless", (false, 300)),
+        for (case, limit, expected) in [
+            ("free", 300, (true, 0)),
+            ("blocked", 300, (true, 30)),
+            ("blocked", 3600, (true, 360)),
+            ("no room", 300, (false, 10)),
+            ("no leader", 300, (false, 10)),
+            ("endless", 300, (false, 300)),
         ] {
             let (running, began) = (Cell::new(1), Instant::now());
             let announce = |force| {
@@ -71,7 +73,7 @@ mod tests {
                 }
                 std::future::ready(Ok(progress))
             };
-            let is_empty = drain(Duration::from_secs(300), || running.get(), announce).await;
+            let is_empty = drain(Duration::from_secs(limit), || running.get(), announce).await;
             assert_eq!((is_empty, began.elapsed().as_secs()), expected, "{case}");
         }
     }

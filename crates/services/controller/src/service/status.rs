@@ -4,7 +4,7 @@ use lakebed_auth::Principal;
 use lakebed_control_client::controller::version_to_wire;
 use lakebed_controller_core::nodes::protocol_in_use;
 use lakebed_controller_core::standing::Standing;
-use lakebed_controller_core::status::nodes::address_only;
+use lakebed_controller_core::status::nodes::{add_missed_creations, address_only};
 use lakebed_controller_core::status::{add_peers, limited, problem, push, visible_status};
 use lakebed_placement::State;
 use lakebed_placement::recovery::aftermath;
@@ -188,6 +188,10 @@ pub async fn get_status(
         request.into_inner(),
     );
     let (mut status, mut labels) = cluster_status(controller, request.addresses_only);
+    // A starting safekeeper asks this way. The regular requests for addresses must not cost a pass over all timelines.
+    if request.addresses_only && wants_labels {
+        add_missed_creations(&controller.raft.state(), &mut status.waiting_for, &mut labels);
+    }
     if !reader.sees(None) {
         status = visible_status(|tenant| reader.sees(Some(tenant)), status, &mut labels);
     } else if request.inventory && status.leader_id == status.node_id {

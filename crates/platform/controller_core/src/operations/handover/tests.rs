@@ -138,3 +138,28 @@ fn a_new_leader_lets_a_failed_move_return_to_its_draining_agent() {
     drain::finished(&mut core, order, None);
     assert!(core.agents.drains.turns_away(&agent, NAME));
 }
+
+#[test]
+fn a_stopping_agent_waits_for_a_doubtful_successor_and_for_transactions() {
+    let ((state, _), mut core) = (begin("b"), Leader::new(TIMEOUTS));
+    let [a, b]: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
+    let register = |core: &mut Leader, agent: &Name| {
+        let mut report = v1::EndpointReport::default();
+        let status = report.status.get_or_insert_default();
+        (report.name, status.state) = (NAME.to_owned(), v1::EndpointState::Running.into());
+        let mut request = v1::RegisterAgentRequest::default();
+        let info = request.agent.get_or_insert_default();
+        (info.name, info.address, info.max_computes) = (agent.to_string(), format!("{agent}:1"), 4);
+        request.endpoints.extend((*agent == a).then_some(report));
+        crate::endpoints::heartbeat(core, &state, agent, request).unwrap();
+    };
+    let leaving = |core: &mut Leader, force| drain::depart(core, &state, &a, 0, force).unwrap().leaving;
+    register(&mut core, &a);
+    assert_eq!(leaving(&mut core, false), 0);
+    register(&mut core, &b);
+    core.agents.host_failures = [(NAME.to_owned(), [(b, Duration::ZERO)].into())].into();
+    assert_eq!([false, true].map(|force| leaving(&mut core, force)), [1, 0]);
+    assert!(drain::plan(&mut core, &state).is_empty());
+    core.agents.host_failures.clear();
+    assert_eq!(drain::plan(&mut core, &state)[0].wait_ms, 10_000);
+}

@@ -50,10 +50,10 @@ async fn move_endpoint(controller: &Controller, order: &Move) -> Result<()> {
         endpoint: info.name,
         to_agent: order.to.to_string(),
         force: order.force,
+        wait_ms: order.wait_ms,
         // The core retries after the agent's other endpoints. A forced move gets the default, because its last attempt
         // also ends the sessions that could not be checked.
         timeout_ms: u32::from(!order.force),
-        ..Default::default()
     };
     let ended = hand_over(controller, request, None).await?.ended;
     if !ended.is_empty() {
