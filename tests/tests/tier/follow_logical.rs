@@ -101,13 +101,29 @@ fn renew_masked_copy(source: &Cluster, tier: &mut Deployment) {
         source.sql(ROWS),
     );
     write(source, tier);
-    source.sql("select setval('tickets', 70)");
-    tier.run(&["lake", "refresh", "staging", "--wait"]);
+    source.sql("select setval('tickets', 70); create table extra ()");
+    let shown = tier.json(&["lake", "refresh", "staging", "--wait"])[0].to_string();
+    assert!(
+        shown.contains("may lack changes") && shown.contains("public.extra"),
+        "{shown}"
+    );
     let mut main = Client::connect(&main, NoTls).unwrap();
     assert_eq!(value(&mut main, ROWS), source.sql(ROWS));
     assert_eq!(value(&mut main, "select nextval('tickets')"), "71");
     assert_eq!(value(&mut dev, ROWS), before);
     tier.run(&["lake", "delete", "staging"]);
+
+    tier.take("l1").kill();
+    let created = tier
+        .command(&["lake", "copy", "late", "--branch=shop/main", &policy])
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&created.stderr).contains("public.extra"),
+        "{created:?}"
+    );
+    tier.run(&["lake", "delete", "late", "--force"]);
+    source.sql("drop table extra");
 }
 
 #[test]

@@ -324,6 +324,8 @@ impl<'a> Follower<'a> {
     /// # Errors
     /// As [`Follower::resume`].
     pub async fn copy_sequences(&mut self) -> anyhow::Result<Lsn> {
+        // A replicated `TRUNCATE … RESTART IDENTITY` may have undone an earlier write.
+        self.scopes.values_mut().for_each(|scope| scope.sequences.clear());
         let ledger = &self.feed.relay.ledger;
         ledger
             .with_sequences(async { self.compare().await.map(drop) })

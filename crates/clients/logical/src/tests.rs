@@ -265,6 +265,9 @@ async fn a_source_is_copied_followed_branched_and_left_with_a_way_back() {
         assert_eq!(cluster.sql(role), origin.sql(role));
 
         shop(&origin, "select setval('tickets', 40)");
+        follower.compare().await.unwrap();
+        // As by a truncation that is applied late.
+        shop(&cluster, "alter sequence tickets restart");
         follower.copy_sequences().await.unwrap();
         assert_eq!(shop(&cluster, "select last_value from tickets"), "40");
 

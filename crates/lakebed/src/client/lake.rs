@@ -147,16 +147,17 @@ async fn create(
         branch,
         spec: definition.encode(),
     };
-    let response = controller
-        .create_lake_job(request)
-        .await
-        .map_err(|status| match Reason::received(&status) {
-            Reason::UnsupportedSpec => {
-                anyhow::anyhow!("the controllers do not support an option of this job; upgrade them")
-            }
-            _ => told(status),
-        })?
-        .into_inner();
+    let response =
+        controller
+            .create_lake_job(request)
+            .await
+            .map_err(|status| match Reason::received(&status) {
+                Reason::UnsupportedSpec => {
+                    anyhow::anyhow!("the controllers do not support an option of this job; upgrade them")
+                }
+                _ => told(status),
+            })?;
+    let (response, _) = super::restore::print_notices(response);
     let info = response.job.clone().unwrap_or_default();
     let mut created = CreatedLakeJob::try_from(response)?;
     let (name, endpoint) = (&new.name, info.endpoint.clone());

@@ -35,6 +35,13 @@ pub fn summary(workers: &Workers, job: &Job) -> Option<Vec<CopyEntry>> {
         rows: table.rows,
         notice: table.notice.clone(),
     });
+    let warning = workers.source_warning(job.claim()).cloned().flatten();
+    let source = warning.map(|warning| CopyEntry {
+        name: "the source".to_owned(),
+        rows: None,
+        notice: Some(warning),
+    });
+    let entries = source.into_iter().chain(entries);
     (report.generation == job.generation && report.status.state == JobState::Done)
         .then(|| CopyEntry::fit(entries.collect(), MAX_SUMMARY_BYTES))
 }

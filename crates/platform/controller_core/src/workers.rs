@@ -55,6 +55,8 @@ pub struct Workers {
     pub(crate) peers: Peers<Name, Worker>,
     /// By job ID.
     pub(crate) reports: BTreeMap<u64, Report>,
+    /// By job ID: the generation of a copy, and what its source may lack.
+    sources: BTreeMap<u64, (u64, Option<String>)>,
 }
 
 fn runnable(state: &State) -> impl Iterator<Item = &Job> {
@@ -68,6 +70,7 @@ impl Workers {
         Workers {
             peers: Peers::new(timeouts),
             reports: BTreeMap::new(),
+            sources: BTreeMap::new(),
         }
     }
 
@@ -128,6 +131,17 @@ impl Workers {
         }
     }
 
+    /// Records whether the source of a copy is current. A warning becomes part of the copy's summary.
+    pub fn record_source(&mut self, claim: Claim, warning: Option<String>) {
+        self.sources.insert(claim.job, (claim.generation, warning));
+    }
+
+    /// What this leader has [recorded](Self::record_source) for this run of a copy.
+    pub fn source_warning(&self, claim: Claim) -> Option<&Option<String>> {
+        let (generation, warning) = self.sources.get(&claim.job)?;
+        (*generation == claim.generation).then_some(warning)
+    }
+
     /// Whether a worker has neither stopped nor timed out.
     pub fn is_alive(&self, name: &Name) -> bool {
         self.peers.alive(name).is_some_and(|worker| !worker.has_stopped)
@@ -154,6 +168,7 @@ impl Workers {
     pub fn plan(&mut self, state: &State) -> Vec<(Claim, Option<Name>)> {
         let ids: BTreeSet<u64> = state.jobs().map(|(_, job)| job.id).collect();
         self.reports.retain(|id, _| ids.contains(id));
+        self.sources.retain(|id, _| ids.contains(id));
         self.peers.forget_silent(MEMORY);
         self.moves(
             runnable(state)

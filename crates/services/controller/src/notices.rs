@@ -9,7 +9,10 @@ const MAX_BYTES: usize = 1024;
 const MAX_NOTICES: usize = 4;
 
 pub(crate) fn respond<T>(message: T, notices: impl IntoIterator<Item = String>) -> Response<T> {
-    let mut response = Response::new(message);
+    attach(Response::new(message), notices)
+}
+
+pub(crate) fn attach<T>(mut response: Response<T>, notices: impl IntoIterator<Item = String>) -> Response<T> {
     for notice in notices.into_iter().take(MAX_NOTICES) {
         tracing::warn!("{notice}");
         let value = MetadataValue::from_bytes(&notice.as_bytes()[..notice.len().min(MAX_BYTES)]);

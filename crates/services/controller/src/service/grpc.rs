@@ -14,7 +14,7 @@ use tonic::{Request, Response};
 
 use super::replacements::KeepFor;
 use super::*;
-use crate::access::{caller, with_audit_result};
+use crate::access::caller;
 use crate::config::ControllerConfig;
 use crate::controller::work::Signing;
 use crate::controller::{Controller, MAX_REQUEST_BYTES};
@@ -129,9 +129,7 @@ macro_rules! handle {
     (get_feed_token, $c:tt, $r:tt) => { feeds::token($c.controller, &$c.caller.principal, $r).await? };
     (find_feeds, $c:tt, $r:tt) => { feeds::find_feeds($c.controller, $r).await? };
     (control_lake_job, $c:tt, $r:tt) => { lake::control_job($c.log, $c.views, &$c.caller.principal, $r).await? };
-    (create_lake_job, $c:tt, $r:tt) => {
-        lake::create_job($c.controller, &$c.caller, $r).await.map(|(job, made)| with_audit_result(job, &made))?
-    };
+    (create_lake_job, $c:tt, $r:tt) => { lake::create_job($c.controller, &$c.caller, $r).await? };
     (delete_lake_job, $c:tt, $r:tt) => { lake::delete_job($c.log, $r).await? };
     (erase_lake_job, $c:tt, $r:tt) => { lake::erase_job($c.log, $c.views, &$c.caller.principal, &$r.name).await? };
     (get_lake_job, $c:tt, $r:tt) => { lake::get_job($c.log, $c.views, &$c.caller.principal, &$r.name).await? };

@@ -16,6 +16,7 @@ use tonic::Status;
 use super::endpoints::get_endpoint;
 use super::mask_keys::draw_mask_key;
 use super::{AgentCalls, Log, Result, Views, lists, mask_keys, renewals};
+use crate::access::with_audit_result;
 use crate::audit::Entry;
 use crate::controller::Controller;
 use crate::wire::{self, lake};
@@ -107,12 +108,12 @@ pub async fn get_job(
     .await
 }
 
-/// Also returns the job's description for the audit log.
+/// Warns if the branch is a follower that is not current.
 pub async fn create_job(
     controller: &Controller,
     caller: &Caller,
     request: v1::CreateLakeJobRequest,
-) -> Result<(v1::CreateLakeJobResponse, String)> {
+) -> super::Answer<v1::CreateLakeJobResponse> {
     let log = Log::of(controller);
     let views = Views::of(controller);
     let (name, branch) = (wire::name(&request.name)?, wire::branch_name(&request.branch)?);
@@ -189,7 +190,11 @@ pub async fn create_job(
         set_wal_level,
         no_worker: !controller.core().workers.any_alive(),
     };
-    Ok((response, details))
+    let warning = crate::followers::freshness::warning(controller, timeline).await;
+    Ok(crate::notices::attach(
+        with_audit_result(response, &details),
+        warning,
+    ))
 }
 
 /// Whether a branch's own configuration has `wal_level = logical`.

@@ -17,6 +17,7 @@ use super::{BranchPoints, Log, Result, renewals};
 use crate::audit::Entry;
 use crate::branch_point::At;
 use crate::controller::Controller;
+use crate::followers::freshness;
 use crate::raft_node::unix_micros;
 use crate::wire::{endpoints, lake};
 use crate::{random, wire};
@@ -155,6 +156,10 @@ pub async fn advance_copy(
     let log = Log::of(controller);
     let claim = lake::claim(request.claim.as_ref())?;
     controller.read_barrier().await?;
+    // The second check is for a leader that was elected during the copy.
+    if matches!(request.step, Some(Step::Begin(_) | Step::Publish(_))) {
+        check_source(controller, claim).await?;
+    }
     let (mut created, root) = (None, renewals::root(controller, claim));
     match request.step {
         None => return Err(Status::invalid_argument("the request has no step")),
@@ -188,6 +193,17 @@ pub async fn advance_copy(
     Ok(v1::AdvanceLakeCopyResponse { created })
 }
 
+/// Finds out, once for each run of a copy, whether its source is a follower that lacks changes.
+async fn check_source(controller: &Controller, claim: Claim) -> Result<()> {
+    let timeline = claimed(&controller.raft.state(), claim)?.1.timeline;
+    let is_known = controller.core().workers.source_warning(claim).is_some();
+    if !is_known {
+        let warning = freshness::warning(controller, timeline).await;
+        controller.core().workers.record_source(claim, warning);
+    }
+    Ok(())
+}
+
 async fn begin_copy(controller: &Controller, caller: &Caller, claim: Claim) -> Result<()> {
     let log = Log::of(controller);
     let found = log.look(|state| {
@@ -195,7 +211,7 @@ async fn begin_copy(controller: &Controller, caller: &Caller, claim: Claim) -> R
         Ok((state.lineage(job.tenant, job.timeline), job.tenant, job.timeline))
     });
     let (lineage, tenant, timeline) = found.await?;
-    let at = crate::followers::freshness::lsn_with_sequences(controller, timeline)
+    let at = freshness::lsn_with_sequences(controller, timeline)
         .await
         .map_or(At::Head, At::Lsn);
     let lsn = BranchPoints::of(controller)
