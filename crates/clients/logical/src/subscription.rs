@@ -38,8 +38,8 @@ async fn receive(from: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<Vec<u8>>
 }
 
 /// The flushed LSN of a standby status update.
-fn flushed(message: &[u8]) -> Option<Lsn> {
-    let fields = message.strip_prefix(b"d")?.get(4..)?.strip_prefix(b"r")?;
+fn flushed(frame: &[u8]) -> Option<Lsn> {
+    let fields = frame.strip_prefix(b"d")?.get(4..)?.strip_prefix(b"r")?;
     Some(Lsn(u64::from_be_bytes(fields.get(8..16)?.try_into().ok()?)))
 }
 
