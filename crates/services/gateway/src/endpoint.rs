@@ -51,6 +51,8 @@ struct State {
     route: Option<Route>,
     answer: Option<(Instant, Result<Route, Failure>)>,
     link: Option<Arc<Link>>,
+    /// Of a replica. Unlike `link`, it outlasts a failed wake.
+    last_link: Option<Arc<Link>>,
     wake: Option<Wake>,
     /// The last failure of the wake in progress.
     wake_problem: Option<String>,
@@ -64,6 +66,7 @@ impl Endpoint {
             route: None,
             answer: None,
             link: None,
+            last_link: None,
             wake: None,
             wake_problem: None,
             unverified_wakes: Bucket::new(environment.config.unverified_wakes_per_minute, MINUTE),
@@ -303,6 +306,12 @@ impl Endpoint {
                 if woken.is_err() {
                     state.unverified_wakes.refill();
                 }
+                if let Some(link) = woken.as_ref().ok().filter(|link| link.is_replica()) {
+                    if let Some(previous) = state.last_link.replace(link.clone()) {
+                        link.succeed(&previous);
+                    }
+                    endpoint.clone().follow_handover(link.clone());
+                }
                 (state.link, state.wake, state.wake_problem) = (woken.clone().ok(), None, None);
                 woken
             });
@@ -311,6 +320,16 @@ impl Endpoint {
                 .shared()
         };
         state.wake.get_or_insert_with(start).clone()
+    }
+
+    /// Attaches to a replica's successor even if all sessions stay parked, in order to see how that compute ends.
+    fn follow_handover(self: Arc<Self>, link: Arc<Link>) {
+        tokio::spawn(async move {
+            link.ended().await;
+            if link.handed_over().is_some() {
+                let _ = self.wake().await;
+            }
+        });
     }
 
     async fn attach(&self) -> Result<Arc<Link>, Failure> {

@@ -144,6 +144,10 @@ pub struct Link {
     pub replay_lsn: tokio::sync::Mutex<u64>,
     /// Differs between two computes of a branch if a crash separates them.
     pub last_crash: Option<u64>,
+    /// Set once the agent has announced the stop.
+    announced: OnceLock<()>,
+    /// Set by [`Link::succeed`].
+    unclean_stops: OnceLock<u64>,
 }
 
 fn describe(mut awake: v1::Awake, resolved: &v1::EndpointInfo) -> (Arc<v1::Awake>, Route) {
@@ -183,6 +187,8 @@ impl Link {
             agent,
             pools: OnceLock::new(),
             handed_over: OnceLock::new(),
+            announced: OnceLock::new(),
+            unclean_stops: OnceLock::new(),
             last_visible_lsn: OnceLock::new(),
             replay_lsn: Default::default(),
             last_crash: metadata
@@ -208,6 +214,26 @@ impl Link {
 
     pub fn route(&self) -> Route {
         lock(&self.current).1.clone()
+    }
+
+    pub fn is_replica(&self) -> bool {
+        matches!(
+            self.route().mode(),
+            v1::EndpointMode::Replica | v1::EndpointMode::Fixed
+        )
+    }
+
+    /// Continues the count of the endpoint's previous link. An agent forgets a replica's crash at a move or a restart.
+    pub fn succeed(&self, previous: &Link) {
+        let is_reported = self.last_crash.is_some() && self.last_crash != previous.last_crash;
+        let is_unclean = is_reported || previous.announced.get().is_none();
+        self.unclean_stops
+            .get_or_init(|| previous.unclean_stops() + u64::from(is_unclean));
+    }
+
+    /// How many earlier links of the endpoint ended without an announcement, or were followed by a reported crash.
+    pub fn unclean_stops(&self) -> u64 {
+        self.unclean_stops.get().copied().unwrap_or_default()
     }
 
     /// Whether the compute shares this gateway's loopback interface.
@@ -616,6 +642,7 @@ impl Driver {
         } else {
             rounds.count("suspended");
         }
+        let _ = self.link.announced.set(());
         self.link.enter(Phase::Suspending);
         let left = async {
             crate::readers::position::record(&self.link, self.link.agent.clone()).await;

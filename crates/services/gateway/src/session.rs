@@ -550,13 +550,13 @@ impl Session {
             crate::readers::position::catch_up(&self.shared.environment, old, &backend.member.link).await?;
         }
         // In Postgres, the end of its connection is how a client learns of such a loss.
-        let last_crash = backend.member.link.last_crash;
-        if matches!(route.mode(), v1::EndpointMode::Replica | v1::EndpointMode::Fixed) {
-            // After a move, the new agent knows of none.
-            if last_crash.is_some() && old.last_crash != last_crash {
-                return Err(Failure::Transient("its replica did not stop cleanly".to_owned()));
+        if old.is_replica() {
+            if old.unclean_stops() != backend.member.link.unclean_stops() {
+                return Err(Failure::Transient(
+                    "its replica did not stop cleanly or cannot confirm it".to_owned(),
+                ));
             }
-        } else if old.last_crash != last_crash {
+        } else if old.last_crash != backend.member.link.last_crash {
             return Err(Failure::Transient(
                 "a compute did not stop cleanly or cannot confirm it, so unlogged rows and asynchronous commits may be lost".to_owned(),
             ));

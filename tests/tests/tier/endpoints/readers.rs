@@ -88,15 +88,16 @@ fn sessions_are_spread_and_avoid_readers_that_lag_are_paused_or_are_dead() {
 
 #[test]
 fn the_read_only_name_follows_its_branch_and_its_access_rules() {
-    let cluster = Hosted::start(&["a1"]);
+    let mut cluster = Hosted::start(&["a1"]);
     let api = Api(cluster.process("c1").admin.clone());
     let (name, string) = ("acme-dev-ro", ["connection-string", "acme/dev", "--read-only"]);
-    let is_refused = |text: &str| cluster.try_client(name).is_err_and(|error| error.contains(text));
+    let is_refused =
+        |cluster: &Hosted, text: &str| cluster.try_client(name).is_err_and(|error| error.contains(text));
     cluster.sql("acme-main", "create table t as select 1 as n");
     cluster.run(&["branch", "create", "acme/dev"]);
     cluster.sql("acme-dev", "update t set n = 2");
     cluster.refuses(&string, "has no readers");
-    assert!(is_refused("does not exist"));
+    assert!(is_refused(&cluster, "does not exist"));
 
     let shown = api.expect(
         200,
@@ -128,6 +129,7 @@ fn the_read_only_name_follows_its_branch_and_its_access_rules() {
         assert_eq!(value(session, "table t"), "2");
     }
     let [mut parked, _pooled] = sessions;
+    let mut moved = cluster.client(name);
     cluster.run(&["endpoint", "suspend", "acme-dev-ro-1"]);
     assert_eq!(value(&mut parked, "table t"), "2");
     cluster.run(&["endpoint", "suspend", "acme-dev-ro-1"]);
@@ -140,17 +142,29 @@ fn the_read_only_name_follows_its_branch_and_its_access_rules() {
     assert!(parked.batch_execute("table t").is_err(), "it missed the crash");
     cluster.run(&["endpoint", "restart", "acme-dev-ro-1", "--handover"]);
     assert_eq!(value(&mut survivor, "table t"), "2");
+    cluster.0.add(&["a2"]);
+    for to in ["--to-agent=a2", "--to-agent=a1"] {
+        wait_until("the move", || {
+            cluster
+                .try_run(&["endpoint", "restart", "acme-dev-ro-1", "--handover", to])
+                .is_ok()
+        });
+    }
+    assert!(moved.batch_execute("table t").is_err(), "a move hid the crash");
+    assert_eq!(value(&mut survivor, "table t"), "2");
     cluster.run(&["branch", "reset", "acme/dev"]);
     assert!(survivor.batch_execute("table t").is_err());
     cluster.run(&["branch", "rename", "acme/dev", "staging"]);
     assert_eq!(cluster.sql(name, "table t"), "1");
 
     cluster.update("acme-dev", &["--allow=10.0.0.0/8"]);
-    wait_until("the new rule", || is_refused("does not allow connections"));
+    wait_until("the new rule", || {
+        is_refused(&cluster, "does not allow connections")
+    });
     assert_eq!(
         cluster.update("acme-dev", &["--readers=0"])["read_only_connection"],
         Value::Null
     );
-    wait_until("the end of the name", || is_refused("does not exist"));
+    wait_until("the end of the name", || is_refused(&cluster, "does not exist"));
     assert_eq!(cluster.json(&["endpoint", "list"]).len(), 2);
 }

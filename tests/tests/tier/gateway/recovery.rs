@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use lakebed_pgtest::{Installation, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::handover::{PATIENT, handover, session};
 use super::pooling::{DIRECT, POOLED, hosted};
@@ -72,6 +73,22 @@ fn a_hung_compute_is_replaced_and_all_its_sessions_get_an_error() {
 
     hang(&cluster, Part::WalFlush);
     assert_eq!(cluster.sql(DIRECT, "select count(*) from kept"), "3");
+
+    let pid = cluster.sql(
+        DIRECT,
+        "select pid from pg_stat_activity where backend_type = 'checkpointer'",
+    );
+    kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::STOP).unwrap();
+    wait_until("the checkpointer to freeze", || {
+        fs::read_to_string(format!("/proc/{pid}/stat"))
+            .unwrap()
+            .contains(") T ")
+    });
+    let before = hangs(&cluster);
+    cluster.refuses(&handover(&[]), "is frozen");
+    let forced = cluster.json(&handover(&[&["--force"]])).remove(0);
+    assert_has(&forced["ended"].to_string(), "did not stop cleanly");
+    assert_eq!(hangs(&cluster), before + 1);
 }
 
 #[test]

@@ -110,6 +110,13 @@ async fn until_hung(slot: &Slot, run: &Arc<Run>, sidecar: Task) -> (Part, Durati
     }
 }
 
+/// The ID of a process of the compute that a signal or a debugger has stopped.
+pub(super) fn frozen_process(process: &Process) -> Option<u32> {
+    let sidecar = process.cgroup.roots().first().copied().and_then(Task::find)?;
+    let all = tokio::task::block_in_place(|| sidecar.tree());
+    all.into_iter().find(Task::is_stopped).map(|task| task.id)
+}
+
 /// Each thread's ID, state and wait channel. Those that do not just sleep come first.
 fn wait_states(sidecar: Task) -> String {
     let mut tasks: Vec<_> = sidecar.tree().iter().flat_map(Task::threads).collect();

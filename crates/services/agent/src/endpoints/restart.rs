@@ -47,6 +47,7 @@ const START_RETRY: Duration = Duration::from_millis(200);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 const EXPIRED: &str = "the sessions of a gateway that could hold them no longer";
+const UNCLEAN: &str = "all sessions, because the compute did not stop cleanly or cannot confirm it";
 
 /// What a handover leaves for the endpoint's next start.
 #[derive(Default)]
@@ -308,6 +309,7 @@ async fn prepare(
     run: &Run,
     endpoint: &v1::EndpointInfo,
     is_move: bool,
+    force: bool,
 ) -> anyhow::Result<()> {
     if !is_move {
         let pending = read_pending(common, run, endpoint).await;
@@ -320,6 +322,13 @@ async fn prepare(
         )
         .await?;
         super::platform::check_successor(common, run).await?;
+    }
+    if let Some(pid) = super::hang::frozen_process(&run.process) {
+        anyhow::ensure!(
+            force,
+            "process {pid} of its compute is frozen, which prevents a clean stop; resume it, or use --force, which acts as a crash"
+        );
+        return Ok(());
     }
     // It only shortens the stop.
     if let Err(error) = run.monitor.checkpoint(&run.options().admin_role).await {
@@ -374,11 +383,12 @@ async fn replace(
     let hold = if request.force { Kind::Force } else { Kind::Hold };
     let endpoint = agent.controllers.resolve(name).await?;
     if let Some(run) = slot.run() {
-        prepare(&agent.computes.common, &run, &endpoint, is_move)
+        prepare(&agent.computes.common, &run, &endpoint, is_move, request.force)
             .await
             .map_err(|error| refuse(&format!("{error:#}")))?;
     }
     let (began, mut replacement) = (Instant::now(), v1::ComputeReplacement::default());
+    let (mut crash_before, mut is_unclean) = (None, false);
     let _changing = loop {
         let changing = slot.changing.lock().await;
         if abandoned.is_cancelled() {
@@ -397,11 +407,15 @@ async fn replace(
         {
             return Err(refuse(&refusal));
         }
+        if !is_move {
+            crash_before = last_crash(&slot, &run).await;
+        }
         match attempt(&run, &mut restart, hold, began).await {
             Step::Stop(ended) => {
                 tracing::info!(endpoint = name, ?ended, "sessions parked for a handover");
                 (replacement.ended, replacement.previous) = (ended, Some(run.process.options.clone()));
                 stop(&agent, &slot, &run, pending).await;
+                is_unclean = run.process.info().state() == v1::ComputeState::Failed;
                 lock(&slot.state).succession.by_hand = by_hand;
                 break changing;
             }
@@ -422,6 +436,13 @@ async fn replace(
         lock(&slot.state).succession.leaving = Some((endpoint.generation, Instant::now()));
     } else if let Some(previous) = &replacement.previous {
         replacement.failure = start_or_fall_back(&agent, name, &slot, previous).await;
+        if let Some(next) = slot.run() {
+            is_unclean |= last_crash(&slot, &next).await != crash_before;
+        }
+    }
+    // A moved replica has lost nothing, and its sessions had left before the stop.
+    if is_unclean && (!is_move || endpoint.mode() == v1::EndpointMode::Primary) {
+        replacement.ended.push(UNCLEAN.to_owned());
     }
     Ok(replacement)
 }

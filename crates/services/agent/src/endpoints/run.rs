@@ -227,7 +227,7 @@ impl Run {
     pub async fn observe(&self) -> Result<Observation, String> {
         let seen = self.monitor.observe(&self.options().admin_role).await;
         let (mut activity, now) = (lock(&self.activity), Instant::now());
-        let seen = seen.map_err(|error| format!("its sessions cannot be checked: {error:#}"));
+        let seen = seen.map_err(|error| format!("sessions that cannot be checked ({error:#})"));
         activity.blockers = seen
             .as_ref()
             .map_or_else(|reason| vec![reason.clone()], Observation::reasons_to_run);

@@ -23,6 +23,7 @@ use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Rejection, TimelineState};
 use lakebed_proto::reason::Reason;
 use lakebed_proto::resources::Resources;
+use lakebed_proto::v1::compute_limits_client::ComputeLimitsClient;
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::create_endpoint_request::At as WireAt;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
@@ -154,8 +155,29 @@ async fn commit(log: Log<'_>, change: EndpointChange, before: (u64, Policy), pol
 /// With the agent's current status, which may be newer than its last heartbeat.
 pub async fn get_endpoint(views: Views<'_>, calls: AgentCalls<'_>, name: &str) -> Result<v1::EndpointInfo> {
     let mut info = views.endpoint_info(name).await?;
-    info.status = current_status(calls, &info).await.or(info.status);
+    if let Some(mut status) = current_status(calls, &info).await {
+        status.notices.extend(outdated_agent(views, calls, &info).await);
+        info.status = Some(status);
+    }
     Ok(info)
+}
+
+/// A notice if the endpoint has options that its agent ignores. They came in the same release as `InspectLimits`.
+async fn outdated_agent(views: Views<'_>, calls: AgentCalls<'_>, info: &v1::EndpointInfo) -> Option<String> {
+    let options = views.agent_options(&info.name).join(", ");
+    if options.is_empty() {
+        return None;
+    }
+    let request = v1::InspectLimitsRequest::default();
+    let call = async |channel| ComputeLimitsClient::new(channel).inspect_limits(request).await;
+    let status = calls.call(info, STATUS_TIMEOUT, call).await.err()?;
+    // With credentials, an agent refuses an RPC that it does not know.
+    matches!(status.code(), Code::Unimplemented | Code::PermissionDenied).then(|| {
+        format!(
+            "agent {} is too old and ignores {options}; upgrade it",
+            info.agent
+        )
+    })
 }
 
 /// `None` if the endpoint has no agent, or that does not answer in time.

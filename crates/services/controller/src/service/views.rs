@@ -38,6 +38,15 @@ impl<'a> Views<'a> {
             .map(|row| row.every_seconds)
     }
 
+    /// Those of an endpoint's options and limits that need an agent newer than 0.2.0.
+    pub fn agent_options(self, endpoint: &str) -> Vec<&'static str> {
+        let state = self.0.raft.state();
+        let Ok(found) = self.0.find_endpoint(&state, endpoint) else {
+            return Vec::new();
+        };
+        super::endpoints::policies::agent_options(&self.0.raft.tables(), found)
+    }
+
     pub fn conditions(self, state: &State) -> Conditions {
         self.0.conditions(state)
     }

@@ -23,7 +23,7 @@ impl Part {
     pub fn symptom(self) -> &'static str {
         match self {
             Part::Sidecar => "no response from its sidecar",
-            Part::Postmaster => "no response from Postgres to new connections",
+            Part::Postmaster => "no response from Postgres to new connections or a shutdown request",
             Part::Wal => "no WAL although backends wait for a lock",
         }
     }

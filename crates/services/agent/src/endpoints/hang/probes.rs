@@ -106,8 +106,13 @@ impl Probes {
             connects && self.connections.response().is_none(),
             self.has_lock_waiters,
         ];
+        let mut silent = Part::ALL.map(|part| self.explain(part, is_silent[part as usize]));
+        // A shutdown waits for every process.
+        if self.run.process.is_stopping() && super::frozen_process(&self.run.process).is_some() {
+            silent[Part::Postmaster as usize] = Some(Silence::Stopped);
+        }
         Round {
-            silent: Part::ALL.map(|part| self.explain(part, is_silent[part as usize])),
+            silent,
             length: began.elapsed(),
             awaits_tier,
             is_throttled: self.progress.throttled_ms != before.throttled_ms,

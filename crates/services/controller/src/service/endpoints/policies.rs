@@ -44,6 +44,29 @@ fn policy_of(tables: &Tables, found: Located<'_>) -> v1::EndpointPolicy {
     policy
 }
 
+/// Names the parts of a policy that are set and depend on the endpoint's agent.
+pub(crate) fn agent_options(tables: &Tables, found: Located<'_>) -> Vec<&'static str> {
+    let policy = policy_of(tables, found);
+    let options = [
+        (
+            policy.hang_timeout_ms.is_some_and(|millis| millis > 0),
+            "the hang timeout",
+        ),
+        (policy.sized, "the settings derived from the size"),
+        (policy.auto_move, "automatic moves"),
+        (policy.local_disk_bytes > 0, "the local disk limit"),
+        (policy.database_bytes > 0, "the tenant's limit on database size"),
+        (
+            tables.policies().reader_of(found).is_some(),
+            "the health checks of readers",
+        ),
+    ];
+    options
+        .into_iter()
+        .filter_map(|(is_set, name)| is_set.then_some(name))
+        .collect()
+}
+
 fn describe(tables: &Tables, found: Located<'_>) -> v1::EndpointPolicyInfo {
     let policies = tables.policies();
     let mut info = v1::EndpointPolicyInfo::default();
