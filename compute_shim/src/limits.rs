@@ -20,7 +20,7 @@ use crate::status::Status;
 use crate::text::Text;
 use crate::{backpressure, caller, errno, interrupt, start};
 
-/// Beyond a limit, for the temporary files of reads, and for what a drop or truncation inside a function needs.
+/// Beyond a limit, for the temporary files of reads, and for a drop or truncation in a background worker, which has no hooks.
 const MARGIN: u64 = 16 << 20;
 /// The size of the largest empty index, a hash index with ten pages.
 const EMPTY_INDEX: u64 = 10 * PAGE_SIZE as u64;

@@ -105,6 +105,34 @@ pub(crate) fn watch_messages(callback: unsafe extern "C" fn(Opaque)) {
     }
 }
 
+/// Runs `work` in an error context that only carries `mark`. Postgres removes it if an error leaves `work`.
+pub(super) fn with_mark(mark: &'static u8, work: impl FnOnce()) {
+    unsafe extern "C" fn add_nothing(_mark: Opaque) {}
+    // SAFETY: a static variable. The entry is unlinked before its frame ends.
+    unsafe {
+        let mut context = ErrorContextCallback {
+            previous: error_context_stack.read(),
+            callback: Some(add_nothing),
+            arg: ptr::from_ref(mark).cast_mut().cast(),
+        };
+        let own = &raw mut context;
+        error_context_stack.write(own);
+        work();
+        error_context_stack.write((*own).previous);
+    }
+}
+
+/// Whether the caller runs within [`with_mark`].
+pub(super) fn has_mark(mark: &'static u8) -> bool {
+    // SAFETY: the list's entries are alive, because their owners are among our callers.
+    unsafe {
+        core::iter::successors(error_context_stack.read().as_ref(), |context| {
+            context.previous.as_ref()
+        })
+        .any(|context| ptr::addr_eq(context.arg, mark))
+    }
+}
+
 /// The equivalent of `PG_TRY`: returns the function's result, or `None` if it raises the packed SQLSTATE `code`.
 ///
 /// # Safety

@@ -4,7 +4,7 @@ use core::ffi::c_int;
 
 use super::commits::is_in_io;
 use super::table::declare;
-use super::{Opaque, Text, bytes};
+use super::{Opaque, Text, bytes, errors};
 
 declare! {
     headers { "commands/vacuum.h" "miscadmin.h" "tcop/pquery.h" "utils/portal.h" }
@@ -15,14 +15,26 @@ declare! {
         MyBackendType: *const c_int;
         VacuumSharedCostBalance: *const Opaque;
     }
+    constants {
+        CMD_DELETE: c_int = 4;
+    }
     versioned {
+        MODIFY_TABLE: c_int = "T_ModifyTable" [13, 312, 329, 333];
         AUTOVACUUM_WORKER: c_int = "B_AUTOVAC_WORKER" [2, 3, 3, 4];
     }
     fields {
         COMMAND: c_int = PortalData.commandTag [64; 4];
         HAS_MODIFYING_CTE: bool = PlannedStmt.hasModifyingCTE [17, 17, 17, 25];
+        SUBPLANS: Opaque = PlannedStmt.subplans [64, 72, 72, 96];
+        OPERATION: c_int = ModifyTable.operation [104; 4];
+        LENGTH: c_int = List.length [4; 4];
+        ELEMENTS: Opaque = List.elements [16; 4];
     }
+    facts { "sizeof(ListCell) == sizeof(void *)" }
 }
+
+/// Its address marks a running `DROP` or `TRUNCATE`.
+static REMOVAL: u8 = 0;
 
 /// A write that Postgres expects to fail on a full disk. Writing a buffer back is none.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,7 +58,35 @@ impl Growth {
     }
 }
 
-/// The tag of the client's statement, such as `DROP TABLE`. Empty if there is none, or if it also writes in a `WITH` clause.
+/// Runs a utility command, so that [`command`] sees a drop or truncation inside a function too.
+pub(super) fn run_utility(name: &[u8], work: impl FnOnce()) {
+    match name.starts_with(b"DROP ") || name.starts_with(b"TRUNCATE ") {
+        true => errors::with_mark(&REMOVAL, work),
+        false => work(),
+    }
+}
+
+/// Whether the statement's `WITH` clause deletes, and writes in no other way.
+///
+/// # Safety
+/// `statement` is a planned statement.
+unsafe fn with_clause_only_deletes(statement: Opaque) -> bool {
+    // SAFETY: a list of plans, each of which is null or starts with its tag.
+    unsafe {
+        let list = *SUBPLANS.of(statement);
+        if list.is_null() {
+            return false;
+        }
+        let plans: &[Opaque] =
+            core::slice::from_raw_parts((*ELEMENTS.of(list)).cast(), *LENGTH.of(list) as usize);
+        plans.iter().all(|&plan| {
+            plan.is_null() || *plan.cast::<c_int>() != MODIFY_TABLE.get() || *OPERATION.of(plan) == CMD_DELETE
+        })
+    }
+}
+
+/// The tag of the client's statement, such as `CREATE TABLE`, or `DROP` during any drop or truncation.
+/// Empty if there is none, or if it writes in a `WITH` clause, unless all its writes are deletes.
 pub(crate) fn command() -> &'static [u8] {
     // SAFETY: static variables, and a portal that is running. Tags are static C strings.
     unsafe {
@@ -54,14 +94,19 @@ pub(crate) fn command() -> &'static [u8] {
         if MyBackendType.read() == AUTOVACUUM_WORKER.get() || !VacuumSharedCostBalance.read().is_null() {
             return b"VACUUM";
         }
+        if errors::has_mark(&REMOVAL) {
+            return b"DROP";
+        }
         let portal = ActivePortal.read();
         if portal.is_null() {
             return b"";
         }
+        let tag = bytes(GetCommandTagName(*COMMAND.of(portal)));
         let statement = PortalGetPrimaryStmt(portal);
         if !statement.is_null() && *HAS_MODIFYING_CTE.of(statement) {
-            return b"";
+            let only_deletes = matches!(tag, b"SELECT" | b"DELETE") && with_clause_only_deletes(statement);
+            return if only_deletes { b"DELETE" } else { b"" };
         }
-        bytes(GetCommandTagName(*COMMAND.of(portal)))
+        tag
     }
 }

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use super::statements::{self, Analysis};
 use super::table::declare;
-use super::{Opaque, Text};
+use super::{Opaque, Text, growth};
 
 type AccessHook = unsafe extern "C" fn(c_int, u32, u32, c_int, Opaque);
 type AnalysisHook = unsafe extern "C" fn(Opaque, Opaque, Opaque);
@@ -159,16 +159,19 @@ unsafe extern "C" fn on_utility(
     let Utility { notify, next } = UTILITY.get().expect("set with the hook");
     // SAFETY: the caller's arguments, of which the first is a planned statement.
     unsafe {
-        notify(statements::command_name(statement));
-        next(
-            statement,
-            text,
-            is_read_only,
-            context,
-            parameters,
-            environment,
-            receiver,
-            completion,
-        );
+        let name = statements::command_name(statement);
+        notify(name);
+        growth::run_utility(name, || {
+            next(
+                statement,
+                text,
+                is_read_only,
+                context,
+                parameters,
+                environment,
+                receiver,
+                completion,
+            )
+        });
     }
 }

@@ -78,6 +78,8 @@ fn limit_database_size(cluster: &Hosted) {
         "create table old {WIDE}; create table new {WIDE}; {}; create table emptied (n int primary key);
         create table kept as select array[n] n from generate_series(1, 0) n; create index on kept using gin (n);
         insert into kept select array[n] from generate_series(1, 5000) n;
+        create table parent (n int primary key); insert into parent values (1);
+        create table child (n int references parent on delete set null); insert into child select 1 from generate_series(1, 3000);
         create table audit {WIDE}; create rule audit as on delete to kept do also insert into audit select '' where old.n[1] < 50",
         fill("old", 8)
     ));
@@ -128,6 +130,28 @@ fn limit_database_size(cluster: &Hosted) {
         client.batch_execute(statement).expect(statement);
     }
     assert_refused(client, &fill("new", 4), LIMIT);
+
+    // The branch is far over a lowered limit.
+    set_limits(cluster, &["--database-size", "16MiB"]);
+    let figure = figures(cluster);
+    wait_until("the lowered limit", || {
+        figure("/limits/database_size/allowed_bytes") == Some(16 * MIB)
+    });
+    for statement in [
+        "with gone as (delete from parent returning n) select count(*) from gone",
+        "do 'begin truncate emptied; drop table child; end'",
+    ] {
+        client.batch_execute(statement).expect(statement);
+    }
+    let insert = "insert into emptied values (1)";
+    for statement in [
+        format!("with gone as (delete from parent) {insert}"),
+        format!("with gone as (delete from parent), hidden as ({insert}) select"),
+        format!("do 'begin truncate emptied; {insert}; end'"),
+        format!("do 'begin drop table missing; exception when others then {insert}; end'"),
+    ] {
+        assert_refused(client, &statement, "database size limit of 16 MiB");
+    }
     set_limits(cluster, &["--database-size", "1GiB"]);
     wait_until("the raised limit", || {
         client.batch_execute(&fill("new", 4)).is_ok()
