@@ -18,7 +18,7 @@ use crate::{sequences, slots, views, way_back};
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval is also this many times a comparison's duration, which limits the load on a source with a large catalog.
 const COMPARISON_SHARE: u32 = 20;
-/// How long one attempt to end waits for its marker.
+/// How long one attempt to end, or to copy the sequences, waits for its marker.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
 const REFRESH: &str = "take a new copy with `lakebed follow refresh`";
 
@@ -73,6 +73,8 @@ struct Scope {
     digest: i128,
     changed: BTreeSet<String>,
     sequences: sequences::Values,
+    /// The result of [`sequences::restarts`] when its digest last changed.
+    restarts: (String, u64),
     /// The versions for which the materialized views were computed.
     views: Vec<[String; 2]>,
     /// Newer versions, and the LSN to apply before computing them.
@@ -298,6 +300,12 @@ impl<'a> Follower<'a> {
                 continue;
             }
             let values = sequences::read(reader).await?;
+            // In this order, it includes every restart that the values reflect.
+            let restarts = sequences::restarts(reader).await?;
+            if restarts.0 != scope.restarts.0 {
+                self.feed.relay.ledger.distrust_sequences().await?;
+                scope.restarts = restarts;
+            }
             if values != scope.sequences {
                 sequences::write(&destination.open(name).await?, &values, &scope.sequences).await?;
                 scope.sequences = values;
@@ -321,15 +329,49 @@ impl<'a> Follower<'a> {
 
     /// Copies the sequences, and returns an LSN of the copy at which none lags behind the rows.
     ///
+    /// `None` if a `TRUNCATE … RESTART IDENTITY` may have yet to be applied. Until then the source's values are too low for
+    /// the old rows, and applying it undoes them.
+    ///
     /// # Errors
     /// As [`Follower::resume`].
-    pub async fn copy_sequences(&mut self) -> anyhow::Result<Lsn> {
-        // A replicated `TRUNCATE … RESTART IDENTITY` may have undone an earlier write.
-        self.scopes.values_mut().for_each(|scope| scope.sequences.clear());
-        let ledger = &self.feed.relay.ledger;
-        ledger
-            .with_sequences(async { self.compare().await.map(drop) })
-            .await
+    pub async fn copy_sequences(&mut self) -> anyhow::Result<Option<Lsn>> {
+        let (ledger, began, mut marker) = (&self.feed.relay.ledger, Instant::now(), 0);
+        while began.elapsed() < MARKER_TIMEOUT {
+            let applied = self.positions().await?.applied_lsn;
+            if self.last_restart() <= applied {
+                // A truncation may have undone an earlier write.
+                self.scopes.values_mut().for_each(|scope| scope.sequences.clear());
+                let copy = async {
+                    self.compare().await?;
+                    anyhow::Ok(self.last_restart() <= applied)
+                };
+                if let Some(lsn) = ledger.with_sequences(copy).await? {
+                    return Ok(Some(lsn));
+                }
+            }
+            if marker < self.last_restart() {
+                marker = self.write_marker("sequences").await?;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(None)
+    }
+
+    /// An LSN of the source after every restart of a sequence up to the last comparison.
+    fn last_restart(&self) -> u64 {
+        self.scopes
+            .values()
+            .map(|scope| scope.restarts.1)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Its commit also flushes earlier asynchronous commits. Every slot reads all WAL, so one marker serves all databases.
+    async fn write_marker(&self, purpose: &str) -> anyhow::Result<u64> {
+        let marker = format!(
+            "set local synchronous_commit = local; select pg_logical_emit_message(true, 'lakebed', '{purpose}') - '0/0'"
+        );
+        self.server.number(&marker).await
     }
 
     /// Recomputes the materialized views that the source had refreshed by `applied_lsn`. That can take long.
@@ -369,9 +411,7 @@ impl<'a> Follower<'a> {
         if !writers.is_empty() {
             return Ok(End::Waiting(writers));
         }
-        // Its commit also flushes earlier asynchronous commits. Every slot reads all WAL, so one marker serves all databases.
-        let marker = "set local synchronous_commit = local; select pg_logical_emit_message(true, 'lakebed', 'promotion') - '0/0'";
-        let (marker, began) = (self.server.number(marker).await?, Instant::now());
+        let (marker, began) = (self.write_marker("promotion").await?, Instant::now());
         self.scopes.values_mut().for_each(|scope| scope.due_views = None);
         let differences = self.compare().await?;
         if !differences.is_empty() {

@@ -74,24 +74,33 @@ impl Ledger {
         self.rows::<0>(&update).await.map(drop)
     }
 
+    /// Records that the sequences may be behind the rows.
+    pub(crate) async fn distrust_sequences(&self) -> anyhow::Result<()> {
+        self.rows::<0>("update lakebed.follow_slots set has_sequences = false")
+            .await
+            .map(drop)
+    }
+
     /// To be called between receiving changes and passing them on.
     pub(crate) async fn admit_changes(&self) -> anyhow::Result<()> {
         let mut is_marked = self.gate.lock().await;
         if *is_marked {
-            self.rows::<0>("update lakebed.follow_slots set has_sequences = false")
-                .await?;
+            self.distrust_sequences().await?;
             *is_marked = false;
         }
         Ok(())
     }
 
     /// Holds back changes while `copy` copies the sequences, and returns an LSN of the copy at which they are ahead of every row.
+    /// `None` if `copy` returns false.
     pub(crate) async fn with_sequences(
         &self,
-        copy: impl Future<Output = anyhow::Result<()>>,
-    ) -> anyhow::Result<Lsn> {
+        copy: impl Future<Output = anyhow::Result<bool>>,
+    ) -> anyhow::Result<Option<Lsn>> {
         let mut is_marked = self.gate.lock().await;
-        copy.await?;
+        if !copy.await? {
+            return Ok(None);
+        }
         *is_marked = true;
         self.rows::<0>("update lakebed.follow_slots set has_sequences = true")
             .await?;
@@ -99,6 +108,6 @@ impl Ledger {
             .rows("select pg_logical_emit_message(true, 'lakebed', 'sequences')")
             .await?;
         let [lsn] = end.pop().context("Postgres returned no row")?;
-        Ok(lsn.parse()?)
+        Ok(Some(lsn.parse()?))
     }
 }

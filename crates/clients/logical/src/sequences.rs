@@ -37,6 +37,14 @@ pub(crate) async fn read(session: &Session) -> anyhow::Result<Values> {
     Ok(values)
 }
 
+/// A digest that changes with each restart of a sequence, which gives it a new file, and an LSN after those restarts.
+pub(crate) async fn restarts(session: &Session) -> anyhow::Result<(String, u64)> {
+    let query = "select sum(hashint8extended(relfilenode::int8, 0)), pg_current_wal_insert_lsn() - '0/0'
+        from pg_sequence join pg_class on oid = seqrelid where relpersistence <> 't'";
+    let [digest, lsn] = session.row(query).await?;
+    Ok((digest, lsn.parse()?))
+}
+
 /// Sets the sequences whose values differ from `known`. After a schema change, one may be missing or have a narrower range.
 pub(crate) async fn write(writer: &Session, values: &Values, known: &Values) -> anyhow::Result<()> {
     let changed = values

@@ -122,6 +122,16 @@ async fn poll_until(follower: &mut Follower<'_>, condition: impl Fn(&Status) -> 
     }
 }
 
+async fn copy_sequences(follower: &mut Follower<'_>) {
+    let began = Instant::now();
+    while follower.copy_sequences().await.unwrap().is_none() {
+        assert!(
+            began.elapsed() < Duration::from_secs(60),
+            "a restart is never applied"
+        );
+    }
+}
+
 fn is_current(status: &Status) -> bool {
     status.applied_lsn == status.source_lsn && errors(&status.findings).is_empty()
 }
@@ -268,8 +278,27 @@ async fn a_source_is_copied_followed_branched_and_left_with_a_way_back() {
         follower.compare().await.unwrap();
         // As by a truncation that is applied late.
         shop(&cluster, "alter sequence tickets restart");
-        follower.copy_sequences().await.unwrap();
+        copy_sequences(&mut follower).await;
         assert_eq!(shop(&cluster, "select last_value from tickets"), "40");
+
+        // A truncation has passed the relay, and waits for a lock on the follower.
+        let blocker = feed.destination.open("sh'op").await.unwrap();
+        blocker.execute("begin; lock public.lines").await.unwrap();
+        shop(
+            &origin,
+            "truncate lines restart identity; insert into lines (of) values (1)",
+        );
+        wait_until("the truncation", || {
+            cluster.sql("select bool_and(granted) from pg_locks") == "f"
+        });
+        assert_eq!(follower.copy_sequences().await.unwrap(), None);
+        assert_eq!(cluster.sql(lakebed_pgcopy::sequences::LAGGING_DATABASES), "sh'op");
+        drop(blocker);
+        copy_sequences(&mut follower).await;
+        assert_eq!(
+            shop(&cluster, "select last_value, is_called from lines_id_seq"),
+            "-1|t"
+        );
 
         // These rows are later than the sequences that the follower has.
         shop(

@@ -136,6 +136,14 @@ impl Workers {
         self.sources.insert(claim.job, (claim.generation, warning));
     }
 
+    /// Records a warning unless this leader checked the source when the run began. A later check says nothing about the copied data.
+    pub fn warn_if_source_unchecked(&mut self, claim: Claim) {
+        if self.source_warning(claim).is_none() {
+            let warning = "the copy may lack changes: the controllers' leader changed during it, so it is unknown whether the follower was current";
+            self.record_source(claim, Some(warning.to_owned()));
+        }
+    }
+
     /// What this leader has [recorded](Self::record_source) for this run of a copy.
     pub fn source_warning(&self, claim: Claim) -> Option<&Option<String>> {
         let (generation, warning) = self.sources.get(&claim.job)?;
@@ -286,6 +294,24 @@ mod tests {
             );
             assert_eq!(plan(&mut workers, "+--", 1), format!("{name}{name}."));
         }
+    }
+
+    #[test]
+    fn a_copy_that_began_under_another_leader_gets_a_warning() {
+        let mut workers = Workers::new(TIMEOUTS);
+        workers.record_source(
+            Claim {
+                job: 1,
+                generation: 1,
+            },
+            None,
+        );
+        let warned = [(1, 1), (1, 2), (2, 1)].map(|(job, generation)| {
+            let claim = Claim { job, generation };
+            workers.warn_if_source_unchecked(claim);
+            workers.source_warning(claim).unwrap().is_some()
+        });
+        assert_eq!(warned, [false, true, true]);
     }
 
     #[test]

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use lakebed_controller_core::followers::info;
+use lakebed_controller_core::workers::Workers;
 use lakebed_placement::followers::{Follower, Stage};
+use lakebed_placement::lake::Job;
 use lakebed_proto::v1::{self, FeedStep};
 use lakebed_types::{Lsn, TimelineId};
 
@@ -68,6 +70,21 @@ pub(crate) async fn warning(controller: &Controller, timeline: TimelineId) -> Op
         "{}/{} may lack changes of its source{since}: {problem}",
         shown.tenant, shown.branch
     ))
+}
+
+/// Builds the summary of a copy, which warns if its source may have been a follower of unknown freshness.
+pub(crate) fn summarize<T>(controller: &Controller, job: &Job, build: impl FnOnce(&Workers, &Job) -> T) -> T {
+    // By tenant, because the follower may have been refreshed or promoted since the copy began.
+    let tables = controller.raft.tables();
+    let has_follower = tables
+        .followers()
+        .all()
+        .any(|row| row.branch.tenant == job.tenant);
+    let mut core = controller.core();
+    if has_follower {
+        core.workers.warn_if_source_unchecked(job.claim());
+    }
+    build(&core.workers, job)
 }
 
 /// For a logical follower, a new LSN at which no sequence lags behind the rows. Without one, a masked copy repairs them or refuses.

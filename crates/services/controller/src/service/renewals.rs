@@ -13,6 +13,7 @@ use tonic::Status;
 use super::restore::plan_reset;
 use super::{BranchPoints, Log, Result, Views, random_id};
 use crate::controller::Controller;
+use crate::followers::freshness;
 use crate::wire::lake;
 use crate::{operations, wire};
 
@@ -93,7 +94,7 @@ pub(super) async fn publish(
     );
     let summary = log.look(|state| {
         let (_, job) = state.claimed_job(claim).map_err(lake::refused)?;
-        progress::summary(&controller.core().workers, job)
+        freshness::summarize(controller, job, progress::summary)
             .ok_or_else(|| Status::unavailable("the worker has not reported that the copy is complete"))
     });
     let summary = summary.await?;

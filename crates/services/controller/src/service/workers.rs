@@ -156,10 +156,6 @@ pub async fn advance_copy(
     let log = Log::of(controller);
     let claim = lake::claim(request.claim.as_ref())?;
     controller.read_barrier().await?;
-    // The second check is for a leader that was elected during the copy.
-    if matches!(request.step, Some(Step::Begin(_) | Step::Publish(_))) {
-        check_source(controller, claim).await?;
-    }
     let (mut created, root) = (None, renewals::root(controller, claim));
     match request.step {
         None => return Err(Status::invalid_argument("the request has no step")),
@@ -180,7 +176,8 @@ pub async fn advance_copy(
                 audited(controller, caller, claim, "copy renewed", publish).await?
             }
             None => {
-                let step = log.look(|state| last_step(&controller.core().workers, claimed(state, claim)?.1));
+                let step =
+                    log.look(|state| freshness::summarize(controller, claimed(state, claim)?.1, last_step));
                 let publish = log.commit(LakeChange::Copy(claim, step.await?));
                 audited(controller, caller, claim, "copy completed", publish).await?
             }
@@ -211,6 +208,7 @@ async fn begin_copy(controller: &Controller, caller: &Caller, claim: Claim) -> R
         Ok((state.lineage(job.tenant, job.timeline), job.tenant, job.timeline))
     });
     let (lineage, tenant, timeline) = found.await?;
+    check_source(controller, claim).await?;
     let at = freshness::lsn_with_sequences(controller, timeline)
         .await
         .map_or(At::Head, At::Lsn);

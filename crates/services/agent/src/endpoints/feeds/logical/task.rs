@@ -329,7 +329,11 @@ impl Task {
                         }
                         (0, differences.clone())
                     }
-                    Question::Sequences => (follower.copy_sequences().await?.0, Vec::new()),
+                    Question::Sequences => match follower.copy_sequences().await? {
+                        Some(lsn) => (lsn.0, Vec::new()),
+                        // The request fails, and the feed continues.
+                        None => continue,
+                    },
                     Question::End { with_way_back } => match follower.try_end(with_way_back).await? {
                         End::Proved(lsn) => (lsn.0, Vec::new()),
                         End::Refused(findings) => (0, findings),
