@@ -53,15 +53,23 @@ pub async fn detach(destination: &Destination, mut source: Option<&Source>) -> a
             where datname = current_database() and starts_with(subname, 'lakebed_follow_') order by step";
         writer.execute_each(subscriptions).await?;
         way_back::drop_unused_publication(&writer).await?;
-        let mut later = Values::new();
+        let (mut later, mut restarts) = (Values::new(), String::new());
         if let Some(reachable) = source {
-            let read = async { sequences::read(&reachable.open(&database).await?).await };
+            let read = async {
+                let reader = reachable.open(&database).await?;
+                anyhow::Ok((
+                    sequences::read(&reader).await?,
+                    sequences::restarts(&reader).await?.0,
+                ))
+            };
             match tokio::time::timeout(SOURCE_TIMEOUT, read).await {
-                Ok(read) => later = read.unwrap_or_default(),
+                Ok(read) => (later, restarts) = read.unwrap_or_default(),
                 Err(_) => source = None,
             }
         }
-        let [estimated, unknown] = sequences::advance(&writer, &later).await?;
+        let applied = state.get(Kind::Restarts, &database).await?;
+        let has_restarted = !applied.iter().any(|[_, digest]| *digest == restarts);
+        let [estimated, unknown] = sequences::advance(&writer, &later, has_restarted).await?;
         for (names, severity, result) in [
             (
                 estimated,
@@ -76,7 +84,7 @@ pub async fn detach(destination: &Destination, mut source: Option<&Source>) -> a
         ] {
             if !names.is_empty() {
                 let message = format!(
-                    "in database {database}, the source gave no later value for sequences that {result}: {}",
+                    "in database {database}, the source gave no reliable value for sequences that {result}: {}",
                     list(names)
                 );
                 findings.push(severity.finding("sequences", message, ""));

@@ -75,6 +75,8 @@ struct Scope {
     sequences: sequences::Values,
     /// The result of [`sequences::restarts`] when its digest last changed.
     restarts: (String, u64),
+    /// The last digest that was stored as [`Kind::Restarts`].
+    applied_restarts: String,
     /// The versions for which the materialized views were computed.
     views: Vec<[String; 2]>,
     /// Newer versions, and the LSN to apply before computing them.
@@ -212,6 +214,13 @@ impl<'a> Follower<'a> {
             };
             let confirmed = confirmed.parse()?;
             acknowledged.check(&scope.slot, Lsn(confirmed))?;
+            let (digest, restarted_by) = &scope.restarts;
+            if *digest != scope.applied_restarts && confirmed >= *restarted_by {
+                self.state
+                    .set(Kind::Restarts, name, &[["digest".to_owned(), digest.clone()]])
+                    .await?;
+                scope.applied_restarts.clone_from(digest);
+            }
             status.applied_lsn = status.applied_lsn.min(confirmed);
             status.retained_bytes = status.retained_bytes.max(end.saturating_sub(restart.parse()?));
             let [_, received, errors] = workers

@@ -84,9 +84,14 @@ const COLUMNS: &str = "
     group by 1, 2";
 
 /// Moves each sequence of a branch past the values that its rows use. `later` was read on the source after the branch's last row.
+/// If any sequence `has_restarted` there since, even a later value may be behind the rows.
 ///
 /// Returns the sequences that it lacks or that were restarted there: those set from their columns, and those without any.
-pub(crate) async fn advance(writer: &Session, later: &Values) -> anyhow::Result<[Vec<String>; 2]> {
+pub(crate) async fn advance(
+    writer: &Session,
+    later: &Values,
+    has_restarted: bool,
+) -> anyhow::Result<[Vec<String>; 2]> {
     let (own, mut values, mut estimated, mut unknown) =
         (read(writer).await?, Values::new(), Vec::new(), Vec::new());
     for [name, ascends, columns] in writer.rows(&format!("with {FED_COLUMNS} {COLUMNS}")).await? {
@@ -99,23 +104,27 @@ pub(crate) async fn advance(writer: &Session, later: &Values) -> anyhow::Result<
                 value.is_called,
             )
         };
-        match later.get(&name).filter(|later| rank(later) >= rank(&value)) {
-            Some(later) => value = *later,
+        let later = later.get(&name).filter(|later| rank(later) >= rank(&value));
+        match later {
+            Some(later) => {
+                value = *later;
+                unknown.extend((has_restarted && columns.is_empty()).then(|| name.clone()));
+            }
             None if columns.is_empty() => unknown.push(name.clone()),
-            None => {
-                for last in writer.texts(&columns).await? {
-                    if !last.is_empty() {
-                        value = std::cmp::max_by_key(
-                            value,
-                            Value {
-                                last: last.parse()?,
-                                is_called: true,
-                            },
-                            rank,
-                        );
-                    }
-                }
-                estimated.push(name.clone());
+            None => estimated.push(name.clone()),
+        }
+        if (has_restarted || later.is_none()) && !columns.is_empty() {
+            for last in writer
+                .texts(&columns)
+                .await?
+                .iter()
+                .filter(|last| !last.is_empty())
+            {
+                let used = Value {
+                    last: last.parse()?,
+                    is_called: true,
+                };
+                value = std::cmp::max_by_key(value, used, rank);
             }
         }
         values.insert(name, value);

@@ -21,6 +21,8 @@ pub(crate) enum Kind {
     View,
     /// A setting that could not be copied, and why.
     Setting,
+    /// `digest`, and that of the source's sequences once all their restarts were applied.
+    Restarts,
 }
 
 fn key(kind: Kind, database: &str) -> String {
@@ -30,6 +32,7 @@ fn key(kind: Kind, database: &str) -> String {
         Kind::Definition => "definition",
         Kind::View => "view",
         Kind::Setting => "setting",
+        Kind::Restarts => "restarts",
     };
     format!("'{kind}', {}", escape_literal(database))
 }

@@ -308,7 +308,11 @@ async fn a_source_is_copied_followed_branched_and_left_with_a_way_back() {
         wait_until("the rows", || shop(&cluster, ROWS) == shop(&origin, ROWS));
         assert_eq!(cluster.sql(lakebed_pgcopy::sequences::LAGGING_DATABASES), "sh'op");
         cluster.stop(Stop::Clean);
-        for reachable in [Some(&source), None] {
+        for (reachable, restarts) in [(Some(&source), false), (None, false), (Some(&source), true)] {
+            if restarts {
+                // Ahead of the branch's sequence, but behind its rows.
+                shop(&origin, "alter sequence lines_id_seq restart with -2");
+            }
             let mut child = cluster.copy();
             child.start(&SETTINGS);
             let branch = destination(&child);
@@ -330,7 +334,8 @@ async fn a_source_is_copied_followed_branched_and_left_with_a_way_back() {
                 &child,
                 "insert into orders default values; insert into lines (of) values (1)",
             );
-            match reachable {
+            shop(&origin, "select setval('lines_id_seq', -3)");
+            match reachable.filter(|_| !restarts) {
                 Some(_) => assert_eq!(
                     (findings, shop(&child, "select nextval('tickets')").as_str()),
                     (vec![], "51")
