@@ -77,6 +77,15 @@ fn orders(component: &str) -> bool {
     is_ordering(component) || component == MAJOR_VERSION
 }
 
+/// The version of a component, or of the locale that glibc loads in its place.
+fn loaded<'a>(platform: &'a Components, component: &str) -> Option<&'a String> {
+    let locale = |name: &str| platform.get(&format!("{LOCALE}{name}"));
+    match component.strip_prefix(LOCALE) {
+        Some(name) => locale(&lakebed_locales::resolve(name, |name| locale(name).is_some())?),
+        None => platform.get(component),
+    }
+}
+
 impl<'a> Transition<'a> {
     /// An import, and a branch of an earlier release, has no record.
     pub fn new(record: Option<&'a Record>, host: &'a Components) -> Transition<'a> {
@@ -103,8 +112,10 @@ impl<'a> Transition<'a> {
     /// Whether some index would be ordered differently.
     pub fn reorders(self) -> bool {
         self.record.is_some_and(|record| {
-            record.components.iter().any(|(name, version)| {
-                is_ordering(name) && self.host.get(name).is_some_and(|own| own != version)
+            let names = record.components.keys().chain(self.host.keys());
+            names.filter(|name| is_ordering(name)).any(|name| {
+                let versions = loaded(&record.components, name).zip(loaded(self.host, name));
+                versions.is_some_and(|(written, own)| written != own)
             })
         })
     }
@@ -318,6 +329,7 @@ mod tests {
                 serde_json::json!({ "app": [{ "oid": 1, "name": "", "provider": "c", "locale": used }] });
             uses.collations = serde_json::from_value(collations).unwrap();
             let transition = Transition::new(Some(&record), &host);
+            assert_eq!(transition.reorders(), locales.contains("=9"), "{locales}");
             let decision = format!("{:?}", transition.decide(&uses, Mode::Refuse));
             assert!(
                 decision.starts_with(expected) && !transition.is_harmless(),
