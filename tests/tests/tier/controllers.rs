@@ -77,6 +77,17 @@ fn one_controller_grows_to_three_whose_members_can_be_replaced_and_removed() {
     wait_until("the follower to have the branch", || {
         branches(&cluster, &follower) == 3
     });
+    // Only acknowledged entries count as lost, and this one cannot commit without its acknowledgement.
+    let leader = cluster.leader();
+    let third = cluster
+        .controllers()
+        .into_iter()
+        .find(|name| ![&leader, &follower].contains(&name))
+        .unwrap();
+    cluster.process(&third).pause();
+    let connect = format!("--connect=lakebed://{}", cluster.address(&leader));
+    cluster.run(&["branch", "protect", "acme/two", &connect]);
+    cluster.process(&third).resume();
     cluster.destroy(&follower);
     fs::rename(&copy, &directory).unwrap();
     cluster.up(&follower);
