@@ -60,8 +60,8 @@ class Session:
         """Returns the milliseconds of the last statement."""
         for statement in statements:
             print(f"{statement};", file=self.psql.stdin, flush=True)
-            timing = next((line for line in self.psql.stdout or () if line.startswith("Time: ")), None)
-            if timing is None:
+            timing = next((line for line in self.psql.stdout or () if line.startswith("Time: ")), "")
+            if not timing:
                 raise Failure(f"psql ended at: {statement}")
         return float(timing.split()[1])
 

@@ -128,7 +128,9 @@ impl Reader {
         };
         let names = read(&file, names_at, names_length)?;
         for slot in words(&file, table, 3 * slots)?.chunks(3) {
-            let [_, name, record @ (1..)] = *slot else { continue };
+            let [_, name, record @ (1..)] = *slot else {
+                continue;
+            };
             let name = CStr::from_bytes_until_nul(names.get(name.checked_sub(names_at)?..)?).ok()?;
             // A reference count, then the offset and length of each category.
             let record = words(&file, record, 9)?;

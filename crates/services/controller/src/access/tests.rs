@@ -91,7 +91,16 @@ async fn rpcs_keep_their_rules() {
             ["rpc", "ProbeReader", ..] => {}
             // Agents serve the steps of an upgrade, and pageservers the trims.
             ["rpc", method, ..]
-                if !["ComputeSessions", "ComputePlatforms", "UpgradeSteps", "FeedSteps", "Meters", "ShardInventories", "TimelineTrims"].contains(&service) =>
+                if ![
+                    "ComputeSessions",
+                    "ComputePlatforms",
+                    "UpgradeSteps",
+                    "FeedSteps",
+                    "Meters",
+                    "ShardInventories",
+                    "TimelineTrims",
+                ]
+                .contains(&service) =>
             {
                 let path = format!("/lakebed.v1.{service}/{method}");
                 let rule = rule(&path).expect(method);
