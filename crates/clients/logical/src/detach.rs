@@ -1,19 +1,21 @@
 //! Makes an ordinary server of a follower's branch, or of a promoted follower, before it admits clients.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use lakebed_pgcopy::sequences::IS_ATTACHED;
 
 use crate::destination::Destination;
 use crate::finding::{Finding, Severity, list};
-use crate::sequences::{self, Values};
+use crate::sequences::{self, Doubt, Trust, Values};
 use crate::source::Source;
 use crate::state::{Kind, SERVER, State};
 use crate::way_back;
 
 /// Limit on reading one database's sequences, while a client waits for the start.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// No precautionary search of a sequence's columns starts later than this.
+const SEARCH_TIME: Duration = Duration::from_secs(10);
 
 /// The ID of the follower to which a server is still attached.
 ///
@@ -42,6 +44,14 @@ pub async fn detach(destination: &Destination, mut source: Option<&Source>) -> a
         .0
         .texts("select datname from pg_database where datallowconn")
         .await?;
+    let mut trust = Trust::CheckUntil(Instant::now() + SEARCH_TIME);
+    if let Some([_, marker]) = state.get(Kind::Proof, SERVER).await?.pop() {
+        match state.has_commits_after(&marker).await? {
+            // The evidence goes with the subscriptions, and this call may be repeated.
+            true => state.set(Kind::Proof, SERVER, &[]).await?,
+            false => trust = Trust::Full,
+        }
+    }
     for [database, _] in state.get(Kind::Slot, SERVER).await? {
         if !existing.contains(&database) {
             continue;
@@ -69,28 +79,38 @@ pub async fn detach(destination: &Destination, mut source: Option<&Source>) -> a
         }
         let applied = state.get(Kind::Restarts, &database).await?;
         let has_restarted = !applied.iter().any(|[_, digest]| *digest == restarts);
-        let [estimated, unknown] = sequences::advance(&writer, &later, has_restarted).await?;
-        for (names, severity, result) in [
-            (
-                estimated,
-                Severity::Note,
-                "continue after the values in their columns",
-            ),
-            (
-                unknown,
-                Severity::Warning,
-                "belong to no column and may repeat recent values; check them with setval()",
-            ),
-        ] {
-            if !names.is_empty() {
-                let message = format!(
-                    "in database {database}, the source gave no reliable value for sequences that {result}: {}",
-                    list(names)
-                );
-                findings.push(severity.finding("sequences", message, ""));
-            }
+        let trust = if has_restarted && trust != Trust::Full {
+            Trust::None
+        } else {
+            trust
+        };
+        for (doubt, names) in sequences::advance(&writer, &later, trust).await? {
+            let (severity, text) = describe(doubt);
+            let message = format!("in database {database}, {text}: {}", list(names));
+            findings.push(severity.finding("sequences", message, ""));
         }
     }
     state.remove().await?;
     Ok(findings)
+}
+
+fn describe(doubt: Doubt) -> (Severity, &'static str) {
+    match doubt {
+        Doubt::Estimated => (
+            Severity::Note,
+            "the source gave no reliable value for sequences that continue after the values in their columns",
+        ),
+        Doubt::Unknown => (
+            Severity::Warning,
+            "the source gave no reliable value for sequences that belong to no column and may repeat recent values; check them with setval()",
+        ),
+        Doubt::Behind => (
+            Severity::Warning,
+            "these sequences have the source's values, although their columns hold much later ones; check them with setval()",
+        ),
+        Doubt::Unchecked => (
+            Severity::Note,
+            "these sequences may repeat values if the source has moved them back, and searching their columns would delay the start",
+        ),
+    }
 }

@@ -73,7 +73,7 @@ struct Scope {
     digest: i128,
     changed: BTreeSet<String>,
     sequences: sequences::Values,
-    /// The result of [`sequences::restarts`] when its digest last changed.
+    /// The result of [`sequences::restarts`] when its digest last changed, or a sequence last moved back.
     restarts: (String, u64),
     /// The last digest that was stored as [`Kind::Restarts`].
     applied_restarts: String,
@@ -311,12 +311,21 @@ impl<'a> Follower<'a> {
             let values = sequences::read(reader).await?;
             // In this order, it includes every restart that the values reflect.
             let restarts = sequences::restarts(reader).await?;
-            if restarts.0 != scope.restarts.0 {
+            let (mut writer, mut rewinds) = (None, false);
+            if values != scope.sequences {
+                rewinds = sequences::rewinds(writer.insert(destination.open(name).await?), &values).await?;
+            }
+            if rewinds {
+                // As after a restart, rows that the source has deleted may still use the higher values.
+                self.state.set(Kind::Restarts, name, &[]).await?;
+                scope.applied_restarts.clear();
+            }
+            if rewinds || restarts.0 != scope.restarts.0 {
                 self.feed.relay.ledger.distrust_sequences().await?;
                 scope.restarts = restarts;
             }
-            if values != scope.sequences {
-                sequences::write(&destination.open(name).await?, &values, &scope.sequences).await?;
+            if let Some(writer) = writer {
+                sequences::write(&writer, &values, &scope.sequences).await?;
                 scope.sequences = values;
             }
             let versions = views::versions(reader).await?;
@@ -448,22 +457,20 @@ impl<'a> Follower<'a> {
         }
         let mut writers = self.writers().await?;
         // A client that connects for each transaction can be absent at both checks.
-        let later = format!(
-            "select exists (select from pg_replication_origin_status where remote_lsn > '{}')",
-            Lsn(marker)
-        );
-        if self.state.0.is_true(&later).await? {
+        let marker = Lsn(marker);
+        if self.state.has_commits_after(&marker.to_string()).await? {
             writers.push(Severity::Warning.finding(
                 "writes",
                 "the source still commits changes",
                 "stop its applications",
             ));
         }
-        Ok(if writers.is_empty() {
-            End::Proved(Lsn(marker))
-        } else {
-            End::Waiting(writers)
-        })
+        if !writers.is_empty() {
+            return Ok(End::Waiting(writers));
+        }
+        let proof = [["marker".to_owned(), marker.to_string()]];
+        self.state.set(Kind::Proof, SERVER, &proof).await?;
+        Ok(End::Proved(marker))
     }
 
     /// The slots of a promotion that was cancelled would retain the follower's WAL.

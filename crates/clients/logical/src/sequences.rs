@@ -1,19 +1,31 @@
 //! Sequences, which logical replication does not carry.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
-use lakebed_pgcopy::sequences::FED_COLUMNS;
+use anyhow::Context as _;
+use lakebed_pgcopy::sequences::{FED_COLUMNS, has_room_after};
 use postgres_protocol::escape::escape_literal;
 
 use crate::session::Session;
 
 /// Sequences in one statement, which locks them all.
 const BATCH: usize = 100;
+/// The planner's cost above which a precautionary search of a sequence's columns is skipped: about 50 MB without an index.
+const SEARCH_COST: f64 = 20_000.0;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Value {
     last: i64,
     is_called: bool,
+}
+
+impl Value {
+    /// The next value, negated for a descending sequence so that later ones are greater.
+    fn next(self, increment: i64) -> i128 {
+        let increment = i128::from(increment);
+        (i128::from(self.last) + increment * i128::from(self.is_called)) * increment.signum()
+    }
 }
 
 /// By qualified name.
@@ -71,64 +83,127 @@ pub(crate) async fn write(writer: &Session, values: &Values, known: &Values) -> 
     Ok(())
 }
 
-/// Each sequence, whether it ascends, and a query for the farthest value in the numeric columns that own it or have it as their
+/// Whether writing `values` would move a sequence back.
+pub(crate) async fn rewinds(writer: &Session, values: &Values) -> anyhow::Result<bool> {
+    let own = read(writer).await?;
+    let directions = "select seqrelid::regclass, seqincrement from pg_sequence where not seqcycle";
+    for [name, increment] in writer.rows(directions).await? {
+        let increment = increment.parse()?;
+        if let (Some(new), Some(old)) = (values.get(&name), own.get(&name))
+            && new.next(increment) < old.next(increment)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Each sequence, its increment, its end, and a query for the farthest value in the numeric columns that own it or have it as their
 /// default.
 const COLUMNS: &str = "
-    select seqrelid::regclass, seqincrement > 0, string_agg(query, ' union all ')
+    select seqrelid::regclass, seqincrement, case when seqincrement > 0 then seqmax else seqmin end, string_agg(query, ' union all ')
     from pg_sequence left join (fed join pg_class c on c.oid = relation and relkind in ('r', 'p')
             join pg_attribute on (attrelid, attnum) = (relation, number)
             join pg_type t on t.oid = atttypid and array[t.oid, typbasetype]::regtype[] && '{int2,int4,int8,numeric}')
         on sequence = seqrelid and not seqcycle,
         lateral (select case when attname is not null then format('select %s(%I)::int8 from %s where %2$I between %4$s and %5$s',
             case when seqincrement > 0 then 'max' else 'min' end, attname, relation::regclass, seqmin, seqmax) end) q(query)
-    group by 1, 2";
+    group by 1, 2, 3";
+
+/// How far to trust values that were read on the source after a branch's last row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Trust {
+    /// The branch has exactly the rows of the stopped source.
+    Full,
+    /// Nothing shows a `setval()` between two readings, so columns that are cheap to search are checked until this time.
+    CheckUntil(Instant),
+    /// A sequence was restarted or moved back, so any of them may be behind the rows.
+    None,
+}
+
+/// Why the user should know about a sequence.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Doubt {
+    /// It was set from its columns.
+    Estimated,
+    /// It has neither a reliable value nor columns.
+    Unknown,
+    /// Its columns have a later value, with too little room after it.
+    Behind,
+    /// Its columns were not searched.
+    Unchecked,
+}
 
 /// Moves each sequence of a branch past the values that its rows use. `later` was read on the source after the branch's last row.
-/// If any sequence `has_restarted` there since, even a later value may be behind the rows.
-///
-/// Returns the sequences that it lacks or that were restarted there: those set from their columns, and those without any.
 pub(crate) async fn advance(
     writer: &Session,
     later: &Values,
-    has_restarted: bool,
-) -> anyhow::Result<[Vec<String>; 2]> {
-    let (own, mut values, mut estimated, mut unknown) =
-        (read(writer).await?, Values::new(), Vec::new(), Vec::new());
-    for [name, ascends, columns] in writer.rows(&format!("with {FED_COLUMNS} {COLUMNS}")).await? {
-        let Some(mut value) = own.get(&name).copied() else {
+    trust: Trust,
+) -> anyhow::Result<BTreeMap<Doubt, Vec<String>>> {
+    let (own, mut values) = (read(writer).await?, Values::new());
+    let mut doubts = BTreeMap::<_, Vec<_>>::new();
+    for [name, increment, end, columns] in writer.rows(&format!("with {FED_COLUMNS} {COLUMNS}")).await? {
+        let Some(own) = own.get(&name) else {
             continue;
         };
-        let rank = |value: &Value| {
-            (
-                i128::from(value.last) * if ascends == "t" { 1 } else { -1 },
-                value.is_called,
-            )
-        };
-        let later = later.get(&name).filter(|later| rank(later) >= rank(&value));
-        match later {
-            Some(later) => {
-                value = *later;
-                unknown.extend((has_restarted && columns.is_empty()).then(|| name.clone()));
-            }
-            None if columns.is_empty() => unknown.push(name.clone()),
-            None => estimated.push(name.clone()),
-        }
-        if (has_restarted || later.is_none()) && !columns.is_empty() {
-            for last in writer
-                .texts(&columns)
-                .await?
-                .iter()
-                .filter(|last| !last.is_empty())
+        let increment = increment.parse()?;
+        let later = later
+            .get(&name)
+            .filter(|later| later.next(increment) >= own.next(increment));
+        let (mut value, trust) = later.map_or((*own, Trust::None), |later| (*later, trust));
+        let doubt = match trust {
+            _ if columns.is_empty() => (trust == Trust::None).then_some(Doubt::Unknown),
+            Trust::Full => None,
+            Trust::CheckUntil(limit)
+                if Instant::now() > limit || cost(writer, &columns).await? > SEARCH_COST =>
             {
-                let used = Value {
-                    last: last.parse()?,
-                    is_called: true,
-                };
-                value = std::cmp::max_by_key(value, used, rank);
+                Some(Doubt::Unchecked)
             }
+            _ => match farthest_ahead(writer, &columns, value, increment).await? {
+                Some(last) if trust == Trust::None || has_room_after(value.last, last, end.parse()?) => {
+                    value = Value {
+                        last,
+                        is_called: true,
+                    };
+                    Some(Doubt::Estimated)
+                }
+                Some(_) => Some(Doubt::Behind),
+                None => later.is_none().then_some(Doubt::Estimated),
+            },
+        };
+        if let Some(doubt) = doubt {
+            doubts.entry(doubt).or_default().push(name.clone());
         }
         values.insert(name, value);
     }
     write(writer, &values, &own).await?;
-    Ok([estimated, unknown])
+    Ok(doubts)
+}
+
+/// The farthest result of `columns` that a sequence at `value` has yet to pass.
+async fn farthest_ahead(
+    session: &Session,
+    columns: &str,
+    value: Value,
+    increment: i64,
+) -> anyhow::Result<Option<i64>> {
+    let rank = |used: &i64| i128::from(*used) * i128::from(increment.signum());
+    let used = session.texts(columns).await?;
+    let used: Result<Vec<i64>, _> = used
+        .iter()
+        .filter(|last| !last.is_empty())
+        .map(|last| last.parse())
+        .collect();
+    Ok(used?
+        .into_iter()
+        .max_by_key(rank)
+        .filter(|used| rank(used) >= value.next(increment)))
+}
+
+async fn cost(session: &Session, query: &str) -> anyhow::Result<f64> {
+    let plan = session.text(&format!("explain (format yaml) {query}")).await?;
+    let total = plan
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("Total Cost: "));
+    Ok(total.context("the plan states no cost")?.parse()?)
 }

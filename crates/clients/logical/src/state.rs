@@ -23,6 +23,8 @@ pub(crate) enum Kind {
     Setting,
     /// `digest`, and that of the source's sequences once all their restarts were applied.
     Restarts,
+    /// `marker`, and the source's LSN at which the copy was last proved complete.
+    Proof,
 }
 
 fn key(kind: Kind, database: &str) -> String {
@@ -33,6 +35,7 @@ fn key(kind: Kind, database: &str) -> String {
         Kind::View => "view",
         Kind::Setting => "setting",
         Kind::Restarts => "restarts",
+        Kind::Proof => "proof",
     };
     format!("'{kind}', {}", escape_literal(database))
 }
@@ -63,6 +66,14 @@ impl State {
             do $$ begin drop schema lakebed; exception when dependent_objects_still_exist then null; end $$",
             )
             .await
+    }
+
+    /// Whether a subscription has applied a commit from after this LSN of the source.
+    pub(crate) async fn has_commits_after(&self, lsn: &str) -> anyhow::Result<bool> {
+        let lsn = escape_literal(lsn);
+        let later =
+            format!("select exists (select from pg_replication_origin_status where remote_lsn > {lsn})");
+        self.0.is_true(&later).await
     }
 
     pub(crate) async fn get(&self, kind: Kind, database: &str) -> anyhow::Result<Vec<[String; 2]>> {

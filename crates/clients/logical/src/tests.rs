@@ -604,3 +604,49 @@ async fn a_slot_is_guarded_against_other_clients_and_frozen_feeds() {
         assert_eq!(cluster.sql("select count(*) from t"), "5");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_sequence_that_the_source_moves_back_passes_the_rows_of_a_branch_or_is_reported() {
+    let installation = Installation::newest();
+    let (origin, source) = fixed_source(&installation).await;
+    shop(
+        &origin,
+        "select lo_unlink(7), setval('tickets', 50); set role app;
+        create table marked (id serial primary key); insert into marked values (default), (2147483647)",
+    );
+    let (mut cluster, feed) = copy(&source, &installation, 1, false).await;
+    let branch = async |cluster: &mut Cluster, before: &str| {
+        cluster.stop(Stop::Clean);
+        let mut child = cluster.copy();
+        child.start(&SETTINGS);
+        shop(&origin, before);
+        let findings = detach(&destination(&child), Some(&source)).await.unwrap();
+        (
+            findings,
+            shop(
+                &child,
+                "select nextval('orders_id_seq'), nextval('marked_id_seq')",
+            ),
+        )
+    };
+
+    // No comparison sees it move back.
+    copy_sequences(&mut Follower::resume(&feed).await.unwrap()).await;
+    shop(&origin, "insert into orders select from generate_series(1, 10)");
+    wait_until("the rows", || shop(&cluster, ROWS) == shop(&origin, ROWS));
+    let rewind = "delete from orders where id > 105; select setval('orders_id_seq', 105)";
+    let (findings, next) = branch(&mut cluster, rewind).await;
+    assert_eq!((next.as_str(), findings.len()), ("111|2", 2), "{findings:?}");
+    assert_mentions(&findings, "their columns: public.orders_id_seq");
+    assert_mentions(&findings, "setval(): public.marked_id_seq");
+
+    // A comparison copies the lower value before the deletion that allowed it is known to be applied.
+    cluster.start(&SETTINGS);
+    shop(&origin, "delete from marked where id > 1");
+    wait_until("the deletion", || shop(&cluster, "table marked") == "1");
+    let mut follower = Follower::resume(&feed).await.unwrap();
+    copy_sequences(&mut follower).await;
+    shop(&origin, "select setval('tickets', 5)");
+    follower.compare().await.unwrap();
+    assert_mentions(&branch(&mut cluster, "").await.0, "setval(): public.tickets");
+}

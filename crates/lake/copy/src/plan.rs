@@ -21,6 +21,8 @@ pub(crate) struct DatabasePlan {
     pub(crate) synced: Vec<(u32, String)>,
     /// Its sequences may be behind its rows, as on a logical follower.
     pub(crate) sequences_lag: bool,
+    /// Its sequences were read on a logical follower's source, where `setval()` may have moved them behind these rows.
+    pub(crate) is_followed: bool,
 }
 
 pub(crate) struct TablePlan {
@@ -93,6 +95,7 @@ pub(crate) async fn make(
 ) -> anyhow::Result<Vec<DatabasePlan>> {
     let (mut catalogs, mut tables) = (Vec::new(), Vec::new());
     let lagging = crate::sequences::lagging_databases(client).await?;
+    let (is_followed, lagging) = (lagging.is_some(), lagging.unwrap_or_default());
     for database in cluster::databases(client).await? {
         let session = Session::open(source, &database.name).await?;
         if lagging.contains(&database.name) {
@@ -115,6 +118,7 @@ pub(crate) async fn make(
     for (database, catalog) in catalogs {
         let tables = catalog.relations.into_iter().zip(rules.by_ref());
         let plan = DatabasePlan {
+            is_followed,
             sequences_lag: lagging.contains(&database.name),
             name: database.name,
             transfer_encoding: if database.is_sql_ascii {

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use anyhow::{Context as _, ensure};
-use lakebed_pgcopy::sequences::{FED_COLUMNS, IS_ATTACHED, LAGGING_DATABASES};
+use lakebed_pgcopy::sequences::{FED_COLUMNS, IS_ATTACHED, LAGGING_DATABASES, has_room_after};
 use lakebed_policy::permuted_range;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::Client;
@@ -69,7 +69,7 @@ pub(crate) async fn copy(
     report: &Report<'_>,
 ) -> anyhow::Result<()> {
     let tables = plan.by_oid();
-    let sequences = read(reader, writer, &tables, plan.sequences_lag).await?;
+    let sequences = read(reader, writer, &tables, plan, report).await?;
     let mut unfed: Vec<Column> = Vec::new();
     for row in query(reader, KEYS).await? {
         let (oid, column): (u32, &str) = (row.get(0), row.get(1));
@@ -246,16 +246,13 @@ impl UnfedKeys<'_> {
     }
 }
 
-/// The databases of a logical follower whose sequences may be behind their rows. `client` is in the database `postgres`.
-pub(crate) async fn lagging_databases(client: &Client) -> anyhow::Result<Vec<String>> {
+/// For a logical follower, the databases whose sequences may be behind their rows. `client` is in the database `postgres`.
+pub(crate) async fn lagging_databases(client: &Client) -> anyhow::Result<Option<Vec<String>>> {
     if !query(client, IS_ATTACHED).await?.iter().any(|row| row.get(0)) {
-        return Ok(Vec::new());
+        return Ok(None);
     }
-    Ok(query(client, LAGGING_DATABASES)
-        .await?
-        .iter()
-        .map(|row| row.get(0))
-        .collect())
+    let rows = query(client, LAGGING_DATABASES).await?;
+    Ok(Some(rows.iter().map(|row| row.get(0)).collect()))
 }
 
 /// Refuses such a database unless numeric columns show how far each sequence has come.
@@ -279,9 +276,10 @@ async fn read<'a>(
     reader: &Client,
     writer: &Client,
     tables: &HashMap<u32, &'a TablePlan>,
-    may_lag: bool,
+    plan: &DatabasePlan,
+    report: &Report<'_>,
 ) -> anyhow::Result<Vec<Sequence<'a>>> {
-    let mut sequences = Vec::new();
+    let (mut sequences, mut behind) = (Vec::new(), Vec::new());
     for row in query(reader, &format!("with {FED_COLUMNS}, {SEQUENCES}")).await? {
         let (name, increment): (String, i64) = (row.get(0), row.get(2));
         if !exists(writer, &name).await? {
@@ -313,16 +311,23 @@ async fn read<'a>(
                 .collect(),
         };
         let feeds_numbers: bool = row.get(10);
-        if may_lag
+        if plan.is_followed
             && feeds_numbers
             && !sequence.cycles
             && let Some(key) = furthest_key(reader, &sequence.columns, first, last).await?
             && sequence.reaches(key, sequence.value)
         {
-            (sequence.value, sequence.is_called) = (key, true);
+            if plan.sequences_lag || has_room_after(sequence.value, key, last) {
+                (sequence.value, sequence.is_called) = (key, true);
+            } else {
+                behind.push(sequence.name.clone());
+            }
         }
         sequences.push(sequence);
     }
+    let notice =
+        "have the source's values, although their columns hold much later ones; check them with setval()";
+    report.list(format!("{}: overtaken sequences", plan.name), notice, &behind);
     Ok(sequences)
 }
 

@@ -15,3 +15,10 @@ pub const IS_ATTACHED: &str =
 
 /// In the database `postgres` of such a server: the databases whose sequences may lag behind their rows.
 pub const LAGGING_DATABASES: &str = "select database from lakebed.follow_slots where not has_sequences";
+
+/// Whether a sequence that `setval()` may have moved back to `value` should continue after `used`, the farthest value in its columns.
+/// One that is nearer to the sequence's `end` is more likely a sentinel, and passing it could exhaust the sequence.
+#[must_use]
+pub fn has_room_after(value: i64, used: i64, end: i64) -> bool {
+    used.abs_diff(value) <= used.abs_diff(end)
+}

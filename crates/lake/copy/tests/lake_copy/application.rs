@@ -198,4 +198,13 @@ fn the_lagging_sequences_of_a_logical_follower_pass_its_rows() {
     source.sql("alter sequence codes cycle");
     copy(&job, policy, Stock::new(&target), &installation).unwrap();
     assert_eq!(target.sql("select nextval('t_id_seq')"), "8");
+
+    // Values from the source are behind the rows too if it has moved them back. A sentinel must not exhaust its sequence.
+    source.sql("update lakebed.follow_slots set has_sequences = true; alter table t add n serial; update t set n = 2147483647");
+    let target = started(&pristine);
+    copy(&job, policy, Stock::new(&target), &installation).unwrap();
+    assert_eq!(
+        target.sql("select nextval('t_id_seq'), nextval('t_n_seq')"),
+        "8|2"
+    );
 }
