@@ -53,7 +53,15 @@ impl Compute {
         settings: &[&str],
         arguments: &[String],
     ) -> anyhow::Result<Compute> {
-        Compute::spawn_as(tier, (branch, branch), settings, arguments)
+        Compute::spawn_as(tier, (branch, branch), settings, arguments, 0)
+    }
+
+    /// Starts a compute that adopts its predecessor's files, and keeps them when it stops. All others start cold.
+    ///
+    /// # Errors
+    /// It cannot be executed.
+    pub fn spawn_keeping(tier: &PrivateTier, branch: &str, arguments: &[String]) -> anyhow::Result<Compute> {
+        Compute::spawn_as(tier, (branch, branch), &[], arguments, 1 << 40)
     }
 
     /// Starts a following replica, in a directory beside the primary's.
@@ -66,6 +74,7 @@ impl Compute {
             (branch, &format!("{branch}-replica")),
             &[],
             &["--replica".to_owned()],
+            0,
         )
     }
 
@@ -74,6 +83,7 @@ impl Compute {
         (branch, name): (&str, &str),
         settings: &[&str],
         arguments: &[String],
+        kept_bytes: u64,
     ) -> anyhow::Result<Compute> {
         let (port, admin_port) = (free_port()?, free_port()?);
         let directory = tier.directory.path.join("computes").join(name);
@@ -94,6 +104,7 @@ impl Compute {
         if !arguments.iter().any(|argument| argument.starts_with("--prewarm")) {
             command.arg("--prewarm=off");
         }
+        command.env("LAKEBED_KEPT_FILES_BYTES", kept_bytes.to_string());
         command.args(arguments);
         command.args(
             tier.security

@@ -35,6 +35,7 @@ mod proxy;
 mod redo;
 mod replayed;
 mod replica;
+mod secure_tier;
 mod security;
 mod space;
 mod spans;

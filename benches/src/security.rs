@@ -3,17 +3,12 @@
 //! Commits are those of [`super::commit`]. Pages are read as in [`super::getpage`], from layer files and without a page cache,
 //! so that each read decrypts its blocks. The secure tier's compute and readers present a token.
 
-use std::fs;
-use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use lakebed_agent::tenant::{BRANCH, TENANT};
-use lakebed_transport::Security;
-use lakebed_transport::security::{CA_FILE, TOKEN_FILE};
+use lakebed_agent::tenant::BRANCH;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
@@ -22,7 +17,7 @@ use super::getpage::{self, Shape};
 use super::pgbench::Pgbench;
 use super::stats::{Samples, round};
 use super::tier::{PrivateTier, TierArgs};
-use super::{Report, commit, merges};
+use super::{Report, commit, merges, secure_tier};
 
 /// Clients, pipeline depth and pages in a request.
 const SHAPES: [[usize; 3]; 3] = [[1, 1, 1], [8, 1, 1], [8, 4, 16]];
@@ -59,58 +54,13 @@ pub async fn run(args: &SecurityArgs, plain: &mut PrivateTier, report: &Report) 
     let plain = &*plain;
     let measured = async {
         plain.start().await?;
-        start_secure(&mut secure).await?;
+        secure_tier::start(&mut secure).await?;
         pages(args, [plain, &secure], report).await?;
         block_in_place(|| commits(args, [plain, &secure], report))
     };
     let measured = measured.await;
     secure.stop().await;
     measured
-}
-
-/// The standard output of a command of this program.
-fn lakebed(home: &Path, arguments: &str) -> anyhow::Result<Vec<u8>> {
-    let mut command = Command::new(std::env::current_exe()?);
-    let output = block_in_place(|| {
-        command
-            .current_dir(home)
-            .env_remove("LAKEBED_TOKEN")
-            .args(arguments.split(' '))
-            .output()
-    })?;
-    ensure!(
-        output.status.success(),
-        "lakebed {arguments}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    Ok(output.stdout)
-}
-
-async fn start_secure(tier: &mut PrivateTier) -> anyhow::Result<()> {
-    let home = tier.home().to_owned();
-    lakebed(
-        &home,
-        "certs --out pki admin controller=127.0.0.1 safekeeper=127.0.0.1 pageserver=127.0.0.1",
-    )?;
-    lakebed(&home, "key generate key")?;
-    (tier.told.credentials, tier.key) = (
-        Some(home.join("pki")),
-        Some(format!("file://{}", home.join("key").display())),
-    );
-    tier.start().await?;
-    let token = lakebed(
-        &home,
-        &format!(
-            "token create bench --role compute --for {TENANT}/{BRANCH} --credentials pki/admin --connect {}",
-            tier.connect(BRANCH)
-        ),
-    )?;
-    let directory = home.join("pki/compute");
-    fs::create_dir(&directory)?;
-    fs::copy(home.join("pki/ca").join(CA_FILE), directory.join(CA_FILE))?;
-    fs::write(directory.join(TOKEN_FILE), token)?;
-    tier.security = Some(Security::client(&directory, None)?);
-    Ok(())
 }
 
 async fn pages(args: &SecurityArgs, tiers: [&PrivateTier; 2], report: &Report) -> anyhow::Result<()> {

@@ -10,6 +10,7 @@ mod cold;
 mod full_page_writes;
 mod handover;
 mod large_load;
+mod oltp;
 mod page_cache;
 mod plans;
 mod relations;
@@ -38,7 +39,8 @@ use super::compute::Compute;
 use super::pgbench::Pgbench;
 use super::proxy::Proxy;
 use super::tier::{PrivateTier, TierArgs};
-use plans::Plan;
+use cold::Start;
+use plans::{History, Plan};
 use rounds::{Turn, Work};
 use usage::System;
 
@@ -60,10 +62,16 @@ pub struct SqlArgs {
     /// Duration of each throughput measurement and of the warm-up before the first, in seconds or with a unit.
     #[arg(long, default_value_t = 15, value_name = "DURATION", value_parser = lakebed_input::positive_seconds)]
     pub seconds: u32,
-    /// Plans of cold-plans and far-plans, separated by commas. Default: all.
+    /// Plans of cold-plans, far-plans and secure-plans, separated by commas. Default: all.
     #[arg(long, value_delimiter = ',')]
     pub plans: Vec<Plan>,
-    /// Size of the main table in cold-plans, far-plans and small-cache.
+    /// States of the tables in those rows, separated by commas.
+    #[arg(long, value_delimiter = ',', default_value = "clean")]
+    pub history: Vec<History>,
+    /// How the computes of cold-plans start, separated by commas.
+    #[arg(long, value_delimiter = ',', default_value = "branch")]
+    pub starts: Vec<Start>,
+    /// Size of the main table in cold-plans, far-plans, secure-plans and small-cache.
     #[arg(long, default_value = "160MiB", value_name = "SIZE", value_parser = lakebed_input::bytes)]
     pub table_size: u64,
     /// Rate of the link to each safekeeper in delta-wal-slow-link, in Mbit/s.
@@ -101,6 +109,14 @@ impl SqlArgs {
             .iter()
             .copied()
             .filter(|plan| self.plans.is_empty() || self.plans.contains(plan))
+    }
+
+    /// Likewise, because a used table does not become clean again.
+    fn histories(&self) -> impl Iterator<Item = History> {
+        History::value_variants()
+            .iter()
+            .copied()
+            .filter(|history| self.history.contains(history))
     }
 }
 
@@ -163,6 +179,12 @@ pub enum Row {
     UpgradeDowntime,
     /// That whole switch at --scale, against a tenth of the rows.
     UpgradeScaling,
+    /// Each of --plans right after a start with TLS and encryption at rest, against neither.
+    SecurePlans,
+    /// Four clients insert and index rows of random digits, like sysbench's `prepare`, against stock Postgres.
+    RandomLoad,
+    /// 16 clients update, delete and insert such rows, like sysbench's `oltp_write_only`, against stock Postgres.
+    OltpWrite,
 }
 
 pub async fn run(args: &SqlArgs, tier: &mut PrivateTier, report: &Report) -> anyhow::Result<()> {
@@ -228,6 +250,9 @@ impl Bench<'_> {
             Row::DatabaseSize => relations::database_size(self),
             Row::ColdPlans => return cold::against_stock(self),
             Row::FarPlans => return cold::against_no_delay(self),
+            Row::SecurePlans => return cold::against_no_security(self),
+            Row::RandomLoad => oltp::load(self),
+            Row::OltpWrite => oltp::write(self),
             Row::SmallCache => cold::small_cache(self),
             Row::DeltaWal => full_page_writes::compare(self, None),
             Row::DeltaWalSlowLink => full_page_writes::compare(self, Some(self.args.link_mbits)),

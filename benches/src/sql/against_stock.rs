@@ -85,7 +85,7 @@ impl Pair {
     }
 
     /// Compares pgbench runs after a warm-up. `check` gets the number of transactions that a system has run in all.
-    fn compare_throughput(
+    pub fn compare_throughput(
         self,
         bench: &Bench,
         clients: u32,

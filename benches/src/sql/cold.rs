@@ -1,24 +1,38 @@
 //! The first query after a start, for each [`Plan`]. Both sides must give the same result.
 //!
-//! A compute starts without local pages, as after a wake. Its pageservers keep running, with their layers in the kernel's page cache
-//! but without a cache of reconstructed pages. Stock Postgres restarts with its files out of the kernel's page cache; it has no WAL
-//! receivers here, because nothing waits for a commit.
+//! On a new branch, a compute starts without local pages. Its pageservers keep running, with their layers in the kernel's page cache
+//! but without a cache of reconstructed pages. Stock Postgres restarts with its files out of the kernel's page cache, and so does a
+//! compute that wakes with kept files. Stock has no WAL receivers here, because nothing waits for a commit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clap::ValueEnum;
 use lakebed_agent::tenant::BRANCH;
 use serde_json::{Value, json};
 
 use super::against_tier::DistantPageservers;
-use super::plans::{Plan, Tables};
+use super::plans::{History, Plan, Tables};
 use super::rounds::{Comparison, Rounds, Side, Turn, Work, alternate};
 use super::usage::{self, System};
 use super::{Bench, Cache, connect, name_of, page_cache, wait};
 use crate::compute::Compute;
-use crate::metrics;
 use crate::stock::Stock;
+use crate::tier::PrivateTier;
+use crate::{metrics, secure_tier};
+
+/// With fewer pages, the resolution of processor time is too coarse for a time per page.
+const MIN_PAGES_FOR_CPU: f64 = 4000.0;
+
+/// What a compute starts with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Start {
+    /// A new branch, without local pages.
+    Branch,
+    /// The files that its predecessor kept, which had read the whole tables.
+    Wake,
+}
 
 /// Results with their row names.
 pub type Named = Vec<(String, Comparison)>;
@@ -28,6 +42,13 @@ type Answered = (Turn, u64);
 
 /// Starts the tier and loads the tables. No compute is left running.
 fn start(bench: &mut Bench) -> anyhow::Result<(Tables, Value)> {
+    start_with(bench, |tier| wait(tier.start()))
+}
+
+fn start_with(
+    bench: &mut Bench,
+    start: impl FnOnce(&mut PrivateTier) -> anyhow::Result<()>,
+) -> anyhow::Result<(Tables, Value)> {
     let args = bench.args;
     let tables = Tables::new(args.table_size, args.selects);
     bench
@@ -35,13 +56,45 @@ fn start(bench: &mut Bench) -> anyhow::Result<(Tables, Value)> {
         .told
         .pageserver
         .insert("page_cache_bytes".to_owned(), json!(0));
-    wait(bench.tier.start())?;
+    start(bench.tier)?;
     let compute = bench.compute(BRANCH, Cache::Empty)?;
     let mut client = connect(compute.port)?;
     tables.load(&mut client)?;
     let bytes = super::number(&mut client, "select pg_relation_size('orders')")?;
     compute.stop()?;
     Ok((tables, json!({ "table_bytes": bytes, "selects": args.selects })))
+}
+
+/// Gives the first branch's tables this history.
+fn age(bench: &Bench, tables: Tables, history: History) -> anyhow::Result<()> {
+    if history == History::Clean {
+        return Ok(());
+    }
+    authorize(bench, BRANCH)?;
+    let compute = bench.compute(BRANCH, Cache::Empty)?;
+    tables.age(history, &mut connect(compute.port)?)?;
+    compute.stop()
+}
+
+fn authorize(bench: &Bench, branch: &str) -> anyhow::Result<()> {
+    match bench.tier.security {
+        Some(_) => secure_tier::authorize(bench.tier, branch),
+        None => Ok(()),
+    }
+}
+
+fn new_branch(bench: &Bench) -> anyhow::Result<String> {
+    let branch = format!("cold-{:x}", rand::random::<u64>());
+    wait(bench.tier.create_branch(&branch))?;
+    authorize(bench, &branch)?;
+    Ok(branch)
+}
+
+fn row_name(prefix: &str, plan: Plan, history: History) -> String {
+    match history {
+        History::Clean => format!("{prefix}-{}", name_of(&plan)),
+        History::Used => format!("{prefix}-{}-used", name_of(&plan)),
+    }
 }
 
 /// Measures a query at once: waiting for idle servers would give prewarming a head start.
@@ -52,7 +105,7 @@ fn measure(system: System, query: impl FnOnce() -> anyhow::Result<u64>) -> anyho
     Ok((Turn { work, usage }, answer))
 }
 
-/// As [`measure`], with the pages that the compute received and waited for. Stops the compute.
+/// As [`measure`], with the pages that the compute received and waited for, and what each cost the tier. Stops the compute.
 fn measure_compute(
     compute: Compute,
     query: impl FnOnce() -> anyhow::Result<u64>,
@@ -68,20 +121,27 @@ fn measure_compute(
             .with_context(|| format!("no {name}"))?;
         turn.work.figures.insert(figure, after - before);
     }
+    let pages = turn.work.figures["pages_received"];
+    if pages >= MIN_PAGES_FOR_CPU {
+        let roles = ["sidecar", "pageservers"]
+            .into_iter()
+            .filter_map(|role| turn.usage.roles.get(role));
+        let seconds: f64 = roles.map(|role| role.cpu_seconds + role.cpu_seconds_after).sum();
+        turn.work.figures.insert("cpu_us_per_page", 1e6 * seconds / pages);
+    }
     compute.stop()?;
     Ok((turn, answer))
 }
 
 /// Each measurement has a new branch, so that it inherits no change and no list of used pages from another.
 fn on_tier(bench: &Bench, tables: Tables, plan: Plan, round: u64) -> anyhow::Result<Answered> {
-    let branch = format!("cold-{:x}", rand::random::<u64>());
-    wait(bench.tier.create_branch(&branch))?;
+    let branch = new_branch(bench)?;
     let cache = if plan == Plan::PrewarmedPoints {
         Cache::Prewarmed
     } else {
         Cache::Empty
     };
-    if matches!(plan, Plan::PrewarmedPoints | Plan::PruningScan) {
+    if plan.needs_preparation() {
         let compute = bench.compute(&branch, cache)?;
         tables.prepare(plan, round, &mut connect(compute.port)?)?;
         compute.stop()?;
@@ -90,6 +150,84 @@ fn on_tier(bench: &Bench, tables: Tables, plan: Plan, round: u64) -> anyhow::Res
     let compute = bench.compute(&branch, cache)?;
     let query = tables.planned(plan, connect(compute.port)?)?;
     measure_compute(compute, query)
+}
+
+/// A branch whose computes keep their files, and otherwise have the default options.
+struct Suspended(String);
+
+impl Suspended {
+    fn new(bench: &Bench) -> anyhow::Result<Suspended> {
+        let branch = Suspended(new_branch(bench)?);
+        let compute = branch.wake(bench)?;
+        Tables::read_all(&mut connect(compute.port)?)?;
+        compute.stop()?;
+        Ok(branch)
+    }
+
+    fn wake(&self, bench: &Bench) -> anyhow::Result<Compute> {
+        let mut options = bench.args.compute_options.clone();
+        options.push("--prewarm=true".to_owned());
+        let mut compute = Compute::spawn_keeping(bench.tier, &self.0, &options)?;
+        compute.first_answer()?;
+        Ok(compute)
+    }
+
+    fn measure(&self, bench: &Bench, tables: Tables, plan: Plan) -> anyhow::Result<Answered> {
+        let directory = bench.tier.directory.path.join("computes").join(&self.0);
+        page_cache::evict(&directory.join("kept"))
+            .context("evicting the files that the compute should have kept")?;
+        let compute = self.wake(bench)?;
+        let query = tables.planned(plan, connect(compute.port)?)?;
+        measure_compute(compute, query)
+    }
+}
+
+/// Stock Postgres with the tables.
+struct Restarting {
+    stock: Option<Stock>,
+    tables: Tables,
+    conditions: Value,
+}
+
+impl Restarting {
+    /// Compares the tier's measurement of each round with stock's.
+    fn compare(
+        &mut self,
+        bench: &Bench,
+        plan: Plan,
+        on_tier: impl Fn(u64) -> anyhow::Result<Answered>,
+    ) -> anyhow::Result<Comparison> {
+        let mut evicted = true;
+        let measured = rounds(bench, |side, round| {
+            if side == Side::Measured {
+                return on_tier(round);
+            }
+            let running = self.stock.take().context("stock Postgres is not running")?;
+            self.tables.prepare(plan, round, &mut running.connect()?)?;
+            let initial = running.stop()?;
+            evicted &= page_cache::evict(&initial.data())?;
+            let stock = self.stock.insert(Stock::start_on(bench.tier, initial, &[])?);
+            measure(System::Stock, self.tables.planned(plan, stock.connect()?)?)
+        })?;
+        self.conditions["page_cache_evicted"] = json!(evicted);
+        Ok(comparison(
+            "stock Postgres after a restart",
+            &self.conditions,
+            measured,
+        ))
+    }
+
+    fn age(&mut self, bench: &Bench, history: History) -> anyhow::Result<()> {
+        let stock = match self.stock.take() {
+            Some(stock) => stock,
+            None => {
+                let stock = Stock::start(bench.tier, "stock", &[])?;
+                self.tables.load(&mut stock.connect()?)?;
+                stock
+            }
+        };
+        self.tables.age(history, &mut self.stock.insert(stock).connect()?)
+    }
 }
 
 /// Alternates the sides. `turn` gets the number of the round.
@@ -123,41 +261,43 @@ fn comparison(against: &'static str, conditions: &Value, rounds: Rounds) -> Comp
 
 /// Each plan against stock Postgres, and the parallel scan against the serial one.
 pub fn against_stock(bench: &mut Bench) -> anyhow::Result<Named> {
-    let (tables, mut conditions) = start(bench)?;
-    let stock = Stock::start(bench.tier, "stock", &[])?;
-    tables.load(&mut stock.connect()?)?;
-    let (mut stock, mut results) = (Some(stock), Named::new());
-    for plan in bench.args.plans() {
-        let mut evicted = true;
-        let measured = rounds(bench, |side, round| {
-            if side == Side::Measured {
-                return on_tier(bench, tables, plan, round);
+    let (tables, conditions) = start(bench)?;
+    let (args, mut results) = (bench.args, Named::new());
+    let mut stock = Restarting {
+        stock: None,
+        tables,
+        conditions,
+    };
+    for history in args.histories() {
+        age(bench, tables, history)?;
+        stock.age(bench, history)?;
+        if args.starts.contains(&Start::Wake) {
+            let branch = Suspended::new(bench)?;
+            for plan in args.plans().filter(|plan| !plan.needs_preparation()) {
+                let compared = stock.compare(bench, plan, |_| branch.measure(bench, tables, plan))?;
+                results.push((row_name("wake", plan, history), compared));
             }
-            let running = stock.take().context("stock Postgres is not running")?;
-            tables.prepare(plan, round, &mut running.connect()?)?;
-            let initial = running.stop()?;
-            evicted &= page_cache::evict(&initial.data())?;
-            let stock = stock.insert(Stock::start_on(bench.tier, initial, &[])?);
-            measure(System::Stock, tables.planned(plan, stock.connect()?)?)
-        })?;
-        conditions["page_cache_evicted"] = json!(evicted);
-        results.push((
-            format!("cold-{}", name_of(&plan)),
-            comparison("stock Postgres after a restart", &conditions, measured),
-        ));
-        if plan == Plan::SerialScan {
-            let measured = rounds(bench, |side, round| {
-                on_tier(
-                    bench,
-                    tables,
-                    if side == Side::Measured { Plan::Scan } else { plan },
-                    round,
-                )
-            })?;
-            results.push((
-                "parallel-scan".to_owned(),
-                comparison("the same cold scan by one process", &conditions, measured),
-            ));
+        }
+        for plan in args.plans().filter(|_| args.starts.contains(&Start::Branch)) {
+            let compared = stock.compare(bench, plan, |round| on_tier(bench, tables, plan, round))?;
+            results.push((row_name("cold", plan, history), compared));
+            if plan == Plan::SerialScan {
+                let measured = rounds(bench, |side, round| {
+                    on_tier(
+                        bench,
+                        tables,
+                        if side == Side::Measured { Plan::Scan } else { plan },
+                        round,
+                    )
+                })?;
+                results.push((
+                    row_name("parallel", Plan::Scan, history),
+                    comparison("the same cold scan by one process", &stock.conditions, measured),
+                ));
+            } else if plan == Plan::PruningScan {
+                // Its table has changed, unlike that of the tier's first branch.
+                stock.stock = None;
+            }
         }
     }
     Ok(results)
@@ -168,17 +308,55 @@ pub fn against_no_delay(bench: &mut Bench) -> anyhow::Result<Named> {
     let pageservers = DistantPageservers::interpose(bench)?;
     let (tables, mut conditions) = start(bench)?;
     conditions["round_trip_us"] = json!(bench.args.round_trip_us);
-    let compare = |plan| {
-        let measured = rounds(bench, |side, round| {
-            pageservers.select(side);
-            on_tier(bench, tables, plan, round)
-        })?;
-        Ok((
-            format!("far-cold-{}", name_of(&plan)),
-            comparison(DistantPageservers::AGAINST, &conditions, measured),
-        ))
+    let mut results = Named::new();
+    for history in bench.args.histories() {
+        pageservers.select(Side::Baseline);
+        age(bench, tables, history)?;
+        for plan in bench.args.plans() {
+            let measured = rounds(bench, |side, round| {
+                pageservers.select(side);
+                on_tier(bench, tables, plan, round)
+            })?;
+            results.push((
+                row_name("far-cold", plan, history),
+                comparison(DistantPageservers::AGAINST, &conditions, measured),
+            ));
+        }
+    }
+    Ok(results)
+}
+
+/// Each plan on a second tier with TLS and encryption at rest, against the first, which has neither.
+pub fn against_no_security(plain: &mut Bench) -> anyhow::Result<Named> {
+    let (args, mut beside) = (plain.args, plain.args.tier.clone());
+    let (tables, conditions) = start(plain)?;
+    beside.dir = Some(plain.tier.home().to_owned());
+    let mut tier = PrivateTier::prepare(&beside, None)?;
+    let compare = |secure: &mut Bench| -> anyhow::Result<Named> {
+        start_with(secure, |tier| wait(secure_tier::start(tier)))?;
+        let mut results = Named::new();
+        for history in args.histories() {
+            age(plain, tables, history)?;
+            age(secure, tables, history)?;
+            for plan in args.plans() {
+                let measured = rounds(plain, |side, round| match side {
+                    Side::Measured => on_tier(secure, tables, plan, round),
+                    Side::Baseline => on_tier(plain, tables, plan, round),
+                })?;
+                results.push((
+                    row_name("secure-cold", plan, history),
+                    comparison("no TLS or encryption", &conditions, measured),
+                ));
+            }
+        }
+        Ok(results)
     };
-    bench.args.plans().map(compare).collect()
+    let results = compare(&mut Bench {
+        args,
+        tier: &mut tier,
+    });
+    wait(tier.stop());
+    results
 }
 
 /// Point selects with a cache for a tenth of the table, against an unlimited one, after as many others.

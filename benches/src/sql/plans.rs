@@ -39,6 +39,22 @@ pub enum Plan {
     PruningScan,
 }
 
+impl Plan {
+    /// Whether [`Tables::prepare`] does anything.
+    pub fn needs_preparation(self) -> bool {
+        matches!(self, Plan::PrewarmedPoints | Plan::PruningScan)
+    }
+}
+
+/// What has happened to the tables since they were loaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum History {
+    /// Nothing; they are frozen.
+    Clean,
+    /// About two one-row transactions for each page, an update of every tenth row, and a vacuum.
+    Used,
+}
+
 /// The size of the tables.
 #[derive(Clone, Copy, Debug)]
 pub struct Tables {
@@ -69,6 +85,37 @@ impl Tables {
              from generate_series(1, {rows} / {ROWS_PER_DOCUMENT}) n"
         ))?;
         Ok(client.batch_execute("vacuum (freeze, analyze)")?)
+    }
+
+    /// Gives clean tables this history.
+    pub fn age(self, history: History, client: &mut Client) -> anyhow::Result<()> {
+        if history == History::Clean {
+            return Ok(());
+        }
+        let transactions = format!(
+            "do $$ begin for n in 1..{} / 25 loop update orders set amount = amount + 1 where id = {}; commit; end loop; end $$",
+            self.rows,
+            self.scattered("-n")
+        );
+        let statements = [
+            "set synchronous_commit = off",
+            &transactions,
+            "reset synchronous_commit",
+            "update orders set amount = amount + 1 where id % 10 = 0",
+            "update documents set body = body || '.' where id % 10 = 0",
+            "vacuum analyze orders, documents",
+        ];
+        Ok(statements
+            .iter()
+            .try_for_each(|statement| client.batch_execute(statement))?)
+    }
+
+    /// Reads every table and index, as a compute that has run for a while would have.
+    pub fn read_all(client: &mut Client) -> anyhow::Result<()> {
+        Ok(client.batch_execute(
+            "set jit = off; select sum(amount) from orders; select sum(get_byte(body, 6000)) from documents;
+             set enable_seqscan = off; select sum(id) from orders where id > 0; select sum(customer) from orders where customer >= 0",
+        )?)
     }
 
     /// What precedes the restart before a measurement.

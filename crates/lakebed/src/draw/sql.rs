@@ -33,7 +33,8 @@ impl Bar<'_> {
             ratio: ratio("ratio")?,
             lowest: ratio("ratio_lowest")?,
             highest: ratio("ratio_highest")?,
-            not_cold: row.starts_with("cold-") && result["conditions"]["page_cache_evicted"] != true,
+            not_cold: (row.starts_with("cold-") || row.starts_with("wake-"))
+                && result["conditions"]["page_cache_evicted"] != true,
         })
     }
 }
