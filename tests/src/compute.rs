@@ -50,6 +50,35 @@ impl Compute {
         directory: &Path,
         more: &[&str],
     ) -> Result<Compute, String> {
+        Compute::launch(programs, postgres, connect, directory, more, None)
+    }
+
+    /// As [`Compute::start`], but it adopts the files of a clean stop in that directory, and keeps its own.
+    pub fn start_keeping_files(
+        postgres: &Installation,
+        connect: &str,
+        directory: &Path,
+        more: &[&str],
+    ) -> Compute {
+        let started = Compute::launch(
+            &crate::build_dir(),
+            postgres,
+            connect,
+            directory,
+            more,
+            Some(u64::MAX),
+        );
+        started.unwrap_or_else(|why| panic!("{why}"))
+    }
+
+    fn launch(
+        programs: &Path,
+        postgres: &Installation,
+        connect: &str,
+        directory: &Path,
+        more: &[&str],
+        kept_bytes: Option<u64>,
+    ) -> Result<Compute, String> {
         let port = free_port();
         let mut arguments = vec![
             "compute".to_owned(),
@@ -73,7 +102,9 @@ impl Compute {
             .to_string_lossy()
             .into_owned();
         let log = directory.with_extension("log");
-        let sidecar = Process::try_start_from(programs, &name, &arguments, &log, None)?;
+        let mut command = Command::new(programs.join("lakebed"));
+        command.envs(kept_bytes.map(|bytes| (crate::KEPT_FILES_VARIABLE, bytes.to_string())));
+        let sidecar = Process::spawn(command, &name, &arguments, &log, None).ready()?;
         Ok(Compute {
             sidecar,
             port,

@@ -240,7 +240,7 @@ impl Deployment {
         } else {
             Command::new(program)
         };
-        command.envs(&node.variables);
+        command.envs(crate::cold_starts()).envs(&node.variables);
         Process::spawn(command, name, &arguments, &log, node.faults.as_ref())
     }
 

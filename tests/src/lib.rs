@@ -27,5 +27,5 @@ pub mod waldump;
 pub use compute::{Compute, process_exists};
 pub use http::{answer as http_answer, get as http_get};
 pub use process::Process;
-pub use programs::{build_dir, lakebed, released_build};
+pub use programs::{KEPT_FILES_VARIABLE, build_dir, cold_starts, lakebed, released_build};
 pub use tier::{Shape, Tier};

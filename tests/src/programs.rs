@@ -5,6 +5,17 @@ use std::process::{Command, Stdio};
 
 use lakebed_pgtest::run;
 
+/// The limit on the files that computes keep across a clean stop.
+pub const KEPT_FILES_VARIABLE: &str = "LAKEBED_KEPT_FILES_BYTES";
+
+/// The environment of an agent or `lakebed up` that keeps no files, so that a restart proves what the tier has.
+/// Its configuration overrides that, as does the same variable in the test's environment.
+pub fn cold_starts() -> Option<(&'static str, &'static str)> {
+    std::env::var_os(KEPT_FILES_VARIABLE)
+        .is_none()
+        .then_some((KEPT_FILES_VARIABLE, "0"))
+}
+
 /// Directory of the programs under test.
 pub fn build_dir() -> PathBuf {
     let test = std::env::current_exe().expect("this test's path");

@@ -134,6 +134,9 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             settings,
         },
     )?;
+    if let Some(bytes) = args.kept_files {
+        agent.limit_kept_files(bytes);
+    }
     if args.pg_port.is_some() {
         agent.expect_by_hand(tenant::first_branch(), directory.postgres.port);
     }

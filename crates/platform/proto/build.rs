@@ -19,6 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "follow",
         "health",
         "history",
+        "kept_files",
         "keys",
         "lake",
         "limits",
@@ -124,6 +125,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute(".lakebed.v1.ClientSession", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.Departure", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.DepartureProgress", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.KeptTimelines", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.KeptVerdict", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.KeptVerdicts", "#[non_exhaustive]")
         .skip_debug([".lakebed.v1.FollowerSource"])
         .type_attribute(".lakebed.v1.PoolDemand", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.PoolGrant", "#[non_exhaustive]")

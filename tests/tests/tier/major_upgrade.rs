@@ -84,6 +84,7 @@ impl Local {
     fn start(&self) -> Up {
         let mut command = self.command(&format!("up --safekeepers=1 --shards=2 --pg-port={}", self.port));
         command.arg("--pg-bin").arg(fifteen().bin_dir);
+        command.envs(lakebed_tests::cold_starts());
         Up::run(command, &self.directory)
     }
 

@@ -33,6 +33,7 @@ fn up_command_with(postgres: &Installation, directory: &Path, port: u16) -> Comm
     let mut command = Command::new(build_dir().join("lakebed"));
     command
         .arg("up")
+        .envs(lakebed_tests::cold_starts())
         .arg("--dir")
         .arg(directory)
         .arg(format!("--pg-port={port}"));

@@ -199,6 +199,26 @@ impl Controllers {
         self.hedge(timeout, send, |_| false).await.1
     }
 
+    /// Asks which files of stopped computes an agent may keep. An older release gives no verdicts.
+    ///
+    /// # Errors
+    /// No controller has accepted the request.
+    pub async fn check_kept_files(
+        &self,
+        timeout: Duration,
+        request: &v1::KeptTimelines,
+    ) -> Result<v1::KeptVerdicts, Status> {
+        let send = |_, channel| async move {
+            let mut client = v1::kept_files_client::KeptFilesClient::new(channel);
+            match client.check_kept_files(request.clone()).await {
+                // An error would close the connection.
+                Err(status) if status.code() == Code::Unimplemented => Ok(v1::KeptVerdicts::default()),
+                response => response.map(Response::into_inner),
+            }
+        };
+        self.hedge(timeout, send, |_| false).await.1
+    }
+
     /// Reports the timelines on which a gateway has parked sessions. The caller limits the time.
     ///
     /// # Errors

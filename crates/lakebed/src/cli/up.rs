@@ -53,6 +53,10 @@ pub struct UpArgs {
     /// Also run a lake worker, for exports, synced tables and masked copies. Needs the program lakebed-lake.
     #[arg(long)]
     pub lake: bool,
+    /// Limit on the cached pages that stay on disk for stopped computes, so that their next start is warm. 0 keeps none.
+    /// Default: a quarter of the space that they could take.
+    #[arg(long, value_parser = lakebed_input::bytes, value_name = "SIZE")]
+    pub kept_files: Option<u64>,
     #[command(flatten)]
     pub server: ServerArgs,
     #[arg(skip)]

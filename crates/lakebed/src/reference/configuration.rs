@@ -44,6 +44,11 @@ pub fn page() -> String {
         ),
         compute_section(),
         section::<lakebed_agent::config::AgentConfig>("agent", "services/agent/src/config.rs"),
+        rows(
+            &lakebed_agent::config::AgentOptions::default(),
+            "services/agent/src/config.rs",
+            &[],
+        ),
         section::<lakebed_agent::config::IsolationConfig>("agent.isolation", "services/agent/src/config.rs"),
         section::<lakebed_daemon::lake::LakeConfig>("lake", "clients/daemon/src/lake.rs"),
     ]

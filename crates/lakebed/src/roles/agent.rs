@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use lakebed_admin::{AdminServer, Health, telemetry};
 use lakebed_agent::computes::Common;
-use lakebed_agent::config::{AgentConfig, IsolationConfig};
+use lakebed_agent::config::{AgentConfig, AgentOptions, IsolationConfig};
 use lakebed_agent::endpoints::Agent;
 use lakebed_auth::Role;
 use lakebed_fs::owner::owner_of;
@@ -24,7 +24,9 @@ use tokio_util::sync::CancellationToken;
 use super::{NodeSettings, any_local_port, check, read_config, say_ready, serve_admin, shutdown_on_signals};
 
 /// The tables `[node]`, `[agent]` and `[agent.isolation]`.
-pub(crate) fn read(path: &Path) -> anyhow::Result<(NodeSettings, AgentConfig, Option<IsolationConfig>)> {
+pub(crate) fn read(
+    path: &Path,
+) -> anyhow::Result<(NodeSettings, AgentConfig, Option<IsolationConfig>, AgentOptions)> {
     let (node, mut table) = read_config::<toml::Table>(path, "agent")?;
     let place = |table| format!("{}, table [{table}]", path.display());
     let isolation = table.remove("isolation").map(toml::Value::try_into).transpose();
@@ -34,12 +36,22 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<(NodeSettings, AgentConfig, Op
         "{}: any compute could use the agent's own port; set `credentials` and `tls = \"require\"` in [node], or remove the table",
         place("agent.isolation")
     );
-    Ok((node, table.try_into().with_context(|| place("agent"))?, isolation))
+    let option_keys = serde_json::to_value(AgentOptions::default())?;
+    let (options, config): (toml::Table, toml::Table) = table
+        .into_iter()
+        .partition(|(key, _)| option_keys.get(key).is_some());
+    let options = options.try_into().with_context(|| place("agent"))?;
+    Ok((
+        node,
+        config.try_into().with_context(|| place("agent"))?,
+        isolation,
+        options,
+    ))
 }
 
 /// Runs until a signal.
 pub async fn run(path: &Path, only_check: bool, drain_on_stop: Duration) -> anyhow::Result<()> {
-    let (node, config, isolation) = read(path)?;
+    let (node, config, isolation, options) = read(path)?;
     telemetry::init(node.log_format, "info")?;
     ensure!(
         !node.controllers.is_empty(),
@@ -113,6 +125,9 @@ pub async fn run(path: &Path, only_check: bool, drain_on_stop: Duration) -> anyh
         settings: config.settings,
     };
     let agent = Agent::with_isolation(info, common, isolation.as_ref())?;
+    if let Some(bytes) = options.kept_files_bytes {
+        agent.limit_kept_files(bytes);
+    }
     lakebed_agent::cgroup::guard_against_group_kill()?;
     let serving = CancellationToken::new();
     tokio::spawn(log_files::bound(home.join("log"), serving.clone()));

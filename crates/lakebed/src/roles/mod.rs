@@ -87,7 +87,7 @@ mod tests {
         read_config::<PageserverConfig>(&example("pageserver"), "pageserver").unwrap();
         read_config::<lakebed_gateway::GatewayConfig>(&example("gateway"), "gateway").unwrap();
         for path in [example("agent"), example("kubernetes/agent")] {
-            let (_, _, isolation) = agent::read(&path).unwrap();
+            let (_, _, isolation, _) = agent::read(&path).unwrap();
             assert!(isolation.is_some(), "{}", path.display());
         }
         read_config::<lakebed_gateway::GatewayConfig>(&example("kubernetes/gateway"), "gateway").unwrap();

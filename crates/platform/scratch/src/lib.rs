@@ -3,6 +3,7 @@
 //! A compute creates and deletes them, and its agent deletes what it leaves. Both hold the directory's lock meanwhile.
 
 mod fscrypt;
+pub mod kept;
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -75,7 +76,7 @@ impl Scratch {
     pub fn discard(&self) -> anyhow::Result<()> {
         self.key()
             .map_or(Ok(()), Key::destroy)
-            .and_then(|()| discard(&self.directories(), &self.home.join(DISCARDED)))
+            .and_then(|()| discard(&self.all(), &self.home.join(DISCARDED)))
             .with_context(|| format!("removing the scratch files in {}", self.home.display()))
     }
 
@@ -88,13 +89,19 @@ impl Scratch {
             _ => {}
         };
         let key = self.key();
-        for directory in self.directories().into_iter().chain([self.home.join(DISCARDED)]) {
+        for directory in self.all().into_iter().chain([self.home.join(DISCARDED)]) {
             // A task that is being cancelled may still add a file.
             let removed = fs::remove_dir_all(&directory).or_else(|_| fs::remove_dir_all(&directory));
             warn(removed, &directory);
         }
         // Last, so that the kernel does not write out pages of files that are about to be deleted.
         warn(key.map_or(Ok(()), Key::destroy), &self.home);
+    }
+
+    /// Without the files that are [kept](kept::KEPT) for the next compute.
+    fn all(&self) -> [PathBuf; 3] {
+        let [data, tablespaces] = self.directories();
+        [data, tablespaces, self.home.join(kept::CLAIMED)]
     }
 
     fn key(&self) -> Option<Key> {
@@ -108,15 +115,23 @@ fn directories(home: &Path) -> [PathBuf; 2] {
 }
 
 /// Discards the scratch files in a directory, unless a compute runs there or its failed start awaits a repair.
+/// Kept files are no part of a repair.
 ///
 /// # Errors
 /// They cannot be moved.
 pub fn discard_abandoned(home: &Path) -> anyhow::Result<()> {
-    if directories(home).iter().any(|directory| directory.exists())
+    let kept = [kept::KEPT, kept::CLAIMED].map(|name| home.join(name));
+    if directories(home)
+        .iter()
+        .chain(&kept)
+        .any(|directory| directory.exists())
         && let Some(scratch) = Scratch::lock(home)?
-        && !home.join(FAILED_START).exists()
     {
-        scratch.discard()?;
+        if !home.join(FAILED_START).exists() {
+            scratch.discard()?;
+        }
+        discard(&kept, &home.join(DISCARDED))
+            .with_context(|| format!("removing the kept files in {}", home.display()))?;
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 mod access;
 mod exit;
 mod files;
+pub(crate) mod kept;
 mod key;
 mod leftovers;
 mod process;
@@ -23,6 +24,7 @@ use lakebed_placement::takeovers::Assignment;
 use lakebed_proto::reason::Reason;
 use lakebed_proto::resources::{Resources, is_minimum};
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
+use lakebed_scratch::kept::{LIMIT_VARIABLE, limit_from_environment};
 use lakebed_survey::{ADOPT_VARIABLE, Mode};
 use lakebed_types::Lsn;
 use tokio_util::sync::CancellationToken;
@@ -38,6 +40,7 @@ use crate::ports::{self, Reservation, usual_port};
 use crate::server_logs::ServerLogs;
 use crate::target::{Target, compute_directory};
 pub(crate) use access::{Access, Stream, as_user};
+use kept::KeptFiles;
 pub(crate) use key::Key;
 pub(crate) use process::Process;
 use users::{Lease, Users};
@@ -113,6 +116,7 @@ pub(crate) struct Computes {
     pub server_logs: Arc<ServerLogs>,
     pub first_starts: Arc<crate::endpoints::feeds::promotion::FirstStarts>,
     pub policies: Arc<crate::endpoints::policies::Claimed>,
+    pub kept: Arc<KeptFiles>,
     users: Option<Arc<Users>>,
     entries: Mutex<BTreeMap<Key, Entry>>,
 }
@@ -135,6 +139,7 @@ impl Computes {
             eprintln!("warning: cannot remove the files of earlier computes: {error}");
         }
         Ok(Computes {
+            kept: Arc::new(KeptFiles::open(&common.directory, limit_from_environment()?)),
             policies: Arc::default(),
             first_starts: Arc::default(),
             shared_owner: owner_of(&common.run_as)?,
@@ -312,7 +317,7 @@ impl Computes {
             .as_ref()
             .map(|last| last.port)
             .or_else(|| lock(&self.entries).get(&key)?.expected_port)
-            .or_else(|| ports::recall(&self.log(&key), endpoint?.id))
+            .or_else(|| ports::recall(&self.log(&key), endpoint?))
             .or_else(|| usual.filter(|port| self.claim_port(&key, *port)));
         let reserved = tokio::task::block_in_place(|| match wanted.port {
             0 => Reservation::preferring(preferred.unwrap_or(0)),
@@ -322,7 +327,7 @@ impl Computes {
         let directory = self.directory(&key);
         if let Some(endpoint) = endpoint {
             if wanted.port != 0 {
-                ports::remember(&self.log(&key), endpoint.id, wanted.port);
+                ports::remember(&self.log(&key), endpoint, wanted.port);
             }
             // Before the lease, which may empty the directory.
             tokio::task::block_in_place(|| self.server_logs.assign(&directory, endpoint))
@@ -380,6 +385,12 @@ impl Computes {
                 .clone()
                 .follow(process.directory.clone(), process.ended.clone()),
         );
+        if let Some(timeline) = process.kept_timeline() {
+            tokio::task::block_in_place(|| {
+                self.kept
+                    .hand_over(timeline, &process.directory, process.access.owner)
+            });
+        }
         let mut recipe = self.recipe(target, &process, endpoint);
         adjust(&mut recipe);
         recipe
@@ -503,6 +514,13 @@ impl Computes {
             environment: vec![
                 (cgroup::VARIABLE, process.cgroup.variable()),
                 crate::binaries::variable(common, process.is_pg_bin_wanted),
+                (
+                    LIMIT_VARIABLE,
+                    process
+                        .kept_timeline()
+                        .map_or(0, |_| self.kept.limit())
+                        .to_string(),
+                ),
                 (GIVE_UP_ROOT, "1".to_owned()),
                 (ROLLBACK_VARIABLE, "1".to_owned()),
                 (exit_report::VARIABLE, "1".to_owned()),
@@ -517,7 +535,7 @@ impl Computes {
         self.common.logs.join(format!("compute-{}.log", key.file_name()))
     }
 
-    /// Stops a compute in order, and removes its files; none if it is not known. Its port and its programs are those of the next
+    /// Stops a compute in order, and removes the files that it has not kept; none if it is not known. Its port and its programs are those of the next
     /// compute of the branch. With `only`, a later compute is left alone.
     pub async fn stop(&self, key: &Key, only: Option<&Arc<Process>>) -> Option<v1::ComputeInfo> {
         let changing = lock(&self.entries).get(key)?.changing.clone();
@@ -528,6 +546,9 @@ impl Computes {
         process.stop.cancel();
         process.ended.cancelled().await;
         process.cgroup.remove();
+        if let Some(timeline) = process.kept_timeline() {
+            tokio::task::block_in_place(|| self.kept.store(timeline, &process.directory));
+        }
         if let Err(error) = files::clear(&process.directory).await {
             eprintln!(
                 "warning: cannot remove the files in {}: {error:#}",

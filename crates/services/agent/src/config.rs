@@ -44,6 +44,16 @@ pub struct AgentConfig {
     pub settings: Vec<String>,
 }
 
+/// Further keys of the table `[agent]`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct AgentOptions {
+    /// Limit on the cached pages that stay on local disk for all stopped computes, so that their next start is warm. 0 keeps
+    /// none. If unset, it is `LAKEBED_KEPT_FILES_BYTES`, or a quarter of the space that they could take.
+    pub kept_files_bytes: Option<u64>,
+}
+
 /// The default of [`AgentConfig::max_computes`].
 pub fn default_max_computes() -> NonZeroU32 {
     const { NonZeroU32::new(100).unwrap() }

@@ -10,6 +10,7 @@ pub(crate) mod feeds;
 mod hang;
 mod heartbeat;
 mod idle;
+mod kept_files;
 mod lake;
 mod limits;
 mod load;
@@ -233,9 +234,15 @@ impl Agent {
         }))
     }
 
+    /// Sets the budget for the files that are kept for stopped computes. 0 keeps none.
+    pub fn limit_kept_files(&self, bytes: u64) {
+        self.computes.kept.configure(bytes);
+    }
+
     /// Adds its counters to a registry.
     pub fn register_metrics(&self, registry: &mut Registry) {
         let (metrics, registry) = (&self.metrics, registry.sub_registry_with_prefix("lakebed_agent"));
+        self.computes.kept.register(registry);
         registry.register("starts", "Computes started for endpoints", metrics.starts.clone());
         registry.register(
             "failures",
@@ -305,6 +312,7 @@ impl Agent {
         self.computes.stop_all().await;
         self.stopped.cancel();
         self.say_goodbye(running).await;
+        kept_files::finish(self).await;
     }
 
     fn slots(&self) -> Vec<(String, Arc<Slot>)> {

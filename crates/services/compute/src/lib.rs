@@ -17,6 +17,7 @@ mod configuration;
 mod extension_files;
 mod feedback;
 pub mod files;
+mod kept;
 mod lifecycle;
 pub mod limits;
 pub mod local_cache;

@@ -82,6 +82,11 @@ pub(crate) fn encode_storage(encoder: &mut DescriptorEncoder<'_>, storage: &Stor
         ),
         ("pages_filled", "Pages written into local files", &files.filled),
         ("pages_prefetched", "Pages fetched ahead", &files.prefetched),
+        (
+            "pages_adopted",
+            "Pages adopted from kept files",
+            &storage.files.kept.pages_adopted,
+        ),
         ("files_whole", "Files fetched whole", &files.whole),
         (
             "pages_evicted",

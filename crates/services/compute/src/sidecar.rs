@@ -15,6 +15,7 @@ use crate::commit::path::WalReader;
 use crate::config::ComputeConfig;
 use crate::configuration::config_files::ConfigFiles;
 use crate::configuration::rollback::Started;
+use crate::kept;
 use crate::lifecycle::instance::{Instance, KILL_TIMEOUT, STOP_TIMEOUT};
 use crate::lifecycle::postgres::Postgres;
 pub use crate::lifecycle::running::Ended;
@@ -114,7 +115,11 @@ impl Sidecar {
                 }
                 running.postgres.stop_now(KILL_TIMEOUT).await;
                 running.extension_files.finish(Some(&mut config_files)).await;
-                save.await;
+                let id = kept::stop_id(instance);
+                let end = clean_stop::save_as(id, &running.storage, &data, format, &commit.standing).await;
+                if let Some(id) = id {
+                    kept::keep(instance, running, id, end).await;
+                }
             }
             Ended::LeaseExpired if commit.standing.borrow().lost.is_none() => {
                 tokio::select! {

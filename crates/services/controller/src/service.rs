@@ -19,6 +19,7 @@ mod followers;
 pub(crate) mod grpc;
 pub(crate) mod history;
 pub(crate) mod inventory;
+mod kept_files;
 pub(crate) mod lake;
 pub(crate) mod leases;
 pub(crate) mod limits;

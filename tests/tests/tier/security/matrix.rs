@@ -166,7 +166,7 @@ impl Victim {
             "ComputePlatforms" | "FeedSteps" => &["a1"],
             "TenantLimits" => &["c1", "c2"],
             "ComputeLimits" => &["a1"],
-            "AgentDepartures" | "EndpointSessions" => &["c1", "c2"],
+            "AgentDepartures" | "EndpointSessions" | "KeptFiles" => &["c1", "c2"],
             "ComputeSessions" => &["a1"],
             "HostLoads" => &["a1"],
             "ShardLoads" => &["p101"],

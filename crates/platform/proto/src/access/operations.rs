@@ -301,6 +301,9 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
     AgentDepartures {
         AnnounceDeparture(Departure) -> DepartureProgress { Resend, &[Agent] }
     }
+    KeptFiles {
+        CheckKeptFiles(KeptTimelines) -> KeptVerdicts { Resend, &[Agent] }
+    }
     EndpointLogs {
         // Not for viewers: a log has statements and their values.
         ReadEndpointLog(EndpointLogRequest) -> LogPage

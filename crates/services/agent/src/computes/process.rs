@@ -49,6 +49,12 @@ impl Process {
         lock(&self.info).notices.push(notice);
     }
 
+    /// The timeline whose kept files it may take and leave. A replica must not be able to supply a primary's.
+    pub(super) fn kept_timeline(&self) -> Option<super::kept::Timeline> {
+        let timeline = lakebed_proto::convert::timeline(self.timeline.as_ref()).ok();
+        timeline.filter(|_| matches!(self.key, Key::Branch(_)))
+    }
+
     /// Why it has failed.
     pub fn reason(&self) -> Reason {
         *lock(&self.reason)

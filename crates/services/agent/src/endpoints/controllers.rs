@@ -62,6 +62,10 @@ impl Controllers {
         self.0.announce_departure(TIMEOUT, &departure).await
     }
 
+    pub async fn check_kept_files(&self, request: &v1::KeptTimelines) -> Result<v1::KeptVerdicts, Status> {
+        self.0.check_kept_files(TIMEOUT, request).await
+    }
+
     pub async fn resolve(&self, name: &str) -> Result<v1::EndpointInfo, Status> {
         let request = v1::EndpointRef {
             name: name.to_owned(),

@@ -89,6 +89,7 @@ impl Agent {
             () = super::platform::report(self.clone()) => Ok(()),
             () = super::policies::follow(&self) => Ok(()),
             () = super::feeds::supervise(&self) => Ok(()),
+            () = super::kept_files::maintain(&self) => Ok(()),
             () = self.renew_credentials() => Ok(()),
         }
     }

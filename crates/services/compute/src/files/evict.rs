@@ -99,10 +99,13 @@ impl Pass {
 }
 
 impl Files {
-    /// Bytes that files with states take on the local disk.
+    /// Bytes that files with states, and kept files, take on the local disk.
     pub fn local_bytes(&self) -> LocalBytes {
         self.reconcile();
-        let mut bytes = LocalBytes::default();
+        let mut bytes = LocalBytes {
+            all: self.kept.bytes(),
+            stay: 0,
+        };
         for (_, file) in self.slots.all() {
             // What cannot be looked at is being removed.
             let here = file.file.metadata().map_or(0, |status| status.blocks() * 512);
@@ -126,6 +129,7 @@ impl Files {
 
     pub(crate) fn evict_up_to(&self, horizon: Horizon, wanted: u64, hand: &mut Hand) -> io::Result<Pass> {
         let mut sweep = Sweep::new(&self.slots, &self.command_ids, horizon, wanted);
+        sweep.pass.freed = self.kept.evict(wanted);
         let evicted = if wanted > 0 { sweep.run(hand) } else { Ok(()) };
         let pages = sweep.pass.freed / PAGE_SIZE as u64;
         self.counters.evicted.fetch_add(pages, Ordering::Relaxed);
@@ -361,7 +365,7 @@ mod stress;
 
 /// A relation in this file.
 #[cfg(test)]
-fn relation(file: &std::fs::File, path: PathBuf) -> SlotFile {
+pub(super) fn relation(file: &std::fs::File, path: PathBuf) -> SlotFile {
     let rel = lakebed_types::RelTag {
         spcnode: 1663,
         dbnode: 5,

@@ -17,6 +17,7 @@ mod command_ids;
 pub mod evict;
 mod fill;
 mod free_space;
+pub(crate) mod keep;
 pub(crate) mod names;
 mod save;
 pub mod server;
@@ -46,6 +47,7 @@ use lakebed_types::{ForkNumber, PAGE_SIZE, PageKey, RelTag, Term};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
 use crate::configuration::libraries::Libraries;
+use crate::kept::pool::Pool;
 use crate::lifecycle::clean_stop::StartKind;
 use crate::lifecycle::data_dir::{Owner, give, make_directories};
 use crate::old_wal::OldWal;
@@ -129,6 +131,7 @@ pub struct Files {
     /// A replica stores nothing in the tier, and has only the init forks of unlogged relations.
     replica: bool,
     start: StartKind,
+    pub(crate) kept: Pool,
     pub(crate) libraries: Libraries,
     paths: Mutex<HashMap<String, Arc<AsyncMutex<PathState>>>>,
     listed: AsyncMutex<HashSet<String>>,
@@ -164,6 +167,7 @@ impl Files {
             bounded,
             replica: region.control().replica.load(Ordering::SeqCst),
             start: StartKind::default(),
+            kept: Pool::default(),
             libraries: Libraries::new(region),
             paths: Mutex::default(),
             listed: AsyncMutex::default(),
@@ -173,8 +177,8 @@ impl Files {
     }
 
     /// The same, given how the previous compute ended.
-    pub(crate) fn after(self, start: StartKind) -> Files {
-        Files { start, ..self }
+    pub(crate) fn after(self, start: StartKind, kept: Pool) -> Files {
+        Files { start, kept, ..self }
     }
 
     /// What was counted.
@@ -421,6 +425,9 @@ impl Files {
         };
         let first = segment.saturating_mul(RELATION_SEGMENT_BLOCKS);
         let pages = Pages::Relation { rel: source, first };
+        if let Some(of) = keep::adopt(self, path, pages, blocks) {
+            return Ok(PathState::Slotted(of));
+        }
         if source == rel {
             return self.attach(path, pages, blocks).await;
         }

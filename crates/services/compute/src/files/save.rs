@@ -63,6 +63,7 @@ impl Files {
             };
             saved.with_context(|| format!("saving {path}"))?;
         }
+        wal.push_stop_id();
         let stop = CleanStop {
             last_record: wal.next_record(),
             unlogged_lsn: wal.control().unlogged_lsn(),

@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::instance::{KILL_TIMEOUT, STOP_TIMEOUT};
 use super::postgres::Postgres;
+use crate::kept::record::StopId;
 use crate::local_cache::Storage;
 use crate::shared_memory::wake;
 
@@ -37,6 +38,10 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// WAL that is written, and waited for, at a time.
 const BATCH_BYTES: usize = 4 << 20;
+/// Precedes a [`StopId`] in its record. It does not begin like a [`StopRecord`], so pageservers of every release ignore it.
+const STOP_ID_TAG: &[u8] = b"stop ID ";
+/// More than that record and [`StopRecord::Complete`] take together.
+const LAST_RECORDS_BYTES: u64 = 160;
 
 /// How the previous compute of the branch ended.
 #[derive(Clone, Copy, Debug, Default)]
@@ -109,9 +114,20 @@ pub(crate) async fn save(
     format: WalFormat,
     standing: &watch::Receiver<Standing>,
 ) {
+    save_as(None, storage, data, format, standing).await;
+}
+
+/// As [`save`], and puts `id` in the last page of WAL. Returns the end of WAL if the stop is clean.
+pub(crate) async fn save_as(
+    id: Option<StopId>,
+    storage: &Storage,
+    data: &Path,
+    format: WalFormat,
+    standing: &watch::Receiver<Standing>,
+) -> Option<Lsn> {
     let mut standing = standing.clone();
     let saved = tokio::select! {
-        saved = async { storage.files.save(&mut WalTail::open(data, format, storage.region)?).await } => saved,
+        saved = async { storage.files.save(&mut WalTail::open(data, format, storage.region, id)?).await } => saved,
         _ = standing.wait_for(|standing| standing.lost.is_some()) => Err(anyhow!("the compute lost its quorum or was fenced")),
     };
     match &saved {
@@ -128,6 +144,18 @@ pub(crate) async fn save(
     if tokio::time::timeout(NOTIFY_TIMEOUT, notified).await.is_err() {
         tracing::warn!("not every safekeeper acknowledged the final commit LSN");
     }
+    saved.ok()
+}
+
+/// Repeats the ID until it shares a page with the end of the next record, because a start fetches only that page.
+fn write_stop_id(writer: &mut WalWriter, id: StopId) {
+    loop {
+        let room = WAL_PAGE_BYTES - writer.next_record().0 % WAL_PAGE_BYTES;
+        writer.xlog(NOOP, &[STOP_ID_TAG, &id].concat());
+        if room > LAST_RECORDS_BYTES {
+            return;
+        }
+    }
 }
 
 /// The WAL after a shutdown checkpoint.
@@ -137,10 +165,11 @@ pub(crate) struct WalTail {
     region: Region,
     control: ControlFile,
     writer: WalWriter,
+    id: Option<StopId>,
 }
 
 impl WalTail {
-    fn open(data: &Path, format: WalFormat, region: Region) -> anyhow::Result<WalTail> {
+    fn open(data: &Path, format: WalFormat, region: Region, id: Option<StopId>) -> anyhow::Result<WalTail> {
         let control = fs::read(data.join("global/pg_control")).context("reading pg_control")?;
         let control = ControlFile::decode(&control)?;
         ensure!(control.is_shut_down(), "Postgres did not shut down cleanly");
@@ -175,6 +204,7 @@ impl WalTail {
             region,
             control,
             writer,
+            id,
         })
     }
 
@@ -189,6 +219,13 @@ impl WalTail {
     pub(crate) async fn push(&mut self, record: StopRecord<'_>) -> anyhow::Result<()> {
         self.writer.xlog(NOOP, &record.encode());
         self.flush_if_full().await
+    }
+
+    /// Must directly precede the last record.
+    pub(crate) fn push_stop_id(&mut self) {
+        if let Some(id) = self.id {
+            write_stop_id(&mut self.writer, id);
+        }
     }
 
     pub(crate) async fn push_sequence(&mut self, rel: RelTag, tuple: &[u8]) -> anyhow::Result<()> {
@@ -260,5 +297,39 @@ impl WalTail {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stop_id_is_in_the_last_page_wherever_the_stop_ends() {
+        const SEGMENT: u64 = 1 << 20;
+        let format = WalFormat {
+            version: lakebed_types::PgVersion::V15,
+            timeline: 1,
+            system_identifier: 1,
+            segment_bytes: SEGMENT as u32,
+        };
+        let (id, lsn) = ([7; 16], Lsn(8));
+        let last = StopRecord::Complete(CleanStop {
+            last_record: lsn,
+            unlogged_lsn: lsn,
+            last_crash: lsn,
+        });
+        assert_eq!(StopRecord::decode(&[STOP_ID_TAG, &id].concat()), Ok(None));
+        for boundary in [SEGMENT, SEGMENT + WAL_PAGE_BYTES] {
+            for at in (boundary - 400..=boundary).step_by(8) {
+                let mut writer = WalWriter::new(format, Lsn(at), lsn);
+                write_stop_id(&mut writer, id);
+                writer.xlog(NOOP, &last.encode());
+                let (begin, bytes) = writer.take();
+                let in_page = (begin.0 as usize + bytes.len()) % WAL_PAGE_BYTES as usize;
+                let page = &bytes[bytes.len().saturating_sub(in_page)..];
+                assert!(page.windows(id.len()).any(|bytes| bytes == id), "{at}");
+            }
+        }
     }
 }

@@ -73,6 +73,8 @@ pub(crate) struct Instance {
     pub(crate) placement: Placement,
     pub(crate) stop: CancellationToken,
     pub(crate) memory: SharedMemory,
+    /// The most bytes of [files to keep](crate::kept) at a clean stop.
+    pub(crate) kept_limit: u64,
     shim_connected: Arc<Notify>,
     directory: Directory,
 }
@@ -90,6 +92,7 @@ impl Instance {
             branch,
             placement,
             stop: CancellationToken::new(),
+            kept_limit: lakebed_scratch::kept::limit_from_environment()?.unwrap_or(0),
             memory: directory.begin()?,
             shim_connected: Arc::default(),
             directory,
@@ -176,6 +179,7 @@ impl Instance {
             self.spawn(cache.clone().note_delays(delays.clone()));
             self.spawn(super::delay_log::run(delays, config.log_path()));
         }
+        let kept = crate::kept::adopt(self, backup.pages.read_lsn());
         let files = Files::new(
             (config.data_dir(), backup.on_demand, config.has_cache_limit()),
             self.owner(),
@@ -185,7 +189,7 @@ impl Instance {
             backup.catalogue,
             old_wal,
         );
-        let files = Arc::new(files.after(start));
+        let files = Arc::new(files.after(start, kept));
         let (socket, connected) = (self.listen(&config.shim_socket())?, self.shim_connected.clone());
         tokio::spawn(server::serve(socket, files.clone(), connected, self.stop.clone()));
         Ok(Storage {

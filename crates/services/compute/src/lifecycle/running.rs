@@ -50,6 +50,7 @@ impl Running {
         status["timeline"] = json!(self.branch.timeline);
         status["history_lease"] = json!(self.storage.history.status_json());
         status["local_cache"] = json!(self.storage.cache.status_json(self.storage.files.counters()));
+        status["kept_files"] = self.storage.files.kept.status_json();
         status["limits"] = self.storage.limits.status_json();
         status["file_requests"] = self.storage.files.requests_json();
         status["platform"] = json!(self.platform);

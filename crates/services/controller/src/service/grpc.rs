@@ -110,6 +110,7 @@ macro_rules! handle {
     (list_platforms, $c:tt, $r:tt) => { endpoints::platforms::list_platforms($c.controller, $r).await? };
     (adopt_platform, $c:tt, $r:tt) => { endpoints::platforms::adopt_platform($c.controller, $r).await? };
     (get_platform_adoption, $c:tt, $r:tt) => { endpoints::platforms::get_platform_adoption($c.controller, $r).await? };
+    (check_kept_files, $c:tt, $r:tt) => { kept_files::check($c.controller, $r).await? };
     (announce_departure, $c:tt, $r:tt) => { endpoints::drain::announce_departure($c.controller, $r).await? };
     (list_sessions, $c:tt, $r:tt) => { endpoints::sessions::list_sessions($c.views, $c.calls, $r).await? };
     (drain_agent, $c:tt, $r:tt) => { endpoints::drain::drain_agent($c.controller, $r).await? };

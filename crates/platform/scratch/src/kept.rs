@@ -1,0 +1,48 @@
+//! What a compute and its agent both know about the relation files that outlast a clean stop.
+
+use std::path::Path;
+use std::{fs, io};
+
+use anyhow::Context;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+
+/// In a compute's directory: the files of a clean stop, with their [`RECORD`].
+pub const KEPT: &str = "kept";
+/// The same directory while a compute uses it. No other compute adopts anything from there.
+pub const CLAIMED: &str = "claimed";
+/// Describes the other files. Any of those may be deleted at any time.
+pub const RECORD: &str = "record";
+/// The most relation files of one stop.
+pub const MAX_FILES: usize = 16_384;
+/// The most bytes that a compute keeps, and the default of an agent's budget.
+pub const LIMIT_VARIABLE: &str = "LAKEBED_KEPT_FILES_BYTES";
+
+/// `STATX_MNT_ID_UNIQUE`, of Linux 6.8.
+const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
+
+/// The value of [`LIMIT_VARIABLE`].
+///
+/// # Errors
+/// It is not a number.
+pub fn limit_from_environment() -> anyhow::Result<Option<u64>> {
+    let limit = std::env::var_os(LIMIT_VARIABLE).map(|text| text.to_string_lossy().parse());
+    limit
+        .transpose()
+        .with_context(|| format!("{LIMIT_VARIABLE} must be a number of bytes"))
+}
+
+/// Changes at every boot. The files are never synced, so they are complete only in the page cache that they were written to.
+///
+/// # Errors
+/// `/proc/sys` is hidden.
+pub fn boot_id() -> io::Result<String> {
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
+        .trim()
+        .to_owned())
+}
+
+/// Changes whenever the file system is mounted. `None` if the kernel has no such ID.
+pub fn mount_id(path: &Path) -> Option<u64> {
+    let status = statx(CWD, path, AtFlags::empty(), UNIQUE_MOUNT_ID).ok()?;
+    (status.stx_mask & UNIQUE_MOUNT_ID.bits() != 0).then_some(status.stx_mnt_id)
+}

@@ -1,0 +1,327 @@
+//! The directory of kept files while a compute has claimed it. Postgres's user can change it, so no link in it is followed.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use anyhow::{Context, ensure};
+use lakebed_fs::discard::{DISCARDED, discard};
+use lakebed_fs::owner::{Owner, make_directories};
+use lakebed_scratch::kept::{CLAIMED, KEPT, RECORD};
+use lakebed_types::PAGE_SIZE;
+use rustix::fd::AsFd;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, renameat, unlinkat};
+
+use super::record::{BlockMap, Entry, MAX_BYTES, Record, Stamp};
+use super::{refuse, rules};
+
+pub(crate) fn offset(block: u32) -> u64 {
+    u64::from(block) * PAGE_SIZE as u64
+}
+
+/// The adopted files that Postgres has not opened yet. The default has none.
+#[derive(Debug, Default)]
+pub(crate) struct Pool {
+    home: PathBuf,
+    user: u32,
+    /// Open if the record was accepted.
+    directory: Option<File>,
+    /// Why it was not.
+    refusal: Option<String>,
+    entries: Mutex<BTreeMap<String, Entry>>,
+    bytes: AtomicU64,
+    pub(crate) pages_adopted: AtomicU64,
+}
+
+impl Pool {
+    /// Consumes the files that are kept in `home`, and discards them unless `check` accepts their record.
+    pub(crate) fn claim(
+        home: &Path,
+        owner: Owner,
+        check: impl FnOnce(&Record) -> anyhow::Result<()>,
+    ) -> Pool {
+        let mut pool = Pool {
+            home: home.to_owned(),
+            user: owner.map_or(rustix::process::geteuid().as_raw(), |(user, _)| user),
+            ..Pool::default()
+        };
+        let loaded = match fs::rename(home.join(KEPT), home.join(CLAIMED)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return pool,
+            renamed => renamed.context("claiming them").and_then(|()| pool.load(check)),
+        };
+        match loaded {
+            Ok(()) => {
+                let files = pool.entries().len();
+                tracing::info!(
+                    files,
+                    bytes = pool.bytes(),
+                    "adopted the kept files: the branch is unchanged since their stop"
+                );
+            }
+            Err(error) => {
+                let reason = format!("{error:#}");
+                tracing::info!(reason, "discarded the kept files");
+                pool.refusal = Some(reason);
+                if let Err(error) = discard(&[home.join(KEPT), home.join(CLAIMED)], &home.join(DISCARDED)) {
+                    tracing::warn!(%error, "cannot remove the kept files");
+                }
+            }
+        }
+        pool
+    }
+
+    fn load(&mut self, check: impl FnOnce(&Record) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let (directory, mut bytes) = (self.open_directory()?, Vec::new());
+        let file = self
+            .open(&directory, Path::new(RECORD))
+            .context("opening their record")?;
+        unlinkat(&directory, RECORD, AtFlags::empty())?;
+        file.take(MAX_BYTES as u64).read_to_end(&mut bytes)?;
+        let record = Record::from_bytes(&bytes)?;
+        check(&record)?;
+        let entries = BTreeMap::from_iter(record.files.into_iter().map(|entry| (entry.path.clone(), entry)));
+        self.bytes = AtomicU64::new(entries.values().map(Entry::bytes).sum());
+        (self.entries, self.directory) = (entries.into(), Some(directory));
+        Ok(())
+    }
+
+    fn open_directory(&self) -> io::Result<File> {
+        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(openat(CWD, self.home.join(CLAIMED), flags, Mode::empty())?.into())
+    }
+
+    fn open(&self, directory: impl AsFd, path: &Path) -> anyhow::Result<File> {
+        let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = File::from(openat(directory, path, flags, Mode::empty())?);
+        let status = file.metadata()?;
+        ensure!(
+            status.is_file() && status.nlink() == 1 && status.uid() == self.user,
+            "it is a special file, has another name or belongs to another user"
+        );
+        Ok(file)
+    }
+
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Relaxed)
+    }
+
+    pub(crate) fn status_json(&self) -> serde_json::Value {
+        let state = match (&self.directory, &self.refusal) {
+            (Some(_), _) => "adopted",
+            (None, Some(_)) => "discarded",
+            (None, None) => "none",
+        };
+        serde_json::json!({
+            "state": state,
+            "reason": self.refusal,
+            "pages_adopted": self.pages_adopted.load(Relaxed),
+            "unopened_bytes": self.bytes(),
+        })
+    }
+
+    /// Takes the entry of a path. The caller then installs, deletes or keeps its file.
+    pub(crate) fn take(&self, path: &str) -> Option<Entry> {
+        let entry = self.entries().remove(path)?;
+        self.bytes.fetch_sub(entry.bytes(), Relaxed);
+        Some(entry)
+    }
+
+    pub(crate) fn take_any(&self) -> Option<Entry> {
+        let (_, entry) = self.entries().pop_last()?;
+        self.bytes.fetch_sub(entry.bytes(), Relaxed);
+        Some(entry)
+    }
+
+    /// Checks a file, and cuts it to the size that it has in the tier.
+    pub(crate) fn prepare(&self, entry: &Entry, blocks: u32) -> anyhow::Result<(File, BlockMap)> {
+        let file = self.open(
+            self.directory.as_ref().context("no files were adopted")?,
+            &name(entry),
+        )?;
+        refuse(rules::against_adopting_file(entry, stamp(&file)?, blocks))?;
+        let mut map = BlockMap::full(entry.blocks);
+        if entry.present < entry.blocks {
+            file.read_exact_at(&mut map.0, offset(entry.blocks))?;
+        }
+        ensure!(
+            crc32c::crc32c(&map.0) == entry.map_checksum,
+            "its block map is corrupt"
+        );
+        if entry.stamp.length != offset(blocks) {
+            file.set_len(offset(blocks))?;
+        }
+        Ok((file, map))
+    }
+
+    pub(crate) fn install(&self, entry: &Entry, to: &Path) -> anyhow::Result<()> {
+        let directory = self.directory.as_ref().context("no files were adopted")?;
+        Ok(renameat(directory, name(entry), CWD, to)?)
+    }
+
+    pub(crate) fn delete(&self, entry: &Entry) {
+        // The agent may have evicted it.
+        let _ = self
+            .directory
+            .as_ref()
+            .map(|directory| unlinkat(directory, name(entry), AtFlags::empty()));
+    }
+
+    /// Deletes files until `wanted` bytes are freed or none is left, and returns their size.
+    pub(crate) fn evict(&self, wanted: u64) -> u64 {
+        let mut freed = 0;
+        while freed < wanted
+            && let Some(entry) = self.take_any()
+        {
+            self.delete(&entry);
+            freed += entry.bytes();
+        }
+        freed
+    }
+
+    /// Begins the set of this compute's stop. The calling thread has the rights of Postgres's user.
+    pub(crate) fn next_set(&self) -> io::Result<NextSet<'_>> {
+        make_directories(&self.home.join(CLAIMED), None)?;
+        Ok(NextSet {
+            pool: self,
+            directory: self.open_directory()?,
+        })
+    }
+}
+
+/// Nothing of it can be adopted before [`NextSet::publish`].
+pub(crate) struct NextSet<'a> {
+    pool: &'a Pool,
+    directory: File,
+}
+
+impl NextSet<'_> {
+    /// Moves in a file that can no longer change.
+    pub(crate) fn add(&self, data: &Path, path: &str, blocks: u32, map: &BlockMap) -> anyhow::Result<Entry> {
+        let (file, holes) = (self.pool.open(CWD, &data.join(path))?, map.holes());
+        ensure!(file.metadata()?.len() == offset(blocks), "it ends inside a block");
+        if holes > 0 {
+            file.write_all_at(&map.0, offset(blocks))?;
+        }
+        let entry = Entry {
+            path: path.to_owned(),
+            stamp: stamp(&file)?,
+            blocks,
+            present: blocks - holes,
+            map_checksum: crc32c::crc32c(&map.0),
+        };
+        renameat(CWD, data.join(path), &self.directory, name(&entry))?;
+        Ok(entry)
+    }
+
+    pub(crate) fn publish(self, record: &Record) -> io::Result<()> {
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        File::from(openat(&self.directory, RECORD, flags, Mode::RUSR | Mode::WUSR)?)
+            .write_all(&record.to_bytes())?;
+        fs::rename(self.pool.home.join(CLAIMED), self.pool.home.join(KEPT))
+    }
+}
+
+fn name(entry: &Entry) -> PathBuf {
+    entry.stamp.inode.to_string().into()
+}
+
+fn stamp(file: &File) -> io::Result<Stamp> {
+    let status = file.metadata()?;
+    Ok(Stamp {
+        inode: status.ino(),
+        length: status.len(),
+        modified_ns: status
+            .mtime()
+            .wrapping_mul(1_000_000_000)
+            .wrapping_add(status.mtime_nsec()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn claim(home: &Path) -> Pool {
+        Pool::claim(home, None, |_| Ok(()))
+    }
+
+    /// Keeps the file `1`, whose second of three blocks is a hole. Returns where it is now.
+    fn stopped() -> (tempfile::TempDir, PathBuf) {
+        let home = tempfile::tempdir().unwrap();
+        fs::write(home.path().join("1"), [0; 3 * PAGE_SIZE]).unwrap();
+        let (pool, mut map) = (claim(home.path()), BlockMap::full(3));
+        map.clear(1);
+        let set = pool.next_set().unwrap();
+        let entry = set.add(home.path(), "1", 3, &map).unwrap();
+        let path = home.path().join(KEPT).join(name(&entry));
+        set.publish(&Record {
+            files: vec![entry],
+            ..Record::default()
+        })
+        .unwrap();
+        (home, path)
+    }
+
+    #[test]
+    fn a_record_is_used_once_and_a_file_gets_the_size_that_the_tier_has() {
+        let (home, _) = stopped();
+        let pool = claim(home.path());
+        assert_eq!((pool.bytes(), claim(home.path()).bytes()), (offset(2), 0));
+        let entry = pool.take("1").unwrap();
+        pool.prepare(&entry, 4).unwrap_err();
+        let (file, map) = pool.prepare(&entry, 2).unwrap();
+        assert_eq!(
+            (file.metadata().unwrap().len(), map.has(0), map.has(1)),
+            (offset(2), true, false)
+        );
+        assert_eq!((pool.take("1"), pool.bytes()), (None, 0));
+    }
+
+    #[test]
+    fn a_file_that_was_linked_copied_or_changed_is_refused() {
+        fn overwrite(path: &Path, at: u64, later_s: u64) -> io::Result<()> {
+            let file = File::options().write(true).open(path)?;
+            let modified = file.metadata()?.modified()?;
+            file.write_all_at(&[u8::MAX], at)?;
+            file.set_modified(modified + std::time::Duration::from_secs(later_s))
+        }
+        let changes: [fn(&Path, &Path) -> io::Result<()>; 6] = [
+            |file, _| fs::remove_file(file),
+            |file, other| fs::hard_link(file, other),
+            |file, other| fs::rename(file, other).and_then(|()| std::os::unix::fs::symlink(other, file)),
+            |file, other| fs::copy(file, other).and_then(|_| fs::rename(other, file)),
+            |file, _| overwrite(file, 0, 1),
+            |file, _| overwrite(file, offset(3), 0),
+        ];
+        for (number, change) in changes.into_iter().enumerate() {
+            let (home, file) = stopped();
+            change(&file, &home.path().join("other")).unwrap();
+            let pool = claim(home.path());
+            assert!(
+                pool.prepare(&pool.take("1").unwrap(), 3).is_err(),
+                "change {number}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_linked_directory_and_that_of_another_user_are_discarded() {
+        let ((home, file), other) = (stopped(), tempfile::tempdir().unwrap());
+        std::os::unix::fs::symlink(home.path().join(KEPT), other.path().join(KEPT)).unwrap();
+        assert!(claim(other.path()).refusal.is_some() && file.exists());
+        assert!(
+            Pool::claim(home.path(), Some((4711, 4711)), |_| Ok(()))
+                .refusal
+                .is_some()
+        );
+        assert!(!file.exists() && !home.path().join(CLAIMED).exists());
+    }
+}

@@ -1,0 +1,129 @@
+//! When files may be kept and adopted. Pure. Each function lists all its objections, so that the simulation can ignore one.
+
+use lakebed_types::ForkNumber;
+
+use super::record::{Entry, Point, Record, Stamp, StopId};
+
+/// A reason to fetch pages instead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Objection {
+    #[error("keeping files is turned off")]
+    Off,
+    #[error("this compute is a replica")]
+    Replica,
+    #[error("scratch files are encrypted")]
+    Encrypted,
+    #[error("the stop was not clean")]
+    Unclean,
+    #[error("they belong to another timeline")]
+    Timeline,
+    #[error("the branch was recovered after a disaster")]
+    Epoch,
+    #[error("the branch has changed since the stop")]
+    Lsn,
+    #[error("the branch's WAL does not end with their stop")]
+    History,
+    #[error("the host has rebooted")]
+    Boot,
+    #[error("the file system was mounted again")]
+    Mount,
+    #[error("it is not a main fork")]
+    Fork,
+    #[error("its relation is unlogged")]
+    Unlogged,
+    #[error("it may be a sequence")]
+    Sequence,
+    #[error("it was changed or replaced after the stop")]
+    Changed,
+    #[error("it is shorter than its relation")]
+    Short,
+}
+
+fn raised<const N: usize>(rules: [(bool, Objection); N]) -> impl Iterator<Item = Objection> {
+    rules
+        .into_iter()
+        .filter_map(|(applies, objection)| applies.then_some(objection))
+}
+
+/// How a compute is configured.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Role {
+    pub is_enabled: bool,
+    /// Its files can lack changes that it has replayed.
+    pub is_replica: bool,
+    /// No page may be in plaintext, and the key ends with the compute.
+    pub encrypts_scratch: bool,
+}
+
+impl Role {
+    pub(super) fn objections(self) -> impl Iterator<Item = Objection> {
+        raised([
+            (self.is_replica, Objection::Replica),
+            (self.encrypts_scratch, Objection::Encrypted),
+            (!self.is_enabled, Objection::Off),
+        ])
+    }
+}
+
+pub(super) struct Ending {
+    pub role: Role,
+    /// The postmaster has outlived its children, and a quorum has its shutdown checkpoint and the records after it.
+    pub is_clean: bool,
+}
+
+pub(super) fn against_keeping(ending: &Ending) -> impl Iterator<Item = Objection> {
+    ending
+        .role
+        .objections()
+        .chain(raised([(!ending.is_clean, Objection::Unclean)]))
+}
+
+/// WAL determines only logged main forks. The stop itself logs a newer page of each sequence.
+pub(crate) fn against_keeping_file(
+    fork: ForkNumber,
+    is_unlogged: bool,
+    blocks: u32,
+) -> impl Iterator<Item = Objection> {
+    raised([
+        (fork != ForkNumber::Main, Objection::Fork),
+        (is_unlogged, Objection::Unlogged),
+        (blocks <= 1, Objection::Sequence),
+    ])
+}
+
+/// A compute that has won its term.
+pub(super) struct Start<'a> {
+    pub role: Role,
+    pub point: Point,
+    /// The last bytes before its LSN.
+    pub wal: &'a [u8],
+}
+
+pub(super) fn against_adopting(record: &Record, start: &Start<'_>) -> impl Iterator<Item = Objection> {
+    let (then, now) = (&record.point, &start.point);
+    // Safekeepers whose disks were rolled back can reach the same LSN again, in the same epoch and term.
+    let has_stop = start
+        .wal
+        .windows(size_of::<StopId>())
+        .any(|bytes| bytes == record.stop_id);
+    start.role.objections().chain(raised([
+        (then.timeline != now.timeline, Objection::Timeline),
+        (then.epoch != now.epoch, Objection::Epoch),
+        (then.lsn != now.lsn, Objection::Lsn),
+        (!has_stop, Objection::History),
+        (then.boot_id != now.boot_id, Objection::Boot),
+        (then.mount_id != now.mount_id, Objection::Mount),
+    ]))
+}
+
+/// The file may be longer than `blocks_in_tier`, because Postgres extends relations without WAL.
+pub(super) fn against_adopting_file(
+    entry: &Entry,
+    found: Stamp,
+    blocks_in_tier: u32,
+) -> impl Iterator<Item = Objection> {
+    raised([
+        (entry.stamp != found, Objection::Changed),
+        (entry.blocks < blocks_in_tier, Objection::Short),
+    ])
+}
