@@ -4,10 +4,11 @@
 //! but the kernel does not assign it to another socket, even while the child restarts.
 
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use lakebed_proto::v1::EndpointInfo;
 use tokio::net::TcpSocket;
 
 /// Time allowed for a process that is shutting down to release its port.
@@ -27,25 +28,38 @@ pub(crate) fn usual_port(name: &str, id: u64) -> u16 {
     FIRST + (mixed % u64::from(u16::MAX - FIRST)) as u16
 }
 
+/// An endpoint keeps its ID and name when its branch is renamed. That of a restore's backup may have the same ID.
+fn record(log: &Path, endpoint: &EndpointInfo) -> PathBuf {
+    log.with_file_name(format!("compute-{:016x}-{}.port", endpoint.id, endpoint.name))
+}
+
+/// The port, and the log that keeps the record from expiring.
+fn read(record: &Path) -> Option<(u16, PathBuf)> {
+    let text = std::fs::read_to_string(record).ok()?;
+    let (port, log) = text.strip_suffix('\n')?.split_once(' ')?;
+    Some((port.parse().ok()?, record.with_file_name(log)))
+}
+
 /// Records a port that the user chose, beside the compute's log and for as long.
-pub(crate) fn remember(log: &Path, endpoint: u64, port: u16) {
-    if let Err(error) = std::fs::write(log.with_extension("port"), format!("{endpoint} {port}\n")) {
+pub(crate) fn remember(log: &Path, endpoint: &EndpointInfo, port: u16) {
+    let text = format!("{port} {}\n", log.file_name().unwrap_or_default().display());
+    if let Err(error) = std::fs::write(record(log, endpoint), text) {
         eprintln!("warning: cannot record port {port} for later starts: {error}");
     }
 }
 
-/// A new endpoint of the same name has none.
-pub(crate) fn recall(log: &Path, endpoint: u64) -> Option<u16> {
-    let text = std::fs::read_to_string(log.with_extension("port")).ok()?;
-    text.strip_prefix(&format!("{endpoint} "))?
-        .strip_suffix('\n')?
-        .parse()
-        .ok()
+/// A new endpoint of the same name has none. After a rename, this ties the record to the new log.
+pub(crate) fn recall(log: &Path, endpoint: &EndpointInfo) -> Option<u16> {
+    let (port, last_log) = read(&record(log, endpoint))?;
+    if last_log != log {
+        remember(log, endpoint, port);
+    }
+    Some(port)
 }
 
 /// Whether [`remember`] wrote this file, and its log still exists.
 pub(crate) fn is_remembered(path: &Path) -> bool {
-    path.extension() == Some("port".as_ref()) && path.with_extension("log").exists()
+    path.extension() == Some("port".as_ref()) && read(path).is_some_and(|(_, log)| log.exists())
 }
 
 /// A port that is reserved until this is dropped.
