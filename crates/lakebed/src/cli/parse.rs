@@ -87,6 +87,27 @@ fn enter_context(path: &[&str], typed: &ClientArgs) -> anyhow::Result<Option<Cli
     context.enter(&name).map(Some)
 }
 
+/// As released, `lakebed logs` reads a log that `lakebed up` has, even if another cluster is the default.
+fn prefers_local_log(matches: &ArgMatches) -> bool {
+    let source = matches.get_one::<String>("source").map(String::as_str);
+    let Some(directory) = crate::up::logs::default_directory_with(source) else {
+        return false;
+    };
+    let environment = Environment::read();
+    if environment.connect.is_some()
+        || !matches!(
+            choose(&ClientArgs::default(), &environment, Contexts::load),
+            Ok(None)
+        )
+    {
+        eprintln!(
+            "reading the local tier in {}; select another with --context or --connect",
+            directory.display()
+        );
+    }
+    true
+}
+
 /// Makes a context's options the defaults of every command, in place of the environment.
 fn with_defaults(command: clap::Command, client: &'static ClientArgs) -> clap::Command {
     command
@@ -137,7 +158,11 @@ fn try_parse(
         .try_fold(&root, |command, name| command.find_subcommand(name));
     let mut entered = None;
     let is_offline = path == ["scrub"] && !given.has("delete_unknown");
+    let is_local = path == ["logs"]
+        && !["connect", "context", "dir"].iter().any(|id| given.has(id))
+        && prefers_local_log(leaf);
     if !is_offline
+        && !is_local
         && definition.is_some_and(|command| command.get_arguments().any(|arg| arg.get_id() == "context"))
     {
         let mut typed = ClientArgs::from_arg_matches(leaf)?;
@@ -149,7 +174,7 @@ fn try_parse(
     if let Some(client) = entered {
         // clap's defaults are static.
         matches = with_defaults(command(), Box::leak(Box::new(client))).try_get_matches_from(arguments)?;
-    } else if given.has("dir") {
+    } else if given.has("dir") || is_local {
         matches = without_connect_variable(command()).try_get_matches_from(arguments)?;
     }
     let mut cli = Cli::from_arg_matches(&matches)?;

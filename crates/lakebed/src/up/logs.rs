@@ -161,6 +161,16 @@ fn print(
     Ok(())
 }
 
+/// The default directory of `lakebed up`, if it has a log of `source`.
+pub fn default_directory_with(source: Option<&str>) -> Option<PathBuf> {
+    let directory = layout::directory(None).ok()?;
+    layout::read(&directory).ok()?;
+    let logs = list(&directory).ok()?;
+    source
+        .is_none_or(|wanted| logs.iter().any(|log| log.is_of(wanted)))
+        .then_some(directory)
+}
+
 /// Prints each log's last lines, and with `--follow` all later ones.
 pub async fn run(args: LogsArgs, as_json: bool) -> anyhow::Result<()> {
     let local = layout::directory(args.client.dir.as_deref())
@@ -172,10 +182,13 @@ pub async fn run(args: LogsArgs, as_json: bool) -> anyhow::Result<()> {
     let is_service = logs
         .filter(|log| !log.is_compute)
         .any(|log| source.is_none_or(|wanted| log.is_of(wanted)));
-    // Only `lakebed up` has logs of services, so a cluster that is merely the default does not apply to them.
-    let is_cluster = args.client.connect.is_some()
-        && (!is_service || args.given.has("connect") || args.given.has("context"));
-    if is_cluster || args.since.is_some() {
+    if let (Some(cluster), Ok(_)) = (&args.client.connect, &local)
+        && !args.given.has("connect")
+        && !args.given.has("context")
+    {
+        eprintln!("reading {cluster}, because the local tier has no log of that name");
+    }
+    if args.client.connect.is_some() || args.since.is_some() {
         let source = source.ok_or_else(|| {
             invalid("name a branch or an endpoint; the services of a cluster log to their standard error")
         })?;

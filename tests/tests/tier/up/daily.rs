@@ -18,6 +18,7 @@ impl Local {
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(build_dir().join("lakebed"));
         command.args(line.split_whitespace()).arg("--dir").arg(&self.0);
+        command.envs(lakebed_tests::cold_starts());
         command
     }
 
@@ -128,7 +129,9 @@ fn main_is_an_endpoint_with_one_string_and_keeps_its_released_port() {
     assert_eq!(local.run("logs main --tail=1000").matches("row 7").count(), 1);
 
     local.run("branch create chosen");
-    let chosen = local.run("compute start chosen --port=25432");
+    local.run("compute start chosen --port=25432");
+    local.run("compute stop chosen");
+    local.run("branch rename chosen renamed");
     assert_eq!(local.json("down")["was_running"], true);
     assert!(TcpStream::connect("127.0.0.1:55432").is_err());
     assert_eq!(local.json("stop")["was_running"], false);
@@ -140,11 +143,22 @@ fn main_is_an_endpoint_with_one_string_and_keeps_its_released_port() {
     assert!(local.run("logs main --tail=1000").contains("row 7"));
     assert!(!local.run("logs up --tail=1000").contains("past exited"));
     assert!(local.run("logs up").ends_with("| stopping\n"));
+    for variable in ["LAKEBED_CONNECT", "LAKEBED_CONTEXT"] {
+        let mut logs = Command::new(build_dir().join("lakebed"));
+        logs.args(["logs", "main", "--tail=1000"])
+            .env("LAKEBED_DIR", &local.0);
+        let output = logs.env(variable, "unused").output().unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains("row 7"),
+            "{output:?}"
+        );
+        assert!(output.stderr.starts_with(b"reading the local tier"));
+    }
     assert!(refused(&mut local.command("logs nope")).contains("safekeeper-1"));
 
     let started: Value = serde_json::from_str(&run(&mut local.up("--json"))).unwrap();
     assert_eq!(started["connection"], released);
-    assert_eq!(local.run("compute start chosen"), chosen);
+    assert!(local.run("compute start renamed").contains(":25432/"));
     let mut psql = program("psql");
     psql.current_dir("/").env("PGOPTIONS", "-c work_mem=7MB");
     assert_eq!(run(psql.args(["-XAtc", "show work_mem", released])).trim(), "7MB");
