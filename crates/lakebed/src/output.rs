@@ -81,7 +81,7 @@ pub fn report(error: &anyhow::Error) {
 }
 
 /// The class of the outermost cause that has one. Without any, the command has itself refused the state that it found.
-fn code_of(error: &anyhow::Error) -> Code {
+pub fn code_of(error: &anyhow::Error) -> Code {
     let code = error.chain().find_map(|cause| {
         if let Some(BootstrapError::Controller(status)) = cause.downcast_ref() {
             Some(status.code())

@@ -26,14 +26,9 @@ pub async fn branch(target: BranchTarget, as_json: bool) -> anyhow::Result<()> {
         ));
     }
     let mut entry = super::branch_tree::entry_of(&target.client, &info).await?;
-    // A compute's token may not list branches, and a snapshot is not listed.
-    let listed = super::branch_tree::list(&target.client, &info.tenant_name, false).await;
-    let mut listed = super::branch_tree::for_people(listed.unwrap_or_default()).into_iter();
-    let listed = listed
-        .find(|row| row.timeline == info.timeline)
-        .unwrap_or_else(|| info.clone());
+    let logical_bytes = unless_denied(logical_bytes(&target.client, &info).await)?;
     for shown in entry.branch.iter_mut().chain([&mut info]) {
-        shown.logical_bytes = listed.logical_bytes;
+        shown.logical_bytes = logical_bytes;
     }
     let row = branch::json_of(&info);
     let events = super::branch_tree::events_of(&target.client, &info).await?;
@@ -55,18 +50,12 @@ pub async fn branch(target: BranchTarget, as_json: bool) -> anyhow::Result<()> {
         format!("{} ({mode}, {state})", found.name)
     };
     let connection = endpoint::connection_of(&mut controller, &info, &target.client).await;
+    let parent = unless_denied(parent(&target.client, &info, &entry).await)?;
     let cell = |column| branch::cell(&row, column);
     print(&[
         ("branch", format!("{}/{}", info.tenant_name, info.name)),
         ("state", cell("state")),
-        (
-            "parent",
-            if entry.backup_of.is_empty() {
-                listed.parent_name
-            } else {
-                String::new()
-            },
-        ),
+        ("parent", parent),
         ("resets to", entry.source),
         ("backup of", entry.backup_of),
         ("size", cell("logical_bytes")),
@@ -89,6 +78,50 @@ pub async fn branch(target: BranchTarget, as_json: bool) -> anyhow::Result<()> {
         println!("  and {} earlier ones; see --json", events.len() - MAX_EVENTS);
     }
     Ok(())
+}
+
+/// A compute's token may show its branch, but not list branches.
+fn unless_denied<T: Default>(result: anyhow::Result<T>) -> anyhow::Result<T> {
+    match result {
+        Err(error) if output::code_of(&error) == tonic::Code::PermissionDenied => Ok(T::default()),
+        result => result,
+    }
+}
+
+/// Only lists have sizes, so this requests a page of one branch.
+async fn logical_bytes(client: &ClientArgs, info: &v1::BranchInfo) -> anyhow::Result<Option<u64>> {
+    let request = v1::ListBranchesRequest {
+        tenant: info.tenant_name.clone(),
+        page_size: 1,
+        // The list is sorted by name and ID, and continues after its token.
+        page_token: format!("{},{}", info.name, lakebed_types::TimelineId([0; 16])),
+        deleted: false,
+    };
+    let page = controller(client).await?.1.list_branches(request).await;
+    let mut listed = page.map_err(told)?.into_inner().branches.into_iter();
+    Ok(listed
+        .find(|row| row.timeline == info.timeline)
+        .and_then(|row| row.logical_bytes))
+}
+
+/// The parent that `branch list` shows.
+async fn parent(
+    client: &ClientArgs,
+    info: &v1::BranchInfo,
+    entry: &v1::BranchTreeEntry,
+) -> anyhow::Result<String> {
+    if !entry.backup_of.is_empty() {
+        return Ok(String::new());
+    }
+    if !entry.source.is_empty() || info.parent_name.is_empty() {
+        return Ok(entry.source.clone());
+    }
+    // The physical parent may be a snapshot or the branch's own backup.
+    let listed = super::branch_tree::list(client, &info.tenant_name, false).await?;
+    let mut rows = super::branch_tree::for_people(listed).into_iter();
+    // A snapshot is not listed.
+    let row = rows.find(|row| row.timeline == info.timeline);
+    Ok(row.map_or_else(|| info.parent_name.clone(), |row| row.parent_name))
 }
 
 /// Prints a tenant.
