@@ -52,6 +52,8 @@ async function queries(page, main) {
   await run(page, `select '=1+1' as "@a", -1 as n union all select ' -2', null`, "2 rows");
   assert.equal(await downloaded("Download CSV"), `"'@a","n"\n"'=1+1","-1"\n"' -2",\n`);
   assert.equal(await downloaded("Download for COPY"), `"@a","n"\n"=1+1","-1"\n" -2",\n`);
+  await run(page, "select (-1)::money as m", "1 row");
+  assert.equal(await downloaded("Download CSV"), `"m"\n"-$1.00"\n`);
   await run(page, "table orders", "First 1,000 of 1,500 rows");
   assert.ok(await button(page, "Download CSV").isDisabled());
   await run(page, "select '😀',\n  nope", "42703");

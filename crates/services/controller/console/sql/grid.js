@@ -11,8 +11,8 @@ import { csv, inert } from "./text.js";
 
 export const PAGE_ROWS = 100;
 const PREVIEW_LENGTH = 200;
-/** int8, int2, int4, float4, float8 and numeric. */
-const NUMERIC_TYPES = [20, 21, 23, 700, 701, 1700];
+/** int8, int2, int4, float4, float8, money and numeric. */
+const NUMERIC_TYPES = [20, 21, 23, 700, 701, 790, 1700];
 
 /**
  * One page of `result`.
