@@ -14,6 +14,7 @@
 //! | URL, in Delta | `s3://bucket/a%20b/data/city=Z%25C3%25BCrich/1.parquet` | percent-encoded |
 #![forbid(unsafe_code)]
 
+pub mod batch_budget;
 mod catalog;
 mod confined;
 mod credentials;

@@ -1,5 +1,6 @@
 //! Checks Parquet pages before the `parquet` crate decodes them. It trusts their counts, and some of its codecs have no limit.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,10 +18,13 @@ use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData};
 use parquet::file::serialized_reader::SerializedPageReader;
 use parquet::schema::types::ColumnDescPtr;
 
+use crate::batch_budget::{Copies, MAX_ROW_BYTES};
 use crate::parquet_limits::{PageHeader, page_header, varint};
 
 /// The lowest limit of a page's size.
 const PAGE_BYTES: u64 = 256 << 20;
+/// Of a decoded row group. The largest row counts twice: in a dictionary, and as its copy.
+const GROUP_BYTES: u64 = 2 * MAX_ROW_BYTES;
 /// Neither gzip nor LZ4 expands its input by more.
 const MAX_EXPANSION: u64 = 1032;
 const DELTA_LENGTH_BYTE_ARRAY: u64 = 6;
@@ -33,6 +37,7 @@ pub struct PageLimits {
     /// In the order of the file.
     chunks: Arc<[Chunk]>,
     max_bytes: u64,
+    group_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -71,7 +76,22 @@ impl PageLimits {
         Ok(PageLimits {
             chunks: chunks.into(),
             max_bytes: max_bytes.max(PAGE_BYTES),
+            group_bytes: GROUP_BYTES,
         })
+    }
+
+    /// Lets a row group of a [`GuardedReader`] decode to `bytes` more than 2 GiB.
+    #[must_use]
+    pub fn with_extra_group_bytes(mut self, bytes: u64) -> PageLimits {
+        self.group_bytes = GROUP_BYTES.saturating_add(bytes);
+        self
+    }
+
+    fn chunk_at(&self, offset: u64) -> Option<&Chunk> {
+        let index = self.chunks.partition_point(|chunk| chunk.range.end <= offset);
+        self.chunks
+            .get(index)
+            .filter(|chunk| chunk.range.contains(&offset))
     }
 
     /// Checks the page at `offset`, where `input` starts, and returns its length. `fetch` reads that many bytes from there.
@@ -86,13 +106,8 @@ impl PageLimits {
     ) -> anyhow::Result<u64> {
         let header = page_header(input, self.max_bytes)?;
         let length = header.length + header.stored_bytes;
-        let index = self.chunks.partition_point(|chunk| chunk.range.end <= offset);
         // An empty row group may have a dictionary.
-        let Some(chunk) = self
-            .chunks
-            .get(index)
-            .filter(|chunk| chunk.range.contains(&offset))
-        else {
+        let Some(chunk) = self.chunk_at(offset) else {
             return Ok(length);
         };
         ensure!(offset + length <= chunk.range.end, TRUNCATED);
@@ -124,18 +139,34 @@ impl PageLimits {
         Ok(length)
     }
 
-    /// Checks and returns `parts`, which are whole pages from `ranges`.
+    /// Checks and returns `parts`, which are whole pages from `ranges` of one row group.
     pub(crate) async fn check_all(
         self,
         ranges: Vec<Range<u64>>,
         parts: Vec<Bytes>,
     ) -> anyhow::Result<Vec<Bytes>> {
         let check = move || {
+            let (mut columns, mut left) = (BTreeMap::<u64, Copies>::new(), self.group_bytes);
             for (range, part) in ranges.iter().zip(&parts) {
                 let mut done = 0;
                 while done < part.len() {
                     let offset = range.start + done as u64;
-                    done += self.check(offset, &part[done..], |_| Ok(part.slice(done..)))? as usize;
+                    let rest = part.slice(done..);
+                    let length = self.check(offset, &rest[..], |_| Ok(rest.clone()))? as usize;
+                    done += length;
+                    if let Some(chunk) = self.chunk_at(offset)
+                        && let Some(page) = chunk.decompress(rest.slice(..length.min(rest.len())))?
+                    {
+                        let copies = columns.entry(chunk.range.start).or_default();
+                        let bytes = copies.count(&page, &chunk.column, left)?;
+                        ensure!(
+                            bytes <= left,
+                            "a row group needs more than {} GiB of memory at column {}",
+                            self.group_bytes >> 30,
+                            chunk.column.path()
+                        );
+                        left -= bytes;
+                    }
                 }
             }
             Ok(parts)
@@ -169,12 +200,16 @@ impl Chunk {
         Ok(())
     }
 
-    fn check_lengths(&self, header: &PageHeader, page: Bytes) -> anyhow::Result<()> {
+    fn decompress(&self, page: Bytes) -> ParquetResult<Option<Page>> {
         let alone = ColumnChunkMetaData::builder(self.column.clone())
             .set_compression(self.codec)
             .set_total_compressed_size(i64::try_from(page.len())?)
             .build()?;
-        let Some(page) = SerializedPageReader::new(Arc::new(page), &alone, 0, None)?.get_next_page()? else {
+        SerializedPageReader::new(Arc::new(page), &alone, 0, None)?.get_next_page()
+    }
+
+    fn check_lengths(&self, header: &PageHeader, page: Bytes) -> anyhow::Result<()> {
+        let Some(page) = self.decompress(page)? else {
             return Ok(());
         };
         let mut rest = &page.buffer()[..];

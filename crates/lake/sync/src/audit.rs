@@ -4,11 +4,13 @@
 
 use std::time::Duration;
 
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::error::{describe, is_permanent};
 use crate::scan::{Purpose, Scan, difference};
-use crate::source::Head;
+use crate::source::{Head, Revision};
 
 /// Before an audit is repeated that has a finding or could not finish.
 const PAUSE: Duration = Duration::from_secs(60);
@@ -17,26 +19,40 @@ const PAUSE: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct Audit {
     task: JoinSet<anyhow::Result<()>>,
-    /// Of the last audit that started.
+    /// Of the last audit that was requested.
     timeline: Option<String>,
+    /// When the next one may start, and what the table holds. While it waits, it keeps none of the source's metadata.
+    next: Option<(Instant, Revision)>,
     pub finding: Option<String>,
 }
 
 impl Audit {
-    /// Checks the `version` that the table holds, unless an earlier one has passed. Refreshes check the rows that they add.
-    pub fn start(&mut self, timeline: &str, head: Option<Head>, version: Option<i64>, memory_bytes: u64) {
-        let is_repeat = self.timeline.as_deref() == Some(timeline);
-        if is_repeat && (self.finding.is_none() || !self.task.is_empty()) {
-            return;
+    /// Requests an audit, unless an earlier one has passed. Refreshes check the rows that they add.
+    pub fn request(&mut self, timeline: &str, held: Revision) {
+        if self.timeline.as_deref() != Some(timeline) {
+            (self.timeline, self.task) = (Some(timeline.to_owned()), JoinSet::new());
+            self.next = Some((Instant::now(), held));
+        } else if let Some((_, revision)) = &mut self.next {
+            *revision = held;
+        } else if self.finding.is_some() && self.task.is_empty() {
+            self.next = Some((Instant::now() + PAUSE, held));
         }
-        (self.timeline, self.task) = (Some(timeline.to_owned()), JoinSet::new());
+    }
+
+    pub fn is_due(&self) -> bool {
+        self.next.as_ref().is_some_and(|(at, _)| *at <= Instant::now())
+    }
+
+    /// Starts the audit that is due.
+    pub fn start(&mut self, permit: OwnedSemaphorePermit, head: Option<Head>, memory_bytes: u64) {
+        let Some((_, held)) = self.next.take() else { return };
+        let head =
+            head.filter(|head| head.revision.table == held.table && head.revision.columns == held.columns);
         self.task.spawn(async move {
-            if is_repeat {
-                tokio::time::sleep(PAUSE).await;
-            }
+            let _permit = permit;
             let head =
                 head.ok_or_else(|| anyhow::anyhow!("the source is unavailable or has other columns"))?;
-            let parts = difference(&head.files(version).await?, &[]);
+            let parts = difference(&head.files(held.version).await?, &[]);
             let fields = head
                 .fields
                 .iter()

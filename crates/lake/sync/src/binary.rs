@@ -14,12 +14,23 @@ const EPOCH_DAYS: i64 = 10_957;
 /// 4714-11-24 BC, since 1970.
 const FIRST_DAY: i64 = -2_440_588;
 const LAST_DAY: i64 = 2_145_042_905;
-const MAX_VALUE_BYTES: usize = (1 << 30) - 5;
+/// Postgres accepts no larger value or row. The buffer also has the small rows before the current one.
+const MAX_BUFFER_BYTES: usize = 1 << 30;
 
 /// What a column has that Postgres cannot hold.
 pub(crate) type Invalid = &'static str;
 pub(crate) const MISMATCH: Invalid = "a value of another type";
+pub(crate) const TOO_LARGE: Invalid = "a value that brings its row to 1 GiB or more";
 const OUT_OF_RANGE: Invalid = "a value outside the range of its Postgres type";
+
+/// Checks that `bytes` more fit. A dictionary's value takes memory once in a batch, but here each time that it occurs.
+#[inline]
+pub(crate) fn check_room(out: &[u8], bytes: usize) -> Result<(), Invalid> {
+    match out.len() + bytes < MAX_BUFFER_BYTES {
+        true => Ok(()),
+        false => Err(TOO_LARGE),
+    }
+}
 
 /// Appends a value with its length.
 #[inline]
@@ -62,7 +73,7 @@ fn single(out: &mut Vec<u8>, ty: &Type, column: &Column<'_>, row: usize) -> Resu
         (Type::Date | Type::Time | Type::Timestamp { .. }, Value::Int(_)) => return Err(OUT_OF_RANGE),
         (Type::Months, Value::Int(months)) => interval(out, narrow(months)?, 0),
         (Type::Duration, Value::Int(micros)) => interval(out, 0, micros),
-        (_, Value::Bytes(bytes)) if bytes.len() > MAX_VALUE_BYTES => return Err("a value of 1 GiB or more"),
+        (_, Value::Bytes(bytes)) if check_room(out, bytes.len()).is_err() => return Err(TOO_LARGE),
         (Type::Text, Value::Bytes(bytes)) => put(out, text(bytes)?.as_bytes()),
         (Type::Bytes, Value::Bytes(bytes)) => put(out, bytes),
         (Type::Uuid, Value::Bytes(bytes)) if bytes.len() == 16 => put(out, bytes),
@@ -73,7 +84,7 @@ fn single(out: &mut Vec<u8>, ty: &Type, column: &Column<'_>, row: usize) -> Resu
         })?,
         _ => return Err(MISMATCH),
     }
-    Ok(())
+    check_room(out, 0)
 }
 
 #[inline]
@@ -87,9 +98,6 @@ fn sized(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> Result<(), Inval
     let start = out.len();
     write(out)?;
     let length = out.len() - start;
-    if length > MAX_VALUE_BYTES {
-        return Err("a value of 1 GiB or more");
-    }
     out[start - 4..start].copy_from_slice(&(length as u32).to_be_bytes());
     Ok(())
 }

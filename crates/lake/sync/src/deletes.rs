@@ -8,6 +8,7 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::{Buf, BufMut};
 use delta_kernel::actions::deletion_vector::DeletionVectorDescriptor;
 use lakebed_lake_store::Store;
+use lakebed_lake_store::batch_budget::MAX_ROW_BYTES;
 use roaring::RoaringTreemap;
 use tokio::runtime::Handle;
 
@@ -168,7 +169,7 @@ impl DeleteReader {
                 |_| !keys.is_empty(),
                 |batch| {
                     for (row, position) in batch.positions.enumerate() {
-                        write_key(&mut key, fields, &batch.columns, row);
+                        write_key(&mut key, fields, &batch.columns, row)?;
                         if keys.contains(&key) {
                             deleted.insert(position);
                         }
@@ -186,7 +187,7 @@ impl DeleteReader {
                 |batch| {
                     for (row, _) in batch.positions.enumerate() {
                         let mut key = Vec::new();
-                        write_key(&mut key, fields, &batch.columns, row);
+                        write_key(&mut key, fields, &batch.columns, row)?;
                         bytes += KEY_BYTES + key.capacity() as u64;
                         keys.insert(key);
                         if bytes > limit {
@@ -212,7 +213,7 @@ fn check_vector(file: &DataFile, bytes: u64) -> anyhow::Result<()> {
 }
 
 /// Equal values give equal bytes, and null equals null.
-fn write_key(key: &mut Vec<u8>, fields: &[Field], columns: &[Column<'_>], row: usize) {
+fn write_key(key: &mut Vec<u8>, fields: &[Field], columns: &[Column<'_>], row: usize) -> anyhow::Result<()> {
     key.clear();
     for (field, column) in fields.iter().zip(columns) {
         let value = column.get(row);
@@ -228,11 +229,16 @@ fn write_key(key: &mut Vec<u8>, fields: &[Field], columns: &[Column<'_>], row: u
             Value::Float(value) => key.put_f64(if value.is_nan() { f64::NAN } else { value }),
             Value::Decimal(digits, _) => key.put_i128(digits),
             Value::Bytes(bytes) => {
+                ensure!(
+                    (key.len() + bytes.len()) as u64 <= MAX_ROW_BYTES,
+                    "the key of an equality delete is larger than 1 GiB"
+                );
                 key.put_u32(bytes.len() as u32);
                 key.extend_from_slice(bytes);
             }
         }
     }
+    Ok(())
 }
 
 /// A length, the magic number, a portable 64-bit Roaring bitmap, and the CRC-32 of the middle two.

@@ -1,9 +1,11 @@
 //! Structs, maps and inner lists as JSON. A member looks as `to_jsonb` would show a column of its type.
 
+use std::io;
+
 use chrono::{DateTime, Datelike, NaiveDateTime, NaiveTime, Timelike};
 use uuid::Uuid;
 
-use crate::binary::{Invalid, MISMATCH, text};
+use crate::binary::{Invalid, MISMATCH, TOO_LARGE, check_room, text};
 use crate::schema::Type;
 use crate::value::{Column, DAY_MICROS, Value, Values, span};
 
@@ -51,13 +53,28 @@ fn separated(
             out.push(b',');
         }
         write(out, item)?;
+        check_room(out, 0)?;
     }
     out.push(close);
     Ok(())
 }
 
 fn string(out: &mut Vec<u8>, text: &str) -> Result<(), Invalid> {
-    serde_json::to_writer(out, text).map_err(|_| MISMATCH)
+    serde_json::to_writer(Limited(out), text).map_err(|_| TOO_LARGE)
+}
+
+/// Escapes can make a string six times as long.
+struct Limited<'a>(&'a mut Vec<u8>);
+
+impl io::Write for Limited<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        check_room(self.0, bytes.len()).map_err(io::Error::other)?;
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 fn primitive(out: &mut Vec<u8>, ty: &Type, value: Value<&[u8]>) -> Result<(), Invalid> {
@@ -90,11 +107,12 @@ fn primitive(out: &mut Vec<u8>, ty: &Type, value: Value<&[u8]>) -> Result<(), In
             format!("\"{}\"", Uuid::from_slice(bytes).map_err(|_| MISMATCH)?)
         }
         (_, Value::Bytes(bytes)) => {
+            check_room(out, 2 * bytes.len())?;
             let nibbles = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-            let hex: String = nibbles
-                .filter_map(|nibble| char::from_digit(nibble.into(), 16))
-                .collect();
-            format!("\"\\\\x{hex}\"")
+            out.extend_from_slice(br#""\\x"#);
+            out.extend(nibbles.map(|nibble| b"0123456789abcdef"[usize::from(nibble)]));
+            out.push(b'"');
+            return Ok(());
         }
         (_, Value::Nested | Value::Nanoseconds(_)) => return Err(MISMATCH),
     };

@@ -9,7 +9,6 @@
 
 mod audit;
 mod avro;
-mod batch_budget;
 mod binary;
 pub mod columns;
 mod delete_index;
@@ -27,9 +26,11 @@ mod registry;
 mod run;
 mod scan;
 mod schema;
+mod slots;
 mod source;
 mod target;
 mod value;
 
 pub use registry::State;
 pub use run::{remove, run, run_sharing, run_with};
+pub use slots::Slots;

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use anyhow::{Context as _, ensure};
 use arrow_schema::{DataType, FieldRef, Schema, TimeUnit};
 use bytes::{Buf, Bytes};
+use lakebed_lake_store::batch_budget::{Group, MAX_ROW_BYTES, value_bytes};
 use lakebed_lake_store::{PageLimits, Store};
 use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader};
 use parquet::arrow::{ProjectionMask, parquet_to_arrow_field_levels};
@@ -19,7 +20,6 @@ use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
 use parquet::file::reader::{ChunkReader, Length};
 use tokio::runtime::Handle;
 
-use crate::batch_budget::{Group, MAX_ROW_BYTES, value_bytes};
 use crate::error::Permanent;
 use crate::fidelity::Fidelity;
 use crate::schema::Field;

@@ -8,14 +8,14 @@ use std::time::Duration;
 use anyhow::{anyhow, ensure};
 use lakebed_lake_job::{Compute, Job, Session};
 use lakebed_lake_spec::{Options, State, SyncMode, SyncSpec, TableStatus};
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 
 use crate::audit::Audit;
 use crate::error::{describe, has_code, is_permanent};
 use crate::refresh::{self, Refreshed};
-use crate::source::{Revision, Source};
+use crate::slots::Slots;
+use crate::source::{Head, Revision, Source};
 use crate::{registry, schema};
 
 /// How often the compute's state is read.
@@ -39,19 +39,14 @@ pub async fn run(job: Job, spec: SyncSpec) -> anyhow::Result<()> {
 /// # Errors
 /// The specification or an option is invalid.
 pub async fn run_with(job: Job, spec: SyncSpec, options: Options) -> anyhow::Result<()> {
-    run_sharing(job, spec, options, &Semaphore::new(1)).await
+    run_sharing(job, spec, options, &Slots::new(1)).await
 }
 
-/// As [`run_with`]. It holds one of `slots` while it works in Postgres.
+/// As [`run_with`]. It takes turns with the other users of `slots`.
 ///
 /// # Errors
 /// As [`run_with`].
-pub async fn run_sharing(
-    job: Job,
-    spec: SyncSpec,
-    options: Options,
-    slots: &Semaphore,
-) -> anyhow::Result<()> {
+pub async fn run_sharing(job: Job, spec: SyncSpec, options: Options, slots: &Slots) -> anyhow::Result<()> {
     schema::check_name("schema", &spec.table.schema)?;
     schema::check_name("table", &spec.table.name)?;
     ensure!(
@@ -72,6 +67,7 @@ pub async fn run_sharing(
         served: job.status.borrow().refreshed,
         held: None,
         is_missing: false,
+        is_slow: false,
         failure: None,
         failures: 0,
         behind_since: None,
@@ -93,6 +89,12 @@ pub async fn run_sharing(
                     poll_interval
                 };
             seen = Some(now);
+        }
+        if follower.audit.is_due()
+            && let Some(permit) = slots.try_audit()
+        {
+            let head = follower.poll().await.ok();
+            follower.audit.start(permit, head, job.memory_bytes);
         }
         if follower.audit.poll() {
             job.status.send_modify(|status| {
@@ -160,7 +162,7 @@ struct Failure {
 struct Follower<'a> {
     job: &'a Job,
     spec: &'a SyncSpec,
-    slots: &'a Semaphore,
+    slots: &'a Slots,
     source: Source<'a>,
     /// The last request for which a refresh succeeded.
     served: u64,
@@ -168,6 +170,8 @@ struct Follower<'a> {
     held: Option<(String, Revision)>,
     /// Whether the table is known not to exist.
     is_missing: bool,
+    /// Whether the last poll of the source was slow.
+    is_slow: bool,
     /// Of the last visit to Postgres.
     failure: Option<Failure>,
     /// Consecutive steps that did not succeed.
@@ -179,6 +183,12 @@ struct Follower<'a> {
 }
 
 impl Follower<'_> {
+    async fn poll(&mut self) -> anyhow::Result<Head> {
+        self.slots
+            .poll(&mut self.is_slow, Box::pin(self.source.head()))
+            .await
+    }
+
     async fn step(&mut self, requests: u64, compute: &Compute) {
         let is_requested = requests > self.served;
         let is_continuous = self.spec.mode == SyncMode::Continuous;
@@ -200,7 +210,7 @@ impl Follower<'_> {
                 return;
             }
         }
-        let revision = match self.source.head().await {
+        let revision = match self.poll().await {
             Ok(head) => head.revision,
             Err(error) => {
                 self.failures = self.failures.saturating_add(1);
@@ -262,7 +272,7 @@ impl Follower<'_> {
             self.report_state(State::Copying, None);
         }
         let _slot = tokio::select! {
-            slot = self.slots.acquire() => slot?,
+            slot = self.slots.work().acquire() => slot?,
             never = report_lag(job, self.behind_since) => match never {},
         };
         let session = Session::open(job.postgres.as_ref(), &spec.database).await?;
@@ -305,12 +315,9 @@ impl Follower<'_> {
             vacuum,
         } = refreshed;
         self.notices = notices;
-        let may_have_dates = head
-            .as_ref()
-            .is_none_or(|head| head.fields.iter().any(|field| field.ty.has_dates()));
+        let may_have_dates = head.is_none_or(|head| head.fields.iter().any(|field| field.ty.has_dates()));
         if entry.state.is_lenient() && may_have_dates {
-            self.audit
-                .start(&session.timeline, head, entry.version, job.memory_bytes);
+            self.audit.request(&session.timeline, entry.revision());
         } else {
             self.audit = Audit::default();
         }

@@ -155,10 +155,14 @@ impl Scan {
                 out,
                 Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 8),
             ));
-            sender
-                .blocking_send(Chunk { bytes, rows })
-                .ok()
-                .context("the copy has ended")
+            // In parts, or the queue could hold several huge rows.
+            bytes.chunks(2 * CHUNK_BYTES).try_for_each(|part| {
+                let bytes = bytes.slice_ref(part);
+                sender
+                    .blocking_send(Chunk { bytes, rows })
+                    .ok()
+                    .context("the copy has ended")
+            })
         };
         for Part { file, except } in &self.parts {
             ensure!(!sender.is_closed(), "the copy has ended");

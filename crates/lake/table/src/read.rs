@@ -75,6 +75,8 @@ impl Scan {
             .map(|chunk| chunk.uncompressed_size().max(chunk.compressed_size()))
             .max();
         let file = PageLimits::new(&footer, largest.unwrap_or(0).unsigned_abs())?
+            // We write row groups of an eighth of the memory, in which a list of booleans takes 32 times less than here.
+            .with_extra_group_bytes(place.options().memory_bytes.saturating_mul(4))
             .guard(place.store.parquet(path, bytes));
         let mut builder = ParquetRecordBatchStreamBuilder::new_with_metadata(file, metadata)
             .with_projection(ProjectionMask::roots(schema, roots))

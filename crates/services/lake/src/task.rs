@@ -253,7 +253,7 @@ impl Assigned {
         };
         let _slot = match spec {
             Spec::Sync(_) => None,
-            _ => Some(self.shared.slots.acquire().await?),
+            _ => Some(self.shared.slots.work().acquire().await?),
         };
         let work = match (spec, is_deleting) {
             (Spec::Export(spec), false) => lakebed_lake_export::run_with(job, spec, options, erasure).boxed(),

@@ -10,13 +10,14 @@ use lakebed_control_client::controller::Client;
 use lakebed_control_client::controllers::Controllers;
 use lakebed_daemon::NodeSettings;
 use lakebed_daemon::lake::LakeConfig;
+use lakebed_lake_sync::Slots;
 use lakebed_proto::{metadata, v1};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tonic::{Code, Status};
 
 use crate::scratch::Home;
@@ -38,8 +39,7 @@ pub struct Shared {
     /// The number of heartbeats that were answered and followed.
     pub heartbeats: watch::Sender<u64>,
     pub failures: Counter,
-    /// Each stands for `job_memory_bytes`.
-    pub slots: Semaphore,
+    pub slots: Slots,
 }
 
 #[derive(Default)]
@@ -88,7 +88,7 @@ impl Worker {
             runtime,
             shared: Arc::new(Shared {
                 home: Home::take(&config.data_dir)?,
-                slots: Semaphore::new(config.max_jobs.get() as usize),
+                slots: Slots::new(config.max_jobs.get() as usize),
                 config,
                 controllers: Controllers::new(controllers.clone()),
                 heartbeats: watch::Sender::new(0),

@@ -86,6 +86,30 @@ def shared_prefixes() -> bytes:
     return out.getvalue().to_pybytes()
 
 
+def copies(count: int = 1_000_000) -> pa.Array:
+    """One list that repeats a dictionary's string of 64 KiB."""
+    return pa.ListArray.from_arrays([0, count], pa.DictionaryArray.from_arrays(pa.repeat(0, count), ["x" * 2**16]))
+
+
+def file_of(columns: dict[str, object], **layout: object) -> bytes:
+    out = pa.BufferOutputStream()
+    pq.write_table(pa.table(columns), out, store_schema=False, write_statistics=False, **layout)
+    return out.getvalue().to_pybytes()
+
+
+def array(element: object) -> dict[str, object]:
+    return {"type": "array", "elementType": element, "containsNull": True}
+
+
+def checkpoint(location: str, features: pa.Array, rows: int = 1, **layout: object) -> None:
+    """A Delta table whose checkpoint has this list in each row."""
+    delta(location, "long", parquet())
+    version = pa.array([3], pa.int32())
+    protocol = pa.StructArray.from_arrays([version, version, features], ["minReaderVersion", "minWriterVersion", "readerFeatures"])
+    file = file_of({"protocol": pa.chunked_array([protocol] * rows)}, **layout)
+    Path(location, f"_delta_log/{0:020}.checkpoint.parquet").write_bytes(file)
+
+
 def java(file: bytes) -> bytes:
     return file.replace(b"parquet-cpp-arrow", b"parquet-mr       ")
 

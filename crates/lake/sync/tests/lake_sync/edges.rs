@@ -218,6 +218,23 @@ t.table.transaction().upgrade_table_version(2).commit_transaction(); use_version
         "",
         "some rows need more than 1 GiB",
     ],
+    [
+        "delta(p, array('string'), file_of({'id': [1], 'v': copies()}))",
+        "",
+        "brings its row to 1 GiB",
+    ],
+    [
+        "delta(p, array('string'), file_of({'id': [1], 'v': copies(20)}))",
+        "",
+        r#"xxx"]}]"#,
+    ],
+    ["checkpoint(p, copies())", "", "a row group needs more than 2 GiB"],
+    [
+        "checkpoint(p, pa.array([['x' * 2**20]]), 2100, use_dictionary=False, data_page_size=2**24,
+    column_encoding={'protocol.readerFeatures.list.element': 'DELTA_BYTE_ARRAY'})",
+        "",
+        "a row group needs more than 2 GiB",
+    ],
     ["delta(p, 'long', nested(100_000))", "", "more than 64 levels"],
     [
         "delta(p, 'long', first_page(2**31 - 1, 1))",

@@ -1,9 +1,15 @@
 //! When a job wakes Postgres.
 
+use std::cell::Cell;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use futures::future::join_all;
 use lakebed_lake_spec::{State, SyncMode};
+use lakebed_lake_sync::Slots;
 use lakebed_laketest::TestJob;
 use lakebed_pgtest::wait_until;
-use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
 
 use crate::lab::{Lab, Running};
 
@@ -122,7 +128,8 @@ Path(t.location, 'metadata/new').replace(Path(t.location, 'metadata/version-hint
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_holds_a_slot_only_while_it_refreshes() {
-    static SLOTS: Semaphore = Semaphore::const_new(0);
+    static SLOTS: LazyLock<Slots> = LazyLock::new(|| Slots::new(1));
+    let taken = SLOTS.work().acquire().await;
     let mut lab = Lab::new(None);
     let spec = lab.table("Delta", "live", "people(range(10))", SyncMode::Continuous);
     let test = TestJob::new(lab.stock.clone());
@@ -134,8 +141,33 @@ async fn a_job_holds_a_slot_only_while_it_refreshes() {
     ));
     test.until("its lag", |status| status.lag_ms >= Some(1000)).await;
     assert_eq!(lab.sql("select to_regclass('live') is null"), "t");
-    SLOTS.add_permits(1);
+    drop(taken);
     test.until("its rows", |status| status.tables[0].rows == Some(10))
         .await;
-    wait_until("the slot's return", || SLOTS.available_permits() == 1);
+    wait_until("the slot's return", || SLOTS.work().available_permits() == 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn polls_take_turns_and_hanging_sources_delay_the_others_only_once() {
+    let (slots, active, most) = (Slots::new(4), Cell::new(0), Cell::new(0));
+    let poll = async |is_slow: &mut bool, seconds| {
+        let start = Instant::now();
+        let read = async {
+            active.set(active.get() + 1);
+            most.set(most.get().max(active.get()));
+            sleep(Duration::from_secs(seconds)).await;
+            active.set(active.get() - 1);
+        };
+        slots.poll(is_slow, read).await;
+        start.elapsed().as_secs()
+    };
+    let (mut hanging, mut healthy) = ([false; 20], false);
+    for (count, limit) in [(5, 6), (20, 300), (20, 1)] {
+        let others = join_all(hanging[..count].iter_mut().map(|is_slow| poll(is_slow, 60)));
+        let (_, seconds) = tokio::join!(others, poll(&mut healthy, 1));
+        assert!(seconds <= limit, "{seconds} s behind {count} sources");
+    }
+    assert_eq!(most.get(), 6);
+    poll(&mut hanging[0], 1).await;
+    assert!(!hanging[0]);
 }
