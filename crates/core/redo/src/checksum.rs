@@ -65,16 +65,16 @@ pub fn of_page(page: &PageBytes, block: u32) -> u16 {
     const _: () = assert!(PAGE_SIZE.is_multiple_of(ROW_BYTES));
     let (rows, _) = page.as_chunks::<ROW_BYTES>();
     let mut sums = BASE;
-    for (number, row) in rows.iter().enumerate() {
-        let (words, _) = row.as_chunks::<4>();
-        for (column, (sum, word)) in sums.iter_mut().zip(words).enumerate() {
-            let mut word = u32::from_le_bytes(*word);
-            if (number, column) == (0, FIELD.start / 4) {
-                word &= 0xFFFF_0000;
-            }
-            *sum = round(*sum, word);
+    let mut add = |row: &[u8; ROW_BYTES]| {
+        for (sum, word) in sums.iter_mut().zip(row.as_chunks::<4>().0) {
+            *sum = round(*sum, u32::from_le_bytes(*word));
         }
-    }
+    };
+    // A test for the field inside the loop would make it three times as slow.
+    let mut first = rows[0];
+    first[FIELD].fill(0);
+    add(&first);
+    rows[1..].iter().for_each(add);
     let folded = sums.iter().fold(0, |all, sum| all ^ round(round(*sum, 0), 0));
     // At most 65535.
     ((folded ^ block) % 65_535 + 1) as u16
