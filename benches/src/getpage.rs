@@ -30,6 +30,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use lakebed_agent::tenant::{BRANCH, TENANT};
 use lakebed_control_client::controller::told;
+use lakebed_page_client::unpack::unpack;
 use lakebed_proto::convert;
 use lakebed_proto::stream::pages::{MAX_KEYS, PageStream};
 use lakebed_proto::v1::{self, PageStatus};
@@ -579,18 +580,19 @@ async fn ask_randomly(
             let known: Vec<&Known> = places.filter_map(|place| target.pages.get(place)).collect();
             let request = target.request(next, known.iter().map(|known| known.key));
             under_way.insert(next, (known, Instant::now()));
-            stream.ask(&request)?;
+            stream.request_packed(request)?;
             next += 1;
         }
         if under_way.is_empty() {
             return Ok((samples, wrong));
         }
-        let answer = stream.answer().await?.context(ENDED)?;
+        let answer = stream.packed_response().await?.context(ENDED)?;
         let asked = under_way.remove(&answer.request_id);
         let (known, asked) = asked.context("an answer to no question")?;
+        let pages = answer.pages.into_iter().zip(&known);
+        let pages: Vec<_> = pages.map(|(page, known)| unpack(&known.key, page)).collect();
         samples.push(asked.elapsed().as_secs_f64() * 1e6);
-        let right = answer.pages.iter().zip(&known);
-        let right = right.filter(|(page, known)| known.is(page));
+        let right = pages.iter().zip(&known).filter(|(page, known)| known.is(page));
         wrong += (known.len() - right.count()) as u64;
     }
 }

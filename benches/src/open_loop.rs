@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use lakebed_page_client::unpack::unpack;
 use lakebed_proto::stream::pages::PageStream;
 use lakebed_proto::v1;
 use rand::{Rng, SeedableRng};
@@ -128,10 +129,10 @@ async fn on_stream(
     loop {
         tokio::select! {
             Some(request) = due.recv() => {
-                stream.ask(&request)?;
+                stream.request_packed(request)?;
                 asked += 1;
             }
-            answer = stream.answer(), if answered < asked => {
+            answer = stream.packed_response(), if answered < asked => {
                 let answer = answer?.context(ENDED)?;
                 answered += 1;
                 let asked = under_way
@@ -139,8 +140,9 @@ async fn on_stream(
                     .unwrap_or_else(PoisonError::into_inner)
                     .remove(&answer.request_id);
                 let (known, due) = asked.context("an answer to no question")?;
+                let page = answer.pages.into_iter().next().map(|page| unpack(&known.key, page));
                 measured.latencies.push(due.elapsed().as_secs_f64() * 1e6);
-                let right = answer.pages.first().is_some_and(|page| known.is(page));
+                let right = page.is_some_and(|page| known.is(&page));
                 measured.wrong += u64::from(!right);
             }
             // Nothing is due any more, and all was answered.

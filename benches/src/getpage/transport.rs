@@ -1,4 +1,4 @@
-//! What streams of pages give on this machine if no page has to be built: the ceiling for `getpage`.
+//! What streams of pages give on this machine if no page has to be built: the ceiling for `getpage`, unless pages travel compressed.
 //!
 //! The server here answers each request with one page as often as there are keys, always the same one, out of the processor's
 //! caches. All the rest is as with a pageserver: the frames and their checksums, vectored writes, a thread for each processor that
@@ -14,6 +14,7 @@ use bytes::{Buf, Bytes};
 use futures::future::try_join_all;
 use lakebed_proto::frame::{Frame, Inbound};
 use lakebed_proto::outbound::Outbound;
+use lakebed_proto::stream::packed::PackedResponse;
 use lakebed_proto::stream::settle;
 use lakebed_proto::v1::{self, PageStatus};
 use lakebed_types::PAGE_SIZE;
@@ -91,11 +92,8 @@ async fn answer(socket: TcpStream, page: &Bytes) -> anyhow::Result<()> {
                 page: page.clone(),
                 message: String::new(),
             };
-            out.put(v1::GetPagesResponse {
-                request_id: request.request_id,
-                served_lsn: 0,
-                pages: vec![result; request.keys.len()],
-            })?;
+            let pages = vec![result.into(); request.keys.len()];
+            out.put_packed(PackedResponse::new(request.request_id, 0, pages))?;
         }
         while out.has_remaining() {
             socket.write_buf(&mut out).await?;

@@ -1,6 +1,7 @@
 //! Reads a branch from its pageserver shards, and follows them when they move or split.
 //!
-//! * [`pages`]: pages at an LSN, over one pipelined stream to each shard.
+//! * [`pages`]: pages at an LSN, over pipelined streams to each shard.
+//! * [`unpack`]: verifies and decodes a received page.
 //! * [`response_times`]: what those reads cost.
 //! * [`catalogue`]: relation sizes, auxiliary files and other metadata, from shard 0.
 //! * [`configuration`]: a branch's Postgres settings, read and changed without a compute.
@@ -18,3 +19,4 @@ pub mod key_watch;
 mod owner;
 pub mod pages;
 pub mod response_times;
+pub mod unpack;

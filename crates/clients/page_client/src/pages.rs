@@ -1,4 +1,6 @@
-//! Pages of the tier: one pipelined stream to each shard, opened again for ever.
+//! Pages of the tier, over pipelined streams that are reopened after any failure.
+//!
+//! Each shard has two streams, so that a page for which Postgres waits does not queue behind megabytes of read-ahead.
 //!
 //! A question is answered or waits: Postgres has no use for an error where it expects its disk. While a shard is away
 //! its questions stay here and are asked again on the next stream. When the tenant is split into more shards there are streams
@@ -13,6 +15,7 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lakebed_proto::stream::packed::{PackedPage, PackedResponse};
 use lakebed_proto::stream::pages::PageStream;
 use lakebed_proto::{convert, v1};
 use lakebed_types::shard::shard_of;
@@ -26,8 +29,11 @@ use lakebed_control_client::branch::{Branch, ShardAddress};
 use crate::delays::Delays;
 use crate::owner::unless_moved;
 use crate::response_times::ResponseTimes;
+use crate::unpack::unpack;
 
-/// Questions of one shard under way.
+/// A read of this many pages uses the streams for batches.
+const BATCH_PAGES: usize = 8;
+/// Requests in flight on one stream.
 const PENDING: usize = 1024;
 /// Pages in one question.
 const MAX_KEYS: usize = 256;
@@ -61,7 +67,7 @@ pub struct PageCounters {
 
 struct Ask {
     keys: Vec<PageKey>,
-    reply: oneshot::Sender<Vec<v1::PageResult>>,
+    reply: oneshot::Sender<Vec<PackedPage>>,
 }
 
 /// See the module header; cheap to clone.
@@ -87,7 +93,8 @@ impl ReadPosition {
 /// Streams to all shards.
 #[derive(Debug)]
 struct Routes {
-    asks: Vec<mpsc::Sender<Ask>>,
+    /// By shard: for small reads, and for batches.
+    asks: Vec<[mpsc::Sender<Ask>; 2]>,
     count: ShardCount,
 }
 
@@ -103,14 +110,12 @@ struct Streams {
 }
 
 impl Streams {
-    /// Begins a stream to each shard that there is now; they end with the routes.
+    /// Begins the streams to each shard that there is now; they end with the routes.
     fn begin(&mut self) -> Option<Arc<Routes>> {
         let shards = self.shards.borrow_and_update().clone();
         let count = shards.first()?.shard.count();
-        let mut asks = Vec::new();
-        for ShardAddress { shard, .. } in shards {
+        let begin = |shard, is_for_batches| {
             let (sender, receiver) = mpsc::channel(PENDING);
-            asks.push(sender);
             let stream = ShardStream {
                 delays: self.delays.clone(),
                 branch: self.branch.clone(),
@@ -123,8 +128,17 @@ impl Streams {
                 next: 1,
                 counters: self.counters.clone(),
             };
-            tokio::spawn(self.stop.clone().run_until_cancelled_owned(stream.run()));
-        }
+            tokio::spawn(
+                self.stop
+                    .clone()
+                    .run_until_cancelled_owned(stream.run(is_for_batches)),
+            );
+            sender
+        };
+        let asks = shards
+            .iter()
+            .map(|owner| [begin(owner.shard, false), begin(owner.shard, true)])
+            .collect();
         Some(Arc::new(Routes { asks, count }))
     }
 
@@ -157,7 +171,7 @@ impl Streams {
 }
 
 impl PageClient {
-    /// Starts a task for each shard; they end with `stop`. All pages are read as of `at` at first.
+    /// Starts a task for each stream; they end with `stop`. All pages are read as of `at` at first.
     pub fn start(
         branch: &Branch,
         at: Lsn,
@@ -245,7 +259,9 @@ impl PageClient {
                 awaited.store(*shard, Ordering::Relaxed);
                 for places in places.chunks(MAX_KEYS) {
                     let asked = places.iter().filter_map(|place| keys.get(*place).copied());
-                    let reply = routes.ask(*shard, asked.collect()).await?;
+                    let reply = routes
+                        .ask(*shard, keys.len() >= BATCH_PAGES, asked.collect())
+                        .await?;
                     replies.push((*shard, places, reply));
                 }
             }
@@ -254,7 +270,9 @@ impl PageClient {
             for (shard, places, reply) in replies {
                 awaited.store(shard, Ordering::Relaxed);
                 let results = reply.await.map_err(|_| PageError::Stopping)?;
-                for (place, result) in places.iter().zip(results) {
+                for (place, packed) in places.iter().zip(results) {
+                    let Some(key) = keys.get(*place) else { continue };
+                    let result = self.verified(shard, key, packed);
                     let left = result.status() == v1::PageStatus::Gone && self.at.now() > at;
                     if left || take(keys, &mut pages, *place, result, || self.delays.owner(shard))? {
                         wanted.push(*place);
@@ -272,17 +290,30 @@ impl PageClient {
         self.times.record(keys.len() as u64, began.elapsed());
         Ok(pages)
     }
+
+    /// Runs in the caller's task, which uses the page while it is in the processor's cache.
+    fn verified(&self, shard: u8, key: &PageKey, packed: PackedPage) -> v1::PageResult {
+        let sent = packed.result.status;
+        let result = unpack(key, packed);
+        if result.status != sent {
+            tracing::warn!(shard, %key, error = result.message, "rejected a page from a pageserver");
+            self.delays.failed(shard, result.message.clone());
+        }
+        result
+    }
 }
 
 impl Routes {
     async fn ask(
         &self,
         shard: u8,
+        is_batch: bool,
         keys: Vec<PageKey>,
-    ) -> Result<oneshot::Receiver<Vec<v1::PageResult>>, PageError> {
+    ) -> Result<oneshot::Receiver<Vec<PackedPage>>, PageError> {
         let (reply, receiver) = oneshot::channel();
         let asks = self.asks.get(usize::from(shard)).ok_or(PageError::Stopping)?;
-        asks.send(Ask { keys, reply })
+        asks[usize::from(is_batch)]
+            .send(Ask { keys, reply })
             .await
             .map_err(|_| PageError::Stopping)?;
         Ok(receiver)
@@ -329,7 +360,13 @@ struct ShardStream {
 }
 
 impl ShardStream {
-    async fn run(mut self) {
+    async fn run(mut self, connects_on_demand: bool) {
+        if connects_on_demand {
+            let Some(first) = self.asks.recv().await else {
+                return;
+            };
+            self.pending.insert(0, first);
+        }
         let mut complained = false;
         loop {
             let address = {
@@ -341,7 +378,8 @@ impl ShardStream {
                 return self.give_back().await;
             };
             match self.follow(&address).await {
-                Ok(true) => return,
+                // After a split, the pending requests belong to other shards.
+                Ok(true) => return self.give_back().await,
                 Ok(false) => complained = false,
                 Err(error) => {
                     self.delays.failed(self.shard.index(), format!("{error:#}"));
@@ -402,7 +440,7 @@ impl ShardStream {
         let mut stream = connected?;
         self.pending.retain(|_, ask| !ask.reply.is_closed());
         for (id, ask) in &self.pending {
-            stream.ask(&self.message(*id, &ask.keys))?;
+            stream.request_packed(self.message(*id, &ask.keys))?;
         }
         let mut worked = false;
         loop {
@@ -421,7 +459,7 @@ impl ShardStream {
                         self.take_up(&mut stream, ask)?;
                     }
                 }
-                answer = stream.answer() => match answer {
+                answer = stream.packed_response() => match answer {
                     Ok(Some(answer)) => {
                         worked = true;
                         self.answered(answer);
@@ -439,19 +477,20 @@ impl ShardStream {
         self.next += 1;
         let message = self.message(id, &ask.keys);
         self.pending.insert(id, ask);
-        Ok(stream.ask(&message)?)
+        Ok(stream.request_packed(message)?)
     }
 
-    fn answered(&mut self, answer: v1::GetPagesResponse) {
+    fn answered(&mut self, answer: PackedResponse) {
         let Some(ask) = self.pending.remove(&answer.request_id) else {
             return;
         };
         let wrong = |page: &v1::PageResult| page.status() == v1::PageStatus::WrongShard;
-        if answer.pages.iter().any(wrong) {
+        let results = || answer.pages.iter().map(|page| &page.result);
+        if results().any(wrong) {
             self.stale.notify_one();
         }
         let is_put_off = |page: &&v1::PageResult| wrong(page) || page.status() == v1::PageStatus::Retry;
-        if let Some(page) = answer.pages.iter().find(is_put_off) {
+        if let Some(page) = results().find(is_put_off) {
             self.delays.failed(
                 self.shard.index(),
                 format!("{:?}: {}", page.status(), page.message),
@@ -467,9 +506,12 @@ impl ShardStream {
     }
 }
 
-fn retry() -> v1::PageResult {
-    v1::PageResult {
+fn retry() -> PackedPage {
+    PackedPage::from(v1::PageResult {
         status: v1::PageStatus::Retry.into(),
         ..Default::default()
-    }
+    })
 }
+
+#[cfg(test)]
+mod tests;

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use lakebed_types::Lsn;
 
+use crate::format::ImageBlock;
 use crate::{SinceImage, Stored, Value, ValueKind, stored};
 
 /// Room is made for so many values at first: most chains have fewer, in two layers or three.
@@ -18,6 +19,8 @@ pub struct Chain {
     /// What the values lie in: a count of references each would cost more than reading them.
     memory: Vec<Bytes>,
     complete: bool,
+    allows_block: bool,
+    block: Option<ImageBlock>,
 }
 
 /// Where a value is.
@@ -41,7 +44,30 @@ impl Chain {
             newest_first: Vec::new(),
             memory: Vec::new(),
             complete: floor >= upto,
+            allows_block: false,
+            block: None,
         }
+    }
+
+    /// Lets a layer complete the chain with an undecoded block instead of values. The caller must then try [`Chain::take_block`] first.
+    pub fn allow_block(&mut self) {
+        self.allows_block = true;
+    }
+
+    /// The block that is the whole chain, if there is one.
+    pub fn take_block(&mut self) -> Option<ImageBlock> {
+        self.block.take()
+    }
+
+    /// Whether a block is allowed, and an image at this LSN would be the whole chain.
+    pub(crate) fn accepts_block(&self, image_lsn: impl FnOnce() -> Option<Lsn>) -> bool {
+        self.allows_block
+            && self.is_empty()
+            && image_lsn().is_some_and(|lsn| self.floor < lsn && lsn <= self.upto)
+    }
+
+    pub(crate) fn complete_with(&mut self, block: ImageBlock) {
+        (self.block, self.complete) = (Some(block), true);
     }
 
     /// The LSN that is read; lower once the chain goes on in a parent timeline.

@@ -18,7 +18,8 @@ use prost::Message;
 use prost::encoding::{self, WireType};
 use twox_hash::XxHash3_64;
 
-use crate::frame::{FrameError, HEADER_BYTES, Header};
+use crate::frame::{FrameError, HEADER_BYTES, Header, put_before_payload};
+use crate::stream::packed::PackedResponse;
 use crate::v1;
 
 /// Numbers of the fields of [`v1::GetPagesResponse`] and [`v1::PageResult`].
@@ -68,6 +69,26 @@ impl Outbound {
         Ok(())
     }
 
+    /// As [`Outbound::put`].
+    ///
+    /// # Errors
+    /// It is too long, and nothing has changed.
+    pub fn put_packed(&mut self, response: PackedResponse) -> Result<(), FrameError> {
+        let payload_bytes = response.pages.iter().map(|page| page.result.page.len()).sum();
+        put_before_payload(&response.table(), payload_bytes, &mut self.between)?;
+        let pages = response.pages.into_iter().map(|page| page.result.page);
+        pages
+            .filter(|page| !page.is_empty())
+            .for_each(|page| self.attach(page));
+        Ok(())
+    }
+
+    fn attach(&mut self, page: Bytes) {
+        self.page_bytes += page.len();
+        self.pages.push_back((self.between.len() - self.placed, page));
+        self.placed = self.between.len();
+    }
+
     fn put_page(&mut self, result: v1::PageResult, sum: &mut Sum) {
         let between = &mut self.between;
         encoding::encode_key(field::PAGES, WireType::LengthDelimited, between);
@@ -80,12 +101,10 @@ impl Outbound {
             encoding::encode_varint(result.page.len() as u64, between);
             sum.add_between(between);
             sum.hasher.write(&result.page);
-            self.page_bytes += result.page.len();
-            self.pages.push_back((between.len() - self.placed, result.page));
-            self.placed = between.len();
+            self.attach(result.page);
         }
         if !result.message.is_empty() {
-            encoding::string::encode(field::MESSAGE, &result.message, between);
+            encoding::string::encode(field::MESSAGE, &result.message, &mut self.between);
         }
     }
 

@@ -3,9 +3,12 @@
 //! | bytes | content |
 //! |---|---|
 //! | 0..3 | length of the body, little-endian |
-//! | 3 | kind: 1 a message, 2 the end of the stream and why ([`StreamEnd`]) |
+//! | 3 | kind: 1 a message, 2 the end of the stream and why ([`StreamEnd`]), 3 a message with a payload |
 //! | 4..8 | checksum, little-endian: lower half of the XXH3 (64 bits) of bytes 0..4 and of the XXH3 of the body |
 //! | 8.. | the body, in protobuf |
+//!
+//! The body of kind 3 is the message's length (u32, little-endian), the message and the payload. The checksum leaves the payload out, so
+//! the message must carry checksums for it. Only a peer that has requested this kind gets it.
 //!
 //! Both sides trust nothing: a length beyond [`MAX_BODY_BYTES`] is refused before room is made for it, and after a frame
 //! that is not valid nothing more is read.
@@ -34,6 +37,7 @@ const MAX_DETAILS_BYTES: usize = 3 << 10;
 
 const MESSAGE: u8 = 1;
 const END: u8 = 2;
+const WITH_PAYLOAD: u8 = 3;
 
 /// The last frame of a stream: a gRPC status. `proto/safekeeper.proto` declares the same message.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
@@ -103,6 +107,27 @@ impl From<FrameError> for Status {
 /// It is too long, and `out` is as it was.
 pub fn put(message: &impl Message, out: &mut BytesMut) -> Result<(), FrameError> {
     put_kind(MESSAGE, message, out)
+}
+
+/// Appends a frame up to its payload, which the caller sends next.
+///
+/// # Errors
+/// It is too long, and `out` is unchanged.
+pub fn put_before_payload(
+    message: &impl Message,
+    payload_bytes: usize,
+    out: &mut BytesMut,
+) -> Result<(), FrameError> {
+    let length = message.encoded_len();
+    let header = Header::new(
+        WITH_PAYLOAD,
+        payload_bytes.saturating_add(size_of::<u32>() + length),
+    )?;
+    let message = message.encode_to_vec();
+    out.put_slice(&header.finish(XxHash3_64::oneshot(&message)));
+    out.put_u32_le(length as u32);
+    out.put_slice(&message);
+    Ok(())
 }
 
 /// Puts the end of the stream behind what is in `out`.
@@ -244,25 +269,10 @@ impl Inbound {
         reason = "it needs the type, and bytes come between two calls"
     )]
     pub fn next<M: Message + Default>(&mut self) -> Result<Option<Frame<M>>, FrameError> {
-        let Some(header) = self.bytes.first_chunk::<HEADER_BYTES>() else {
+        let Some((header, body)) = self.take()? else {
             return Ok(None);
         };
-        let (header, [a, b, c, d, ..]) = (*header, *header);
-        let (length, kind) = split([a, b, c, d]);
-        if length > self.most {
-            return Err(FrameError::TooLong {
-                bytes: length,
-                most: self.most,
-            });
-        }
-        if self.bytes.len() < HEADER_BYTES + length {
-            return Ok(None);
-        }
-        self.bytes.advance(HEADER_BYTES);
-        let body: Bytes = self.bytes.split_to(length).freeze();
-        if Header([a, b, c, d]).finish(XxHash3_64::oneshot(&body)) != header {
-            return Err(FrameError::Checksum(length));
-        }
+        let kind = check(header, &body)?;
         match kind {
             MESSAGE => Ok(Some(Frame::Message(M::decode(body)?))),
             END => {
@@ -276,6 +286,57 @@ impl Inbound {
             }
             other => Err(FrameError::Kind(other)),
         }
+    }
+
+    /// The next message and its **unchecked** payload, if the next frame is of that kind and complete.
+    ///
+    /// # Errors
+    /// It is not valid.
+    pub fn next_with_payload<M: Message + Default>(&mut self) -> Result<Option<(M, Bytes)>, FrameError> {
+        if self
+            .bytes
+            .first_chunk()
+            .is_none_or(|head| split(*head).1 != WITH_PAYLOAD)
+        {
+            return Ok(None);
+        }
+        let Some((header, mut body)) = self.take()? else {
+            return Ok(None);
+        };
+        let corrupt = FrameError::Checksum(body.len());
+        let length = body.try_get_u32_le().ok().map(|length| length as usize);
+        let length = length.filter(|length| *length <= body.len()).ok_or(corrupt)?;
+        let message = body.split_to(length);
+        check(header, &message)?;
+        Ok(Some((M::decode(message)?, body)))
+    }
+
+    fn take(&mut self) -> Result<Option<([u8; HEADER_BYTES], Bytes)>, FrameError> {
+        let Some(header @ [a, b, c, d, ..]) = self.bytes.first_chunk::<HEADER_BYTES>().copied() else {
+            return Ok(None);
+        };
+        let (length, _) = split([a, b, c, d]);
+        if length > self.most {
+            return Err(FrameError::TooLong {
+                bytes: length,
+                most: self.most,
+            });
+        }
+        if self.bytes.len() < HEADER_BYTES + length {
+            return Ok(None);
+        }
+        self.bytes.advance(HEADER_BYTES);
+        Ok(Some((header, self.bytes.split_to(length).freeze())))
+    }
+}
+
+/// Verifies a frame's checksum, and returns its kind.
+fn check(header: [u8; HEADER_BYTES], covered: &[u8]) -> Result<u8, FrameError> {
+    let [a, b, c, d, ..] = header;
+    let (length, kind) = split([a, b, c, d]);
+    match Header([a, b, c, d]).finish(XxHash3_64::oneshot(covered)) == header {
+        true => Ok(kind),
+        false => Err(FrameError::Checksum(length)),
     }
 }
 

@@ -66,6 +66,15 @@ impl Socket {
         &self.peer
     }
 
+    /// Lets an accepted TLS connection encrypt this much for one system call, instead of 64 KiB.
+    pub fn set_write_limit(&mut self, bytes: usize) {
+        if let Stream::Tls(tls) = &mut self.stream
+            && let TlsStream::Server(tls) = &mut **tls
+        {
+            tls.get_mut().1.set_buffer_limit(Some(bytes));
+        }
+    }
+
     pub(crate) fn tcp(&self) -> &TcpStream {
         let tcp = match &self.stream {
             Stream::Plain(tcp) => tcp,

@@ -258,21 +258,32 @@ impl Sum {
     }
 
     /// Of a block with this header, in its place.
-    fn of(self, header: &[u8; CHECKSUM_AT], stored: &[u8], (layer, offset): (LayerId, u64)) -> u32 {
+    fn of(self, header: &[u8; CHECKSUM_AT], stored: &[u8], place: (LayerId, u64)) -> u32 {
+        self.with_xxh3(header, stored, place).0
+    }
+
+    /// The same, and the XXH3 of `stored` if the checksum is derived from it.
+    fn with_xxh3(
+        self,
+        header: &[u8; CHECKSUM_AT],
+        stored: &[u8],
+        (layer, offset): (LayerId, u64),
+    ) -> (u32, Option<u64>) {
         match self {
             Sum::Crc32c => {
                 let crc = crc32c::crc32c_append(crc32c::crc32c(header), stored);
                 let crc = crc32c::crc32c_append(crc, &offset.to_le_bytes());
-                crc32c::crc32c_append(crc, &layer.encode())
+                (crc32c::crc32c_append(crc, &layer.encode()), None)
             }
             Sum::Xxh3 => {
                 let mut all = [0; CHECKSUM_AT + 32];
                 all[..CHECKSUM_AT].copy_from_slice(header);
                 let (numbers, id) = all[CHECKSUM_AT..].split_at_mut(16);
                 numbers[..8].copy_from_slice(&offset.to_le_bytes());
-                numbers[8..].copy_from_slice(&XxHash3_64::oneshot(stored).to_le_bytes());
+                let xxh3 = XxHash3_64::oneshot(stored);
+                numbers[8..].copy_from_slice(&xxh3.to_le_bytes());
                 id.copy_from_slice(&layer.encode());
-                XxHash3_64::oneshot(&all) as u32
+                (XxHash3_64::oneshot(&all) as u32, Some(xxh3))
             }
         }
     }
@@ -315,16 +326,16 @@ impl Deref for Decoded<'_> {
 
 impl Decoded<'_> {
     /// A part of it that stays.
-    pub(super) fn part(&self, part: Range<usize>) -> Bytes {
+    pub(super) fn part(&self, part: Range<usize>, keep: impl Fn(&[u8]) -> Bytes) -> Bytes {
         match self {
-            Decoded::AsStored(bytes) => Bytes::copy_from_slice(&bytes[part]),
+            Decoded::AsStored(bytes) => keep(&bytes[part]),
             Decoded::Unpacked(bytes) => bytes.slice(part),
         }
     }
 
     /// All of it.
     pub(super) fn into_bytes(self) -> Bytes {
-        self.part(0..self.len())
+        self.part(0..self.len(), Bytes::copy_from_slice)
     }
 }
 
@@ -334,12 +345,33 @@ pub(super) fn decode(
     place: (LayerId, u64),
     block: &[u8],
 ) -> Result<Decoded<'_>, &'static str> {
+    check(kind, place, block)?.decode()
+}
+
+/// A block whose checksum and header are valid.
+pub(super) struct Checked<'a> {
+    kind: BlockKind,
+    pub codec: Codec,
+    /// What follows the header.
+    pub stored: &'a [u8],
+    /// Of `stored`. Version 2 has none.
+    pub xxh3: Option<u64>,
+    pub decoded_bytes: usize,
+}
+
+/// Checks the block without decoding it.
+pub(super) fn check(
+    kind: BlockKind,
+    place: (LayerId, u64),
+    block: &[u8],
+) -> Result<Checked<'_>, &'static str> {
     let (header, rest) = block
         .split_first_chunk::<CHECKSUM_AT>()
         .ok_or("it is truncated")?;
     let (checksum, block) = rest.split_first_chunk().ok_or("it is truncated")?;
     let sum = Sum::from_number(header[2]).ok_or("its kind of checksum is unknown")?;
-    if sum.of(header, block, place) != u32::from_le_bytes(*checksum) {
+    let (computed, xxh3) = sum.with_xxh3(header, block, place);
+    if computed != u32::from_le_bytes(*checksum) {
         return Err("its checksum is wrong");
     }
     if header[0] != kind as u8 {
@@ -356,20 +388,28 @@ pub(super) fn decode(
     if stored != block.len() || decoded > MAX_DECODED_BYTES {
         return Err("its lengths are invalid");
     }
-    let unpacked = match header[1] {
-        0 => None,
-        1 => Some(decompress_lz4(block, decoded, kind == BlockKind::Data)),
-        2 => Some(decompress_zstd(block, decoded).map(Bytes::from)),
-        _ => return Err("its codec is unknown"),
-    };
-    let bytes = match unpacked {
-        None => Decoded::AsStored(block),
-        Some(Ok(unpacked)) => Decoded::Unpacked(unpacked),
-        Some(Err(_)) => return Err("it does not decompress"),
-    };
-    if bytes.len() == decoded {
-        Ok(bytes)
-    } else {
-        Err("it decodes to another length")
+    let codec = [Codec::Plain, Codec::Lz4, Codec::Zstd].get(usize::from(header[1]));
+    Ok(Checked {
+        kind,
+        codec: *codec.ok_or("its codec is unknown")?,
+        stored: block,
+        xxh3,
+        decoded_bytes: decoded,
+    })
+}
+
+impl<'a> Checked<'a> {
+    pub(super) fn decode(&self) -> Result<Decoded<'a>, &'static str> {
+        let (stored, length) = (self.stored, self.decoded_bytes);
+        let decoded = match self.codec {
+            Codec::Plain => Ok(Decoded::AsStored(stored)),
+            Codec::Lz4 => decompress_lz4(stored, length, self.kind == BlockKind::Data).map(Decoded::Unpacked),
+            Codec::Zstd => decompress_zstd(stored, length).map(|bytes| Decoded::Unpacked(bytes.into())),
+        };
+        match decoded {
+            Ok(bytes) if bytes.len() == length => Ok(bytes),
+            Ok(_) => Err("it decodes to another length"),
+            Err(_) => Err("it does not decompress"),
+        }
     }
 }

@@ -5,13 +5,17 @@ use std::io;
 use bytes::Bytes;
 use lakebed_types::{Lsn, PageKey};
 
-use super::block::{self, BlockKind, BlockPlace, Decoded, HEADER_BYTES as BLOCK_HEADER_BYTES};
+use super::block::{
+    self, BlockKind, BlockPlace, Checked, Codec, Decoded, HEADER_BYTES as BLOCK_HEADER_BYTES,
+};
 use super::damage::{Damage, ReadError};
 use super::filter::{self, Filter};
 use super::footer::{FOOTER_BYTES, Footer, HEADER_BYTES, check_header};
+use super::image_block::{ImageBlock, lone_image};
 use super::index::Entries;
 use super::index_cache::IndexCache;
 use super::piece::{self, Piece, Pieces};
+use super::scan::Scan;
 use super::sought::Sought;
 use crate::{Chain, LayerDesc, LayerId, PageRange};
 
@@ -177,6 +181,21 @@ impl<R: ReadAt> LayerReader<R> {
         cache: &IndexCache,
         count: &mut ReadCount,
     ) -> Result<(), ReadError> {
+        self.read_in_scan((&mut Scan::default(), &[]), page, chain, cache, count)
+    }
+
+    /// As [`LayerReader::read`], if the pages `ahead` will be read next with the same `scan`. That saves work if they ascend.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn read_in_scan(
+        &self,
+        (scan, ahead): (&mut Scan, &[PageKey]),
+        page: &Sought,
+        chain: &mut Chain,
+        cache: &IndexCache,
+        count: &mut ReadCount,
+    ) -> Result<(), ReadError> {
         if chain.is_complete() {
             return Ok(());
         }
@@ -196,23 +215,22 @@ impl<R: ReadAt> LayerReader<R> {
                 let older = at
                     .checked_sub(1)
                     .is_none_or(|before| entries.is_of(before, &page.bytes));
-                Some((at, entries.place_of(at, &page.bytes), older))
+                let piece = entries.place_of(at, &page.bytes);
+                Some((
+                    at,
+                    piece.map(|place| (place, scan.plan(entries, at, ahead, asked.1))),
+                    older,
+                ))
             })? {
-                let Some(place) = piece else {
+                let Some((place, range)) = piece else {
                     return Ok(());
                 };
                 count.found += u32::from(!std::mem::replace(&mut found, true));
                 count.data_blocks += 1;
-                // Of a block that is in memory only the page's own values are copied.
-                let (piece, values) = self.block(BlockKind::Data, place, Some(asked), count, |block| {
-                    let piece = piece::Place::find(&block, &page.bytes)?;
-                    let values = block.part(piece.values());
-                    Ok((piece, values))
-                })?;
-                let offered = chain.offer_stored(values);
-                offered
-                    .and_then(|count| piece.had(count))
-                    .map_err(|what| self.damage(BlockKind::Data, place, asked, what))?;
+                if let Some(range) = range {
+                    scan.read(&self.source, range);
+                }
+                self.offer_piece(place, (scan, !ahead.is_empty()), page, chain, count)?;
                 if chain.is_complete() || !older {
                     return Ok(());
                 }
@@ -221,6 +239,47 @@ impl<R: ReadAt> LayerReader<R> {
             leaf -= 1;
         }
         Ok(())
+    }
+
+    /// Offers `chain` the page's piece in the block at `place`.
+    fn offer_piece(
+        &self,
+        place: BlockPlace,
+        (scan, continues): (&mut Scan, bool),
+        page: &Sought,
+        chain: &mut Chain,
+        count: &mut ReadCount,
+    ) -> Result<(), ReadError> {
+        let asked = (page.key, chain.upto());
+        let damaged = |what| self.damage(BlockKind::Data, place, asked, what);
+        let found = if let Some((_, block)) = scan.shared.take_if(|(shared, _)| *shared == place) {
+            piece::Place::find(&block, &page.bytes)
+                .map(|piece| Found::InBlock(piece, block))
+                .map_err(damaged)?
+        } else if let Some(bytes) = scan.block(place) {
+            count.bytes += u64::from(place.length);
+            let block = block::check(BlockKind::Data, (self.desc().id, place.offset), &bytes);
+            block
+                .and_then(|block| Found::of(block, page, chain, continues, |part| bytes.slice_ref(part)))
+                .map_err(damaged)?
+        } else {
+            let find = |block: Checked<'_>| Found::of(block, page, chain, continues, Bytes::copy_from_slice);
+            self.block(BlockKind::Data, place, Some(asked), count, find)?
+        };
+        let (values, piece) = match found {
+            Found::Image(block) => {
+                chain.complete_with(block);
+                return Ok(());
+            }
+            Found::Values(piece, values) => (values, piece),
+            Found::InBlock(piece, block) => {
+                (scan.shared.insert((place, block)).1.slice(piece.values()), piece)
+            }
+        };
+        chain
+            .offer_stored(values)
+            .and_then(|count| piece.had(count))
+            .map_err(damaged)
     }
 
     /// Bytes of the blocks that have these pages; what other pages have of the first and last one counts too. Reads the index
@@ -313,7 +372,7 @@ impl<R: ReadAt> LayerReader<R> {
         place: BlockPlace,
         page: Option<(PageKey, Lsn)>,
         count: &mut ReadCount,
-        take: impl Fn(Decoded<'_>) -> Result<T, &'static str>,
+        take: impl Fn(Checked<'_>) -> Result<T, &'static str>,
     ) -> Result<T, ReadError> {
         let layer = self.desc().id;
         let damaged = |what| Damage {
@@ -327,7 +386,7 @@ impl<R: ReadAt> LayerReader<R> {
             return Err(damaged("it lies beyond the end of the file").into());
         }
         count.bytes += u64::from(place.length);
-        let look = |bytes: &[u8]| block::decode(kind, (layer, place.offset), bytes).and_then(&take);
+        let look = |bytes: &[u8]| block::check(kind, (layer, place.offset), bytes).and_then(&take);
         let taken = self.source.with_bytes(place.offset, place.length as usize, look);
         let taken = taken.map_err(|source| ReadError::of_source(layer, place.offset, source))?;
         Ok(taken.map_err(damaged)?)
@@ -391,9 +450,43 @@ impl<R: ReadAt> LayerReader<R> {
     }
 }
 
+/// What a data block has of a page.
+enum Found {
+    Image(ImageBlock),
+    /// Only the page's values.
+    Values(piece::Place, Bytes),
+    /// The whole decoded block, which the next pages of a scan may need.
+    InBlock(piece::Place, Bytes),
+}
+
+impl Found {
+    /// `keep` makes a part of the stored bytes outlive the call.
+    fn of(
+        block: Checked<'_>,
+        page: &Sought,
+        chain: &Chain,
+        scan_continues: bool,
+        keep: impl Fn(&[u8]) -> Bytes,
+    ) -> Result<Found, &'static str> {
+        if let Some(xxh3) = block.xxh3
+            && chain.accepts_block(|| lone_image(&block, page))
+        {
+            let (bytes, is_lz4) = (keep(block.stored), block.codec == Codec::Lz4);
+            return Ok(Found::Image(ImageBlock { bytes, is_lz4, xxh3 }));
+        }
+        let block = block.decode()?;
+        let piece = piece::Place::find(&block, &page.bytes)?;
+        let values = piece.values();
+        Ok(match scan_continues && values.end < block.len() {
+            true => Found::InBlock(piece, block.part(0..block.len(), keep)),
+            false => Found::Values(piece, block.part(values, keep)),
+        })
+    }
+}
+
 /// All of a block.
-fn whole(block: Decoded<'_>) -> Result<Bytes, &'static str> {
-    Ok(block.into_bytes())
+fn whole(block: Checked<'_>) -> Result<Bytes, &'static str> {
+    block.decode().map(Decoded::into_bytes)
 }
 
 /// Kept out of [`Piece`] so that it stays plain data.

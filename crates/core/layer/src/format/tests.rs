@@ -1,3 +1,5 @@
+mod scans;
+
 use bytes::Bytes;
 use lakebed_types::{ForkNumber, Generation, Lsn, PageKey, RelTag, SlruKind};
 use rand::{Rng, SeedableRng};

@@ -14,6 +14,7 @@ use lakebed_transport::Socket;
 use tokio::io::AsyncWrite;
 use tonic::Status;
 
+use super::packed::{PackedResponse, PageRequest};
 use super::{PAGES, open};
 use crate::frame::{self, Frame, FrameError, Inbound};
 use crate::v1;
@@ -76,12 +77,30 @@ impl PageStream {
     /// # Errors
     /// See [`PageStreamError`]; the stream is of no use any more.
     pub async fn answer(&mut self) -> Result<Option<v1::GetPagesResponse>, PageStreamError> {
+        self.receive(next_plain).await
+    }
+
+    /// As [`PageStream::ask`], for [`PageStream::packed_response`].
+    ///
+    /// # Errors
+    /// It is too long to be sent.
+    pub fn request_packed(&mut self, request: v1::GetPagesRequest) -> Result<(), FrameError> {
+        frame::put(&PageRequest::packed(request), &mut self.out)
+    }
+
+    /// As [`PageStream::answer`], from a pageserver of any release. The caller verifies the pages.
+    ///
+    /// # Errors
+    /// See [`PageStreamError`]; the stream cannot be used afterwards.
+    pub async fn packed_response(&mut self) -> Result<Option<PackedResponse>, PageStreamError> {
+        self.receive(next_packed).await
+    }
+
+    async fn receive<T>(&mut self, next: fn(&mut Inbound) -> Next<T>) -> Next<T> {
         let PageStream { socket, inbound, out } = self;
         loop {
-            match inbound.next()? {
-                Some(Frame::Message(answer)) => return Ok(Some(answer)),
-                Some(Frame::End(end)) => return Err(PageStreamError::Ended(Box::new(frame::status(end)))),
-                None => {}
+            if let Some(response) = next(inbound)? {
+                return Ok(Some(response));
             }
             let received = poll_fn(|cx| {
                 if let Poll::Ready(Err(error)) = poll_send(socket, out, cx) {
@@ -94,6 +113,31 @@ impl PageStream {
             }
         }
     }
+}
+
+type Next<T> = Result<Option<T>, PageStreamError>;
+
+fn next_plain(inbound: &mut Inbound) -> Next<v1::GetPagesResponse> {
+    match inbound.next()? {
+        Some(Frame::Message(response)) => Ok(Some(response)),
+        Some(Frame::End(end)) => Err(PageStreamError::Ended(Box::new(frame::status(end)))),
+        None => Ok(None),
+    }
+}
+
+fn next_packed(inbound: &mut Inbound) -> Next<PackedResponse> {
+    let Some((table, payload)) = inbound.next_with_payload()? else {
+        return Ok(next_plain(inbound)?.map(PackedResponse::from));
+    };
+    let invalid = || {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a response does not match its table of pages",
+        )
+    };
+    Ok(Some(
+        PackedResponse::of_table(table, payload).ok_or_else(invalid)?,
+    ))
 }
 
 fn poll_send(socket: &mut Socket, out: &mut BytesMut, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

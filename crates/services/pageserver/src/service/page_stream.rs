@@ -5,6 +5,7 @@
 //! go on, and its answer follows when it is there: answers come in any order. A stream stops reading while the reader does
 //! not take its answers, and while many keys wait.
 
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -15,11 +16,12 @@ use lakebed_auth::Target;
 use lakebed_proto::access::READERS;
 use lakebed_proto::frame::{Frame, Inbound};
 use lakebed_proto::outbound::Outbound;
+use lakebed_proto::stream::packed::{PackedResponse, PageRequest};
 use lakebed_proto::stream::{end, pages::MAX_KEYS};
 use lakebed_proto::v1;
 use lakebed_transport::{Caller, Socket};
 use lakebed_types::{TenantId, TimelineId};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -31,6 +33,10 @@ use crate::time_slices::TimeSlices;
 const MAX_REQUEST_BYTES: usize = MAX_KEYS * 32 + 1024;
 /// With so many bytes of answers no more are made before they have gone.
 const OUT_BYTES: usize = 256 << 10;
+/// The same for pages, because even a short stored block keeps the buffer that it was read into, of up to 128 KiB.
+const OUT_PAGES: usize = 64;
+/// Buffers in one write: more than the pages of a compute's prefetch.
+const WRITE_SLICES: usize = 128;
 /// Room for what is not pages is given back when it was more.
 const KEPT_BYTES: usize = 64 << 10;
 /// With so many keys under way no more requests are read.
@@ -38,7 +44,8 @@ const KEYS_UNDER_WAY: usize = 4 * MAX_KEYS;
 
 const ACTION: &str = "the page stream";
 
-type Answer = Result<v1::GetPagesResponse, Status>;
+/// A response, and whether the reader accepts it packed.
+type Answer = (Result<PackedResponse, Status>, bool);
 /// A request that waits: the number of its keys, and what comes of it.
 type Waiting = Pin<Box<dyn Future<Output = (usize, Answer)> + Send>>;
 
@@ -47,6 +54,8 @@ struct PageStream {
     slices: Arc<TimeSlices>,
     inbound: Inbound,
     out: Outbound,
+    /// Added to `out` since it was last flushed.
+    pages_out: usize,
     waiting: FuturesUnordered<Waiting>,
     keys_waiting: usize,
 }
@@ -65,6 +74,7 @@ pub(crate) async fn serve(
         inbound: Inbound::at_most(MAX_REQUEST_BYTES),
         out: Outbound::default(),
         waiting: FuturesUnordered::new(),
+        pages_out: 0,
         keys_waiting: 0,
     };
     if let Err(status) = stream.work(&mut socket, &ending).await {
@@ -80,6 +90,7 @@ impl PageStream {
     async fn work(&mut self, socket: &mut Socket, ending: &CancellationToken) -> Result<(), Status> {
         let caller = socket.peer().caller()?;
         caller.require(ACTION, READERS, Target::Visible)?;
+        socket.set_write_limit(OUT_BYTES);
         let (mut read, mut write) = tokio::io::split(socket);
         // TLS may hold bytes that have left `out`.
         let mut sending = false;
@@ -92,18 +103,19 @@ impl PageStream {
             let room = !self.out.has_remaining() && self.has_room();
             tokio::select! {
                 biased;
-                written = async { write.write_all_buf(&mut self.out).await?; write.flush().await }, if sending => {
+                written = send(&mut write, &mut self.out), if sending => {
                     if written.is_err() {
                         return Ok(());
                     }
                     sending = false;
+                    self.pages_out = 0;
                     if self.out.capacity() > KEPT_BYTES {
                         self.out = Outbound::default();
                     }
                 }
                 Some((keys, answer)) = self.waiting.next(), if !self.waiting.is_empty() => {
                     self.keys_waiting -= keys;
-                    self.out.put(answer?)?;
+                    self.put(answer)?;
                 }
                 received = self.inbound.read(&mut read), if room => {
                     if !matches!(received, Ok(1..)) {
@@ -121,8 +133,20 @@ impl PageStream {
         }
     }
 
+    fn put(&mut self, (response, is_packed): Answer) -> Result<(), Status> {
+        let response = response?;
+        self.pages_out += response.pages.len();
+        if is_packed {
+            return Ok(self.out.put_packed(response)?);
+        }
+        let plain = response
+            .into_plain()
+            .ok_or_else(|| Status::internal("a page was not decoded"))?;
+        Ok(self.out.put(plain)?)
+    }
+
     fn has_room(&self) -> bool {
-        self.out.remaining() < OUT_BYTES && self.keys_waiting < KEYS_UNDER_WAY
+        self.out.remaining() < OUT_BYTES && self.pages_out < OUT_PAGES && self.keys_waiting < KEYS_UNDER_WAY
     }
 
     /// Takes the requests that have arrived, as long as there is room for their answers.
@@ -132,8 +156,8 @@ impl PageStream {
             return Ok(());
         }
         while self.has_room() {
-            let request: v1::GetPagesRequest = match self.inbound.next()? {
-                Some(Frame::Message(request)) => request,
+            let (request, is_packed) = match self.inbound.next::<PageRequest>()? {
+                Some(Frame::Message(request)) => request.into_parts(),
                 Some(Frame::End(_)) => {
                     return Err(Status::invalid_argument(
                         "only a pageserver may send an end-of-stream status",
@@ -143,10 +167,14 @@ impl PageStream {
             };
             caller.require(ACTION, READERS, target(&request))?;
             let (node, slices, keys) = (self.node.clone(), self.slices.clone(), request.keys.len());
-            let mut answer: Waiting =
-                Box::pin(async move { (keys, pages::get(&node, &slices, request).await) });
+            let mut answer: Waiting = Box::pin(async move {
+                (
+                    keys,
+                    (pages::get(&node, &slices, request, is_packed).await, is_packed),
+                )
+            });
             match (&mut answer).now_or_never() {
-                Some((_, answer)) => self.out.put(answer?)?,
+                Some((_, answer)) => self.put(answer)?,
                 None => {
                     self.keys_waiting += keys;
                     self.waiting.push(answer);
@@ -155,6 +183,20 @@ impl PageStream {
         }
         Ok(())
     }
+}
+
+/// Sends all of `out`. Nothing is lost if this is cancelled.
+async fn send(socket: &mut (impl AsyncWrite + Unpin), out: &mut Outbound) -> io::Result<()> {
+    while out.has_remaining() {
+        let mut slices = [IoSlice::new(&[]); WRITE_SLICES];
+        let count = out.chunks_vectored(&mut slices);
+        let written = socket.write_vectored(&slices[..count]).await?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        out.advance(written);
+    }
+    socket.flush().await
 }
 
 /// An invalid reference is within nobody's scope.

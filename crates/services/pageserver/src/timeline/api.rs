@@ -24,7 +24,7 @@ use super::flush_schedule::FlushSchedule;
 use super::history::{Kept, KeptHistory};
 use super::image::{Added, add_image};
 use super::obtain::MayMiss;
-use super::read::Cost;
+use super::read::{Cost, Mode, Page, built};
 use super::warm_up::{remember_recent, warm_up};
 use super::{Changes, Link, NotTaken, Sizes, Timeline, TimelineError};
 use crate::catalogue::Catalogue;
@@ -66,8 +66,20 @@ impl Timeline {
         keys: &[PageKey],
         lsn: Lsn,
     ) -> Vec<Result<(Bytes, Cost), TimelineError>> {
+        let pages = self.read_pages(cache, keys, lsn, Mode::default());
+        pages.into_iter().map(built).collect()
+    }
+
+    pub(crate) fn read_pages(
+        &self,
+        cache: &PageCache,
+        keys: &[PageKey],
+        lsn: Lsn,
+        mode: Mode,
+    ) -> Vec<Result<(Page, Cost), TimelineError>> {
         let none = self.is_provisional().then(|| PageCache::new(0));
-        self.reader.pages_with(none.as_ref().unwrap_or(cache), keys, lsn)
+        self.reader
+            .pages_with(none.as_ref().unwrap_or(cache), keys, lsn, mode)
     }
 
     /// The encoded control state at an LSN.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lakebed_crypto::{KeyError, Keyring};
-use lakebed_layer::format::{IndexCache, ReadCount};
+use lakebed_layer::format::{ImageBlock, IndexCache, ReadCount, Scan};
 use lakebed_layer::{Chain, LayerId, LayerKind, SinceImage, Stored, read_by};
 use lakebed_redo::{Managers, PageBytes, checksum};
 use lakebed_types::{Lsn, PAGE_SIZE, PageKey};
@@ -38,6 +38,31 @@ pub struct Cost {
     pub took: Duration,
 }
 
+/// How the pages of a request are read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Mode {
+    /// Adjacent blocks are read together.
+    pub is_scan: bool,
+    /// The result may be a [`Page::Stored`].
+    pub allows_blocks: bool,
+}
+
+/// The result of a read.
+#[derive(Debug)]
+pub(crate) enum Page {
+    Built(Bytes),
+    /// Postgres's data checksum is not set.
+    Stored(ImageBlock),
+}
+
+/// For reads that allow no blocks.
+pub(super) fn built(read: Result<(Page, Cost), TimelineError>) -> Result<(Bytes, Cost), TimelineError> {
+    match read? {
+        (Page::Built(page), cost) => Ok((page, cost)),
+        (Page::Stored(_), _) => Err(TimelineError::Internal("a page was not decoded".to_owned())),
+    }
+}
+
 /// Observes how a chain is collected.
 pub(super) trait Watch {
     /// What `source` has of the page is in the chain now.
@@ -52,7 +77,7 @@ impl Watch for () {
 /// A snapshot of a timeline's layers and parent. Reads that share it open each layer once.
 struct View {
     layers: Arc<Layers>,
-    open: Vec<(LayerId, Arc<Layer>)>,
+    open: Vec<(LayerId, Arc<Layer>, Scan)>,
     next: Option<Arc<Link>>,
     /// Deltas from current layers and those of level 0 that are not counted yet.
     replayed: usize,
@@ -68,20 +93,22 @@ impl View {
         }
     }
 
-    /// Attributes the replayed deltas to `key`, and returns the parent.
-    fn end(self, reader: &Reader, key: &PageKey) -> Option<Arc<Link>> {
+    /// Attributes the replayed deltas to `key`.
+    fn count_replays(&mut self, reader: &Reader, key: &PageKey) {
         let policy = &reader.common.thresholds.plan;
-        if reader.replays.count(&self.layers.map, key, self.replayed, policy) {
+        if reader
+            .replays
+            .count(&self.layers.map, key, std::mem::take(&mut self.replayed), policy)
+        {
             reader.common.compaction_due.notify_one();
         }
-        self.next
     }
 
     /// Offers `chain` what the layers have of the page.
     fn read(
         &mut self,
         reader: &Reader,
-        key: &PageKey,
+        (key, ahead): (&PageKey, &[PageKey]),
         chain: &mut Chain,
         count: &mut ReadCount,
         watch: &mut impl Watch,
@@ -93,19 +120,23 @@ impl View {
             ..
         } = self;
         let read = read_by(&layers.map, key, chain, |desc, page, chain| {
-            let at = match open.iter().position(|(id, _)| *id == desc.id) {
+            let at = match open.iter().position(|(id, ..)| *id == desc.id) {
                 Some(at) => at,
                 None => {
-                    open.push((desc.id, layers.page_reader_at(desc.id, key, chain.upto())?));
+                    open.push((
+                        desc.id,
+                        layers.page_reader_at(desc.id, key, chain.upto())?,
+                        Scan::default(),
+                    ));
                     open.len() - 1
                 }
             };
             let before = chain.len();
-            if let Some((_, layer)) = open.get(at) {
+            if let Some((_, layer, scan)) = open.get_mut(at) {
                 if layer.source().is_partial() {
                     layers.handle(desc.id)?.note_page(key);
                 }
-                layer.read(page, chain, &reader.index_cache, count)?;
+                layer.read_in_scan((scan, ahead), page, chain, &reader.index_cache, count)?;
             }
             if desc.kind != LayerKind::History {
                 *replayed += (chain.len() - before).saturating_sub(usize::from(chain.has_base()));
@@ -120,6 +151,32 @@ impl View {
             Ok(())
         });
         read.map_err(|error| layers.blame(error).of_page(key))
+    }
+}
+
+/// The views that the pages of one request share.
+struct Views {
+    own: View,
+    /// By distance.
+    ancestors: Vec<View>,
+}
+
+impl Views {
+    fn of(state: &State) -> Views {
+        Views {
+            own: View::of(state),
+            ancestors: Vec::new(),
+        }
+    }
+
+    /// Keeps an ancestor's open layers if `current` shows that they have not changed.
+    fn ancestor(&mut self, distance: usize, current: View) -> &mut View {
+        match self.ancestors.get_mut(distance) {
+            Some(known) if Arc::ptr_eq(&known.layers, &current.layers) => known.next = current.next,
+            Some(known) => *known = current,
+            None => self.ancestors.push(current),
+        }
+        &mut self.ancestors[distance]
     }
 }
 
@@ -228,13 +285,15 @@ impl Reader {
         key: &PageKey,
         lsn: Lsn,
     ) -> Result<(Bytes, Cost), TimelineError> {
-        let mut built = None;
+        let mut read = None;
         self.if_pages_kept(lsn, || {
-            self.build_pages(cache, std::slice::from_ref(key), lsn, |page| built = Some(page));
+            self.build_pages(cache, std::slice::from_ref(key), lsn, Mode::default(), |page| {
+                read = Some(page)
+            });
             Ok(())
         })?;
         let unbuilt = || Err(TimelineError::Internal("no page was built".to_owned()));
-        let (page, cost) = built.unwrap_or_else(unbuilt)?;
+        let (page, cost) = built(read.unwrap_or_else(unbuilt))?;
         cache.put(self.common.identity.timeline, key, lsn, &page);
         Ok((page, cost))
     }
@@ -244,18 +303,22 @@ impl Reader {
         cache: &PageCache,
         keys: &[PageKey],
         lsn: Lsn,
-    ) -> Vec<Result<(Bytes, Cost), TimelineError>> {
+        mode: Mode,
+    ) -> Vec<Result<(Page, Cost), TimelineError>> {
         let mut pages = Vec::with_capacity(keys.len());
         let kept = self.if_pages_kept(lsn, || {
-            self.build_pages(cache, keys, lsn, |page| pages.push(page));
+            self.build_pages(cache, keys, lsn, mode, |page| pages.push(page));
             Ok(())
         });
         if kept.is_err() {
             // Each of them is told why.
-            return keys.iter().map(|key| self.page_with(cache, key, lsn)).collect();
+            let pages = keys.iter().map(|key| self.page_with(cache, key, lsn));
+            return pages
+                .map(|read| read.map(|(page, cost)| (Page::Built(page), cost)))
+                .collect();
         }
         for (key, page) in keys.iter().zip(&pages) {
-            if let Ok((page, _)) = page {
+            if let Ok((Page::Built(page), _)) = page {
                 cache.put(self.common.identity.timeline, key, lsn, page);
             }
         }
@@ -268,25 +331,30 @@ impl Reader {
         cache: &PageCache,
         keys: &[PageKey],
         lsn: Lsn,
-        mut built: impl FnMut(Result<(Bytes, Cost), TimelineError>),
+        mode: Mode,
+        mut built: impl FnMut(Result<(Page, Cost), TimelineError>),
     ) {
         let begin = Instant::now();
         let mut pages: Vec<Reading> = self.common.catalogue.ask(|catalogue| {
             let pages = keys.iter().map(|key| self.begin(cache, catalogue, key, lsn));
             pages.collect()
         });
-        let mut view = self.common.read(|state| {
+        let mut views = self.common.read(|state| {
             for (key, page) in keys.iter().zip(&mut pages) {
                 self.collect_from_memory(state, key, &mut page.chain, &ReadCount::default(), &mut ());
             }
-            View::of(state)
+            Views::of(state)
         });
         let mut at = Instant::now();
         let of_all = (at - begin) / u32::try_from(keys.len()).unwrap_or(u32::MAX).max(1);
-        for (key, page) in keys.iter().zip(pages) {
+        for (index, (key, mut page)) in keys.iter().zip(pages).enumerate() {
+            let ahead = if mode.is_scan { &keys[index + 1..] } else { &[] };
+            if mode.allows_blocks {
+                page.chain.allow_block();
+            }
             let mut cost = Cost::default();
             let page = match self.common.identity.shard.owns(key) {
-                true => self.finish(&mut view, key, page, &mut cost),
+                true => self.finish(&mut views, (key, ahead), page, &mut cost),
                 false => Err(TimelineError::WrongShard(*key)),
             };
             let now = Instant::now();
@@ -294,7 +362,7 @@ impl Reader {
             built(page.map(|page| (page, cost)));
         }
         if let Some(last) = keys.last() {
-            view.end(self, last);
+            views.own.count_replays(self, last);
         }
     }
 
@@ -314,28 +382,32 @@ impl Reader {
 
     fn finish(
         &self,
-        view: &mut View,
-        key: &PageKey,
+        views: &mut Views,
+        (key, ahead): (&PageKey, &[PageKey]),
         page: Reading,
         cost: &mut Cost,
-    ) -> Result<Bytes, TimelineError> {
+    ) -> Result<Page, TimelineError> {
         let Reading {
             life,
             lsn,
             known,
             mut chain,
         } = page;
-        self.collect_from_layers(view, key, &mut chain, &mut cost.layers, &mut ())?;
+        self.collect_from_layers(views, (key, ahead), &mut chain, &mut cost.layers, &mut ())?;
+        if let Some(block) = chain.take_block() {
+            cost.values = 1;
+            return Ok(Page::Stored(block));
+        }
         // Sent from where it lies, it need not be copied. With a checksum to be set it must.
         let image = chain
             .image_alone()
             .filter(|image| image.len() == PAGE_SIZE && !self.common.identity.cluster.data_checksums);
         if let Some(image) = image {
             cost.values = 1;
-            return Ok(image);
+            return Ok(Page::Built(image));
         }
         let page = match known {
-            Some((_, known)) if chain.is_empty() => return Ok(known),
+            Some((_, known)) if chain.is_empty() => return Ok(Page::Built(known)),
             Some((_, known)) if !chain.has_base() => {
                 let mut page = reconstruct::zeros();
                 page.copy_from_slice(&known);
@@ -343,7 +415,7 @@ impl Reader {
             }
             _ => self.page_of_chain(key, (life, lsn), chain, cost)?,
         };
-        Ok(self.sealed(key, page))
+        Ok(Page::Built(self.sealed(key, page)))
     }
 
     /// Offers `chain` what this timeline and its ancestors have of the page.
@@ -354,12 +426,12 @@ impl Reader {
         count: &mut ReadCount,
         watch: &mut impl Watch,
     ) -> Result<(), TimelineError> {
-        let mut view = self.common.read(|state| {
+        let mut views = self.common.read(|state| {
             self.collect_from_memory(state, key, chain, count, watch);
-            View::of(state)
+            Views::of(state)
         });
-        let collected = self.collect_from_layers(&mut view, key, chain, count, watch);
-        view.end(self, key);
+        let collected = self.collect_from_layers(&mut views, (key, &[]), chain, count, watch);
+        views.own.count_replays(self, key);
         collected
     }
 
@@ -379,29 +451,31 @@ impl Reader {
         }
     }
 
-    /// The rest, from what `view` shows and from ancestors.
+    /// The rest, from the layers and the ancestors.
     fn collect_from_layers(
         &self,
-        view: &mut View,
-        key: &PageKey,
+        views: &mut Views,
+        (key, ahead): (&PageKey, &[PageKey]),
         chain: &mut Chain,
         count: &mut ReadCount,
         watch: &mut impl Watch,
     ) -> Result<(), TimelineError> {
-        view.read(self, key, chain, count, watch)?;
+        views.own.read(self, (key, ahead), chain, count, watch)?;
         if chain.is_complete() {
             return Ok(());
         }
-        let mut next = view.next.clone();
+        let (mut next, mut distance) = (views.own.next.clone(), 0);
         while let Some(link) = next.filter(|_| !chain.is_complete()) {
             chain.limit(link.lsn);
             let parent = &*link.timeline.reader;
-            let mut view = parent.common.read(|state| {
+            let current = parent.common.read(|state| {
                 parent.collect_from_memory(state, key, chain, count, watch);
                 View::of(state)
             });
-            let read = view.read(parent, key, chain, count, watch);
-            next = view.end(parent, key);
+            let view = views.ancestor(distance, current);
+            let read = view.read(parent, (key, ahead), chain, count, watch);
+            view.count_replays(parent, key);
+            (next, distance) = (view.next.take(), distance + 1);
             read?;
         }
         Ok(())

@@ -3,12 +3,16 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use lakebed_page_client::unpack::unpack;
 use lakebed_pageserver::daemon::Pageserver;
 use lakebed_pgtest::Cluster;
 use lakebed_proto::frame::{self, Frame, Inbound};
+use lakebed_proto::stream::packed::Form;
 use lakebed_proto::stream::pages::{MAX_KEYS, PageStream, PageStreamError};
 use lakebed_proto::stream::{PAGES, PROPOSE};
 use lakebed_proto::v1::pageserver_client::PageserverClient;
@@ -47,7 +51,9 @@ struct Server {
     start: Lsn,
     /// The first page of [`REL`].
     page: Bytes,
-    _directory: tempfile::TempDir,
+    /// The pages of `pg_proc` in `template1`.
+    procedures: Vec<u8>,
+    directory: tempfile::TempDir,
 }
 
 impl Server {
@@ -70,7 +76,8 @@ impl Server {
             served,
             start: taken.start,
             page: Bytes::from(page).slice(..PAGE_SIZE),
-            _directory: directory,
+            procedures: fs::read(files.join("base/1/1255")).unwrap(),
+            directory,
         }
     }
 
@@ -285,4 +292,52 @@ async fn readers_hear_that_the_pageserver_ends() {
         .await
         .unwrap()
         .unwrap();
+}
+
+/// Changes a byte of `block` in each file that has it, and counts those files.
+fn corrupt(path: &Path, block: &[u8]) -> usize {
+    if let Ok(entries) = fs::read_dir(path) {
+        return entries.map(|entry| corrupt(&entry.unwrap().path(), block)).sum();
+    }
+    let content = fs::read(path).unwrap_or_default();
+    let Some(at) = content.windows(block.len()).position(|bytes| bytes == block) else {
+        return 0;
+    };
+    let file = fs::OpenOptions::new().write(true).open(path).unwrap();
+    file.write_all_at(&[!block[100]], at as u64 + 100).unwrap();
+    1
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn images_are_sent_as_stored_and_a_corrupt_one_is_repaired_first() {
+    let server = Server::start().await;
+    let mut stream = server.stream().await;
+    let rel = RelTag {
+        spcnode: 1663,
+        dbnode: 1,
+        relnode: 1255,
+        ..REL
+    };
+    let keys: Vec<_> = (0..64).map(|block| PageKey::Rel { rel, block }).collect();
+    let mut request = server.request(1, 0, server.start);
+    request.keys = keys.iter().map(|key| key.encode().to_vec().into()).collect();
+    let mut scan = async || {
+        stream.request_packed(request.clone()).unwrap();
+        let response = soon("a response", stream.packed_response()).await;
+        let pages = response.unwrap().unwrap().pages;
+        let unpacked = keys
+            .iter()
+            .zip(pages.clone())
+            .flat_map(|(key, page)| unpack(key, page).page);
+        assert!(unpacked.collect::<Vec<u8>>() == server.procedures[..keys.len() * PAGE_SIZE]);
+        pages
+    };
+    // The first scan after a change may wait for the layer, and then gets decoded pages.
+    scan().await;
+    for _ in 0..2 {
+        let page = scan().await.swap_remove(20);
+        assert_eq!(page.form, Form::Lz4Block);
+        assert_eq!(corrupt(server.directory.path(), &page.result.page), 1);
+        scan().await;
+    }
 }
