@@ -1,9 +1,9 @@
-//! What the controllers do for a follower: its password, deletions, and a promotion that outlives its leader.
+//! What the controllers do for a follower: its copy, its password, deletions, and a promotion that outlives its leader.
 
-use lakebed_pgtest::{Cluster, Stop, free_port, wait_until};
+use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop, free_port, wait_until};
 use lakebed_tests::deployment::{Deployment, Settings};
 
-use crate::encryption::search::containing;
+use crate::encryption::search::{containing, files};
 use crate::endpoints::{Hosted, PASSWORD};
 
 const SECRET: &str = "password-of-the-source";
@@ -89,4 +89,58 @@ fn a_follower_leaves_no_slot_or_password_and_its_promotion_survives_the_leader()
     for place in ["c1", "objects"] {
         assert!(containing(&cluster.path(place), SECRET).is_empty(), "{place}");
     }
+}
+
+#[test]
+fn large_tables_are_stored_while_they_arrive() {
+    const SUM: &str = "select (count(*), sum(hashtext(t::text)), pg_relation_size('t'))::text from t";
+    let options = InitOptions {
+        data_checksums: true,
+        ..InitOptions::default()
+    };
+    let (mut source, port) = (
+        Cluster::init_with(&Installation::default_15(), &options),
+        free_port(),
+    );
+    source.start_on(
+        port,
+        &["fsync=off", "autovacuum=off", "max_slot_wal_keep_size=1GB"],
+    );
+    source.sql(&format!(
+        "alter role postgres password '{PASSWORD}';
+        create table t as select i, repeat(md5(i::text), 30) from generate_series(1, 20000) i"
+    ));
+    let settings = Settings {
+        controllers: 1,
+        controller: "default_safekeepers = 1".to_owned(),
+        flush_bytes: 4 << 20,
+        ..Settings::default()
+    };
+    let cluster = Hosted(Deployment::start(settings, &["s1", "p101", "g1", "a1"]));
+    let from = format!("--from=postgresql://postgres@127.0.0.1:{port}/");
+    let has_layers = || {
+        files(&cluster.path("objects"))
+            .iter()
+            .any(|path| path.parent().unwrap().ends_with("layers"))
+    };
+
+    cluster.run(&[
+        "follow",
+        "create",
+        "slow",
+        &from,
+        "--shards=1",
+        "--max-rate=2MiB",
+        "--no-wait",
+    ]);
+    wait_until("the first layer", has_layers);
+    assert_eq!(
+        source.sql("select count(*) from pg_stat_progress_basebackup"),
+        "1"
+    );
+    cluster.run(&["tenant", "delete", "slow", "--yes", "--purge"]);
+    wait_until("the deletion", || !has_layers());
+
+    cluster.run(&["follow", "create", "shop", &from, "--shards=2"]);
+    assert_eq!(cluster.sql("shop-main", SUM), source.sql(SUM));
 }

@@ -39,6 +39,9 @@ pub const HANDOVER: &str = "lakebed-handover";
 pub const PINNING: &str = "lakebed-pinning";
 /// `RunUpgrade`: the agent only names the indexes that it would rebuild.
 pub const NO_REINDEX: &str = "lakebed-no-reindex";
+/// `ImportTimeline` of a base backup, on a timeline that no other attempt uses: an [`ImportResponse`](crate::v1::ImportResponse) with
+/// the expected cluster and start LSN. The pageserver may then store files as they arrive, if each chunk has `file_bytes`.
+pub const EXPECTED_IMPORT: &str = "lakebed-expected-import-bin";
 
 // Responses and statuses.
 
@@ -88,5 +91,17 @@ impl crate::v1::FirstStart {
     /// Finds it in a response.
     pub fn read(metadata: &MetadataMap) -> Option<Self> {
         read(metadata, FIRST_START)
+    }
+}
+
+impl crate::v1::ImportResponse {
+    /// Adds it to a request, as [`EXPECTED_IMPORT`].
+    pub fn write(&self, metadata: &mut MetadataMap) {
+        write(metadata, EXPECTED_IMPORT, self);
+    }
+
+    /// Finds it in a request.
+    pub fn read(metadata: &MetadataMap) -> Option<Self> {
+        read(metadata, EXPECTED_IMPORT)
     }
 }

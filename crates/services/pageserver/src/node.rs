@@ -62,6 +62,7 @@ use provisional::ProvisionalTimelines;
 use secondary::Secondaries;
 use split::Fills;
 use storage::NodeStorage;
+use streamed_import::StreamedImport;
 use table::ShardTable;
 
 mod attach;
@@ -79,6 +80,7 @@ mod secondary;
 pub mod split;
 mod storage;
 mod stored;
+pub(crate) mod streamed_import;
 mod table;
 mod tenure;
 mod turns;
@@ -490,7 +492,7 @@ impl Node {
         circumstances: Circumstances,
     ) -> Result<Taken, NodeError> {
         self.claim_for_import(key, generation).await?;
-        let files = (directory, Arc::default());
+        let files = (directory, Arc::default(), None);
         self.import_spool(key, generation, timeline, files, circumstances, None)
             .await
     }
@@ -518,12 +520,12 @@ impl Node {
         key: ShardKey,
         generation: Generation,
         timeline: TimelineId,
-        (directory, cipher): (&Path, Arc<SpoolCipher>),
+        (directory, cipher, streamed): (&Path, Arc<SpoolCipher>, Option<StreamedImport>),
         circumstances: Circumstances,
         inheritance: Option<Inheritance>,
     ) -> Result<Taken, NodeError> {
         let (root, shard) = (directory.to_owned(), key.1);
-        let import = blocking(move || Import::open_spool(&root, cipher, shard, circumstances)).await??;
+        let mut import = blocking(move || Import::open_spool(&root, cipher, shard, circumstances)).await??;
         let taken = Taken {
             cluster: import.cluster,
             start: import.start,
@@ -554,6 +556,9 @@ impl Node {
             None,
             self.storage.of_timeline(key, generation, timeline),
         );
+        if let Some(streamed) = streamed {
+            streamed.finish(&mut import, &new).await?;
+        }
         let mut memory = self
             .disk
             .memory()

@@ -5,32 +5,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
-use lakebed_auth::{Role, Target};
-use lakebed_crypto::Access;
 use lakebed_proto::convert::{self, InvalidMessage};
 use lakebed_proto::fence::{Admission, SharedFence};
 use lakebed_proto::metadata::{BLOCKING_BRANCH, FENCING_TOKEN};
+use lakebed_proto::v1;
 use lakebed_proto::v1::pageserver_server::Pageserver;
-use lakebed_proto::v1::{self, import_message};
-use lakebed_transport::Peer;
 use lakebed_types::data_directory::is_inside;
 use lakebed_types::{ForkNumber, Generation, Lsn, PgVersion, ShardIdentity, TenantId, Term, TimelineId};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::basebackup::{BasebackupError, basebackup};
 use crate::clock::unix_micros;
-use crate::node::{Attachment, Node, NodeError, Taken, TimelineSpec, provisional, wait_for};
+use crate::node::{Attachment, Node, NodeError, TimelineSpec, provisional, wait_for};
 use crate::split::fill::FillError;
 use crate::storage::manifest::{Cluster, Parent};
 use crate::timeline::history::Kept;
 use crate::timeline::{NotTaken, Timeline, TimelineError};
-use crate::write::receive::{Spool, outside, receive_directory};
-use crate::write::spool_cipher::SpoolCipher;
+use crate::write::receive::outside;
 
 mod chunks;
 mod configuration;
 mod explain;
 mod horizon;
+mod import;
 mod inspect;
 pub(crate) mod inventory;
 pub(crate) mod load;
@@ -164,8 +161,19 @@ fn timeline_id(bytes: &[u8]) -> Result<TimelineId, Status> {
     TimelineId::from_slice(bytes).map_err(|error| Status::invalid_argument(format!("timeline: {error}")))
 }
 
+fn cluster(wire: Option<v1::ClusterIdentity>) -> Result<Cluster, Status> {
+    let cluster = wire.ok_or_else(|| missing("cluster"))?;
+    Ok(Cluster {
+        system_identifier: cluster.system_identifier,
+        postgres_major: PgVersion::try_from(cluster.postgres_major)
+            .map_err(|error| Status::invalid_argument(format!("cluster.postgres_major: {error}")))?,
+        wal_segment_bytes: cluster.wal_segment_bytes,
+        data_checksums: cluster.data_checksums,
+    })
+}
+
 fn spec(wire: v1::PageserverTimeline) -> Result<TimelineSpec, Status> {
-    let cluster = wire.cluster.ok_or_else(|| missing("cluster"))?;
+    let cluster = cluster(wire.cluster)?;
     let parent = if wire.parent.is_empty() {
         None
     } else {
@@ -177,13 +185,7 @@ fn spec(wire: v1::PageserverTimeline) -> Result<TimelineSpec, Status> {
     Ok(TimelineSpec {
         timeline: timeline_id(&wire.timeline)?,
         parent,
-        cluster: Cluster {
-            system_identifier: cluster.system_identifier,
-            postgres_major: PgVersion::try_from(cluster.postgres_major)
-                .map_err(|error| Status::invalid_argument(format!("cluster.postgres_major: {error}")))?,
-            wal_segment_bytes: cluster.wal_segment_bytes,
-            data_checksums: cluster.data_checksums,
-        },
+        cluster,
         safekeepers: wire.safekeepers,
         kept: Kept {
             horizon: Lsn(wire.horizon_lsn),
@@ -258,68 +260,7 @@ impl Pageserver for PageService {
         &self,
         request: Request<Streaming<v1::ImportMessage>>,
     ) -> Result<Response<v1::ImportResponse>, Status> {
-        let peer = request.extensions().get::<Peer>();
-        let caller = peer
-            .ok_or_else(|| Status::internal("the request's connection is unknown"))?
-            .caller()?;
-        let mut messages = request.into_inner();
-        let first = messages.message().await?.and_then(|first| first.message);
-        let Some(import_message::Message::Start(start)) = first else {
-            return Err(Status::invalid_argument(
-                "an import begins with its start message",
-            ));
-        };
-        let key = convert::shard(start.shard.as_ref()).map_err(invalid)?;
-        let timeline = timeline_id(&start.timeline)?;
-        let spool = Spool::new(&self.node.config.data_dir, &format!("{}-{timeline}", key.1))?;
-        let mut cipher = match self
-            .node
-            .keyring()
-            .get(key.0)
-            .map_err(|error| status(error.into()))?
-        {
-            Access::Plain => SpoolCipher::default(),
-            Access::Encrypted { .. } => SpoolCipher::ephemeral(),
-        };
-        let (circumstances, inheritance) = receive_directory(&spool, &mut cipher, messages).await?;
-        let generation = Generation(start.generation);
-        if inheritance.is_none() && !self.node.is_importable(key, generation, timeline) {
-            // Agents only add timelines to shards that a controller has attached.
-            caller.require(
-                "the import of a tenant",
-                &[Role::Admin, Role::Lake],
-                Target::Cluster,
-            )?;
-            self.node
-                .claim_for_import(key, generation)
-                .await
-                .map_err(status)?;
-        }
-        let imported = self.node.import_spool(
-            key,
-            generation,
-            timeline,
-            (spool.path(), Arc::new(cipher)),
-            circumstances,
-            inheritance,
-        );
-        let Taken {
-            cluster,
-            start,
-            last_record_start,
-            consistent,
-        } = imported.await.map_err(status)?;
-        Ok(Response::new(v1::ImportResponse {
-            start_lsn: start.0,
-            cluster: Some(v1::ClusterIdentity {
-                system_identifier: cluster.system_identifier,
-                postgres_major: cluster.postgres_major.major(),
-                wal_segment_bytes: cluster.wal_segment_bytes,
-                data_checksums: cluster.data_checksums,
-            }),
-            last_record_start: last_record_start.0,
-            consistent_lsn: consistent.0,
-        }))
+        import::receive(&self.node, request).await
     }
 
     async fn create_timeline(

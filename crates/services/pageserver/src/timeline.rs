@@ -43,6 +43,7 @@ mod changes;
 pub(crate) mod claim;
 pub mod compaction;
 pub mod detach;
+pub(crate) mod early_layers;
 mod encryption;
 mod error;
 pub mod explain;

@@ -10,9 +10,10 @@ use lakebed_control_client::bootstrap::{BootstrapError, CONTROL_FILE, ImportSour
 use lakebed_pgwire::backup::{BackupLabel, BackupMessage};
 use lakebed_pgwire::tar::TarReader;
 use lakebed_pgwire::{Backend, backup};
-use lakebed_proto::v1::{ImportResponse, ImportRunning};
+use lakebed_proto::v1::{ClusterIdentity, ImportResponse, ImportRunning};
 use lakebed_types::Lsn;
 use lakebed_wal::control::ControlFile;
+use lakebed_wal::page::boundary_before;
 
 use crate::checkpoint;
 use crate::connection::{Connection, ConnectionError, MAX_ROWS, Rows};
@@ -89,13 +90,30 @@ impl RunningServer {
             None => slot::create(&mut connection, &self.slot).await?,
         };
         self.created_slot.fetch_or(created, Ordering::Relaxed);
-        let mut files = Files::start(target).await?;
+        let cluster = ClusterIdentity {
+            system_identifier: server.format.system_identifier,
+            postgres_major: server.format.version.major(),
+            wal_segment_bytes: server.format.segment_bytes,
+            data_checksums: connection.show("data_checksums").await? == "on",
+        };
+        // An unreachable pageserver must not cost the source a checkpoint at every attempt.
+        for node in target.shards.iter().filter_map(|shard| shard.node.as_ref()) {
+            let connected = lakebed_proto::connect(&node.address).await;
+            connected.with_context(|| format!("cannot connect to the pageserver at {}", node.address))?;
+        }
         self.progress.enter(Phase::BaseBackup);
         self.progress.backup_done.store(0, Ordering::Relaxed);
         let rate = self.rate_kib.map(|kib| format!(", MAX_RATE {kib}"));
         let command = format!("BASE_BACKUP ({OPTIONS}{})", rate.unwrap_or_default());
         connection.send_command(&command).await?;
-        self.announced(&mut connection).await?;
+        let redo = self.announced(&mut connection).await?;
+        // Only a follower has a new timeline for every attempt.
+        let expected = self.guard.is_some().then(|| ImportResponse {
+            start_lsn: boundary_before(redo, cluster.wal_segment_bytes).0,
+            cluster: Some(cluster),
+            ..Default::default()
+        });
+        let mut files = Files::start(target, expected.as_ref()).await?;
         self.archive(&mut connection, &mut files).await?;
         let end = backup_end(&mut connection).await?;
         let label = BackupLabel::parse(&String::from_utf8_lossy(files.held(LABEL)?))?;
@@ -122,7 +140,7 @@ impl RunningServer {
     }
 
     /// The answers in front of the archives: where the backup begins, and a row for each tablespace, the main one too.
-    async fn announced(&self, connection: &mut Connection) -> anyhow::Result<()> {
+    async fn announced(&self, connection: &mut Connection) -> anyhow::Result<Lsn> {
         let mut results: Vec<Rows> = Vec::new();
         loop {
             match connection.receive_backup().await? {
@@ -149,7 +167,8 @@ impl RunningServer {
         self.progress
             .backup_total
             .store(kib.sum::<u64>().saturating_mul(1024), Ordering::Relaxed);
-        Ok(())
+        let redo = results[0].text("recptr").and_then(|text| text.parse().ok());
+        redo.context("the server did not report the start LSN of the base backup")
     }
 
     async fn archive(&self, connection: &mut Connection, files: &mut Files) -> anyhow::Result<()> {

@@ -44,9 +44,9 @@ impl Files {
     ///
     /// # Errors
     /// A pageserver is unreachable.
-    pub async fn start(target: &ImportTarget) -> anyhow::Result<Files> {
+    pub async fn start(target: &ImportTarget, expected: Option<&ImportResponse>) -> anyhow::Result<Files> {
         Ok(Files {
-            upload: ClusterUpload::start(target).await?,
+            upload: ClusterUpload::start_expecting(target, expected).await?,
             below: String::new(),
             current: Current::Dropped,
             held: FileContents::new(),
@@ -123,7 +123,7 @@ impl Files {
         // Shard 0 would refuse it too, but only after the whole backup.
         check_size(&path, classify(&path), bytes).map_err(|error| WrongServer(error.to_string()))?;
         if selection == Selection::Data {
-            return Ok(Current::Sent(FileUpload::new(&path)));
+            return Ok(Current::Sent(FileUpload::with_size(&path, bytes)));
         }
         self.held_bytes = self.held_bytes.saturating_add(bytes);
         if self.held_bytes > MAX_HELD_BYTES {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use lakebed_layer::format::{Cursor, LayerReader};
 use lakebed_types::PageKey;
 
-fn files(path: &Path) -> Vec<PathBuf> {
+pub fn files(path: &Path) -> Vec<PathBuf> {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().flat_map(|entry| files(&entry.path())).collect(),
         Err(_) => vec![path.to_owned()],

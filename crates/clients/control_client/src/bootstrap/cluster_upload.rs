@@ -34,6 +34,8 @@ pub struct FileUpload {
     kind: FileKind,
     piece: BytesMut,
     offset: u64,
+    /// The final size, or 0 if it is unknown.
+    bytes: u64,
     /// Shards that still need the file's size.
     shards: BTreeSet<u8>,
 }
@@ -41,11 +43,17 @@ pub struct FileUpload {
 impl FileUpload {
     /// Begins the file at this path, relative to the data directory.
     pub fn new(path: &str) -> FileUpload {
+        FileUpload::with_size(path, 0)
+    }
+
+    /// As [`FileUpload::new`], for a file whose size is known.
+    pub fn with_size(path: &str, bytes: u64) -> FileUpload {
         FileUpload {
             path: path.to_owned(),
             kind: classify(path),
             piece: BytesMut::new(),
             offset: 0,
+            bytes,
             shards: BTreeSet::from([0]),
         }
     }
@@ -57,11 +65,22 @@ impl ClusterUpload {
     /// # Errors
     /// A pageserver is unreachable.
     pub async fn start(target: &ImportTarget) -> Result<ClusterUpload, BootstrapError> {
+        ClusterUpload::start_expecting(target, None).await
+    }
+
+    /// As [`ClusterUpload::start`], with what is [expected](lakebed_proto::metadata::EXPECTED_IMPORT) of a base backup.
+    ///
+    /// # Errors
+    /// A pageserver is unreachable.
+    pub async fn start_expecting(
+        target: &ImportTarget,
+        expected: Option<&ImportResponse>,
+    ) -> Result<ClusterUpload, BootstrapError> {
         let count = u8::try_from(target.shards.len()).ok().and_then(ShardCount::new);
         let count = count.ok_or_else(|| BootstrapError::Answer("invalid number of shards".to_owned()))?;
         let mut uploads = Vec::new();
         for shard in &target.shards {
-            uploads.push(ShardUpload::start(target, shard).await?);
+            uploads.push(ShardUpload::start_expecting(target, shard, expected).await?);
         }
         Ok(ClusterUpload {
             target: target.clone(),
@@ -101,6 +120,10 @@ impl ClusterUpload {
     pub async fn write(&mut self, file: &mut FileUpload, mut data: &[u8]) -> Result<(), BootstrapError> {
         while !data.is_empty() {
             let (now, later) = data.split_at(data.len().min(PIECE_BYTES - file.piece.len()));
+            if file.piece.is_empty() {
+                file.piece
+                    .reserve(file.bytes.saturating_sub(file.offset).min(PIECE_BYTES as u64) as usize);
+            }
             file.piece.extend_from_slice(now);
             data = later;
             if file.piece.len() == PIECE_BYTES {
@@ -185,7 +208,7 @@ impl ClusterUpload {
             path: file.path.clone(),
             offset,
             data,
-            file_bytes: if last { file.offset } else { 0 },
+            file_bytes: if last { file.offset } else { file.bytes },
             last,
             ..FileChunk::default()
         };

@@ -47,6 +47,14 @@ impl ShardUpload {
         target: &ImportTarget,
         shard: &v1::ShardLocation,
     ) -> Result<ShardUpload, BootstrapError> {
+        ShardUpload::start_expecting(target, shard, None).await
+    }
+
+    pub(super) async fn start_expecting(
+        target: &ImportTarget,
+        shard: &v1::ShardLocation,
+        expected: Option<&v1::ImportResponse>,
+    ) -> Result<ShardUpload, BootstrapError> {
         let address = shard.node.clone().unwrap_or_default().address;
         let start = v1::ImportStart {
             shard: Some(v1::ShardRef {
@@ -62,8 +70,12 @@ impl ShardUpload {
             .map_err(|error| BootstrapError::connect(&address, &error))?;
         let (pieces, receiver) = mpsc::channel(PIECES_AHEAD);
         let mut client = PageserverClient::new(channel);
+        let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+        if let Some(expected) = expected {
+            expected.write(request.metadata_mut());
+        }
         let answer = tokio::spawn(async move {
-            let answer = client.import_timeline(ReceiverStream::new(receiver)).await?;
+            let answer = client.import_timeline(request).await?;
             Ok(answer.into_inner())
         });
         let upload = ShardUpload {

@@ -224,6 +224,12 @@ impl LayerStore {
         }
     }
 
+    /// Skips the names that `other` has given out.
+    pub(crate) fn continue_after(&self, other: &LayerStore) {
+        self.next_number
+            .fetch_max(other.next_number.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+
     /// Begins a new layer.
     ///
     /// # Errors

@@ -232,6 +232,13 @@ impl LayerSet {
         Ok(())
     }
 
+    /// Takes the imported layers of another set with the same directory. This one must be empty.
+    pub fn adopt(&self, other: &LayerSet) {
+        let layers = other.common.layers();
+        self.files.continue_after(&other.files);
+        self.common.write(|state| state.committed.layers = layers);
+    }
+
     async fn upload(&self, desc: &LayerDesc) -> Result<Arc<LayerHandle>, TimelineError> {
         self.files.upload(desc).await?;
         Ok(LayerHandle::of_new(desc, &self.files)?)

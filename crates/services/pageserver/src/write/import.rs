@@ -92,6 +92,8 @@ pub struct Import {
     pub last_record_start: Lsn,
     /// First LSN that may be read.
     pub consistent: Lsn,
+    /// Sizes of the forks whose pages are stored already, and are not in the directory.
+    pub(crate) streamed_sizes: BTreeMap<RelTag, u32>,
     root: PathBuf,
     cipher: Arc<SpoolCipher>,
     shard: ShardIdentity,
@@ -149,6 +151,7 @@ impl Import {
             start,
             last_record_start,
             consistent,
+            streamed_sizes: BTreeMap::new(),
             root: root.to_owned(),
             cipher,
             shard,
@@ -183,7 +186,7 @@ impl Import {
             import: self,
             images: empty_table(),
             changes: Changes::default(),
-            sizes: BTreeMap::new(),
+            sizes: self.streamed_sizes.clone(),
         };
         visit_spool(&self.root, &self.cipher, &mut |item| {
             reading.take(item)?;
@@ -197,18 +200,23 @@ impl Import {
         let changes = reading.rest();
         Ok((reading.images, changes))
     }
+}
 
-    /// Whether the checksum of a relation's page is right, or may be wrong.
-    fn is_sound(&self, key: PageKey, bytes: &[u8; PAGE_SIZE]) -> bool {
-        match key {
-            PageKey::Rel { block, .. } if self.cluster.data_checksums => {
-                checksum::is_right(bytes, block)
-                    // Torn by a write during the backup: the server has logged a full image of it since.
-                    || (self.circumstances.running.is_some() && page::lsn(bytes) > self.start)
-            }
-            _ => true,
-        }
+/// Verifies the checksum of a relation's page. One that changed after `backup_start` may be torn, and has a full image in the WAL.
+pub(crate) fn check_page(
+    cluster: Cluster,
+    backup_start: Option<Lsn>,
+    key: PageKey,
+    bytes: &[u8; PAGE_SIZE],
+) -> Result<(), ImportError> {
+    if let PageKey::Rel { block, .. } = key
+        && cluster.data_checksums
+        && backup_start.is_none_or(|start| page::lsn(bytes) <= start)
+        && !checksum::is_right(bytes, block)
+    {
+        return Err(DataDirectoryError::Checksum { key }.into());
     }
+    Ok(())
 }
 
 /// An import under way.
@@ -229,14 +237,13 @@ impl Reading<'_> {
         let keeps = self.import.shard.keeps_catalogue();
         match item {
             Item::Page(key, bytes) => {
-                if !self.import.is_sound(key, bytes) {
-                    return Err(DataDirectoryError::Checksum { key }.into());
-                }
+                let backup_start = self.import.circumstances.running.map(|running| running.start);
+                check_page(self.import.cluster, backup_start, key, bytes)?;
                 if let (PageKey::Slru { kind, page }, true) = (key, keeps) {
                     self.entry(Entry::SlruPage(kind, page, true));
                 }
                 let hides_parent = self.portion_lsn.is_some() && matches!(key, PageKey::Slru { .. });
-                if self.import.shard.owns(&key) && (hides_parent || bytes.iter().any(|&byte| byte != 0)) {
+                if self.import.shard.owns(&key) && (hides_parent || *bytes != [0; PAGE_SIZE]) {
                     let lsn = self.portion_lsn.unwrap_or(self.import.start);
                     let taken = self.images.push(key, lsn, ValueKind::Image, bytes);
                     taken.map_err(|error| TimelineError::Internal(error.to_string()))?;

@@ -10,7 +10,7 @@ use lakebed_proto::v1::{self, import_message};
 use lakebed_types::data_directory::{is_inside, tablespace_of};
 use lakebed_types::{Lsn, TimelineId};
 use prost::Message;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::write::import::branch::Inheritance;
 use crate::write::import::{Circumstances, Running};
@@ -70,18 +70,22 @@ pub fn remove_spools(data_dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Writes all chunks of an import into `spool`. Returns what else was said of them.
-///
-/// # Errors
-/// A path that leads outside, or a failure of disk or stream.
-pub(crate) async fn receive_directory(
-    spool: &Spool,
-    cipher: &mut SpoolCipher,
-    mut messages: Streaming<v1::ImportMessage>,
-) -> Result<(Circumstances, Option<Inheritance>), Status> {
-    let mut parent: Option<v1::ImportParent> = None;
-    let mut told = Circumstances::default();
-    while let Some(message) = messages.message().await? {
+/// What an import's messages have said besides its files.
+#[derive(Default)]
+pub(crate) struct Received {
+    parent: Option<v1::ImportParent>,
+    told: Circumstances,
+}
+
+impl Received {
+    /// Takes a message after the first, and writes a file's chunk into `spool`.
+    pub fn take(
+        &mut self,
+        spool: &Spool,
+        cipher: &mut SpoolCipher,
+        message: v1::ImportMessage,
+    ) -> Result<(), Status> {
+        let Received { parent, told } = self;
         match message.message {
             Some(import_message::Message::Chunk(chunk)) if chunk.path == PARENT_PATH => {
                 let parent = parent.get_or_insert_default();
@@ -114,8 +118,12 @@ pub(crate) async fn receive_directory(
                 ));
             }
         }
+        Ok(())
     }
-    Ok((told, parent.as_ref().map(inheritance).transpose()?))
+
+    pub fn finish(self) -> Result<(Circumstances, Option<Inheritance>), Status> {
+        Ok((self.told, self.parent.as_ref().map(inheritance).transpose()?))
+    }
 }
 
 fn invalid_parent(error: impl std::fmt::Display) -> Status {

@@ -7,7 +7,6 @@ use anyhow::{Context, anyhow};
 use lakebed_feed_job::{Job, JobStatus, PROGRAM_NAME, receive, send};
 use lakebed_proto::v1::{self, FeedStep, FeedTask};
 use lakebed_transport::Security;
-use lakebed_types::PgVersion;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -59,16 +58,9 @@ pub(super) async fn run(
         job.root_certificate = directory.path().join("source.crt").display().to_string();
         std::fs::write(&job.root_certificate, &source.root_certificate)?;
     }
-    if matches!(request.step(), FeedStep::Check | FeedStep::CheckPromotion) {
-        let found = tokio::task::block_in_place(|| {
-            PgVersion::ALL.map(|version| binaries::find(&agent.computes.common, None, version))
-        });
-        job.installations = found
-            .iter()
-            .flatten()
-            .map(|path| path.display().to_string())
-            .collect();
-    }
+    job.installations = binaries::preferred(&agent.computes.common)
+        .map(|path| path.display().to_string())
+        .collect();
     (job.uid, job.gid) = agent.computes.shared_owner.unzip();
     job.request = Some(request);
 
