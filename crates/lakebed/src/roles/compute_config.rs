@@ -105,7 +105,9 @@ pub fn resolve(args: ComputeRunArgs) -> anyhow::Result<Resolved> {
         table.insert("shim".to_owned(), path(shim::embedded()?)?);
     }
     let pg_bin_given = table.contains_key("pg_bin");
-    table.entry("pg_bin").or_insert(path(installed::default())?);
+    if !pg_bin_given {
+        table.insert("pg_bin".to_owned(), path(installed::default())?);
+    }
     let default_dir = format!("lakebed-compute-{}", table["pg_port"]);
     table.entry("dir").or_insert(default_dir.into());
     let Some(Value::String(connect)) = table.remove("connect") else {

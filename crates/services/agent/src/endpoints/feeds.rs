@@ -262,7 +262,12 @@ impl FeedSteps for Steps {
             .feed
             .clone()
             .ok_or_else(|| Status::invalid_argument("the step names no feed"))?;
-        if matches!(request.step(), FeedStep::Stop | FeedStep::CleanUp) {
+        let is_drained = |running: &Running| running.source.borrow().stopped.is_some();
+        if let (FeedStep::Stop, Some(drained)) = (request.step(), agent.feeds.find(&feed).filter(is_drained))
+        {
+            // All its WAL is on a quorum, and a fence follows. Its exit may wait a heartbeat for the slowest safekeeper.
+            drained.stop.cancel();
+        } else if matches!(request.step(), FeedStep::Stop | FeedStep::CleanUp) {
             agent
                 .feeds
                 .stop(|(id, epoch)| id == feed.id && epoch <= feed.epoch)

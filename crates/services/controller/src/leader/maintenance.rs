@@ -119,13 +119,29 @@ pub(crate) async fn recover_commits(controller: &Controller, name: Name) -> anyh
     timeout(RECOVERY_TIMEOUT, recover).await?
 }
 
+/// As [`win_term`], and tells the safekeepers the commit LSN. Returns the end of the WAL.
+pub(crate) async fn fence(controller: &Controller, name: Name, floor: Option<Term>) -> anyhow::Result<Lsn> {
+    let proposer = win_term(controller, name, floor).await?;
+    // A branch point checks for itself that all commits are known.
+    let _ = timeout(RECOVERY_TIMEOUT, proposer.told()).await;
+    Ok(proposer.start_lsn())
+}
+
+/// As [`fence`], but tells the safekeepers in the background, until a later writer is elected.
+pub(crate) async fn fence_quickly(controller: &Controller, name: Name, floor: Term) -> anyhow::Result<Lsn> {
+    let proposer = win_term(controller, name, Some(floor)).await?;
+    let head = proposer.start_lsn();
+    tokio::spawn(async move { timeout(RECOVERY_TIMEOUT, proposer.told()).await });
+    Ok(head)
+}
+
 /// Wins a term, so that no compute that has started can commit any more, even one that is frozen or cut off.
-/// With a `floor`, it stands only for the next term. Returns the end of the WAL.
-pub(crate) async fn fence(
+/// With a `floor`, it stands only for the next term. The end of the WAL is then final.
+async fn win_term(
     controller: &Controller,
     (tenant, timeline): Name,
     floor: Option<Term>,
-) -> anyhow::Result<Lsn> {
+) -> anyhow::Result<Caretaker> {
     // Other maintenance would compete for the term.
     yield_to_compute(controller, timeline);
     let named = Named {
@@ -133,14 +149,10 @@ pub(crate) async fn fence(
         tenant: tenant.to_string(),
         name: timeline.to_string(),
     };
-    let proposer = match floor {
-        Some(floor) => timeout(RECOVERY_TIMEOUT, Caretaker::start_above(named, floor)).await??,
-        None => timeout(4 * RECOVERY_TIMEOUT, Caretaker::start_in_background(named)).await??,
-    };
-    let head = proposer.start_lsn();
-    // A branch point checks for itself that all commits are known.
-    let _ = timeout(RECOVERY_TIMEOUT, proposer.told()).await;
-    Ok(head)
+    match floor {
+        Some(floor) => timeout(RECOVERY_TIMEOUT, Caretaker::start_above(named, floor)).await?,
+        None => timeout(4 * RECOVERY_TIMEOUT, Caretaker::start_in_background(named)).await?,
+    }
 }
 
 /// Runs `work` as the timeline's proposer, unless a compute has it or asks for it meanwhile.

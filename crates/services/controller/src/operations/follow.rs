@@ -66,7 +66,7 @@ pub(super) async fn act(journal: Journal<'_>, operation: &Operation, call: Call)
             let stop = steps::run_on(controller, row.agent.as_ref(), stop, STOP_TIMEOUT);
             tokio::join!(stop, computes::stop_readers(controller, branch)).1?;
         }
-        Call::Fence => return fence(journal, branch).await.map(Report::Fenced),
+        Call::Fence => return fence(journal, branch, own).await.map(Report::Fenced),
         Call::FindEnd => {
             let response = steps::run_anywhere(controller, request(FeedStep::FindEnd).await?).await?;
             let (lsn, notices) = (Lsn(response.lsn), steps::notices(&response)?);
@@ -275,7 +275,7 @@ async fn await_end(
 }
 
 /// Returns the final head. Each attempt has one term of its own, so that of a deposed leader cannot end a later writer.
-async fn fence(journal: Journal<'_>, branch: &BranchRef) -> Result<Lsn> {
+async fn fence(journal: Journal<'_>, branch: &BranchRef, own: &Follow) -> Result<Lsn> {
     let controller = journal.controller;
     let failed = |cause: String| Status::unavailable(format!("cannot fence the branch: {cause}"));
     let members = Members::find(&controller.raft.state(), branch.tenant, branch.timeline);
@@ -290,12 +290,12 @@ async fn fence(journal: Journal<'_>, branch: &BranchRef) -> Result<Lsn> {
         .propose(Effect::Follower(FollowerChange::Fence(branch.timeline, next)))
         .await;
     taken.map_err(|error| failed(error.to_string()))?;
-    let head = maintenance::fence(
-        controller,
-        (branch.tenant, branch.timeline),
-        Some(epoch::floor(next)),
-    )
-    .await;
+    let (name, floor) = ((branch.tenant, branch.timeline), epoch::floor(next));
+    let head = match own.goal {
+        // Its feed has committed the head, and this wait would be part of the outage.
+        Goal::Promote(_) if !own.force => maintenance::fence_quickly(controller, name, floor).await,
+        _ => maintenance::fence(controller, name, Some(floor)).await,
+    };
     head.map_err(|error| failed(format!("{error:#}")))
 }
 
