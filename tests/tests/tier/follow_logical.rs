@@ -7,6 +7,7 @@ use lakebed_tests::deployment::{Deployment, Settings};
 use postgres::{Client, NoTls};
 use serde_json::{Value, json};
 
+use crate::encryption::search::files;
 use crate::endpoints::value;
 
 const SECRET: &str = "Secret-of-the-source";
@@ -168,6 +169,15 @@ fn a_managed_service_is_branched_refreshed_and_left_with_a_way_back() {
     source.sql(fix);
     tier.run(&create("shop"));
     write(&source, &tier);
+    let is_of_feed =
+        |path: &Path| path.ends_with("postmaster.pid") && path.to_string_lossy().contains("+feed+");
+    let pid_file = files(&tier.path("a1")).into_iter().find(|path| is_of_feed(path));
+    let pid_file = std::fs::read_to_string(pid_file.unwrap()).unwrap();
+    assert_eq!(
+        pid_file.lines().nth(5),
+        Some(""),
+        "the feed's compute listens on TCP"
+    );
     tier.take("a1").kill();
     source.sql("insert into log values ('while the agent is down')");
     tier.up("a1");

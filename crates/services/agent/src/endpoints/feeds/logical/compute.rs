@@ -24,7 +24,12 @@ use crate::target::Target;
 
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(120);
 /// The way back needs logical slots. A subscription's first attempt precedes the relay, and should be repeated soon.
-const SETTINGS: [&str; 2] = ["wal_level=logical", "wal_retrieve_retry_interval=1s"];
+/// The copy's `pg_hba.conf` trusts loopback, so a TCP port would admit every process of the host as a superuser.
+const SETTINGS: [&str; 3] = [
+    "wal_level=logical",
+    "wal_retrieve_retry_interval=1s",
+    "listen_addresses=",
+];
 
 /// Imports an empty cluster as the timeline of a new copy.
 pub(super) async fn create_timeline(
