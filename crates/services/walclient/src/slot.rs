@@ -1,5 +1,7 @@
 //! The replication slot that retains the source's WAL.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, ensure};
 use lakebed_types::Lsn;
 use tokio::sync::{mpsc, oneshot};
@@ -10,19 +12,36 @@ use crate::source::Address;
 
 /// SQLSTATE of what exists already.
 const DUPLICATE_OBJECT: &str = "42710";
+/// The source ends the connection of a [`Guard`] that is silent for this long. Only progress depends on that.
+pub const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_POLL: Duration = Duration::from_millis(100);
 
 /// Keeps a feed whose follower was deleted from creating the slot again, however long it was frozen or cut off.
 ///
-/// The feed opens a connection that is named after the slot, then has its epoch confirmed, and creates the slot on that connection.
-/// A deletion ends the epoch, then [those connections](end_creators), and then drops the slot.
+/// The feed takes a lock on the source, then has its epoch confirmed, and creates the slot on the lock's connection. A deletion ends the
+/// epoch, [waits for the lock](remove_finally), and then drops the slot. The lock is a temporary slot, which retains no WAL and needs no SQL.
 #[derive(Clone, Debug)]
 pub struct Guard(pub mpsc::Sender<oneshot::Sender<()>>);
 
 impl Guard {
     /// As [`create`].
     pub async fn create(&self, address: &Address, slot: &str) -> anyhow::Result<bool> {
-        let (mut connection, (confirm, confirmed)) =
-            (address.open(&creator(slot)).await?, oneshot::channel());
+        let (mut address, lock) = (address.clone(), lock_name(slot));
+        let timeout = format!(" -c idle_session_timeout={}", LOCK_TIMEOUT.as_millis());
+        address.options.get_or_insert_default().push_str(&timeout);
+        let mut connection = address.open(&lock).await?;
+        // The source may have no room for the lock.
+        if exists(&mut connection, slot).await? {
+            connection.close().await;
+            return Ok(false);
+        }
+        await_release(&mut connection, &lock).await?;
+        let command = format!("CREATE_REPLICATION_SLOT {} TEMPORARY PHYSICAL", identifier(&lock));
+        connection
+            .query(&command)
+            .await
+            .with_context(|| format!("creating the temporary replication slot {lock}"))?;
+        let (confirm, confirmed) = oneshot::channel();
         let _ = self.0.send(confirm).await;
         confirmed
             .await
@@ -33,28 +52,33 @@ impl Guard {
     }
 }
 
-/// The `application_name` of a [`Guard`]'s connection, within Postgres's limit.
-fn creator(slot: &str) -> String {
-    format!("creating {slot:.54}")
+/// Within Postgres's limit. Slots that share a lock only wait for each other.
+fn lock_name(slot: &str) -> String {
+    format!("creating_{slot:.54}")
 }
 
-/// See [`Guard`].
-pub async fn end_creators(address: &Address, name: &str, slot: &str) -> anyhow::Result<()> {
-    let database = address.target.options.database.as_deref().unwrap_or("postgres");
-    let mut session = address.open_sql(name, database).await?;
-    let creators = format!(
-        "from pg_catalog.pg_stat_activity where application_name = '{}'",
-        creator(slot).replace('\'', "''")
-    );
-    session
-        .query(&format!(
-            "select count(pg_catalog.pg_terminate_backend(pid, 5000)) {creators}"
-        ))
-        .await?;
-    let left = session.query(&format!("select count(*) {creators}")).await?;
-    ensure!(left.text("count") == Some("0"), "a connection has not ended yet");
-    session.close().await;
+async fn await_release(connection: &mut Connection, lock: &str) -> anyhow::Result<()> {
+    let began = Instant::now();
+    while exists(connection, lock).await? {
+        ensure!(
+            began.elapsed() < 2 * LOCK_TIMEOUT,
+            "a feed may still create its slot; end the session that holds the slot {lock}"
+        );
+        tokio::time::sleep(LOCK_POLL).await;
+    }
     Ok(())
+}
+
+/// As [`remove`], but fails unless no [`Guard`] of an ended epoch can create the slot again.
+pub async fn remove_finally(connection: &mut Connection, slot: &str) -> anyhow::Result<()> {
+    let released = await_release(connection, &lock_name(slot)).await;
+    remove(connection, slot).await.and(released)
+}
+
+/// Fails for a logical slot, which cannot be ours.
+async fn exists(connection: &mut Connection, slot: &str) -> anyhow::Result<bool> {
+    let command = format!("READ_REPLICATION_SLOT {}", identifier(slot));
+    Ok(connection.query(&command).await?.text("slot_type").is_some())
 }
 
 /// Creates the slot unless it exists, and returns whether it did. A follower uses its [`Guard`] instead.
@@ -83,11 +107,8 @@ pub async fn restart_lsn(connection: &mut Connection, slot: &str) -> anyhow::Res
 
 /// Drops the slot if it exists, once its walsender has exited.
 pub async fn remove(connection: &mut Connection, slot: &str) -> anyhow::Result<()> {
-    // Avoids an error in the server's log. It also fails for a logical slot, which cannot be ours.
-    let rows = connection
-        .query(&format!("READ_REPLICATION_SLOT {}", identifier(slot)))
-        .await?;
-    if rows.text("slot_type").is_none() {
+    // Avoids an error in the server's log.
+    if !exists(connection, slot).await? {
         return Ok(());
     }
     match connection
@@ -113,8 +134,11 @@ mod tests {
     #[tokio::test]
     async fn a_feed_creates_no_slot_without_a_confirmation_or_after_a_deletion() {
         let mut server = Cluster::init();
+        let rules = "local all postgres trust\nlocal replication keeper trust\n";
+        std::fs::write(server.data_dir().join("pg_hba.conf"), rules).unwrap();
         server.start(&["fsync=off"]);
-        let target = format!("host={} user=postgres", server.home().display());
+        server.sql("create role keeper login replication");
+        let target = format!("host={} user=keeper", server.home().display());
         let address = Address {
             target: target.parse().unwrap(),
             options: None,
@@ -125,14 +149,21 @@ mod tests {
         {
             let controller = async {
                 let request = requests.recv().await.unwrap();
+                // The feed is frozen after its confirmation, for the whole deletion.
                 if is_deleted {
-                    end_creators(&address, "test", "own").await.unwrap();
+                    let mut connection = address.open("test").await.unwrap();
+                    remove_finally(&mut connection, "own").await.unwrap();
                 }
                 is_confirmed.then(|| request.send(()))
             };
             let (created, _) = tokio::join!(guard.create(&address, "own"), controller);
-            assert_eq!(created.is_ok(), slots == "1");
-            assert_eq!(server.sql("select count(*) from pg_replication_slots"), slots);
+            assert_eq!(created.is_ok(), slots == "1", "{created:?}");
+            assert_eq!(
+                server.sql("select count(restart_lsn) from pg_replication_slots"),
+                slots
+            );
         }
+        drop(requests);
+        assert!(!guard.create(&address, "own").await.unwrap());
     }
 }

@@ -35,7 +35,6 @@ use crate::writer::Writer;
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// Until a new copy is consistent, for which its user waits.
 const FIRST_REPORT_INTERVAL: Duration = Duration::from_millis(20);
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the job on standard input.
 ///
@@ -115,11 +114,8 @@ async fn confirm_epoch(
     while let Some(reply) = requests.recv().await {
         status.send_modify(|status| status.epoch_checks += 1);
         let asked = status.borrow().epoch_checks;
-        if let Ok(Ok(_)) = tokio::time::timeout(
-            CONFIRMATION_TIMEOUT,
-            confirmed.wait_for(|number| *number == asked),
-        )
-        .await
+        if let Ok(Ok(_)) =
+            tokio::time::timeout(slot::LOCK_TIMEOUT, confirmed.wait_for(|number| *number == asked)).await
         {
             let _ = reply.send(());
         }

@@ -16,6 +16,8 @@ use crate::source::{Address, Source};
 const ASSUMED_MIB_PER_SECOND: f64 = 100.0;
 /// The backup, and the connection that reads its checkpoint.
 const SENDERS_NEEDED: i64 = 2;
+/// The follower's, and the lock while that is created.
+const SLOTS_NEEDED: i64 = 2;
 const RELOAD: &str = "SELECT pg_reload_conf();";
 
 #[derive(Deserialize)]
@@ -35,6 +37,7 @@ struct Facts {
     synchronous_standbys: String,
     admin_role: Option<String>,
     has_postgres_database: bool,
+    omitted_tablespaces: Option<String>,
     reads_rules: bool,
     /// The rest needs `pg_read_all_settings`.
     data_directory: Option<String>,
@@ -60,6 +63,8 @@ impl Facts {
                (select rolname from pg_roles where rolsuper and rolcanlogin and {role} in ('', rolname::text)
                 order by oid limit 1) as admin_role,
                exists(select from pg_database where datname = 'postgres' and datallowconn) as has_postgres_database,
+               (select string_agg(spcname, ', ') from pg_tablespace where (s->>'server_version_num')::int < 160000
+                and pg_tablespace_location(oid) like 'pg_tblspc/%') as omitted_tablespaces,
                has_function_privilege('pg_hba_file_rules()', 'execute') as reads_rules,
                s->'data_directory' as data_directory, s->'config_file' as config_file, s->'hba_file' as hba_file,
                concat_ws(',', s->>'shared_preload_libraries', s->>'session_preload_libraries') as preloaded
@@ -106,6 +111,15 @@ async fn inspect(
     let facts = sql.get(Facts::query(options)).await?;
     capacity(&facts, options, out);
     retention(&facts, options, out);
+    if let Some(names) = &facts.omitted_tablespaces {
+        let message = format!("a base backup of Postgres 15 omits these in-place tablespaces: {names}");
+        out.add(
+            Error,
+            "tablespaces",
+            message,
+            "move their contents and drop them, or use --logical",
+        );
+    }
     if !is_lakebed {
         configuration(&facts, &address, source.addresses().len() > 1, &options.slot, out);
     }
@@ -170,7 +184,12 @@ fn capacity(facts: &Facts, options: &v1::FollowerOptions, out: &mut Findings) {
         );
     }
     for (check, setting, limit, needed) in [
-        ("slots", "max_replication_slots", facts.max_slots, facts.slots + 1),
+        (
+            "slots",
+            "max_replication_slots",
+            facts.max_slots,
+            facts.slots + SLOTS_NEEDED,
+        ),
         (
             "senders",
             "max_wal_senders",

@@ -17,7 +17,7 @@ async fn each_obstacle_is_named_with_its_fix() {
         port,
         &[
             "fsync=off",
-            "max_replication_slots=1",
+            "max_replication_slots=2",
             "work_mem=8MB",
             "lock_timeout=1min",
             "jit=off",
@@ -67,6 +67,7 @@ async fn each_obstacle_is_named_with_its_fix() {
     // The catalogs of a source on another operating system.
     cluster.sql(
         "select pg_create_physical_replication_slot('taken');
+         set allow_in_place_tablespaces = on; create tablespace inside location '';
          create extension tcn; create extension lo;
          update pg_extension set extname = 'exotic' where extname = 'tcn';
          update pg_proc set probin = '$libdir/exotic' where probin = '$libdir/tcn';
@@ -87,6 +88,7 @@ async fn each_obstacle_is_named_with_its_fix() {
         [
             "slot",
             "slots",
+            "tablespaces",
             "admin-login",
             "locales",
             "extensions",
@@ -94,9 +96,9 @@ async fn each_obstacle_is_named_with_its_fix() {
         ],
         "{found:#?}"
     );
-    assert!(found[4].message.ends_with(": exotic"), "{found:#?}");
+    assert!(found[5].message.ends_with(": exotic"), "{found:#?}");
     assert!(
-        found[6].message.contains("instead of 1.2") && !found[6].message.contains("fr ("),
+        found[7].message.contains("instead of 1.2") && !found[7].message.contains("fr ("),
         "{found:#?}"
     );
 

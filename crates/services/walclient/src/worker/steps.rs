@@ -109,14 +109,7 @@ pub(super) async fn drop_slots(worker: &Worker) -> Vec<v1::FollowerFinding> {
         {
             return Ok(server);
         }
-        // The role may be allowed only replication connections, and the slot must still be dropped.
-        if let Err(error) = slot::end_creators(address, &worker.name, name).await {
-            tracing::warn!(
-                error = format!("{error:#}"),
-                "cannot rule out that a frozen feed creates the slot again"
-            );
-        }
-        slot::remove(&mut connection, name)
+        slot::remove_finally(&mut connection, name)
             .await
             .with_context(|| address.target.to_string())?;
         anyhow::Ok(server)
