@@ -8,6 +8,7 @@
 //! | `LAKEBED_DIFFERENTIAL_VERSIONS` | major versions, each of which runs every seed | `15`; `15,16,17,18` in a full run |
 //! | `LAKEBED_DIFFERENTIAL_CYCLES` | length of a history, in cycles of about 70 steps | 1; 4 with a duration |
 
+mod adoption;
 pub(crate) mod history;
 pub(crate) mod observe;
 

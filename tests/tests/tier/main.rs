@@ -49,6 +49,7 @@ mod history;
 mod http_api;
 mod import;
 mod jobs;
+mod kept_files;
 mod lake;
 mod large_transactions;
 mod load;

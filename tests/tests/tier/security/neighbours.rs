@@ -25,7 +25,7 @@ pub fn in_sandbox(test: impl FnOnce(u32)) {
 }
 
 /// `prepare` still has all capabilities.
-fn in_prepared_sandbox(prepare: impl FnOnce(), test: impl FnOnce(u32)) {
+pub fn in_prepared_sandbox(prepare: impl FnOnce(), test: impl FnOnce(u32)) {
     if !sandbox::is_inside() {
         let output = sandbox::command(std::thread::current().name().unwrap())
             .output()
@@ -33,11 +33,11 @@ fn in_prepared_sandbox(prepare: impl FnOnce(), test: impl FnOnce(u32)) {
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         return assert!(text.contains("ok. 1 passed"), "{text}");
     }
-    prepare();
     fs::write("/run/hosts", "::1 localhost\n127.0.0.1 localhost\n").unwrap();
     let setting = |key| UNIT.lines().find_map(|line| line.strip_prefix(key)).unwrap();
     let options = format!("hidepid={}", setting("ProtectProc="));
     run(Command::new("mount").args(["-t", "proc", "-o", &options, "proc", "/proc"]));
+    prepare();
     for (name, capability) in CapabilitySet::all().iter_names() {
         if !setting("CapabilityBoundingSet=").contains(&format!("CAP_{name}")) {
             remove_capability_from_bounding_set(capability).unwrap();
@@ -53,7 +53,7 @@ fn in_prepared_sandbox(prepare: impl FnOnce(), test: impl FnOnce(u32)) {
 fn start(postgres: Installation, first: u32, count: u32) -> Hosted {
     let mut settings = settings(1, 1);
     settings.agent = format!(
-        "pg_bin = '{}'\nmax_computes = {}\nsettings = ['listen_addresses=127.0.0.1']\n\
+        "pg_bin = '{}'\nmax_computes = {}\nkept_files_bytes = '1GiB'\nsettings = ['listen_addresses=127.0.0.1']\n\
          [agent.isolation]\nfirst_user_id = {first}\nuser_ids = {count}\ngroups = ['{GROUP}']",
         postgres.bin_dir.display(),
         count - 1
@@ -326,7 +326,7 @@ fn an_encrypting_agent_turns_isolation_on() {
     in_prepared_sandbox(prepare, |first| {
         let mut settings = settings(1, 1);
         settings.agent = format!(
-            "encrypt_scratch = true\nmax_computes = 4\npg_bin = '{}'\n",
+            "encrypt_scratch = true\nkept_files_bytes = '1GiB'\nmax_computes = 4\npg_bin = '{}'\n",
             settings.postgres.bin_dir.display()
         );
         let mut cluster = Deployment::start(settings, &["s1", "p101", "g1"]);

@@ -1,0 +1,252 @@
+//! Files that outlast a clean stop: what a compute adopts, and when an agent deletes them.
+
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use lakebed_pgtest::{Installation, free_port, run, temp_dir, wait_until};
+use lakebed_tests::deployment::{Deployment, Settings};
+use lakebed_tests::{Compute, KEPT_FILES_VARIABLE, lakebed, sandbox};
+
+use crate::endpoints::Hosted;
+use crate::prewarm::metric;
+use crate::security::neighbours::in_prepared_sandbox;
+use crate::up::{Up, sql, up_command};
+
+/// 1,000 pages.
+const CREATE: &str =
+    "create table t with (fillfactor = 10) as select 1 n, repeat('x', 900) from generate_series(1, 1000)";
+const BOOT_ID: &str = "/run/boot_id";
+const SUM: &str = "select sum(n) from t";
+
+/// The directories of kept files in an agent's `data_dir`.
+pub fn sets(data_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(data_dir.join("computes/+kept+files"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    entries
+        .map(|entry| entry.path())
+        .filter(|path| path.join("record").exists())
+        .collect()
+}
+
+/// The worst that a power cut can do: all metadata has reached the disk, and no page has.
+pub fn lose_writes(set: &Path) {
+    for entry in fs::read_dir(set)
+        .unwrap()
+        .flatten()
+        .filter(|entry| entry.file_name() != "record")
+    {
+        let (status, file) = (entry.metadata().unwrap(), File::create(entry.path()).unwrap());
+        file.set_len(status.len()).unwrap();
+        file.set_modified(status.modified().unwrap()).unwrap();
+    }
+}
+
+/// Runs the calling test in a sandbox with a boot ID of its own. It gets the first of 16 user IDs.
+pub fn on_own_host(test: impl FnOnce(u32)) {
+    let prepare = || {
+        reboot();
+        run(Command::new("mount").args(["--bind", BOOT_ID, "/proc/sys/kernel/random/boot_id"]));
+    };
+    in_prepared_sandbox(prepare, test);
+}
+
+/// Changes that boot ID.
+pub fn reboot() {
+    assert!(sandbox::is_inside());
+    fs::write(BOOT_ID, rand::random::<u64>().to_string()).unwrap();
+}
+
+fn settings() -> Settings {
+    Settings {
+        controllers: 1,
+        controller: "default_safekeepers = 1".to_owned(),
+        ..Settings::default()
+    }
+}
+
+fn storage() -> Deployment {
+    let cluster = Deployment::start(settings(), &["s1", "p101"]);
+    cluster.create_tenant("acme", 1);
+    cluster
+}
+
+fn start(cluster: &Deployment, branch: &str, more: &[&str]) -> Compute {
+    let connect = cluster.connect(&format!("acme/{branch}"));
+    let more = [more, &["--set=autovacuum=off"]].concat();
+    Compute::start_keeping_files(
+        &cluster.settings.postgres,
+        &connect,
+        &cluster.path("compute"),
+        &more,
+    )
+}
+
+#[test]
+fn unopened_files_stay_until_they_are_replaced_or_evicted() {
+    let cluster = storage();
+    let restart = |compute: Compute, more: &[&str]| {
+        compute.stop();
+        start(&cluster, "main", more)
+    };
+    let compute = start(&cluster, "main", &[]);
+    compute.sql(&[
+        CREATE,
+        "create database copy template postgres oid 50000",
+        "update t set n = 2 where ctid < '(10,0)'",
+    ]);
+
+    // The new database's files have the same names and sizes.
+    let compute = restart(compute, &[]);
+    compute.sql(&[
+        "drop database copy",
+        "create database copy template postgres oid 50000",
+    ]);
+    let compute = restart(restart(compute, &[]), &[]);
+    assert_eq!(compute.sql(&[SUM, r"\c copy", SUM]), "1010\n1010");
+    let [adopted, fetched] =
+        ["pages_adopted_total", "pages_received_total"].map(|name| metric(&compute, name));
+    assert!(
+        adopted >= 2000 && fetched < 200,
+        "{adopted} adopted, {fetched} fetched"
+    );
+
+    let compute = restart(compute, &["--local-cache=4MiB"]);
+    compute.sql(&["update t set n = n + 1", "checkpoint"]);
+    wait_until("eviction", || {
+        let status = compute.status();
+        status["kept_files"]["unopened_bytes"] == 0 && status["local_cache"]["bytes"].as_u64() < Some(5 << 20)
+    });
+    assert_eq!(restart(compute, &[]).sql(&[SUM, r"\c copy", SUM]), "2010\n1010");
+}
+
+#[test]
+fn a_compute_says_why_it_discards_files() {
+    on_own_host(|_| {
+        let cluster = storage();
+        let kept = cluster.path("compute/kept");
+        let discards = |compute: Compute, reason: &str, sum: &str| {
+            assert_eq!(compute.sql(&[SUM]), sum);
+            let status = compute.status()["kept_files"].to_string();
+            assert!(
+                status.contains(reason) && compute.sidecar.log().contains(reason),
+                "{status}"
+            );
+            compute.stop();
+        };
+        let compute = start(&cluster, "main", &[]);
+        compute.sql(&[CREATE]);
+        compute.stop();
+
+        lose_writes(&kept);
+        reboot();
+        discards(start(&cluster, "main", &[]), "rebooted", "1000");
+
+        let elsewhere = cluster.compute("acme/main");
+        elsewhere.sql(&["update t set n = 2"]);
+        elsewhere.stop();
+        discards(start(&cluster, "main", &[]), "has changed", "2000");
+
+        cluster.run(&["branch", "create", "acme/child"]);
+        discards(start(&cluster, "child", &[]), "another timeline", "2000");
+        discards(start(&cluster, "child", &["--replica"]), "replica", "2000");
+        assert!(!kept.exists());
+
+        // A compute that was fenced while it was frozen keeps nothing.
+        let frozen = start(&cluster, "main", &[]);
+        frozen.sidecar.pause();
+        cluster.compute("acme/main").stop();
+        frozen.sidecar.resume();
+        frozen.sidecar.stop();
+        assert!(!kept.exists());
+    });
+}
+
+#[test]
+fn an_agent_deletes_the_files_of_deleted_branches_and_revoked_keys() {
+    let agent = format!(
+        "pg_bin = '{}'\nkept_files_bytes = '1GiB'",
+        Installation::default_15().bin_dir.display()
+    );
+    let mut cluster = Hosted::on(Deployment::start(
+        Settings { agent, ..settings() },
+        &["s1", "p101", "g1", "a1"],
+    ))
+    .0;
+    let (key, directory) = (cluster.path("key"), cluster.path("a1"));
+    let option = format!(
+        "--encryption-key={}",
+        lakebed(&["key", "generate", key.to_str().unwrap()])
+    );
+    cluster.create_tenant_with("secret", &cluster.settings.postgres, &[&option, "--shards=1"]);
+    cluster.run(&["branch", "create", "acme/dev"]);
+    let keep = |cluster: &Deployment, endpoint| {
+        let before = sets(&directory);
+        cluster.run(&["endpoint", "start", endpoint]);
+        cluster.run(&["endpoint", "suspend", endpoint, "--force"]);
+        sets(&directory)
+            .into_iter()
+            .find(|set| !before.contains(set))
+            .expect(endpoint)
+    };
+    let [main, dev, secret] =
+        ["acme-main", "acme-dev", "secret-main"].map(|endpoint| keep(&cluster, endpoint));
+    wait_until("the metric", || {
+        cluster
+            .process("a1")
+            .metrics()
+            .contains("lakebed_agent_kept_branches 3")
+    });
+
+    cluster.stop("a1");
+    assert!(main.exists() && dev.exists() && !secret.exists());
+    cluster.run(&["branch", "delete", "acme/dev"]);
+    cluster.add(&["a1"]);
+    wait_until("the deleted branch's files to go", || !dev.exists());
+
+    keep(&cluster, "secret-main");
+    fs::remove_file(key).unwrap();
+    wait_until("the revocation", || {
+        cluster
+            .process("a1")
+            .log()
+            .contains("the tenant's key is revoked")
+    });
+    assert!(!secret.exists());
+}
+
+#[test]
+fn up_keeps_files_by_default() {
+    let home = temp_dir();
+    fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let (directory, port) = (home.path().join("up"), free_port());
+    let start = |more: &[&str]| {
+        let mut command = up_command(&directory, port);
+        command
+            .args(["--safekeepers=1", "--shards=1"])
+            .args(more)
+            .env_remove(KEPT_FILES_VARIABLE);
+        Up::run(command, &directory)
+    };
+    let adoptions = |up: Up| {
+        assert_eq!(sql(&up.connection, SUM), "1000");
+        up.interrupt();
+        let log = fs::read_to_string(directory.join("log/compute-main.log")).unwrap();
+        log.matches("adopted the kept files").count()
+    };
+    let up = start(&[]);
+    sql(&up.connection, CREATE);
+    for action in ["stop", "start"] {
+        lakebed(&["compute", action, "main", "--dir", directory.to_str().unwrap()]);
+    }
+    assert_eq!(adoptions(up), 1);
+    // It is empty before Linux 6.8.
+    let mount = fs::read(directory.join("computes/+kept+files/mount")).unwrap();
+    let expected = if mount.is_empty() { 1 } else { 2 };
+    assert_eq!(adoptions(start(&[])), expected);
+    assert_eq!(adoptions(start(&["--kept-files=0"])), expected);
+    assert!(sets(&directory).is_empty());
+}
