@@ -104,6 +104,7 @@ impl Compute {
         let log = directory.with_extension("log");
         let mut command = Command::new(programs.join("lakebed"));
         command.envs(kept_bytes.map(|bytes| (crate::KEPT_FILES_VARIABLE, bytes.to_string())));
+        command.env("LAKEBED_KEPT_FILES_SAME_MOUNT", "1");
         let sidecar = Process::spawn(command, &name, &arguments, &log, None).ready()?;
         Ok(Compute {
             sidecar,

@@ -16,6 +16,8 @@ pub const RECORD: &str = "record";
 pub const MAX_FILES: usize = 16_384;
 /// The most bytes that a compute keeps, and the default of an agent's budget.
 pub const LIMIT_VARIABLE: &str = "LAKEBED_KEPT_FILES_BYTES";
+/// Set by an agent: it passes on no files from before a mount, even if the kernel has no [`mount_id`].
+pub const SAME_MOUNT_VARIABLE: &str = "LAKEBED_KEPT_FILES_SAME_MOUNT";
 
 /// `STATX_MNT_ID_UNIQUE`, of Linux 6.8.
 const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);

@@ -24,7 +24,7 @@ use lakebed_placement::takeovers::Assignment;
 use lakebed_proto::reason::Reason;
 use lakebed_proto::resources::{Resources, is_minimum};
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
-use lakebed_scratch::kept::{LIMIT_VARIABLE, limit_from_environment};
+use lakebed_scratch::kept::{LIMIT_VARIABLE, SAME_MOUNT_VARIABLE, limit_from_environment};
 use lakebed_survey::{ADOPT_VARIABLE, Mode};
 use lakebed_types::Lsn;
 use tokio_util::sync::CancellationToken;
@@ -138,8 +138,12 @@ impl Computes {
         if let Err(error) = files::remove_leftovers(&common.directory) {
             eprintln!("warning: cannot remove the files of earlier computes: {error}");
         }
+        let kept = KeptFiles::open(&common.directory, limit_from_environment()?);
+        if common.encrypt_scratch {
+            kept.turn_off("scratch files are encrypted");
+        }
         Ok(Computes {
-            kept: Arc::new(KeptFiles::open(&common.directory, limit_from_environment()?)),
+            kept: Arc::new(kept),
             policies: Arc::default(),
             first_starts: Arc::default(),
             shared_owner: owner_of(&common.run_as)?,
@@ -521,6 +525,7 @@ impl Computes {
                         .map_or(0, |_| self.kept.limit())
                         .to_string(),
                 ),
+                (SAME_MOUNT_VARIABLE, "1".to_owned()),
                 (GIVE_UP_ROOT, "1".to_owned()),
                 (ROLLBACK_VARIABLE, "1".to_owned()),
                 (exit_report::VARIABLE, "1".to_owned()),
@@ -535,8 +540,8 @@ impl Computes {
         self.common.logs.join(format!("compute-{}.log", key.file_name()))
     }
 
-    /// Stops a compute in order, and removes the files that it has not kept; none if it is not known. Its port and its programs are those of the next
-    /// compute of the branch. With `only`, a later compute is left alone.
+    /// Stops a compute in order, and removes the files that it has not kept; none if it is not known.
+    /// Its port and its programs are those of the next compute of the branch. With `only`, a later compute is left alone.
     pub async fn stop(&self, key: &Key, only: Option<&Arc<Process>>) -> Option<v1::ComputeInfo> {
         let changing = lock(&self.entries).get(key)?.changing.clone();
         let _one = changing.lock().await;

@@ -20,7 +20,7 @@ use std::os::unix::fs::FileExt;
 
 use anyhow::Context;
 use lakebed_fs::owner::as_owner;
-use lakebed_scratch::kept::{boot_id, mount_id};
+use lakebed_scratch::kept::{SAME_MOUNT_VARIABLE, boot_id, mount_id};
 use lakebed_types::{Epoch, Lsn};
 use lakebed_wal::page::WAL_PAGE_BYTES;
 
@@ -73,6 +73,7 @@ pub(crate) fn adopt(instance: &Instance, lsn: Lsn) -> Pool {
         let start = Start {
             role: role(instance),
             point: point(instance, lsn)?,
+            is_same_mount: std::env::var_os(SAME_MOUNT_VARIABLE).is_some(),
             wal: &wal_before(instance, lsn).unwrap_or_default(),
         };
         Ok(refuse(rules::against_adopting(record, &start))?)

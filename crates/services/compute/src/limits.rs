@@ -148,7 +148,7 @@ fn measure(storage: &Storage, data: &std::path::Path, untouched: Option<&mut Unt
     let request = quotas.requested();
     let [database, local_only, disk] =
         [&quotas.database, &quotas.local_only, &quotas.disk].map(|quota| quota.added());
-    let sizes = match untouched {
+    let mut sizes = match untouched {
         Some(untouched) => {
             untouched::update(&storage.files, untouched);
             let sizes = Sizes::measure(data, untouched);
@@ -157,6 +157,13 @@ fn measure(storage: &Storage, data: &std::path::Path, untouched: Option<&mut Unt
         }
         None => Sizes::measure(data, &Untouched::new()),
     };
+    let setting = Some(quotas.disk_setting.load(SeqCst)).filter(|bytes| *bytes > 0);
+    // Unopened kept files count, but yield before anything has to wait for space.
+    let kept = &storage.files.kept;
+    kept.evict(setting.map_or(0, |setting| {
+        (sizes.disk() + kept.bytes()).saturating_sub(setting / 4 * 3)
+    }));
+    sizes.cached += kept.bytes();
     let (pages, wal) = storage.cache.retained();
     let retained = sizes.local_only() + sizes.other + pages.min(sizes.cached) + wal.min(sizes.wal);
     // A replica removes WAL only after the primary's checkpoints.
@@ -165,7 +172,6 @@ fn measure(storage: &Storage, data: &std::path::Path, untouched: Option<&mut Unt
     } else {
         0
     };
-    let setting = Some(quotas.disk_setting.load(SeqCst)).filter(|bytes| *bytes > 0);
     let limit = setting.map(|setting| setting.max(retained + replayed + WORKING_SPACE));
     quotas.local_only.set_measured(sizes.local_only(), local_only);
     quotas.disk.set_limit(limit.unwrap_or(0));

@@ -10,6 +10,7 @@ use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Instant, SystemTime};
 use std::{fs, io};
 
@@ -59,6 +60,11 @@ pub(crate) struct KeptFiles {
     /// `None` if the kernel cannot identify a mount. Sets then last only for this process, whose open files prevent an unmount.
     mount: Option<String>,
     configured: Mutex<Option<u64>>,
+    is_off: AtomicBool,
+    /// Open from the start, so that it reports every failed write to the file system since then.
+    disk: Option<fs::File>,
+    /// A set has arrived since the last check for those.
+    needs_sync: AtomicBool,
     /// Held to rename a set.
     sets: Mutex<BTreeMap<Timeline, Set>>,
     bytes: Gauge,
@@ -74,6 +80,7 @@ impl KeptFiles {
             directory: computes.join(DIRECTORY),
             mount: mount.map(|(mount, boot)| format!("{boot} {mount}")),
             configured: configured.into(),
+            disk: computes.ancestors().find_map(|path| fs::File::open(path).ok()),
             ..KeptFiles::default()
         };
         let is_intact =
@@ -95,7 +102,24 @@ impl KeptFiles {
             kept.discard_if(|_, _| Some("the host may have rebooted, or mounted the disk again"));
             let _ = fs::remove_file(kept.directory.join(MOUNT_FILE));
         }
+        kept.needs_sync.store(!kept.timelines().is_empty(), SeqCst);
         kept
+    }
+
+    /// Discards all sets, and stores no more.
+    pub fn turn_off(&self, reason: &str) {
+        self.is_off.store(true, SeqCst);
+        self.discard_if(|_, _| Some(reason));
+    }
+
+    /// Keeps a page that the kernel could not write from passing from one compute to the next. It flushes the whole file system.
+    pub fn check_writes(&self) {
+        if self.needs_sync.swap(false, SeqCst)
+            && let Some(Err(error)) = self.disk.as_ref().map(rustix::fs::syncfs)
+        {
+            tracing::error!(%error, "the computes' disk has lost a write; no files are kept until the agent restarts");
+            self.turn_off("the disk has lost a write");
+        }
     }
 
     pub fn register(&self, registry: &mut Registry) {
@@ -114,7 +138,10 @@ impl KeptFiles {
 
     /// The most that one compute may keep.
     pub fn limit(&self) -> u64 {
-        lock(&self.configured).unwrap_or(u64::MAX)
+        match self.is_off.load(SeqCst) {
+            true => 0,
+            false => lock(&self.configured).unwrap_or(u64::MAX),
+        }
     }
 
     pub fn timelines(&self) -> Vec<Timeline> {
@@ -133,6 +160,10 @@ impl KeptFiles {
         self.discard_one(timeline, "a later stop has replaced them");
         let store = || {
             let (mut sets, mount) = (lock(&self.sets), self.directory.join(MOUNT_FILE));
+            if self.is_off.load(SeqCst) {
+                return Ok(());
+            }
+            self.needs_sync.store(true, SeqCst);
             make_directories(&self.directory, None)?;
             if !mount.exists() {
                 fs::write(mount, self.mount.as_deref().unwrap_or_default())?;
@@ -310,6 +341,18 @@ mod tests {
         assert_eq!(entries(), [0, 2, 3, 0]);
         kept.evict(u64::MAX);
         assert_eq!((entries(), kept.bytes.get(), kept.branches.get()), ([0; 4], 0, 0));
+    }
+
+    #[test]
+    fn nothing_is_kept_after_a_failed_sync() {
+        let home = tempfile::tempdir().unwrap();
+        let mut kept = KeptFiles::open(home.path(), None);
+        let unsyncable = rustix::fs::open(home.path(), rustix::fs::OFlags::PATH, rustix::fs::Mode::empty());
+        kept.disk = Some(unsyncable.unwrap().into());
+        stop(&kept, home.path(), 1);
+        kept.check_writes();
+        stop(&kept, home.path(), 2);
+        assert_eq!((kept.timelines().len(), kept.limit()), (0, 0));
     }
 
     #[test]

@@ -503,11 +503,10 @@ impl Files {
             return Ok(PathState::Local);
         }
         let copy = file.try_clone().map_err(self.io(path))?;
-        let path_of_it = self.data.join(path);
         let slot_file = SlotFile {
             pages,
             file,
-            path: path_of_it,
+            path: self.data.join(path),
         };
         match self.slots.give(slot_file, blocks) {
             Some(of) => {
@@ -609,6 +608,7 @@ impl Files {
     /// # Errors
     /// See [`FileError`].
     pub async fn unlink(&self, path: &str) -> Result<bool, FileError> {
+        self.kept.forget(path);
         let local = self.data.join(path);
         let remove = || match fs::remove_file(&local) {
             Ok(()) => Ok(true),

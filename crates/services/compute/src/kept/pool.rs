@@ -174,6 +174,13 @@ impl Pool {
             .map(|directory| unlinkat(directory, name(entry), AtFlags::empty()));
     }
 
+    /// Deletes the file of a path that Postgres removes.
+    pub(crate) fn forget(&self, path: &str) {
+        if let Some(entry) = self.take(path) {
+            self.delete(&entry);
+        }
+    }
+
     /// Deletes files until `wanted` bytes are freed or none is left, and returns their size.
     pub(crate) fn evict(&self, wanted: u64) -> u64 {
         let mut freed = 0;

@@ -27,6 +27,8 @@ pub(crate) enum Objection {
     Boot,
     #[error("the file system was mounted again")]
     Mount,
+    #[error("only an agent or Linux 6.8 can tell that the file system has stayed mounted")]
+    UnknownMount,
     #[error("it is not a main fork")]
     Fork,
     #[error("its relation is unlogged")]
@@ -95,6 +97,8 @@ pub(crate) fn against_keeping_file(
 pub(super) struct Start<'a> {
     pub role: Role,
     pub point: Point,
+    /// An agent vouches for that.
+    pub is_same_mount: bool,
     /// The last bytes before its LSN.
     pub wal: &'a [u8],
 }
@@ -113,6 +117,10 @@ pub(super) fn against_adopting(record: &Record, start: &Start<'_>) -> impl Itera
         (!has_stop, Objection::History),
         (then.boot_id != now.boot_id, Objection::Boot),
         (then.mount_id != now.mount_id, Objection::Mount),
+        (
+            now.mount_id.is_none() && !start.is_same_mount,
+            Objection::UnknownMount,
+        ),
     ]))
 }
 

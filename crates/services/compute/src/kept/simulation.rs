@@ -85,7 +85,8 @@ impl World {
             epoch: self.branch.epoch,
             lsn: self.branch.lsn,
             boot_id: host.boot.to_string(),
-            mount_id: Some(host.mount),
+            // Some boots are of an old kernel.
+            mount_id: (host.boot % 4 != 3).then_some(host.mount),
         }
     }
 
@@ -120,6 +121,7 @@ impl World {
         let start = Start {
             role,
             point: self.point(host),
+            is_same_mount: false,
             wal: &self.branch.last_stop,
         };
         match host
@@ -253,15 +255,29 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Result<u64, String> {
 #[test]
 fn adopted_files_equal_the_tier() {
     let adoptions: u64 = (0..SEEDS).map(|seed| run(seed, None).unwrap()).sum();
-    assert!(adoptions > 10 * SEEDS, "{adoptions}");
+    assert!(adoptions > 5 * SEEDS, "{adoptions}");
 }
 
 #[test]
 fn every_mutant_is_caught() {
     use Objection::*;
     let ignored = [
-        Off, Replica, Encrypted, Unclean, Timeline, Epoch, Lsn, History, Boot, Mount, Fork, Unlogged,
-        Sequence, Changed, Short,
+        Off,
+        Replica,
+        Encrypted,
+        Unclean,
+        Timeline,
+        Epoch,
+        Lsn,
+        History,
+        Boot,
+        Mount,
+        UnknownMount,
+        Fork,
+        Unlogged,
+        Sequence,
+        Changed,
+        Short,
     ];
     let others = [
         Mutant::LeavesRecord,
