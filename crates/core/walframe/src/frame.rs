@@ -31,8 +31,8 @@ const PLAIN: u8 = 0;
 const ZSTD: u8 = 1;
 const FLAG_INSIDE_RECORD: u8 = 1;
 
-/// zstd's own default: about four times faster than what would save another twentieth.
-const ZSTD_LEVEL: i32 = 3;
+/// Level 3 takes up to three times as long, and its frames are within a twentieth of this size, either way.
+const ZSTD_LEVEL: i32 = 1;
 
 /// A frame's header, checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -181,8 +181,7 @@ impl WalSource {
         let page = self.start.0 - self.start.0 % WAL_PAGE_BYTES;
         // The record is shorter than a page, so it ends in this page or the next.
         let until = Lsn(page + 2 * WAL_PAGE_BYTES);
-        let mut bytes = Vec::new();
-        self.read(reader, self.start, until, &mut bytes)?;
+        let mut bytes = self.read(reader, self.start, until)?;
         reader.decoder.feed(&bytes);
         let record = reader
             .decoder
@@ -230,8 +229,7 @@ impl WalSource {
     /// The records that are complete now and were not before.
     fn read_records(&self, reader: &mut Reader) -> Result<Option<Chunk>, SourceError> {
         let begin = reader.decoder.position();
-        let mut bytes = Vec::new();
-        self.read(reader, begin, reader.written, &mut bytes)?;
+        let mut bytes = self.read(reader, begin, reader.written)?;
         let decoder = &mut reader.decoder;
         decoder.rewind();
         let last_page = reader.written.0.saturating_sub(WAL_PAGE_BYTES);
@@ -239,11 +237,14 @@ impl WalSource {
         let final_bytes = (last_page.saturating_sub(begin.0) as usize).min(bytes.len());
         let mut ends = Vec::new();
         reader.commits.clear();
-        decoder.feed(&bytes[..final_bytes]);
-        while let Some(record) = decoder.next_raw()? {
-            self.mode(&record)?;
-            reader.commits.extend(commit_time::told(&record)?);
-            ends.push(record.end);
+        // In pieces, so that the decoder's copy stays in the processor's cache.
+        for piece in bytes[..final_bytes].chunks(BLOCK_BYTES) {
+            decoder.feed(piece);
+            while let Some(record) = decoder.next_raw()? {
+                self.mode(&record)?;
+                reader.commits.extend(commit_time::told(&record)?);
+                ends.push(record.end);
+            }
         }
         let at = first_record_position(decoder.position(), self.format.segment_bytes);
         let header =
@@ -269,19 +270,24 @@ impl WalSource {
         }))
     }
 
-    /// Appends the bytes of `[from, to)` to `out`.
-    fn read(&self, reader: &mut Reader, from: Lsn, to: Lsn, out: &mut Vec<u8>) -> Result<(), SourceError> {
+    /// The bytes of `[from, to)`.
+    fn read(&self, reader: &mut Reader, from: Lsn, to: Lsn) -> Result<Vec<u8>, SourceError> {
+        let mut out = vec![0; to.0.saturating_sub(from.0) as usize];
         let segment_bytes = u64::from(self.format.segment_bytes);
         let mut at = from.0;
         while at < to.0 {
             let number = at / segment_bytes;
             let until = to.0.min((number + 1) * segment_bytes);
+            let part = (at - from.0) as usize..(until - from.0) as usize;
             if reader.open.as_ref().is_none_or(|(open, ..)| *open != number) {
                 let path = self.pg_wal.join(self.format.segment_file_name(number));
                 match File::open(&path) {
                     Ok(file) => reader.open = Some((number, file, path)),
                     // The boot record's page may be the last of its segment.
-                    Err(_) if reader.written == self.start => return Ok(()),
+                    Err(_) if reader.written == self.start => {
+                        out.truncate(part.start);
+                        break;
+                    }
                     Err(source) => {
                         let lsn = Lsn(at);
                         return Err(SourceError::Read { lsn, path, source });
@@ -289,9 +295,7 @@ impl WalSource {
                 }
             }
             if let Some((_, file, path)) = &reader.open {
-                let have = out.len();
-                out.resize(have + (until - at) as usize, 0);
-                let read = file.read_exact_at(&mut out[have..], at % segment_bytes);
+                let read = file.read_exact_at(&mut out[part], at % segment_bytes);
                 read.map_err(|source| SourceError::Read {
                     lsn: Lsn(at),
                     path: path.clone(),
@@ -300,6 +304,6 @@ impl WalSource {
             }
             at = until;
         }
-        Ok(())
+        Ok(out)
     }
 }

@@ -15,7 +15,8 @@ use crate::storage::wal_files::WalFiles;
 use crate::timeline::wal_format;
 use crate::write::intake::BLOCK_BYTES;
 
-const READ_BYTES: u64 = 1 << 20;
+/// Small enough to stay in the processor's cache while it is checked and copied.
+const READ_BYTES: u64 = 128 << 10;
 
 /// Reads the WAL between two record boundaries, which is committed, and makes an object of it; `state` goes into it.
 /// Blocks.

@@ -26,6 +26,8 @@ use crate::write::intake::BLOCK_BYTES;
 pub const BATCH_BYTES: usize = 1 << 20;
 /// Records in one batch.
 pub const BATCH_RECORDS: usize = 8192;
+/// Bytes that are read at a time. They stay in the processor's cache, and a full batch discards at most this many.
+const READ_BYTES: u64 = 128 << 10;
 /// Bytes of records that are kept for shards that are a little behind.
 const RECENT_BYTES: usize = 8 << 20;
 /// Batches that are kept.
@@ -177,8 +179,8 @@ fn decode(files: &WalFiles, at: Boundary, commit: Lsn, count: ShardCount) -> Res
     let mut bytes = 0;
     'fill: while decoder.fed_to() < commit {
         let from = decoder.fed_to();
-        let length = (commit.0 - from.0).min(BATCH_BYTES as u64);
-        decoder.feed(&files.read(from, length as usize)?);
+        let length = (commit.0 - from.0).min(READ_BYTES);
+        decoder.feed_from(length as usize, |buffer| files.fill(from, buffer))?;
         while let Some(record) = decoder.next_raw().map_err(|error| files.damaged(from, &error))? {
             bytes += record.bytes.len();
             records.push(routed(record, count));

@@ -129,7 +129,8 @@ impl WalFiles {
         Ok(bytes)
     }
 
-    fn fill(&self, at: Lsn, buffer: &mut [u8]) -> Result<usize, WalStoreError> {
+    /// As [`WalFiles::read_some`], into a buffer.
+    pub(crate) fn fill(&self, at: Lsn, buffer: &mut [u8]) -> Result<usize, WalStoreError> {
         let place = self.place(at);
         let length = (place.range.end.0 - at.0).min(buffer.len() as u64);
         let buffer = &mut buffer[..length as usize];

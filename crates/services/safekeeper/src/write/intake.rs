@@ -70,15 +70,17 @@ impl Intake {
     /// the boundary before this call to the one after it. After an error it is as it was at that boundary.
     pub fn accept(&mut self, bytes: Bytes) -> Result<Bytes, IntakeError> {
         let before = self.boundary();
-        self.decoder.feed(&bytes);
         let known = self.ends.len();
-        let decoded = loop {
-            match self.decoder.next_raw() {
-                Ok(Some(record)) => self.ends.push_back(record.end),
-                Ok(None) => break Ok(()),
-                Err(error) => break Err(IntakeError::from(error)),
-            }
-        };
+        // In pieces, so that the decoder's copy stays in the processor's cache.
+        let decoded = bytes
+            .chunks(BLOCK_BYTES)
+            .try_for_each(|piece| -> Result<(), IntakeError> {
+                self.decoder.feed(piece);
+                while let Some(record) = self.decoder.next_raw()? {
+                    self.ends.push_back(record.end);
+                }
+                Ok(())
+            });
         let whole = (self.decoder.position().0 - before.lsn.0) as usize;
         let complete = if self.pending.is_empty() {
             let mut bytes = bytes;
