@@ -101,6 +101,8 @@ pub(crate) async fn start_agent(
         settings,
     };
     let agent = Agent::new(info, common)?;
+    // These benchmarks are of cold starts.
+    agent.limit_kept_files(0);
     tokio::spawn(
         agent
             .clone()

@@ -4,6 +4,7 @@
 //! but without a cache of reconstructed pages. Stock Postgres restarts with its files out of the kernel's page cache, and so does a
 //! compute that wakes with kept files. Stock has no WAL receivers here, because nothing waits for a commit.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -20,10 +21,10 @@ use super::{Bench, Cache, connect, name_of, page_cache, wait};
 use crate::compute::Compute;
 use crate::stock::Stock;
 use crate::tier::PrivateTier;
-use crate::{metrics, secure_tier};
+use crate::{admin, metrics, secure_tier};
 
 /// With fewer pages, the resolution of processor time is too coarse for a time per page.
-const MIN_PAGES_FOR_CPU: f64 = 4000.0;
+const MIN_PAGES_FOR_CPU: f64 = 16_000.0;
 
 /// What a compute starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -153,11 +154,18 @@ fn on_tier(bench: &Bench, tables: Tables, plan: Plan, round: u64) -> anyhow::Res
 }
 
 /// A branch whose computes keep their files, and otherwise have the default options.
-struct Suspended(String);
+struct Suspended {
+    name: String,
+    /// Whether the files have left the kernel's page cache before every wake.
+    evicted: Cell<bool>,
+}
 
 impl Suspended {
     fn new(bench: &Bench) -> anyhow::Result<Suspended> {
-        let branch = Suspended(new_branch(bench)?);
+        let branch = Suspended {
+            name: new_branch(bench)?,
+            evicted: Cell::new(true),
+        };
         let compute = branch.wake(bench)?;
         Tables::read_all(&mut connect(compute.port)?)?;
         compute.stop()?;
@@ -167,16 +175,23 @@ impl Suspended {
     fn wake(&self, bench: &Bench) -> anyhow::Result<Compute> {
         let mut options = bench.args.compute_options.clone();
         options.push("--prewarm=true".to_owned());
-        let mut compute = Compute::spawn_keeping(bench.tier, &self.0, &options)?;
+        let mut compute = Compute::spawn_keeping(bench.tier, &self.name, &options)?;
         compute.first_answer()?;
         Ok(compute)
     }
 
     fn measure(&self, bench: &Bench, tables: Tables, plan: Plan) -> anyhow::Result<Answered> {
-        let directory = bench.tier.directory.path.join("computes").join(&self.0);
-        page_cache::evict(&directory.join("kept"))
+        let directory = bench.tier.directory.path.join("computes").join(&self.name);
+        let evicted = page_cache::evict(&directory.join("kept"))
             .context("evicting the files that the compute should have kept")?;
+        self.evicted.set(self.evicted.get() && evicted);
         let compute = self.wake(bench)?;
+        let status: Value = serde_json::from_str(&wait(admin::get(compute.admin_port, "/v1/status"))?)?;
+        let kept = &status["kept_files"];
+        ensure!(
+            kept["state"] == "adopted",
+            "the compute did not adopt the kept files: {kept}"
+        );
         let query = tables.planned(plan, connect(compute.port)?)?;
         measure_compute(compute, query)
     }
@@ -274,7 +289,10 @@ pub fn against_stock(bench: &mut Bench) -> anyhow::Result<Named> {
         if args.starts.contains(&Start::Wake) {
             let branch = Suspended::new(bench)?;
             for plan in args.plans().filter(|plan| !plan.needs_preparation()) {
-                let compared = stock.compare(bench, plan, |_| branch.measure(bench, tables, plan))?;
+                let mut compared = stock.compare(bench, plan, |_| branch.measure(bench, tables, plan))?;
+                if !branch.evicted.get() {
+                    compared.conditions["page_cache_evicted"] = json!(false);
+                }
                 results.push((row_name("wake", plan, history), compared));
             }
         }

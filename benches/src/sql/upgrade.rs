@@ -97,6 +97,8 @@ fn start_agent(Bench { tier, .. }: &Bench<'_>) -> anyhow::Result<Arc<Agent>> {
         settings: Vec::new(),
     };
     let agent = Agent::new(info, common)?;
+    // These benchmarks are of cold starts.
+    agent.limit_kept_files(0);
     tokio::spawn(agent.clone().serve(listener, false));
     let began = Instant::now();
     while let Some(trouble) = agent.trouble() {
