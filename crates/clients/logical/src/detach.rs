@@ -106,7 +106,7 @@ fn describe(doubt: Doubt) -> (Severity, &'static str) {
         ),
         Doubt::Behind => (
             Severity::Warning,
-            "these sequences have the source's values, although their columns hold much later ones; check them with setval()",
+            "these sequences stay behind values in their columns that are near the end of their range; check them with setval()",
         ),
         Doubt::Unchecked => (
             Severity::Note,

@@ -319,6 +319,8 @@ impl<'a> Follower<'a> {
                 // As after a restart, rows that the source has deleted may still use the higher values.
                 self.state.set(Kind::Restarts, name, &[]).await?;
                 scope.applied_restarts.clear();
+                // That of a cancelled promotion would vouch for these values.
+                self.state.set(Kind::Proof, SERVER, &[]).await?;
             }
             if rewinds || restarts.0 != scope.restarts.0 {
                 self.feed.relay.ledger.distrust_sequences().await?;
@@ -449,6 +451,15 @@ impl<'a> Follower<'a> {
                 return Ok(End::Waiting(status.findings));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        // A truncation that was applied meanwhile has undone the comparison's values.
+        for (name, scope) in self
+            .scopes
+            .iter()
+            .filter(|(_, scope)| !scope.sequences.is_empty())
+        {
+            let writer = self.feed.destination.open(name).await?;
+            sequences::write(&writer, &scope.sequences, &sequences::read(&writer).await?).await?;
         }
         self.refresh_views(u64::MAX).await?;
         match with_way_back {

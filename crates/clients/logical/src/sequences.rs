@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use lakebed_pgcopy::sequences::{FED_COLUMNS, has_room_after};
+use lakebed_pgcopy::sequences::{FED_COLUMNS, USABLE_ENDS, pass_rows};
 use postgres_protocol::escape::escape_literal;
 
 use crate::session::Session;
@@ -98,22 +98,23 @@ pub(crate) async fn rewinds(writer: &Session, values: &Values) -> anyhow::Result
     Ok(false)
 }
 
-/// Each sequence, its increment, its end, and a query for the farthest value in the numeric columns that own it or have it as their
-/// default.
-const COLUMNS: &str = "
-    select seqrelid::regclass, seqincrement, case when seqincrement > 0 then seqmax else seqmin end, string_agg(query, ' union all ')
+/// Ends a select list with each sequence, its increment, and a query for the farthest value up to `bound` in the numeric columns
+/// that own it or have it as their default.
+const COLUMNS: &str = "seqrelid::regclass, seqincrement, string_agg(query, ' union all ')
     from pg_sequence left join (fed join pg_class c on c.oid = relation and relkind in ('r', 'p')
             join pg_attribute on (attrelid, attnum) = (relation, number)
             join pg_type t on t.oid = atttypid and array[t.oid, typbasetype]::regtype[] && '{int2,int4,int8,numeric}')
         on sequence = seqrelid and not seqcycle,
         lateral (select case when attname is not null then format('select %s(%I)::int8 from %s where %2$I between %4$s and %5$s',
-            case when seqincrement > 0 then 'max' else 'min' end, attname, relation::regclass, seqmin, seqmax) end) q(query)
-    group by 1, 2, 3";
+            case when seqincrement > 0 then 'max' else 'min' end, attname, relation::regclass,
+            case when seqincrement > 0 then seqmin::text else '(table bound)' end,
+            case when seqincrement > 0 then '(table bound)' else seqmax::text end) end) q(query)
+    group by seqrelid, seqincrement";
 
 /// How far to trust values that were read on the source after a branch's last row.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// The branch has exactly the rows of the stopped source.
+    /// The branch has exactly the rows and sequences of the stopped source.
     Full,
     /// Nothing shows a `setval()` between two readings, so columns that are cheap to search are checked until this time.
     CheckUntil(Instant),
@@ -142,34 +143,46 @@ pub(crate) async fn advance(
 ) -> anyhow::Result<BTreeMap<Doubt, Vec<String>>> {
     let (own, mut values) = (read(writer).await?, Values::new());
     let mut doubts = BTreeMap::<_, Vec<_>>::new();
-    for [name, increment, end, columns] in writer.rows(&format!("with {FED_COLUMNS} {COLUMNS}")).await? {
+    let sequences = format!("with {FED_COLUMNS} select array_to_string({USABLE_ENDS}, ','), {COLUMNS}");
+    for [ends, name, increment, columns] in writer.rows(&sequences).await? {
         let Some(own) = own.get(&name) else {
             continue;
         };
-        let increment = increment.parse()?;
+        let ends = ends.split(',').map(str::parse).collect::<Result<Vec<i64>, _>>()?;
+        let (increment, end) = (increment.parse()?, ends[ends.len() - 1]);
         let later = later
             .get(&name)
             .filter(|later| later.next(increment) >= own.next(increment));
-        let (mut value, trust) = later.map_or((*own, Trust::None), |later| (*later, trust));
+        let mut value = *later.unwrap_or(own);
+        let trust = if later.is_some() || trust == Trust::Full {
+            trust
+        } else {
+            Trust::None
+        };
+        let search =
+            |bound: i64| format!("with bound as (select '{bound}'::int8) select * from ({columns}) found");
         let doubt = match trust {
             _ if columns.is_empty() => (trust == Trust::None).then_some(Doubt::Unknown),
             Trust::Full => None,
             Trust::CheckUntil(limit)
-                if Instant::now() > limit || cost(writer, &columns).await? > SEARCH_COST =>
+                if Instant::now() > limit || cost(writer, &search(end)).await? > SEARCH_COST =>
             {
                 Some(Doubt::Unchecked)
             }
-            _ => match farthest_ahead(writer, &columns, value, increment).await? {
-                Some(last) if trust == Trust::None || has_room_after(value.last, last, end.parse()?) => {
+            _ => {
+                let farthest = move |bound| farthest_ahead(writer, search(bound), value, increment);
+                let (passed, is_behind) = pass_rows(value.last, &ends, farthest).await?;
+                if let Some(last) = passed {
                     value = Value {
                         last,
                         is_called: true,
                     };
-                    Some(Doubt::Estimated)
                 }
-                Some(_) => Some(Doubt::Behind),
-                None => later.is_none().then_some(Doubt::Estimated),
-            },
+                match is_behind {
+                    true => Some(Doubt::Behind),
+                    false => (passed.is_some() || later.is_none()).then_some(Doubt::Estimated),
+                }
+            }
         };
         if let Some(doubt) = doubt {
             doubts.entry(doubt).or_default().push(name.clone());
@@ -180,15 +193,15 @@ pub(crate) async fn advance(
     Ok(doubts)
 }
 
-/// The farthest result of `columns` that a sequence at `value` has yet to pass.
+/// The farthest result of `query` that a sequence at `value` has yet to pass.
 async fn farthest_ahead(
     session: &Session,
-    columns: &str,
+    query: String,
     value: Value,
     increment: i64,
 ) -> anyhow::Result<Option<i64>> {
     let rank = |used: &i64| i128::from(*used) * i128::from(increment.signum());
-    let used = session.texts(columns).await?;
+    let used = session.texts(&query).await?;
     let used: Result<Vec<i64>, _> = used
         .iter()
         .filter(|last| !last.is_empty())

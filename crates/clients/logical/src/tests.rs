@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop, wait_until};
 
 use super::*;
+use crate::state::{Kind, SERVER, State};
 
 const SETTINGS: [&str; 5] = [
     "wal_level=logical",
@@ -379,7 +380,8 @@ async fn a_source_is_copied_followed_branched_and_left_with_a_way_back() {
         let blocker = feed.destination.open("sh'op").await.unwrap();
         blocker.execute("begin; lock public.private").await.unwrap();
         shop(&origin, "refresh materialized view total; refresh materialized view doubled; select setval('tickets', 9, false);
-            set synchronous_commit = off; insert into private values (2)");
+            set synchronous_commit = off; insert into private values (2);
+            truncate lines restart identity; insert into lines (of) values (1)");
         let early = tokio::time::timeout(Duration::from_millis(700), async {
             while !matches!(follower.try_end(false).await.unwrap(), End::Proved(_)) {}
         });
@@ -390,10 +392,12 @@ async fn a_source_is_copied_followed_branched_and_left_with_a_way_back() {
         };
         drop(follower);
         drop(feed);
-        let everything = format!("{ROWS}; table doubled; select last_value, is_called from tickets");
+        let everything = format!(
+            "{ROWS}; table doubled; select last_value, is_called from tickets union all select last_value, is_called from lines_id_seq"
+        );
         assert_eq!(shop(&cluster, &everything), shop(&origin, &everything));
         let promoted = destination(&cluster);
-        assert_eq!(detach(&promoted, Some(&source)).await.unwrap(), []);
+        assert_eq!(detach(&promoted, None).await.unwrap(), []);
         assert_eq!(changes_after(&source, 7, lsn).await.unwrap(), []);
         let mut watch = Watch::new(7, lsn);
         assert!(!watch.has_written(&source).await.unwrap());
@@ -612,7 +616,9 @@ async fn a_sequence_that_the_source_moves_back_passes_the_rows_of_a_branch_or_is
     shop(
         &origin,
         "select lo_unlink(7), setval('tickets', 50); set role app;
-        create table marked (id serial primary key); insert into marked values (default), (2147483647)",
+        create table marked (id serial primary key); alter sequence marked_id_seq as bigint;
+        create table wide (id bigint primary key default nextval('marked_id_seq'));
+        insert into marked values (default), (2147483647)",
     );
     let (mut cluster, feed) = copy(&source, &installation, 1, false).await;
     let branch = async |cluster: &mut Cluster, before: &str| {
@@ -632,21 +638,34 @@ async fn a_sequence_that_the_source_moves_back_passes_the_rows_of_a_branch_or_is
 
     // No comparison sees it move back.
     copy_sequences(&mut Follower::resume(&feed).await.unwrap()).await;
-    shop(&origin, "insert into orders select from generate_series(1, 10)");
+    shop(
+        &origin,
+        "insert into marked values (5); insert into orders select from generate_series(1, 10)",
+    );
     wait_until("the rows", || shop(&cluster, ROWS) == shop(&origin, ROWS));
     let rewind = "delete from orders where id > 105; select setval('orders_id_seq', 105)";
     let (findings, next) = branch(&mut cluster, rewind).await;
-    assert_eq!((next.as_str(), findings.len()), ("111|2", 2), "{findings:?}");
+    assert_eq!((next.as_str(), findings.len()), ("111|6", 2), "{findings:?}");
     assert_mentions(&findings, "their columns: public.orders_id_seq");
     assert_mentions(&findings, "setval(): public.marked_id_seq");
 
     // A comparison copies the lower value before the deletion that allowed it is known to be applied.
     cluster.start(&SETTINGS);
-    shop(&origin, "delete from marked where id > 1");
-    wait_until("the deletion", || shop(&cluster, "table marked") == "1");
+    shop(&origin, "delete from marked where id = 5");
+    wait_until("the deletion", || {
+        shop(&cluster, "select count(*) from marked") == "2"
+    });
     let mut follower = Follower::resume(&feed).await.unwrap();
     copy_sequences(&mut follower).await;
+    // The proof of a cancelled promotion must not vouch for it.
+    let (state, proof) = (
+        State::open(&feed.destination).await.unwrap(),
+        ["marker", "FF/0"].map(String::from),
+    );
+    state.set(Kind::Proof, SERVER, &[proof]).await.unwrap();
     shop(&origin, "select setval('tickets', 5)");
     follower.compare().await.unwrap();
-    assert_mentions(&branch(&mut cluster, "").await.0, "setval(): public.tickets");
+    let (findings, next) = branch(&mut cluster, "").await;
+    assert_eq!(next, "106|2");
+    assert_mentions(&findings, "setval(): public.tickets");
 }

@@ -19,9 +19,7 @@ pub(crate) struct DatabasePlan {
     pub(crate) tables: Vec<TablePlan>,
     /// The OID and name of each synced table.
     pub(crate) synced: Vec<(u32, String)>,
-    /// Its sequences may be behind its rows, as on a logical follower.
-    pub(crate) sequences_lag: bool,
-    /// Its sequences were read on a logical follower's source, where `setval()` may have moved them behind these rows.
+    /// It is on a logical follower, so its sequences may be behind its rows.
     pub(crate) is_followed: bool,
 }
 
@@ -119,7 +117,6 @@ pub(crate) async fn make(
         let tables = catalog.relations.into_iter().zip(rules.by_ref());
         let plan = DatabasePlan {
             is_followed,
-            sequences_lag: lagging.contains(&database.name),
             name: database.name,
             transfer_encoding: if database.is_sql_ascii {
                 "SQL_ASCII"

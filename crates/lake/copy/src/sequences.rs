@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use anyhow::{Context as _, ensure};
-use lakebed_pgcopy::sequences::{FED_COLUMNS, IS_ATTACHED, LAGGING_DATABASES, has_room_after};
+use lakebed_pgcopy::sequences::{FED_COLUMNS, IS_ATTACHED, LAGGING_DATABASES, USABLE_ENDS, pass_rows};
 use lakebed_policy::permuted_range;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::Client;
@@ -17,8 +17,9 @@ use crate::failure::{execute, is_transient, over_rows, query};
 use crate::plan::{DatabasePlan, TablePlan};
 use crate::report::Report;
 
-/// Sequences that can be read, with the tables and columns that own them or take their defaults from them. It follows [`FED_COLUMNS`].
-const SEQUENCES: &str = "
+/// Sequences that can be read, with the tables and columns that own them or take their defaults from them.
+fn sequences_query() -> String {
+    format!("with {FED_COLUMNS},
     callers (body, target) as materialized (
         select translate(lower(prosrc), '.\"', ''''),
             case when tgrelid is null or prosrc ~* '(insert|merge)[[:space:]]+into' then 0::oid
@@ -27,11 +28,12 @@ const SEQUENCES: &str = "
     select seqrelid::regclass::text, seqstart, seqincrement, seqmin, seqmax, seqcycle, typlen,
         array_remove(array_agg(coalesce(pg_partition_root(attrelid)::oid, attrelid)), null), array_remove(array_agg(attname::text), null),
         array(select distinct target from callers where strpos(body, quote_literal(lower(relname))) > 0),
-        bool_and(atttypid = any('{int2,int4,int8,numeric}'::regtype[]::oid[])) is true
+        bool_and(atttypid = any('{{int2,int4,int8,numeric}}'::regtype[]::oid[])) is true, {USABLE_ENDS}
     from pg_sequence join pg_class c on c.oid = seqrelid join pg_type t on t.oid = seqtypid
         left join fed on sequence = seqrelid left join pg_attribute on (attrelid, attnum) = (relation, number)
     where relpersistence = 'p' or relpersistence = 'u' and not pg_is_in_recovery()
-    group by 1, 2, 3, 4, 5, 6, 7, relname order by 1";
+    group by 1, 2, 3, 4, 5, 6, 7, relname order by 1")
+}
 
 /// Columns of unique indexes and exclusion constraints, except those that take their values from another table.
 const KEYS: &str = "
@@ -257,7 +259,7 @@ pub(crate) async fn lagging_databases(client: &Client) -> anyhow::Result<Option<
 
 /// Refuses such a database unless numeric columns show how far each sequence has come.
 pub(crate) async fn check_lagging(reader: &Client, database: &str) -> anyhow::Result<()> {
-    let rows = query(reader, &format!("with {FED_COLUMNS}, {SEQUENCES}")).await?;
+    let rows = query(reader, &sequences_query()).await?;
     let unknown = rows
         .iter()
         .filter(|row| !row.get::<_, bool>(5) && !row.get::<_, bool>(10));
@@ -280,7 +282,7 @@ async fn read<'a>(
     report: &Report<'_>,
 ) -> anyhow::Result<Vec<Sequence<'a>>> {
     let (mut sequences, mut behind) = (Vec::new(), Vec::new());
-    for row in query(reader, &format!("with {FED_COLUMNS}, {SEQUENCES}")).await? {
+    for row in query(reader, &sequences_query()).await? {
         let (name, increment): (String, i64) = (row.get(0), row.get(2));
         if !exists(writer, &name).await? {
             continue;
@@ -311,22 +313,22 @@ async fn read<'a>(
                 .collect(),
         };
         let feeds_numbers: bool = row.get(10);
-        if plan.is_followed
-            && feeds_numbers
-            && !sequence.cycles
-            && let Some(key) = furthest_key(reader, &sequence.columns, first, last).await?
-            && sequence.reaches(key, sequence.value)
-        {
-            if plan.sequences_lag || has_room_after(sequence.value, key, last) {
+        if plan.is_followed && feeds_numbers && !sequence.cycles {
+            let found = &sequence;
+            let farthest = |bound| async move {
+                let key = furthest_key(reader, &found.columns, first, bound).await?;
+                anyhow::Ok(key.filter(|key| found.reaches(*key, found.value)))
+            };
+            let (passed, is_behind) = pass_rows(found.value, &row.get::<_, Vec<i64>>(11), farthest).await?;
+            if let Some(key) = passed {
                 (sequence.value, sequence.is_called) = (key, true);
-            } else {
-                behind.push(sequence.name.clone());
             }
+            behind.extend(is_behind.then(|| sequence.name.clone()));
         }
         sequences.push(sequence);
     }
     let notice =
-        "have the source's values, although their columns hold much later ones; check them with setval()";
+        "stay behind values in their columns that are near the end of their range; check them with setval()";
     report.list(format!("{}: overtaken sequences", plan.name), notice, &behind);
     Ok(sequences)
 }
