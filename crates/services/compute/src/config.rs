@@ -206,7 +206,9 @@ impl ComputeConfig {
             None => {
                 let mut connection = tokio_postgres::Config::new();
                 connection.host_path(&self.dir).port(self.pg_port);
-                connection.user("postgres").dbname("postgres");
+                let role = std::env::var(lakebed_pghost::ADMIN_ROLE_VARIABLE).unwrap_or_default();
+                connection.user(if role.is_empty() { "postgres" } else { &role });
+                connection.dbname("postgres");
                 connection
             }
         };

@@ -65,6 +65,9 @@ fn a_statement_fails_at_a_size_limit_and_waits_for_a_stalled_pageserver() {
         let cluster = Hosted::on(Deployment::start(settings, &["s1", "p101", "g1", "a1"]));
         // Autovacuum would change the sizes, and make the load read catalogs from the stalled pageserver.
         cluster.update(MAIN, &["--set", "shared_buffers=4MB", "--set", "autovacuum=off"]);
+        // The last step needs eviction while `postgres` cannot log in.
+        cluster.sql(MAIN, "create role keeper superuser login");
+        cluster.update(MAIN, &["--admin-role", "keeper"]);
         limit_database_size(&cluster);
         limit_local_disk(&cluster);
         retain_wal(&cluster);
@@ -228,8 +231,10 @@ fn stall_pageserver(cluster: &Hosted) {
     cancel.cancel_query(NoTls).unwrap();
     assert_eq!(load.join().unwrap().code(), Some(&SqlState::QUERY_CANCELED));
     cluster.process("p101").resume();
-    cluster.sql(MAIN, &fill("big", 70));
-    assert_eq!(cluster.sql(MAIN, "select count(*) / 128 from big"), "71");
+    let client = &mut cluster.client(MAIN);
+    value(client, "alter role postgres nologin");
+    value(client, &fill("big", 70));
+    assert_eq!(value(client, "select count(*) / 128 from big"), "71");
 }
 
 #[test]

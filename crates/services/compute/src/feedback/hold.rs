@@ -7,7 +7,6 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 use lakebed_fs::owner::{Owner, as_owner};
-use lakebed_pghost::ADMIN_ROLE_VARIABLE;
 use lakebed_types::Lsn;
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
 use tokio::io::{AsyncWriteExt, BufReader};
@@ -29,13 +28,10 @@ pub(crate) struct Login {
 
 impl Login {
     pub(crate) fn new(config: &ComputeConfig, own: &tokio_postgres::Config, owner: Owner) -> Login {
-        let admin_role = std::env::var(ADMIN_ROLE_VARIABLE)
-            .ok()
-            .filter(|role| !role.is_empty());
         Login {
             socket: config.dir.join(format!(".s.PGSQL.{}", config.pg_port)),
             owner,
-            role: admin_role.unwrap_or_else(|| own.get_user().unwrap_or("postgres").to_owned()),
+            role: own.get_user().unwrap_or("postgres").to_owned(),
             password: own.get_password().map(<[u8]>::to_vec),
         }
     }
