@@ -1,13 +1,15 @@
 //! Files that outlast a clean stop: what a compute adopts, and when an agent deletes them.
 
 use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
-use lakebed_pgtest::{Installation, free_port, run, temp_dir, wait_until};
+use lakebed_pgtest::{Installation, SmallDisk, free_port, run, temp_dir, wait_long, wait_until};
 use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::{Compute, KEPT_FILES_VARIABLE, lakebed, sandbox};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, syncfs};
 
 use crate::endpoints::Hosted;
 use crate::prewarm::metric;
@@ -216,6 +218,80 @@ fn an_agent_deletes_the_files_of_deleted_branches_and_revoked_keys() {
             .contains("the tenant's key is revoked")
     });
     assert!(!secret.exists());
+}
+
+/// Makes the kernel fail to write the first block of a file, as on a full thin volume. The block then reads as zeros.
+fn fail_write(volume: &SmallDisk, image: &Path, path: &Path) {
+    let [image, file] = [image, path].map(|path| File::options().read(true).write(true).open(path).unwrap());
+    let modified = file.metadata().unwrap().modified().unwrap();
+    let extents = run(Command::new("filefrag").args(["-es", "-b4096"]).arg(path));
+    let first = extents
+        .lines()
+        .find(|line| line.trim().starts_with("0:"))
+        .unwrap();
+    let physical = first.split(':').nth(2).and_then(|range| range.split("..").next());
+    let offset = physical.unwrap().trim().parse::<u64>().unwrap() * 4096;
+    fallocate(
+        &image,
+        FallocateFlags::empty(),
+        0,
+        image.metadata().unwrap().len(),
+    )
+    .unwrap();
+    fallocate(
+        &image,
+        FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+        offset,
+        4096,
+    )
+    .unwrap();
+    volume.fill();
+    file.write_all_at(&[0; 4096], 0).unwrap();
+    syncfs(&file).unwrap_err();
+    volume.make_room();
+    file.set_modified(modified).unwrap();
+    fadvise(&file, 0, None, Advice::DontNeed).unwrap();
+}
+
+#[test]
+fn pages_are_fetched_again_after_the_disk_has_lost_a_write() {
+    let home = temp_dir();
+    fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let path = |name: &str| home.path().join("volume").join(name);
+    let volume = SmallDisk::mount(&path(""), 513 << 20);
+    let _disk = SmallDisk::ext4(&path("disk"), 512 << 20);
+    // The kernel would otherwise punch holes in the image, to clear the inode tables.
+    run(Command::new("mount")
+        .arg("-oremount,noinit_itable")
+        .arg(path("disk")));
+    let agent = format!(
+        "pg_bin = '{}'\nkept_files_bytes = '1GiB'",
+        Installation::default_15().bin_dir.display()
+    );
+    let mut cluster = Deployment::start(Settings { agent, ..settings() }, &["s1", "p101", "g1"]);
+    fs::create_dir(path("disk/a1")).unwrap();
+    std::os::unix::fs::symlink(path("disk/a1"), cluster.path("a1")).unwrap();
+    cluster.add(&["a1"]);
+    let cluster = Hosted::on(cluster);
+    let query = |statement| cluster.sql("acme-main", statement);
+    query(CREATE);
+    cluster.run(&["endpoint", "suspend", "acme-main", "--force"]);
+    let files = fs::read_dir(&sets(&path("disk/a1"))[0]).unwrap().flatten();
+    let table = files.max_by_key(|file| file.metadata().unwrap().len()).unwrap();
+    fail_write(&volume, &path("disk.ext4"), &table.path());
+    assert_eq!(query(SUM), "1000");
+
+    let table = query("select current_setting('data_directory') || '/' || pg_relation_filepath('t')");
+    let mut session = cluster.client("acme-main");
+    fail_write(&volume, &path("disk.ext4"), Path::new(&table));
+    wait_long("the agent's sync", Duration::from_secs(150), || {
+        session.batch_execute("select").is_err()
+    });
+    assert!(cluster.process("a1").log().contains("disk has lost a write"));
+    wait_until("the restart", || cluster.try_client("acme-main").is_ok());
+    assert_eq!(query(SUM), "1000");
+    cluster.run(&["endpoint", "suspend", "acme-main", "--force"]);
+    assert!(sets(&path("disk/a1")).is_empty());
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! What a compute and its agent both know about the relation files that outlast a clean stop.
 
+use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::{fs, io};
 
@@ -47,4 +48,16 @@ pub fn boot_id() -> io::Result<String> {
 pub fn mount_id(path: &Path) -> Option<u64> {
     let status = statx(CWD, path, AtFlags::empty(), UNIQUE_MOUNT_ID).ok()?;
     (status.stx_mask & UNIQUE_MOUNT_ID.bits() != 0).then_some(status.stx_mnt_id)
+}
+
+/// Waits for the writes to a file that the kernel has begun. Unlike `fsync`, it begins none.
+///
+/// # Errors
+/// The kernel has failed to write a page of the file, even before it was opened.
+pub fn check_writeback(file: &fs::File) -> io::Result<()> {
+    // SAFETY: the descriptor is open, and the call takes no pointer.
+    match unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WAIT_BEFORE) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
 }

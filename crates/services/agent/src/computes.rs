@@ -6,6 +6,7 @@ mod files;
 pub(crate) mod kept;
 mod key;
 mod leftovers;
+pub(crate) mod lost_writes;
 mod process;
 mod users;
 
@@ -568,6 +569,13 @@ impl Computes {
         let keys: Vec<Key> = lock(&self.entries).keys().cloned().collect();
         futures::future::join_all(keys.iter().map(|key| self.stop(key, None))).await;
         files::finish_deleting(self.common.directory.clone()).await;
+    }
+
+    /// The computes that have not exited.
+    fn running(&self) -> Vec<Arc<Process>> {
+        let entries = lock(&self.entries);
+        let all = entries.values().filter_map(|entry| entry.last.clone());
+        all.filter(|process| !process.ended.is_cancelled()).collect()
     }
 
     /// The computes of branches, without replicas.

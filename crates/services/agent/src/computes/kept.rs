@@ -61,9 +61,7 @@ pub(crate) struct KeptFiles {
     mount: Option<String>,
     configured: Mutex<Option<u64>>,
     is_off: AtomicBool,
-    /// Open from the start, so that it reports every failed write to the file system since then.
-    disk: Option<fs::File>,
-    /// A set has arrived since the last check for those.
+    /// A set has arrived since the last check for lost writes.
     needs_sync: AtomicBool,
     /// Held to rename a set.
     sets: Mutex<BTreeMap<Timeline, Set>>,
@@ -80,7 +78,6 @@ impl KeptFiles {
             directory: computes.join(DIRECTORY),
             mount: mount.map(|(mount, boot)| format!("{boot} {mount}")),
             configured: configured.into(),
-            disk: computes.ancestors().find_map(|path| fs::File::open(path).ok()),
             ..KeptFiles::default()
         };
         let is_intact =
@@ -112,14 +109,9 @@ impl KeptFiles {
         self.discard_if(|_, _| Some(reason));
     }
 
-    /// Keeps a page that the kernel could not write from passing from one compute to the next. It flushes the whole file system.
-    pub fn check_writes(&self) {
-        if self.needs_sync.swap(false, SeqCst)
-            && let Some(Err(error)) = self.disk.as_ref().map(rustix::fs::syncfs)
-        {
-            tracing::error!(%error, "the computes' disk has lost a write; no files are kept until the agent restarts");
-            self.turn_off("the disk has lost a write");
-        }
+    /// Whether a set has arrived since the last call.
+    pub fn take_needs_sync(&self) -> bool {
+        self.needs_sync.swap(false, SeqCst)
     }
 
     pub fn register(&self, registry: &mut Registry) {
@@ -344,13 +336,12 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_after_a_failed_sync() {
+    fn nothing_is_kept_once_it_is_turned_off() {
         let home = tempfile::tempdir().unwrap();
-        let mut kept = KeptFiles::open(home.path(), None);
-        let unsyncable = rustix::fs::open(home.path(), rustix::fs::OFlags::PATH, rustix::fs::Mode::empty());
-        kept.disk = Some(unsyncable.unwrap().into());
+        let kept = KeptFiles::open(home.path(), None);
         stop(&kept, home.path(), 1);
-        kept.check_writes();
+        assert!(kept.take_needs_sync() && !kept.take_needs_sync());
+        kept.turn_off("the disk has lost a write");
         stop(&kept, home.path(), 2);
         assert_eq!((kept.timelines().len(), kept.limit()), (0, 0));
     }

@@ -10,11 +10,10 @@ use tokio::time::sleep;
 
 use super::Agent;
 use super::run::Run;
+use crate::computes::lost_writes;
 
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
-/// Longer than the kernel leaves pages dirty, so that syncing adds few writes.
-const SYNC_INTERVAL: Duration = Duration::from_secs(60);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Never returns. The loops are separate so that eviction waits for no peer.
@@ -40,14 +39,7 @@ pub(super) async fn maintain(agent: &Agent) {
             sleep(REVIEW_INTERVAL).await;
         }
     };
-    let syncs = async {
-        loop {
-            let kept = agent.computes.kept.clone();
-            let _ = spawn_blocking(move || kept.check_writes()).await;
-            sleep(SYNC_INTERVAL).await;
-        }
-    };
-    tokio::join!(evictions, reviews, syncs);
+    tokio::join!(evictions, reviews, lost_writes::watch(&agent.computes));
 }
 
 /// Deletes what may not stay while no agent runs.

@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::{Context, ensure};
 use lakebed_fs::discard::{DISCARDED, discard};
 use lakebed_fs::owner::{Owner, make_directories};
-use lakebed_scratch::kept::{CLAIMED, KEPT, RECORD};
+use lakebed_scratch::kept::{CLAIMED, KEPT, RECORD, check_writeback};
 use lakebed_types::PAGE_SIZE;
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, renameat, unlinkat};
@@ -147,6 +147,7 @@ impl Pool {
             &name(entry),
         )?;
         refuse(rules::against_adopting_file(entry, stamp(&file)?, blocks))?;
+        check_writeback(&file).context("the disk has lost a write")?;
         let mut map = BlockMap::full(entry.blocks);
         if entry.present < entry.blocks {
             file.read_exact_at(&mut map.0, offset(entry.blocks))?;
