@@ -23,9 +23,9 @@ isolate() {
     trap 'remove_cgroup "$(findmnt -nfo TARGET -t cgroup2)$LAKEBED_TEST_CGROUP"; rm -rf --one-file-system "$work"' EXIT
     install -D --strip -t "$work/new" "$program" "$program-lake"
     if [ -z "${LAKEBED_TEST_PART:-}" ]; then
-        install -D --strip -t "$work/old" "$("$repository/tests/released-build" 1dda518)/lakebed"
+        install -D --strip -t "$work/old" "$("$repository/tests/released-build" 4170961)/lakebed"
         mkdir "$work/released"
-        git -C "$repository" archive 1dda518 | tar -xC "$work/released"
+        git -C "$repository" archive 4170961 | tar -xC "$work/released"
     fi
     "$1"
     # Without the caller's environment, no program finds real credentials, a proxy or another cluster.

@@ -11,6 +11,7 @@ use lakebed_tests::released_build;
 use crate::endpoints::Hosted;
 
 const NODES: [&str; 5] = ["s1", "s2", "s3", "p101", "p102"];
+const COUNT: &str = "select count(*) from recorded";
 const BALANCED: &str =
     "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)";
 
@@ -108,9 +109,7 @@ fn the_first_release_is_upgraded_node_by_node_under_load() {
     assert_eq!(record.error, None);
     compute.stop();
     assert_eq!(
-        cluster
-            .compute("acme/main")
-            .sql(&["select count(*) from recorded", BALANCED]),
+        cluster.compute("acme/main").sql(&[COUNT, BALANCED]),
         format!("{}\nt", record.acknowledged)
     );
     let has_all = format!("select count(*) >= {before_branch} from recorded");
@@ -120,8 +119,31 @@ fn the_first_release_is_upgraded_node_by_node_under_load() {
 #[test]
 #[ignore = "compiles the second release: run ./test --full"]
 fn the_second_release_is_upgraded_node_by_node_under_load() {
-    const COUNT: &str = "select count(*) from recorded";
-    let released = released_build("1dda518");
+    upgrade_with_endpoints("1dda518", |_| {});
+}
+
+#[test]
+#[ignore = "compiles the third release: run ./test --full"]
+fn the_third_release_is_upgraded_node_by_node_under_load() {
+    let cluster = upgrade_with_endpoints("4170961", |cluster| {
+        cluster.sql(
+            "acme-main",
+            "create table early as select generate_series(1, 100000) n",
+        );
+        cluster.run(&["snapshot", "create", "acme/main", "--name=launch"]);
+        cluster.sql("acme-main", "delete from early where n > 10");
+    });
+    let rows = cluster.sql("acme-main", COUNT);
+    // The first stored operation makes the controllers write their new format.
+    cluster.run(&["snapshot", "restore", "acme/launch", "--keep-as=before"]);
+    assert_eq!(cluster.sql("acme-main", "select sum(n) from early"), "5000050000");
+    cluster.run(&["branch", "create", "acme/audit", "--from=before"]);
+    assert_eq!(cluster.sql("acme-audit", COUNT), rows);
+}
+
+/// `prepare` runs while every node has the release's program.
+fn upgrade_with_endpoints(commit: &str, prepare: impl FnOnce(&Hosted)) -> Hosted {
+    let released = released_build(commit);
     let settings = Settings {
         released: Some(released.clone()),
         ..Settings::default()
@@ -129,6 +151,7 @@ fn the_second_release_is_upgraded_node_by_node_under_load() {
     let mut cluster = Hosted::on(Deployment::start(settings, &[&NODES[..], &["a1", "g1"]].concat()));
     cluster.update("acme-main", &["--pool-size=2"]);
     cluster.sql("acme-main", TABLE);
+    prepare(&cluster);
     let recorder = Recorder::start(&cluster.url_at("g1", "acme-main"), 0, 0);
     let restart = |cluster: &mut Hosted, name: &str, release: Option<&PathBuf>| {
         replace(&mut cluster.0, name, release);
@@ -150,6 +173,12 @@ fn the_second_release_is_upgraded_node_by_node_under_load() {
     }
     let mixed = cluster.sql("acme-mixed", COUNT);
     assert!(mixed.parse::<u64>().unwrap() >= before_branch);
+    // A new compute reads from old pageservers.
+    cluster.run(&["branch", "create", "acme/ahead", "--from=mixed"]);
+    cluster.0.settings.released = None;
+    let ahead = cluster.compute("acme/ahead");
+    assert_eq!(ahead.sql(&[COUNT]), mixed);
+    ahead.stop();
     for name in ["c1", "c2", "c3"].into_iter().chain(NODES) {
         restart(&mut cluster, name, None);
     }
@@ -172,4 +201,5 @@ fn the_second_release_is_upgraded_node_by_node_under_load() {
     }
     assert_eq!(cluster.sql("acme-mixed", COUNT), mixed);
     cluster.wait_until_healthy();
+    cluster
 }
