@@ -10,7 +10,7 @@ fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rustc-env=LAKEBED_SHIM={}", build_shim().display());
     build_version::record("../..");
-    // Tests start the program many thousands of times, and relocating an unoptimised build takes most of each start.
+    // Tests start the program many thousands of times, and relocating an unoptimised build takes a third of each start.
     let is = |name, value| env::var(name).is_ok_and(|found| found == value);
     if is("PROFILE", "debug") && is("TARGET", "x86_64-unknown-linux-gnu") {
         println!("cargo:rustc-link-arg-bins=-no-pie");
