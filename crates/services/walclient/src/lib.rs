@@ -10,7 +10,7 @@
 //! To the server it is a standby with a physical replication slot; to the tier it is the branch's one proposer, with a
 //! term won as a compute wins one. What it reports as flushed is what a quorum has committed, so a server that names it
 //! in `synchronous_standby_names` acknowledges commits only when they are on the quorum. What that cannot promise, and
-//! how a base backup becomes a timeline: `docs/use/wal-client.md`.
+//! how a base backup becomes a timeline: `docs/internals/wal-client.md`.
 //!
 //! [`WalClient`] is `lakebed wal-client`. The [`worker`] does the same for a follower, under an agent.
 #![forbid(unsafe_code)]

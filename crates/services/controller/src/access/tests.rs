@@ -83,6 +83,7 @@ async fn rpcs_keep_their_rules() {
         include_str!("../../../../../proto/limits.proto"),
         include_str!("../../../../../proto/accounting.proto"),
         include_str!("../../../../../proto/deletion.proto"),
+        include_str!("../../../../../proto/kept_files.proto"),
     ];
     for line in schemas.into_iter().flat_map(str::lines) {
         match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
