@@ -148,6 +148,11 @@ impl Process {
     /// Freezes it, as an overloaded machine would.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
+        // The other threads keep serving until the one that takes the signal has had a processor.
+        wait_until("the process to stop", || {
+            let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap_or_default();
+            !status.contains("State:\tR") && !status.contains("State:\tS")
+        });
     }
 
     /// Thaws it.
