@@ -9,6 +9,7 @@ use std::io::IsTerminal;
 use std::net::Ipv4Addr;
 
 use anyhow::Context;
+use lakebed_admin::telemetry;
 use lakebed_agent::computes::Common;
 use lakebed_agent::config::default_max_computes;
 use lakebed_agent::daemons::{
@@ -71,6 +72,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     more.console_port = args.console_port;
     more.port_option = args.pg_port.is_none().then_some("--listen");
     let directory = UpDirectory::take_with(layout::directory(args.dir.as_deref())?, &needs, &more)?;
+    telemetry::init_in_file(logs::open_for_appending(&directory.log("supervisor"))?, "info")?;
     let shutdown = shutdown_on_signals()?;
     let _socket = down::Socket::listen(&directory.path, shutdown.clone())?;
     if let Some(launcher) = &launcher {

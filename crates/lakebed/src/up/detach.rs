@@ -72,8 +72,7 @@ impl Launcher {
 
     /// Sends all further output to `log`, and makes the launcher exit with `code`.
     pub fn release(mut self, log: &Path, code: u8) -> anyhow::Result<()> {
-        let file = File::options().create(true).append(true).open(log);
-        let file = file.with_context(|| format!("cannot open {}", log.display()))?;
+        let file = super::logs::open_for_appending(log)?;
         io::stdout().flush()?;
         redirect(libc::STDOUT_FILENO, &file)?;
         redirect(libc::STDERR_FILENO, &file)?;

@@ -60,6 +60,11 @@ impl Log {
     }
 }
 
+pub(super) fn open_for_appending(log: &Path) -> anyhow::Result<File> {
+    let file = File::options().create(true).append(true).open(log);
+    file.with_context(|| format!("cannot open {}", log.display()))
+}
+
 fn list(directory: &Path) -> io::Result<BTreeSet<Log>> {
     let mut logs = BTreeSet::new();
     for entry in fs::read_dir(directory.join("log"))? {

@@ -1,8 +1,10 @@
 //! Structured logs on standard error; standard output is for data.
 
+use std::fs::File;
 use std::io::IsTerminal;
 
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
 /// The environment variable that selects what is logged, in the syntax of `tracing_subscriber::EnvFilter`, such as
@@ -38,6 +40,26 @@ pub enum TelemetryError {
 
 /// Sets up the logs of this process; once, first thing in `main`. The environment overrides `default_filter`.
 pub fn init(format: LogFormat, default_filter: &str) -> Result<(), TelemetryError> {
+    let is_coloured = std::io::stderr().is_terminal();
+    install(
+        format,
+        default_filter,
+        BoxMakeWriter::new(std::io::stderr),
+        is_coloured,
+    )
+}
+
+/// As [`init`], for a process whose standard error is read by its user.
+pub fn init_in_file(file: File, default_filter: &str) -> Result<(), TelemetryError> {
+    install(LogFormat::Text, default_filter, BoxMakeWriter::new(file), false)
+}
+
+fn install(
+    format: LogFormat,
+    default_filter: &str,
+    writer: BoxMakeWriter,
+    is_coloured: bool,
+) -> Result<(), TelemetryError> {
     let filter = std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| default_filter.to_owned());
     let parsed = EnvFilter::try_new(&filter).map_err(|error| TelemetryError::Filter {
         filter,
@@ -45,10 +67,10 @@ pub fn init(format: LogFormat, default_filter: &str) -> Result<(), TelemetryErro
     })?;
     let lines = tracing_subscriber::fmt()
         .with_env_filter(parsed)
-        .with_writer(std::io::stderr)
+        .with_writer(writer)
         // A log on a full disk must not end the process that could say so.
         .log_internal_errors(false)
-        .with_ansi(std::io::stderr().is_terminal());
+        .with_ansi(is_coloured);
     match format {
         LogFormat::Text => lines.finish().try_init()?,
         LogFormat::Json => lines.json().with_span_list(true).finish().try_init()?,

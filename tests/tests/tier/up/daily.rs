@@ -143,6 +143,11 @@ fn main_is_an_endpoint_with_one_string_and_keeps_its_released_port() {
     assert!(local.run("logs main --tail=1000").contains("row 7"));
     assert!(!local.run("logs up --tail=1000").contains("past exited"));
     assert!(local.run("logs up").ends_with("| stopping\n"));
+    assert!(
+        local
+            .run("logs supervisor --tail=1000")
+            .contains("endpoint started")
+    );
     for variable in ["LAKEBED_CONNECT", "LAKEBED_CONTEXT"] {
         let mut logs = Command::new(build_dir().join("lakebed"));
         logs.args(["logs", "main", "--tail=1000"])
