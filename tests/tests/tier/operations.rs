@@ -53,6 +53,13 @@ fn a_request_acts_once_and_every_view_shows_its_operation() {
         "k1",
         r#"{"name": "dev"}"#,
     );
+    let (protect, key) = (r#"{"protected": true}"#, "k".repeat(256));
+    let refused = api.send(
+        "PATCH /v1/tenants/acme/branches/dev",
+        &[("idempotency-key", &key)],
+        protect,
+    );
+    assert!(refused.1.to_string().contains("1 to 255"), "{refused:?}");
     twice("POST /v1/tenants/acme/branches/dev/reset", "k2", "{}");
     let other = api.send(
         "POST /v1/tenants/acme/branches/dev/reset",

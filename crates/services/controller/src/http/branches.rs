@@ -247,6 +247,7 @@ async fn update_branch(
         (None, None, None) => return Err(Problem::invalid("give `protected`, `name` or `ttl_seconds`")),
         // Controllers of every release can do this.
         (Some(protected), None, None) => {
+            values::request_id(&headers)?;
             let request = v1::ProtectBranchRequest {
                 tenant,
                 branch,
