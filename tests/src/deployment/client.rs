@@ -79,7 +79,15 @@ impl Deployment {
 
     /// Creates an empty tenant of this Postgres, with more arguments of `tenant create`.
     pub fn create_tenant_with(&self, name: &str, postgres: &Installation, more: &[&str]) {
-        self.import_tenant(name, &empty_cluster(postgres).data_dir(), more);
+        let cluster = empty_cluster(postgres);
+        // Earlier releases recorded no platform.
+        if self.settings.released.is_none() {
+            let host = Host::probe(&postgres.bin_dir).expect("the platform of Postgres");
+            Record::of(&host)
+                .write(&cluster.data_dir())
+                .expect("the platform's record");
+        }
+        self.import_tenant(name, &cluster.data_dir(), more);
     }
 
     /// Creates a tenant from a data directory that was shut down cleanly.
@@ -129,9 +137,5 @@ fn empty_cluster(postgres: &Installation) -> Cluster {
     let file = cluster.data_dir().join("postgresql.conf");
     let text = fs::read_to_string(&file).expect("postgresql.conf");
     fs::write(file, text.split_inclusive('\n').map(in_utc).collect::<String>()).expect("postgresql.conf");
-    let host = Host::probe(&postgres.bin_dir).expect("the platform of Postgres");
-    Record::of(&host)
-        .write(&cluster.data_dir())
-        .expect("the platform's record");
     cluster
 }

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use lakebed_pgtest::wait_until;
 use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::recorder::{Recorder, TABLE};
-use lakebed_tests::released_build;
+use lakebed_tests::{Compute, released_build};
 
 use crate::endpoints::Hosted;
 
@@ -176,6 +176,11 @@ fn upgrade_with_endpoints(commit: &str, prepare: impl FnOnce(&Hosted)) -> Hosted
     // A new compute reads from old pageservers.
     cluster.run(&["branch", "create", "acme/ahead", "--from=mixed"]);
     cluster.0.settings.released = None;
+    let (connect, directory) = (cluster.connect("acme/ahead"), cluster.path("ahead"));
+    let keeping = Compute::start_keeping_files(&cluster.settings.postgres, &connect, &directory, &[]);
+    assert_eq!(keeping.sql(&[COUNT]), mixed);
+    keeping.stop();
+    // They must pass over the ID of that stop.
     let ahead = cluster.compute("acme/ahead");
     assert_eq!(ahead.sql(&[COUNT]), mixed);
     ahead.stop();
