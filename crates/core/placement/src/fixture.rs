@@ -1,6 +1,6 @@
 //! States that several tests start from. Safekeepers are nodes 1, 2, …; pageservers 11, 12, ….
 
-use std::{env, fs};
+use std::fs;
 
 use lakebed_types::{Generation, Lsn, NodeId, PgVersion, TenantId, TimelineId};
 
@@ -168,9 +168,6 @@ pub fn golden(name: &str, lines: impl Iterator<Item = Vec<u8>>) -> String {
     let written: String = lines
         .map(|line| String::from_utf8(line).unwrap() + "\n")
         .collect();
-    if env::var_os("LAKEBED_UPDATE_UNRELEASED").is_some() {
-        fs::write(&path, &written).unwrap();
-    }
     let stored = fs::read_to_string(path).unwrap();
     assert!(stored == written, "{name} changed: add a format version");
     stored

@@ -1,4 +1,4 @@
-//! The fixtures of format 9. `LAKEBED_UPDATE_UNRELEASED=1` rewrites them, which is allowed only until the format is released.
+//! The fixtures of format 9. They are frozen: a change needs a new version.
 
 use super::*;
 use crate::RequestTag;
