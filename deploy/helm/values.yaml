@@ -62,6 +62,7 @@ agent:
   drainSeconds: 300                       # for a stopping pod to hand its endpoints over; added to the grace period
   maxComputes: 16
   localCache: 3GiB                        # for each compute
+  keptFiles: 8GiB                         # for all stopped computes; with the caches, within ephemeral-storage
   sharedMemory: 2Gi                       # 1 MiB for each GiB of relations
 
 gateway:

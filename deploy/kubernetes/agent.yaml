@@ -71,6 +71,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: LAKEBED_DRAIN_ON_STOP  # hands its endpoints over to other agents
               value: 300s
+            - name: LAKEBED_KEPT_FILES_BYTES  # with the caches, within the request for ephemeral storage
+              value: 8GiB
           ports:
             - {name: grpc, containerPort: 7005}
             - {name: admin, containerPort: 7105}

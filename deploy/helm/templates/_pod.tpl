@@ -66,6 +66,9 @@ containers:
       {{- with .values.drainSeconds }}
       - {name: LAKEBED_DRAIN_ON_STOP, value: {{ int . }}s}
       {{- end }}
+      {{- with .values.keptFiles }}
+      - {name: LAKEBED_KEPT_FILES_BYTES, value: {{ toJson . }}}
+      {{- end }}
       {{- range .values.env }}
       - {{ toJson . }}
       {{- end }}

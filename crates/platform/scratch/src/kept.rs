@@ -26,12 +26,12 @@ const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 /// The value of [`LIMIT_VARIABLE`].
 ///
 /// # Errors
-/// It is not a number.
+/// It is not a size.
 pub fn limit_from_environment() -> anyhow::Result<Option<u64>> {
-    let limit = std::env::var_os(LIMIT_VARIABLE).map(|text| text.to_string_lossy().parse());
+    let limit = std::env::var_os(LIMIT_VARIABLE).map(|text| lakebed_input::bytes(&text.to_string_lossy()));
     limit
         .transpose()
-        .with_context(|| format!("{LIMIT_VARIABLE} must be a number of bytes"))
+        .with_context(|| format!("invalid {LIMIT_VARIABLE}"))
 }
 
 /// Changes at every boot. The files are never synced, so they are complete only in the page cache that they were written to.
