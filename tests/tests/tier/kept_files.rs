@@ -290,6 +290,8 @@ fn pages_are_fetched_again_after_the_disk_has_lost_a_write() {
     assert!(cluster.process("a1").log().contains("disk has lost a write"));
     wait_until("the restart", || cluster.try_client("acme-main").is_ok());
     assert_eq!(query(SUM), "1000");
+    let (status, problem) = cluster.process("a1").health();
+    assert!(status == 503 && problem.contains("lost a write"), "{problem}");
     cluster.run(&["endpoint", "suspend", "acme-main", "--force"]);
     assert!(sets(&path("disk/a1")).is_empty());
 }
@@ -322,6 +324,10 @@ fn up_keeps_files_by_default() {
     // It is empty before Linux 6.8.
     let mount = fs::read(directory.join("computes/+kept+files/mount")).unwrap();
     let expected = if mount.is_empty() { 1 } else { 2 };
+    assert_eq!(adoptions(start(&[])), expected);
+    let mut limited = up_command(&directory, port);
+    limited.env(KEPT_FILES_VARIABLE, "0GiB");
+    assert_eq!(adoptions(Up::run(limited, &directory)), expected);
     assert_eq!(adoptions(start(&[])), expected);
     assert_eq!(adoptions(start(&["--kept-files=0"])), expected);
     assert!(sets(&directory).is_empty());

@@ -153,7 +153,7 @@ pub(crate) fn admin_server(agent: &Arc<Agent>) -> AdminServer {
     agent.register_metrics(&mut registry);
     let (health, status) = (agent.clone(), agent.clone());
     let source = (
-        move || Health::from(health.trouble()),
+        move || Health::from(health.problem()),
         move || status.status_json(),
     );
     AdminServer::new(source, registry)

@@ -12,7 +12,7 @@ mod users;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -118,6 +118,8 @@ pub(crate) struct Computes {
     pub first_starts: Arc<crate::endpoints::feeds::promotion::FirstStarts>,
     pub policies: Arc<crate::endpoints::policies::Claimed>,
     pub kept: Arc<KeptFiles>,
+    /// The disk's first failure.
+    pub(crate) lost_write: OnceLock<String>,
     users: Option<Arc<Users>>,
     entries: Mutex<BTreeMap<Key, Entry>>,
 }
@@ -145,6 +147,7 @@ impl Computes {
         }
         Ok(Computes {
             kept: Arc::new(kept),
+            lost_write: OnceLock::new(),
             policies: Arc::default(),
             first_starts: Arc::default(),
             shared_owner: owner_of(&common.run_as)?,

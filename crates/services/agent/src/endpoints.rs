@@ -267,6 +267,11 @@ impl Agent {
         lock(&self.trouble).clone()
     }
 
+    /// What `/healthz` reports: [`Agent::trouble`], or a write that the disk has lost since the start.
+    pub fn problem(&self) -> Option<String> {
+        self.trouble().or_else(|| self.computes.lost_write.get().cloned())
+    }
+
     /// What `/v1/status` shows.
     pub fn status_json(&self) -> serde_json::Value {
         let describe = |(name, slot): (String, Arc<Slot>)| {
@@ -279,7 +284,7 @@ impl Agent {
             serde_json::json!({ "name": name, "state": state, "starts": status.starts, "awake_because": status.awake_because, "message": status.message })
         };
         let endpoints: Vec<_> = self.slots().into_iter().map(describe).collect();
-        serde_json::json!({ "role": "agent", "name": self.info.name, "problem": self.trouble(), "endpoints": endpoints })
+        serde_json::json!({ "role": "agent", "name": self.info.name, "problem": self.problem(), "endpoints": endpoints })
     }
 
     /// Has its running endpoints handed over to other agents, as far as that is possible within `limit`.

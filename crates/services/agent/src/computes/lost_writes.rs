@@ -38,6 +38,9 @@ async fn discard_local_pages(computes: &Computes, error: Errno) {
         false => format!("the computes' disk cannot be checked for lost writes: {error}"),
     };
     tracing::error!("{message}; no files are kept until the agent restarts");
+    if is_lost {
+        let _ = computes.lost_write.set(message.clone());
+    }
     let kill = || {
         for process in computes.running().iter().filter(|_| is_lost) {
             process.exit.kill(Reason::HostFailure.error(message.clone()));
