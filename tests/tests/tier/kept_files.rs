@@ -292,6 +292,7 @@ fn pages_are_fetched_again_after_the_disk_has_lost_a_write() {
     assert_eq!(query(SUM), "1000");
     let (status, problem) = cluster.process("a1").health();
     assert!(status == 503 && problem.contains("lost a write"), "{problem}");
+    wait_until("readiness", || cluster.process("a1").readiness().0 == 200);
     cluster.run(&["endpoint", "suspend", "acme-main", "--force"]);
     assert!(sets(&path("disk/a1")).is_empty());
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lakebed_admin::{AdminServer, Health, telemetry};
+use lakebed_admin::{AdminServer, Health, StatusSource, telemetry};
 use lakebed_agent::computes::Common;
 use lakebed_agent::config::{AgentConfig, AgentOptions, IsolationConfig};
 use lakebed_agent::endpoints::Agent;
@@ -151,11 +151,13 @@ pub async fn run(path: &Path, only_check: bool, drain_on_stop: Duration) -> anyh
 pub(crate) fn admin_server(agent: &Arc<Agent>) -> AdminServer {
     let mut registry = Registry::default();
     agent.register_metrics(&mut registry);
-    let (health, status) = (agent.clone(), agent.clone());
+    let (health, ready, status) = (agent.clone(), agent.clone(), agent.clone());
     let source = (
         move || Health::from(health.problem()),
         move || status.status_json(),
     );
+    // After a lost write it still serves, and an unready pod would block the eviction of every other agent.
+    let source = source.with_readiness(move || Health::from(ready.trouble()));
     AdminServer::new(source, registry)
         .with_process(agent.process())
         .with_routes(agent.metrics_routes())
