@@ -325,18 +325,20 @@ impl Computes {
             .as_ref()
             .map(|last| last.port)
             .or_else(|| lock(&self.entries).get(&key)?.expected_port)
-            .or_else(|| ports::recall(&self.log(&key), endpoint?))
+            .or_else(|| ports::recall(&self.log(&key), endpoint))
             .or_else(|| usual.filter(|port| self.claim_port(&key, *port)));
         let reserved = tokio::task::block_in_place(|| match wanted.port {
             0 => Reservation::preferring(preferred.unwrap_or(0)),
             port => Reservation::exactly(port, "--port"),
         });
         let reserved = reserved.map_err(|error| exit_report::status(Code::FailedPrecondition, error))?;
+        // The port of `lakebed up --pg-port` applies to that run alone.
+        let is_expected = |entry: &Entry| entry.expected_port == Some(wanted.port);
+        if wanted.port != 0 && !lock(&self.entries).values().any(is_expected) {
+            ports::remember(&self.log(&key), endpoint, wanted.port);
+        }
         let directory = self.directory(&key);
         if let Some(endpoint) = endpoint {
-            if wanted.port != 0 {
-                ports::remember(&self.log(&key), endpoint, wanted.port);
-            }
             // Before the lease, which may empty the directory.
             tokio::task::block_in_place(|| self.server_logs.assign(&directory, endpoint))
                 .context("cannot prepare the log of Postgres")

@@ -29,8 +29,11 @@ pub(crate) fn usual_port(name: &str, id: u64) -> u16 {
 }
 
 /// An endpoint keeps its ID and name when its branch is renamed. That of a restore's backup may have the same ID.
-fn record(log: &Path, endpoint: &EndpointInfo) -> PathBuf {
-    log.with_file_name(format!("compute-{:016x}-{}.port", endpoint.id, endpoint.name))
+fn record(log: &Path, endpoint: Option<&EndpointInfo>) -> PathBuf {
+    match endpoint {
+        Some(EndpointInfo { id, name, .. }) => log.with_file_name(format!("compute-{id:016x}-{name}.port")),
+        None => log.with_extension("port"),
+    }
 }
 
 /// The port, and the log that keeps the record from expiring.
@@ -41,7 +44,7 @@ fn read(record: &Path) -> Option<(u16, PathBuf)> {
 }
 
 /// Records a port that the user chose, beside the compute's log and for as long.
-pub(crate) fn remember(log: &Path, endpoint: &EndpointInfo, port: u16) {
+pub(crate) fn remember(log: &Path, endpoint: Option<&EndpointInfo>, port: u16) {
     let text = format!("{port} {}\n", log.file_name().unwrap_or_default().display());
     if let Err(error) = std::fs::write(record(log, endpoint), text) {
         eprintln!("warning: cannot record port {port} for later starts: {error}");
@@ -49,7 +52,7 @@ pub(crate) fn remember(log: &Path, endpoint: &EndpointInfo, port: u16) {
 }
 
 /// A new endpoint of the same name has none. After a rename, this ties the record to the new log.
-pub(crate) fn recall(log: &Path, endpoint: &EndpointInfo) -> Option<u16> {
+pub(crate) fn recall(log: &Path, endpoint: Option<&EndpointInfo>) -> Option<u16> {
     let (port, last_log) = read(&record(log, endpoint))?;
     if last_log != log {
         remember(log, endpoint, port);

@@ -132,6 +132,9 @@ fn main_is_an_endpoint_with_one_string_and_keeps_its_released_port() {
     local.run("compute start chosen --port=25432");
     local.run("compute stop chosen");
     local.run("branch rename chosen renamed");
+    local.run("branch create bare");
+    local.run("endpoint delete bare");
+    local.run("compute start bare --port=25433");
     assert_eq!(local.json("down")["was_running"], true);
     assert!(TcpStream::connect("127.0.0.1:55432").is_err());
     assert_eq!(local.json("stop")["was_running"], false);
@@ -164,6 +167,7 @@ fn main_is_an_endpoint_with_one_string_and_keeps_its_released_port() {
     let started: Value = serde_json::from_str(&run(&mut local.up("--json"))).unwrap();
     assert_eq!(started["connection"], released);
     assert!(local.run("compute start renamed").contains(":25432/"));
+    assert!(local.run("compute start bare").contains(":25433/"));
     let mut psql = program("psql");
     psql.current_dir("/").env("PGOPTIONS", "-c work_mem=7MB");
     assert_eq!(run(psql.args(["-XAtc", "show work_mem", released])).trim(), "7MB");
@@ -197,6 +201,11 @@ fn a_restore_asks_only_a_person_and_brings_a_direct_compute_back() {
         local.json("compute status live")["state"] == "running"
     });
     assert_eq!(sql(&main, "table t"), "");
+
+    let chosen = sql(&main, "show port");
+    local.run("down");
+    let main = connection(&mut local.up(&format!("--listen={}", free_port())));
+    assert_ne!(sql(&main, "show port"), chosen, "--pg-port is for one run");
 }
 
 #[test]
