@@ -425,10 +425,16 @@ fn an_import_from_another_glibc_is_suspect_until_it_is_rebuilt() {
     ));
     source.stop(Stop::Clean);
     cluster.import_tenant("same", &source.data_dir(), &["--shards=1"]);
-    wake(&cluster, "same-main");
-    let notices = notices("same-main");
-    assert!(
-        notices.contains("public.sorted") && !notices.contains("not rebuilt"),
-        "{notices}"
-    );
+    // The reset starts a compute briefly, for the passwords.
+    cluster.run(&["branch", "create", "same/copy"]);
+    wake(&cluster, "same-copy");
+    cluster.run(&["branch", "reset", "same/copy"]);
+    for endpoint in ["same-main", "same-copy"] {
+        wake(&cluster, endpoint);
+        let notices = notices(endpoint);
+        assert!(
+            notices.contains("public.sorted") && !notices.contains("not rebuilt"),
+            "{endpoint}: {notices}"
+        );
+    }
 }

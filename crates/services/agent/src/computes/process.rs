@@ -71,6 +71,13 @@ impl Process {
             .await
     }
 
+    /// A list of notices in the compute's current status. Empty if it does not respond in time.
+    pub async fn read_notices(&self, field: &str, timeout: Duration) -> Vec<String> {
+        let (_, body) = self.admin_get("/v1/status", timeout).await.unwrap_or_default();
+        let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+        serde_json::from_value(status[field].clone()).unwrap_or_default()
+    }
+
     /// Whether it was started by hand, so that it runs until it is stopped by hand.
     pub fn is_pinned(&self) -> bool {
         self.pinned.load(Ordering::Relaxed)

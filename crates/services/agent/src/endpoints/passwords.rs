@@ -23,16 +23,19 @@ use crate::target::Target;
 
 /// A branch that does not start must still be restorable.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most roles that a notice names.
 const MAX_NAMED: usize = 10;
 
-/// What the agent remembers of an endpoint's last move. All of it can be derived again.
+/// What the agent remembers of an endpoint's last move. All of it can be derived again, or is in the compute's log.
 #[derive(Default)]
 pub(super) struct Handover {
     /// The previous timeline and its passwords.
     saved: Option<(String, Arc<Passwords>)>,
     /// Names the roles whose passwords changed.
     pub notice: Option<String>,
+    /// Only a timeline's first start names the indexes at risk. If that start served no client, the next one repeats them.
+    unseen: Option<(Option<v1::TimelineRef>, Vec<String>)>,
 }
 
 /// The timeline whose passwords have yet to be carried over, and the name of its endpoint.
@@ -117,7 +120,7 @@ impl Agent {
         let passwords = Arc::new(self.read_passwords(timeline, name, endpoint.id).await?);
         lock(&slot.state).passwords = Handover {
             saved: Some((timeline.to_owned(), passwords.clone())),
-            notice: None,
+            ..Handover::default()
         };
         Ok(Some(passwords))
     }
@@ -178,6 +181,12 @@ impl Agent {
             self.computes.stop(&process.key, Some(&process)).await;
             return Err(explain(status));
         }
+        let unseen = lock(&slot.state).passwords.unseen.take();
+        if let Some((_, mut notices)) = unseen.filter(|(timeline, _)| *timeline == endpoint.timeline) {
+            let own = process.info().notices;
+            notices.retain(|notice| !own.contains(notice));
+            notices.into_iter().for_each(|notice| process.add_notice(notice));
+        }
         Ok(process)
     }
 
@@ -221,8 +230,15 @@ impl Agent {
         let endpoint = self.controllers.resolve(&name).await?;
         if !slot.run().is_some_and(|run| run.serves(&endpoint)) {
             self.stop_run(&slot).await;
+            let earlier = lock(&slot.state).passwords.unseen.clone();
             // An activation or a change of settings may follow, and takes effect only at a start.
-            if !self.ensure_running(&name, &slot, None).await?.process.is_pinned() {
+            let run = self.ensure_running(&name, &slot, None).await?;
+            if !run.process.is_pinned() {
+                let notices = run.process.read_notices("platform_notices", STATUS_TIMEOUT).await;
+                let own = (run.endpoint().timeline, notices);
+                // The leader may repeat this request.
+                let earlier = earlier.filter(|(timeline, _)| *timeline == own.0);
+                lock(&slot.state).passwords.unseen = earlier.or(Some(own));
                 self.stop_run(&slot).await;
             }
         }

@@ -34,7 +34,6 @@ use super::monitor::Roles;
 use super::suspend::{self, Orders};
 use super::upgrades::Upgrades;
 use super::{Agent, detached, tunnel};
-use crate::computes::Process;
 use crate::lock;
 
 /// tonic's default.
@@ -273,8 +272,11 @@ impl v1::agent_server::Agent for Service {
             Some(Action::Run(action)) => match EndpointAction::try_from(action) {
                 Ok(EndpointAction::Unspecified) => {
                     if let Some(run) = slot.run() {
-                        (_, (), current) =
-                            tokio::join!(run.observe(), run.read_lag(), current_notices(&run.process));
+                        (_, (), current) = tokio::join!(
+                            run.observe(),
+                            run.read_lag(),
+                            run.process.read_notices("notices", NOTICES_TIMEOUT)
+                        );
                     }
                 }
                 Ok(action) => detached(self.0.clone().act(name, action)).await?,
@@ -290,14 +292,4 @@ impl v1::agent_server::Agent for Service {
             .extend(super::pool::notice(&options.unwrap_or_default()));
         Ok(Response::new(status))
     }
-}
-
-/// Includes those that have arisen since the compute started. Empty if it does not respond in time.
-async fn current_notices(process: &Process) -> Vec<String> {
-    let (_, body) = process
-        .admin_get("/v1/status", NOTICES_TIMEOUT)
-        .await
-        .unwrap_or_default();
-    let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-    serde_json::from_value(status["notices"].clone()).unwrap_or_default()
 }

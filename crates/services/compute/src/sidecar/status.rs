@@ -87,6 +87,7 @@ impl Inspect {
             "lost": standing.lost.map(|lost| format!("{lost:?}")),
             "isolation": self.running.settings.isolation_json(),
             "notices": self.notices(),
+            "platform_notices": self.running.platform_notices,
             "safekeepers": peers,
             "full_page_writes": self.page_images.status_json(),
             "commit_delay_us": self.tunes_commit_delay.then(|| self.metrics.commit_delay_us.load(Ordering::Relaxed)),
