@@ -25,6 +25,7 @@ spec:
     metadata:
       labels: {app: lake}
     spec:
+      # serviceAccountName: lakebed-lake  # for a cloud role; see README.md
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
       topologySpreadConstraints:
