@@ -229,6 +229,14 @@ pub(super) async fn primary(client: &ClientArgs, branch: &str) -> anyhow::Result
         .await
         .map_err(told)?;
     let mut primary = all.iter().find(|it| it.mode() == EndpointMode::Primary).cloned();
+    if primary.is_none() && super::snapshot::is_listed(client, &tenant, &name).await {
+        return Err(output::failure(
+            Code::NotFound,
+            format!(
+                "{branch} is a snapshot: make a branch of it with `lakebed branch create {tenant}/NAME --from {name}`"
+            ),
+        ));
+    }
     if primary.is_none() && !all.is_empty() {
         // That of a follower runs as a replica until the promotion.
         let request = v1::ResolveBranchRequest {

@@ -51,9 +51,17 @@ pub async fn branch(target: BranchTarget, as_json: bool) -> anyhow::Result<()> {
     };
     let connection = endpoint::connection_of(&mut controller, &info, &target.client).await;
     let parent = unless_denied(parent(&target.client, &info, &entry).await)?;
+    let mut kind = String::new();
+    if info.endpoint.is_empty()
+        && super::snapshot::is_listed(&target.client, &info.tenant_name, &info.name).await
+    {
+        kind = "snapshot (read-only)".to_owned();
+        entry.source.clear();
+    }
     let cell = |column| branch::cell(&row, column);
     print(&[
         ("branch", format!("{}/{}", info.tenant_name, info.name)),
+        ("kind", kind),
         ("state", cell("state")),
         ("parent", parent),
         ("resets to", entry.source),

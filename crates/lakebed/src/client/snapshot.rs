@@ -89,6 +89,12 @@ pub async fn run(command: SnapshotCommand, as_json: bool) -> anyhow::Result<()> 
     Ok(())
 }
 
+/// For hints alone, so it is also false if the snapshots cannot be listed.
+pub(super) async fn is_listed(client: &ClientArgs, tenant: &str, name: &str) -> bool {
+    let rows = list(client, Some(tenant.to_owned()), None).await;
+    rows.is_ok_and(|rows| rows.iter().any(|row| row["name"] == name))
+}
+
 async fn list(
     client: &ClientArgs,
     tenant: Option<String>,

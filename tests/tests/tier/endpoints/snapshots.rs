@@ -56,6 +56,12 @@ fn a_snapshot_outlives_the_retention_period_and_cannot_be_written() {
         .unwrap_err();
     assert!(format!("{refusal:#}").contains("read-only"), "{refusal:#}");
     cluster.refuses(&words("snapshot delete acme/dev"), "no snapshot");
+    cluster.refuses(&words("connection-string acme/launch"), "acme/NAME --from launch");
+    let shown = cluster.run(&words("branch show acme/launch"));
+    assert!(
+        shown.contains("kind: snapshot") && !shown.contains("resets to"),
+        "{shown}"
+    );
 
     let contents = "select count(*) || current_setting('lock_timeout') from orders";
     cluster.run(&words("branch create acme/audit --from launch"));

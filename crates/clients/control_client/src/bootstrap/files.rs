@@ -72,7 +72,7 @@ impl DataDirectory {
                 true => "it is a standby; import its primary, or promote it and then stop it",
                 false => {
                     "its server is running or was not shut down cleanly; stop it with `pg_ctl stop -m fast` \
-                          (after a crash or restore, start it first), or use `lakebed wal-client`"
+                          (after a crash or restore, start it first), or use `lakebed follow` or `lakebed wal-client`"
                 }
             };
             return Err(BootstrapError::unsuitable(&root, reason));
