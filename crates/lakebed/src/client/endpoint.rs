@@ -229,6 +229,16 @@ pub(super) async fn primary(client: &ClientArgs, branch: &str) -> anyhow::Result
         .await
         .map_err(told)?;
     let mut primary = all.iter().find(|it| it.mode() == EndpointMode::Primary).cloned();
+    if primary.is_none() && !all.is_empty() {
+        // That of a follower runs as a replica until the promotion.
+        let request = v1::ResolveBranchRequest {
+            tenant: tenant.clone(),
+            branch: name.clone(),
+            read_only: true,
+        };
+        let found = controller.resolve_branch(request).await.map_err(told)?;
+        primary = all.into_iter().find(|it| it.name == found.get_ref().endpoint);
+    }
     if primary.is_none() && super::snapshot::is_listed(client, &tenant, &name).await {
         return Err(output::failure(
             Code::NotFound,
@@ -236,16 +246,6 @@ pub(super) async fn primary(client: &ClientArgs, branch: &str) -> anyhow::Result
                 "{branch} is a snapshot: make a branch of it with `lakebed branch create {tenant}/NAME --from {name}`"
             ),
         ));
-    }
-    if primary.is_none() && !all.is_empty() {
-        // That of a follower runs as a replica until the promotion.
-        let request = v1::ResolveBranchRequest {
-            tenant,
-            branch: name,
-            read_only: true,
-        };
-        let found = controller.resolve_branch(request).await.map_err(told)?;
-        primary = all.into_iter().find(|it| it.name == found.get_ref().endpoint);
     }
     let primary = primary.ok_or_else(|| output::failure(Code::NotFound, format!("branch {branch} has no primary endpoint: add one with `lakebed endpoint create NAME --branch {branch}`")))?;
     Ok(with_gateway(primary, client))
