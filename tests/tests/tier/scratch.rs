@@ -15,13 +15,6 @@ use crate::endpoints::Hosted;
 pub const DISK_BYTES: u64 = 400 << 20;
 const ENCRYPT: &str = "--encrypt-scratch";
 
-pub fn enable_encryption(mount: &Path) {
-    let image = mount.with_extension("ext4");
-    run(Command::new("umount").arg(mount));
-    run(Command::new("tune2fs").args(["-O", "encrypt"]).arg(&image));
-    run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(mount));
-}
-
 fn is_on_disk(mount: &Path, text: &str) -> bool {
     run(Command::new("sync").arg("-f").arg(mount));
     let mut grep = Command::new("grep");
@@ -58,14 +51,14 @@ fn primaries_and_replicas_encrypt_their_files_and_delete_them() {
         shards: 1,
         ..Shape::default()
     });
-    let mount = tier.home().join("disk");
+    let mount = tier.home().join("plain");
     let _disk = SmallDisk::ext4(&mount, DISK_BYTES);
-    let [plain, primary, replica] = ["plain", "primary", "replica"].map(|name| mount.join(name));
-    let compute = tier.compute_with("main", "disk/plain", &[]);
+    let plain = mount.join("primary");
+    let compute = tier.compute_with("main", "plain/primary", &[]);
     let refused = Compute::try_start(
         &Installation::default_15(),
         &tier.connect("main"),
-        &primary,
+        &mount.join("refused"),
         &[ENCRYPT],
     );
     let refused = refused.unwrap_err();
@@ -76,7 +69,9 @@ fn primaries_and_replicas_encrypt_their_files_and_delete_them() {
     compute.stop();
     assert!(!has_scratch(&plain) && plain.join("postgres.log").exists());
 
-    enable_encryption(&mount);
+    let mount = tier.home().join("disk");
+    let _disk = SmallDisk::ext4_with_encryption(&mount, DISK_BYTES);
+    let [primary, replica] = ["primary", "replica"].map(|name| mount.join(name));
     let killed = tier.compute_with("main", "disk/primary", &[ENCRYPT]);
     let of_killed = witness(&primary, mount.join("of-killed"));
     killed.kill();
@@ -107,8 +102,7 @@ fn an_agent_removes_the_files_and_keys_of_its_computes() {
     };
     let mut cluster = Deployment::start(settings, &["s1", "p101", "g1"]);
     let mount = cluster.path("a1");
-    let disk = SmallDisk::ext4(&mount, DISK_BYTES);
-    enable_encryption(&mount);
+    let disk = SmallDisk::ext4_with_encryption(&mount, DISK_BYTES);
     cluster.up("a1");
     cluster.wait_for("the agent", |status| status["agents"][0]["name"] == "a1");
     let mut cluster = Hosted::on(cluster);

@@ -27,6 +27,19 @@ impl SmallDisk {
     /// Mounts an ext4 of this many bytes, which takes some of them for itself; it is in a file beside. Needs `mkfs.ext4`
     /// (Debian's e2fsprogs) and a loop device.
     pub fn ext4(at: &Path, bytes: u64) -> SmallDisk {
+        Self::prepared_ext4(at, bytes, |_| {})
+    }
+
+    /// Like [`Self::ext4`], with fscrypt enabled.
+    pub fn ext4_with_encryption(at: &Path, bytes: u64) -> SmallDisk {
+        Self::prepared_ext4(at, bytes, |image| {
+            run(Command::new("tune2fs").args(["-O", "encrypt"]).arg(image));
+        })
+    }
+
+    /// An image can be changed only before its first mount: a mount namespace that another test creates keeps it mounted
+    /// after `umount`.
+    fn prepared_ext4(at: &Path, bytes: u64, prepare: impl FnOnce(&Path)) -> SmallDisk {
         fs::create_dir_all(at).expect("a directory");
         let image = at.with_extension("ext4");
         File::create(&image)
@@ -36,6 +49,7 @@ impl SmallDisk {
         run(Command::new("mkfs.ext4")
             .args(["-q", "-b", "4096", "-m", "0"])
             .arg(&image));
+        prepare(&image);
         run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(at));
         SmallDisk(at.to_owned())
     }

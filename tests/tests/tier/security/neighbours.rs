@@ -14,7 +14,7 @@ use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set, set_no_
 
 use super::{assert_fails, https, settings, token};
 use crate::endpoints::{Hosted, PASSWORD, value};
-use crate::scratch::{DISK_BYTES, enable_encryption, has_lost_its_key, witness};
+use crate::scratch::{DISK_BYTES, has_lost_its_key, witness};
 
 const UNIT: &str = include_str!("../../../../deploy/systemd/lakebed-agent.service");
 const GROUP: u32 = 1_999_999_999;
@@ -320,8 +320,7 @@ fn an_encrypting_agent_turns_isolation_on() {
     let mount = Path::new("/run/disk");
     let prepare = || {
         // The end of the sandbox unmounts it.
-        std::mem::forget(SmallDisk::ext4(mount, DISK_BYTES));
-        enable_encryption(mount);
+        std::mem::forget(SmallDisk::ext4_with_encryption(mount, DISK_BYTES));
     };
     in_prepared_sandbox(prepare, |first| {
         let mut settings = settings(1, 1);
