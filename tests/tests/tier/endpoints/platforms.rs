@@ -428,7 +428,15 @@ fn an_import_from_another_glibc_is_suspect_until_it_is_rebuilt() {
     // The reset starts a compute briefly, for the passwords.
     cluster.run(&["branch", "create", "same/copy"]);
     wake(&cluster, "same-copy");
-    cluster.run(&["branch", "reset", "same/copy"]);
+    let reset = cluster
+        .command(&["branch", "reset", "same/copy"])
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&reset.stderr);
+    assert!(
+        reset.status.success() && said.contains("public.sorted"),
+        "{reset:?}"
+    );
     for endpoint in ["same-main", "same-copy"] {
         wake(&cluster, endpoint);
         let notices = notices(endpoint);

@@ -26,6 +26,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most roles that a notice names.
 const MAX_NAMED: usize = 10;
+/// Notices are sent as gRPC metadata, which is limited to 8 KiB.
+const MAX_PLATFORM_NOTICE_BYTES: usize = 1024;
 
 /// What the agent remembers of an endpoint's last move. All of it can be derived again, or is in the compute's log.
 #[derive(Default)]
@@ -224,7 +226,8 @@ impl Agent {
         }) as u64)
     }
 
-    async fn apply_passwords(self: Arc<Self>, name: String) -> Result<Option<String>, Status> {
+    /// Returns the notices for whoever moved the endpoint.
+    async fn apply_passwords(self: Arc<Self>, name: String) -> Result<Vec<String>, Status> {
         let slot = self.slot(&name);
         let _changing = slot.changing.lock().await;
         let endpoint = self.controllers.resolve(&name).await?;
@@ -242,7 +245,18 @@ impl Agent {
                 self.stop_run(&slot).await;
             }
         }
-        Ok(lock(&slot.state).passwords.notice.clone())
+        let state = lock(&slot.state);
+        let mut notices = Vec::from_iter(state.passwords.notice.clone());
+        // The next start may be on another agent, which cannot repeat them.
+        if let Some((timeline, unseen)) = &state.passwords.unseen
+            && *timeline == endpoint.timeline
+            && !unseen.is_empty()
+        {
+            let mut text = unseen.join("; ");
+            text.truncate(text.floor_char_boundary(MAX_PLATFORM_NOTICE_BYTES));
+            notices.push(text);
+        }
+        Ok(notices)
     }
 
     /// What fails because this agent is stopping is left to the next one.
@@ -269,12 +283,12 @@ impl EndpointPasswords for Service {
         &self,
         request: Request<v1::EndpointRef>,
     ) -> Result<Response<v1::ApplyPasswordsResponse>, Status> {
-        let notice = detached(self.0.clone().apply_passwords(request.into_inner().name)).await;
+        let notices = detached(self.0.clone().apply_passwords(request.into_inner().name)).await;
         let mut response = Response::new(v1::ApplyPasswordsResponse {});
-        if let Some(notice) = notice.map_err(|status| self.0.retry_if_stopping(status))? {
+        for notice in notices.map_err(|status| self.0.retry_if_stopping(status))? {
             response
                 .metadata_mut()
-                .insert_bin(NOTICE_HEADER, MetadataValue::from_bytes(notice.as_bytes()));
+                .append_bin(NOTICE_HEADER, MetadataValue::from_bytes(notice.as_bytes()));
         }
         Ok(response)
     }
