@@ -205,6 +205,11 @@ impl Computes {
         lock(&self.entries).entry(key).or_default().expected_port = Some(port);
     }
 
+    /// Sets the port that a compute prefers after the agent restarts.
+    pub fn remember_port(&self, key: &Key, endpoint: Option<&v1::EndpointInfo>, port: u16) {
+        ports::remember(&self.log(key), endpoint, port);
+    }
+
     /// Takes a stopped compute off the list.
     pub fn forget(&self, key: &Key) {
         if let Some(entry) = lock(&self.entries).get_mut(key)
@@ -332,11 +337,6 @@ impl Computes {
             port => Reservation::exactly(port, "--port"),
         });
         let reserved = reserved.map_err(|error| exit_report::status(Code::FailedPrecondition, error))?;
-        // The port of `lakebed up --pg-port` applies to that run alone.
-        let is_expected = |entry: &Entry| entry.expected_port == Some(wanted.port);
-        if wanted.port != 0 && !lock(&self.entries).values().any(is_expected) {
-            ports::remember(&self.log(&key), endpoint, wanted.port);
-        }
         let directory = self.directory(&key);
         if let Some(endpoint) = endpoint {
             // Before the lease, which may empty the directory.

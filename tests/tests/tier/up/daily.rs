@@ -203,9 +203,12 @@ fn a_restore_asks_only_a_person_and_brings_a_direct_compute_back() {
     assert_eq!(sql(&main, "table t"), "");
 
     let chosen = sql(&main, "show port");
+    local.run("compute stop live");
+    local.run(&format!("compute start oops --port={chosen}"));
     local.run("down");
     let main = connection(&mut local.up(&format!("--listen={}", free_port())));
     assert_ne!(sql(&main, "show port"), chosen, "--pg-port is for one run");
+    assert!(local.run("compute start oops").contains(&format!(":{chosen}/")));
 }
 
 #[test]

@@ -22,6 +22,17 @@ const RENAME_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a start waits for a branch that is being created or restored.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// What asks for a pinned compute.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// `lakebed compute start`, whose port is remembered.
+    Command,
+    /// `lakebed up --pg-port`, whose port applies to that run alone.
+    Up,
+    /// The end of a pause. The compute does not start while the controllers are unavailable.
+    Resume,
+}
+
 impl Agent {
     /// Announces [`start_by_hand`](Agent::start_by_hand) with this port, so that a compute that is woken before it uses the port too.
     pub fn expect_by_hand(&self, target: Target, port: u16) {
@@ -37,21 +48,27 @@ impl Agent {
         target: Target,
         wanted: Wanted,
     ) -> Result<v1::ComputeInfo, Status> {
-        self.start_pinned(target, wanted, false).await
+        self.start_pinned(target, wanted, Origin::Up).await
     }
 
-    /// With `needs_endpoint`, it does not start while the controllers are unavailable.
     pub(super) async fn start_pinned(
         self: &Arc<Self>,
         target: Target,
         wanted: Wanted,
-        needs_endpoint: bool,
+        origin: Origin,
     ) -> Result<v1::ComputeInfo, Status> {
         let agent = self.clone();
         detached(async move {
+            let port = wanted.port;
+            let remember_port = |key: &Key, endpoint: Option<&v1::EndpointInfo>| {
+                if origin == Origin::Command && port != 0 {
+                    agent.computes.remember_port(key, endpoint, port);
+                }
+            };
             // The compute itself waits for controllers, and reports a branch that does not exist.
-            let Some(endpoint) = agent.primary_of(&target, needs_endpoint).await? else {
+            let Some(endpoint) = agent.primary_of(&target, origin == Origin::Resume).await? else {
                 let process = agent.computes.start(&target, None, Some(wanted)).await?;
+                remember_port(&process.key, None);
                 super::feeds::logical::detach(&agent, target.tenant(), &process).await?;
                 return Ok(process.info());
             };
@@ -72,6 +89,7 @@ impl Agent {
             let process = agent.start_with_passwords(&slot, &endpoint, start).await;
             super::platform::collect(&slot, &endpoint, &agent.computes.directory(&Key::of(&endpoint)));
             let process = process?;
+            remember_port(&process.key, Some(&endpoint));
             if !slot.run().is_some_and(|run| Arc::ptr_eq(&run.process, &process)) {
                 agent.stop_run(&slot).await;
                 agent.watch(&slot, endpoint, process.clone()).await?;
@@ -164,7 +182,7 @@ impl Supervisor for Service {
             read_only: request.read_only,
         };
         self.0
-            .start_by_hand(target(&request.branch)?, wanted)
+            .start_pinned(target(&request.branch)?, wanted, Origin::Command)
             .await
             .map(Response::new)
     }

@@ -17,6 +17,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
+use super::supervisor::Origin;
 use super::{Agent, detached};
 use crate::binaries;
 use crate::computes::{Key, Wanted};
@@ -121,7 +122,7 @@ impl Agent {
                 Err(_) => tokio::time::sleep(INTERVAL).await,
                 Ok(endpoint) => {
                     let target = Target::new(&endpoint.tenant_name, &endpoint.branch);
-                    match self.start_pinned(target, wanted.clone(), true).await {
+                    match self.start_pinned(target, wanted.clone(), Origin::Resume).await {
                         // The operation that paused it continues under a new leader.
                         Err(status) if status.code() == Code::Unavailable => {
                             tokio::time::sleep(INTERVAL).await
