@@ -226,7 +226,7 @@ impl Agent {
         }) as u64)
     }
 
-    /// Returns the notices for whoever moved the endpoint.
+    /// Returns the notices to show in the result of the operation.
     async fn apply_passwords(self: Arc<Self>, name: String) -> Result<Vec<String>, Status> {
         let slot = self.slot(&name);
         let _changing = slot.changing.lock().await;
