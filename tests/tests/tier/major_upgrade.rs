@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::up::{Up, sql};
 
-/// The release of 15 that has the regression suite. Stock `pg_upgrade` fails from one that is newer than the target.
+/// The release of 15 that has the regression suite.
 fn fifteen() -> Installation {
     let found = Installation::all()
         .into_iter()

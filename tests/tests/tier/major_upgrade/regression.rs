@@ -15,6 +15,9 @@ const ADJUST: &str = r"
     alter table tab_core_types drop column aclitem;
     select format('drop %s if exists %s cascade', case relkind when 'v' then 'view' else 'table' end, oid::regclass)
         from pg_class where relkind in ('r', 'p', 'v') and oid >= 16384 and oid::regclass::text ~ '^cm|xml|^gtest_normal_child' \gexec
+    -- 15.20 sets this option, which older releases of later versions reject.
+    update pg_attribute set attoptions = (select array_agg(item) from unnest(attoptions) item where item !~ '^pg_attver=')
+        where attoptions is not null and attrelid >= 16384;
 ";
 
 fn options() -> InitOptions {
