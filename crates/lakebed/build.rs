@@ -19,14 +19,6 @@ fn main() {
 
 /// Stable Cargo cannot depend on another package's shared library, so a second Cargo builds it below `OUT_DIR`.
 fn build_shim() -> PathBuf {
-    for source in [
-        "compute_shim",
-        "crates/core/pgwire/src/markers.rs",
-        "crates/platform/shim_abi",
-        "Cargo.toml",
-    ] {
-        println!("cargo:rerun-if-changed=../../{source}");
-    }
     let variable = |name: &str| env::var(name).unwrap_or_else(|error| panic!("{name}: {error}"));
     let (target, directory) = (variable("TARGET"), Path::new(&variable("OUT_DIR")).join("shim"));
     let profile = variable("PROFILE");
@@ -49,8 +41,21 @@ fn build_shim() -> PathBuf {
         .status()
         .expect("cannot run Cargo");
     assert!(status.success(), "cannot build the shim: {status}");
-    directory
+    let library = directory
         .join(target)
         .join(profile)
-        .join("liblakebed_compute_shim.so")
+        .join("liblakebed_compute_shim.so");
+    watch_sources(&library);
+    library
+}
+
+/// Cargo lists a library's sources beside it, as a rule for Make. Manifests are not among them.
+fn watch_sources(library: &Path) {
+    let rule = std::fs::read_to_string(library.with_extension("d")).expect("the list of the shim's sources");
+    for source in rule.replace("\\ ", "\0").split_ascii_whitespace().skip(1) {
+        println!("cargo:rerun-if-changed={}", source.replace('\0', " "));
+    }
+    for manifest in ["Cargo.toml", "Cargo.lock", "compute_shim/Cargo.toml"] {
+        println!("cargo:rerun-if-changed=../../{manifest}");
+    }
 }
