@@ -2,8 +2,10 @@
 
 #[path = "layering/messages.rs"]
 mod messages;
+#[path = "layering/profiles.rs"]
+mod profiles;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
@@ -81,22 +83,25 @@ fn crates_depend_only_on_the_layers_below_them() {
     assert!(violations.is_empty(), "{violations:#?}");
 }
 
+/// A package, and all those whose code is in it.
+fn linked_packages(package: &str) -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args([
+        "tree",
+        "--offline",
+        "--edges=normal,no-proc-macro",
+        "--prefix=none",
+    ]);
+    let tree = lakebed_pgtest::run(cargo.args(["--package", package]));
+    tree.lines()
+        .filter_map(|line| Some(line.split_once(' ')?.0.to_owned()))
+        .collect()
+}
+
 #[test]
 fn only_the_lake_worker_compiles_arrow() {
-    let has_arrow = |package: &str| {
-        let mut cargo = Command::new(env!("CARGO"));
-        cargo.args([
-            "tree",
-            "--offline",
-            "--edges=no-dev",
-            "--prefix=none",
-            "--package",
-            package,
-        ]);
-        let tree = lakebed_pgtest::run(&mut cargo);
-        tree.lines()
-            .any(|line| line.starts_with("arrow") || line.starts_with("parquet"))
-    };
+    let is_arrow = |name: &String| name.starts_with("arrow") || name.starts_with("parquet");
+    let has_arrow = |package: &str| linked_packages(package).iter().any(is_arrow);
     // `./run` builds the first two.
     let packages = ["lakebed", "lakebed-compute-shim", "lakebed-lake"];
     assert_eq!(packages.map(has_arrow), [false, false, true]);

@@ -51,12 +51,10 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use cli::{Cli, Command};
+use lakebed_allocator as _;
 use lakebed_fs::permissions;
 pub use lakebed_redo as redo;
 use redo::Managers;
-
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// jemalloc's options. They are here, and not in Cargo's configuration, which `cargo install --git` does not read.
 ///

@@ -19,6 +19,7 @@ use clap::Parser;
 use lakebed_admin::signals::shutdown_on_signals;
 use lakebed_admin::vitals::Process;
 use lakebed_admin::{AdminServer, Health, telemetry};
+use lakebed_allocator as _;
 use lakebed_auth::Role;
 use lakebed_daemon::lake::LakeConfig;
 use lakebed_daemon::{any_local_port, check, read_config, say_ready, serve_admin};
@@ -28,9 +29,6 @@ use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
 
 use worker::Worker;
-
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const VERSION: &str = env!("LAKEBED_VERSION");
 const MIN_JOB_MEMORY_BYTES: u64 = 16 << 20;
