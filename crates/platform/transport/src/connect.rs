@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 
@@ -33,11 +34,23 @@ pub async fn connect(address: &str) -> Result<Channel, Error> {
 /// # Errors
 /// As [`connect`].
 pub async fn connect_with_window(address: &str, window_bytes: u32) -> Result<Channel, Error> {
-    let endpoint = endpoint(address)?.initial_stream_window_size(window_bytes);
-    match Connector::of_process(address) {
-        Some(connector) => endpoint.connect_with_connector(connector).await,
-        None => endpoint.connect().await,
-    }
+    open(
+        endpoint(address)?.initial_stream_window_size(window_bytes),
+        address,
+    )
+    .await
+}
+
+/// Neither `async` nor inlined, so that the HTTP/2 client is compiled once, here, and not in every caller.
+#[inline(never)]
+fn open(endpoint: Endpoint, address: &str) -> BoxFuture<'static, Result<Channel, Error>> {
+    let connector = Connector::of_process(address);
+    Box::pin(async move {
+        match connector {
+            Some(connector) => endpoint.connect_with_connector(connector).await,
+            None => endpoint.connect().await,
+        }
+    })
 }
 
 /// As [`connect`], when the first call is made.
