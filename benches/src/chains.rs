@@ -12,9 +12,11 @@ use std::path::Path;
 use anyhow::Context;
 use bytes::Bytes;
 use lakebed_layer::{Value, ValueKind};
-use lakebed_redo::{PageBytes, PageRecord, mask, redo_block, rmgr};
+use lakebed_pageserver::manifest::Cluster;
+use lakebed_redo::{PageBytes, PageRecord, redo_block, rmgr};
 use lakebed_types::data_directory::database_directory;
 use lakebed_types::{ForkNumber, Lsn, PAGE_SIZE, PageKey, RelTag};
+use lakebed_verify::compare::{self, History};
 use lakebed_wal::control::ControlFile;
 
 use super::written_wal;
@@ -33,6 +35,8 @@ const FIRST_OF_USERS: u32 = 16384;
 /// Versions of one page.
 #[derive(Debug)]
 pub struct Chain {
+    /// The server that wrote the records.
+    pub cluster: Cluster,
     /// The page.
     pub key: PageKey,
     /// Before the first record.
@@ -52,13 +56,14 @@ pub struct Cut {
     pub types: BTreeMap<(&'static str, String), (u64, u64)>,
     /// Pages as of the last record that were compared with the server's files.
     pub compared: usize,
-    /// Of these, pages that differ by more than what the server's own checks mask: which, and the first byte.
+    /// Of these, pages that differ by more than `verify-wal` allows: which, and the first field.
     pub unlike: Vec<String>,
 }
 
 struct Page {
     now: Box<PageBytes>,
     kind: &'static str,
+    history: History,
     chain: Chain,
 }
 
@@ -84,6 +89,12 @@ fn kind(rmid: u8) -> Option<&'static str> {
 pub fn cut(data: &Path, start: Lsn) -> anyhow::Result<Cut> {
     let control = fs::read(data.join("global/pg_control")).context("reading pg_control")?;
     let control = ControlFile::decode(&control)?;
+    let cluster = Cluster {
+        system_identifier: control.system_identifier(),
+        postgres_major: control.version(),
+        wal_segment_bytes: control.segment_bytes(),
+        data_checksums: control.has_data_checksums(),
+    };
     let mut pages = HashMap::new();
     let mut cut = Cut::default();
     let mut stored = Vec::new();
@@ -98,9 +109,10 @@ pub fn cut(data: &Path, start: Lsn) -> anyhow::Result<Cut> {
             }
             let page = pages
                 .entry(key)
-                .or_insert_with(|| Page::new(block.rel, block.block));
+                .or_insert_with(|| Page::new(cluster, block.rel, block.block));
             redo_block(record, block, &mut page.now)?;
             page.kind = kind(record.rmid).unwrap_or(page.kind);
+            page.history.gist_pruned |= compare::deletes_gist_tuples(record);
             stored.clear();
             page_record.encode(&mut stored);
             let operation = format!("{}/{:#04x}", record.rmid, record.info & 0xF0);
@@ -124,12 +136,10 @@ pub fn cut(data: &Path, start: Lsn) -> anyhow::Result<Cut> {
         if there.is_ok() && !["sequence", NO_KIND].contains(&page.kind) {
             cut.compared += 1;
             let mut found = *page.now;
-            mask::by_layout(&mut found, block);
-            mask::by_layout(&mut expected, block);
-            if let Some(at) = (0..PAGE_SIZE).find(|&at| found.get(at) != expected.get(at)) {
-                cut.unlike
-                    .push(format!("{} page {rel} block {block} at byte {at}", page.kind));
-            }
+            compare::drop_surplus_gist_flag(&mut found, &expected, page.history);
+            let fields = compare::with_file(rel, block, &found, &expected, 1);
+            let describe = |field| format!("{} page {rel} block {block}: {field:?}", page.kind);
+            cut.unlike.extend(fields.iter().map(describe));
         }
         page.keep(&mut cut);
     }
@@ -137,12 +147,13 @@ pub fn cut(data: &Path, start: Lsn) -> anyhow::Result<Cut> {
 }
 
 impl Page {
-    fn new(rel: RelTag, block: u32) -> Page {
+    fn new(cluster: Cluster, rel: RelTag, block: u32) -> Page {
         let key = PageKey::Rel { rel, block };
         Page {
             now: Box::new([0; PAGE_SIZE]),
             kind: NO_KIND,
-            chain: Chain::new(key, &[0; PAGE_SIZE]),
+            history: History::default(),
+            chain: Chain::new(cluster, key, &[0; PAGE_SIZE]),
         }
     }
 
@@ -168,7 +179,7 @@ impl Page {
 
     /// Keeps the chain if there are too few like it, and begins the next.
     fn keep(&mut self, cut: &mut Cut) {
-        let next = Chain::new(self.chain.key, &self.now);
+        let next = Chain::new(self.chain.cluster, self.chain.key, &self.now);
         let chain = std::mem::replace(&mut self.chain, next);
         if chain.after.is_empty() {
             return;
@@ -182,8 +193,9 @@ impl Page {
 }
 
 impl Chain {
-    fn new(key: PageKey, base: &PageBytes) -> Chain {
+    fn new(cluster: Cluster, key: PageKey, base: &PageBytes) -> Chain {
         Chain {
+            cluster,
             key,
             base: Box::new(*base),
             values: Vec::new(),

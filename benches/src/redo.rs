@@ -10,7 +10,7 @@
 //! again and again: `us_per_page`, for which base and records come from wherever the processor has them after thousands
 //! of others. `us_per_page_warm` builds each page many times in a row, as benchmarks of single pages do. A chain's result is
 //! compared once with the page that replaying the decoded records gave, and all of those, as they were last, with the
-//! server's files, masked as `wal_consistency_checking` does.
+//! server's files, by the rules of `verify-wal`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,10 +20,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use lakebed_layer::Stored;
-use lakebed_pageserver::manifest::Cluster;
 use lakebed_pageserver::reconstruct;
 use lakebed_redo::{Managers, PageBytes};
-use lakebed_types::{Lsn, PgVersion};
+use lakebed_types::Lsn;
 use serde_json::json;
 use tokio::task::block_in_place;
 
@@ -72,12 +71,6 @@ const IN_A_ROW: u32 = 32;
 const CLIENTS: u32 = 4;
 const SCHEMA: &str = include_str!("redo.sql");
 const SCRIPT: &str = include_str!("redo-script.sql");
-const CLUSTER: Cluster = Cluster {
-    system_identifier: 1,
-    postgres_major: PgVersion::V15,
-    wal_segment_bytes: 16 << 20,
-    data_checksums: false,
-};
 
 pub async fn run(args: &RedoArgs, tier: &mut PrivateTier, report: &Report) -> anyhow::Result<()> {
     let tier = &*tier;
@@ -317,7 +310,7 @@ fn show(point: &Point<'_>, shown: &mut comfy_table::Table, report: &Report) {
 fn build(chain: &Chain, length: usize, page: &mut PageBytes) -> anyhow::Result<()> {
     page.copy_from_slice(&chain.base[..]);
     let values = chain.values.iter().take(length).map(Stored::of);
-    reconstruct::replay(&CLUSTER, Managers::none(), &chain.key, page, values)?;
+    reconstruct::replay(&chain.cluster, Managers::none(), &chain.key, page, values)?;
     Ok(())
 }
 

@@ -10,6 +10,8 @@ use std::path::Path;
 use lakebed_pageserver::data_directory::{DataDirectoryError, Item, visit};
 use lakebed_redo::{PageBytes, mask, page};
 use lakebed_types::{ForkNumber, Lsn, PageKey, RelTag};
+use lakebed_verify::compare::{History, drop_surplus_gist_flag};
+use lakebed_verify::fields::Layout;
 
 use crate::pages::Pages;
 
@@ -202,6 +204,12 @@ impl Comparer<'_> {
                     forget_last_used_pages(ours);
                     forget_last_used_pages(theirs);
                 }
+                // The WAL is not at hand, so any GiST page may have lost tuples.
+                let history = History {
+                    gist_pruned: Layout::of(theirs) == Layout::Gist,
+                    ..History::default()
+                };
+                drop_surplus_gist_flag(ours, theirs, history);
                 mask::by_layout(ours, *block);
                 mask::by_layout(theirs, *block);
             }

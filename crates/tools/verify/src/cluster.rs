@@ -15,16 +15,13 @@ use lakebed_types::{ForkNumber, Lsn, PageKey, PgVersion, RelTag, SlruKind};
 use lakebed_wal::record::{BlockRef, DecodedRecord};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use crate::compare::History;
+use crate::compare::{History, deletes_gist_tuples};
 use crate::directory::{DataDirectory, Place};
 use crate::error::VerifyError;
 use crate::store::{PageFile, PageStore};
 
 /// Most references to missing pages that are remembered.
 const MAX_MISSING: usize = 1 << 20;
-const GIST: u8 = 14;
-const GIST_PAGE_UPDATE: u8 = 0x00;
-const GIST_DELETE: u8 = 0x10;
 
 /// What became of a record's reference to a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,15 +48,6 @@ pub struct Cluster {
     missing: BTreeMap<(RelTag, u32), Lsn>,
     gist_pruned: FxHashSet<(RelTag, u32)>,
     maps_lost: FxHashSet<(RelTag, u32)>,
-}
-
-fn deletes_gist_tuples(record: &DecodedRecord) -> bool {
-    match record.info & 0xF0 {
-        GIST_DELETE => true,
-        // `gistxlogPageUpdate` starts with the number of deleted tuples.
-        GIST_PAGE_UPDATE => !record.main_data.starts_with(&[0, 0]),
-        _ => false,
-    }
 }
 
 impl Cluster {
@@ -184,7 +172,7 @@ impl Cluster {
                     self.maps_lost.remove(&key);
                 }
             }
-        } else if record.rmid == GIST && deletes_gist_tuples(record) {
+        } else if deletes_gist_tuples(record) {
             self.gist_pruned.insert(key);
         }
     }

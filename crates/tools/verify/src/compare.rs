@@ -25,6 +25,10 @@ const GIST: u8 = 14;
 const SEQUENCE: u8 = 15;
 const SPGIST: u8 = 16;
 
+const GIST_PAGE_UPDATE: u8 = 0x00;
+const GIST_DELETE: u8 = 0x10;
+const GIST_PAGE_SPLIT: u8 = 0x30;
+
 /// `F_TUPLES_DELETED` of `access/gist.h`.
 const GIST_TUPLES_DELETED: u8 = 4;
 /// `F_FOLLOW_RIGHT`.
@@ -93,7 +97,7 @@ pub enum Verdict {
 }
 
 /// Clears the flag of [`Allowed::GistTuplesDeletedFlag`] if only our redo has set it, and tells whether it did.
-pub(crate) fn drop_surplus_gist_flag(ours: &mut PageBytes, theirs: &PageBytes, history: History) -> bool {
+pub fn drop_surplus_gist_flag(ours: &mut PageBytes, theirs: &PageBytes, history: History) -> bool {
     let surplus = history.gist_pruned && ours[GIST_FLAGS] & !theirs[GIST_FLAGS] & GIST_TUPLES_DELETED != 0;
     if surplus {
         ours[GIST_FLAGS] &= !GIST_TUPLES_DELETED;
@@ -108,6 +112,16 @@ pub struct History {
     pub gist_pruned: bool,
     /// A map page that was last logged without its content.
     pub map_lost: bool,
+}
+
+/// Whether a record sets [`History::gist_pruned`] for its pages.
+pub fn deletes_gist_tuples(record: &DecodedRecord) -> bool {
+    match (record.rmid, record.info & 0xF0) {
+        (GIST, GIST_DELETE) => true,
+        // `gistxlogPageUpdate` starts with the number of deleted tuples.
+        (GIST, GIST_PAGE_UPDATE) => !record.main_data.starts_with(&[0, 0]),
+        _ => false,
+    }
 }
 
 /// Compares a replayed page with the checking image that the record carries for it. `limit`: most fields to name.
@@ -240,9 +254,10 @@ fn split_marks(
     ours: &PageBytes,
     expected: &PageBytes,
 ) -> Vec<FieldDifference> {
-    const PAGE_UPDATE: u8 = 0x00;
-    const PAGE_SPLIT: u8 = 0x30;
-    let left_half = matches!((record.info & 0xF0, block.id), (PAGE_UPDATE, 1) | (PAGE_SPLIT, 0));
+    let left_half = matches!(
+        (record.info & 0xF0, block.id),
+        (GIST_PAGE_UPDATE, 1) | (GIST_PAGE_SPLIT, 0)
+    );
     if left_half {
         return Vec::new();
     }
