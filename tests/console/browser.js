@@ -10,7 +10,8 @@ const TIMEOUT_MS = 90_000;
 /** Runs `steps`, then fails on any script error, violation of the content security policy or request to another origin. */
 async function inBrowser(steps) {
   const executablePath =
-    process.env.CHROMIUM ?? execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
+    process.env.CHROMIUM ??
+    execFileSync("sh", ["-c", "command -v chromium-headless-shell"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({
     executablePath,
     args: ["--disable-gpu", "--disable-quic", "--no-proxy-server"],
@@ -22,6 +23,8 @@ async function inBrowser(steps) {
     // Not UTC, so that a time which the console fails to convert is wrong.
     timezoneId: "Asia/Kolkata",
     permissions: ["clipboard-read", "clipboard-write"],
+    // Animations are drawn in software.
+    reducedMotion: "reduce",
     viewport: { width: 1440, height: 900 },
   });
   profile.setDefaultTimeout(TIMEOUT_MS);

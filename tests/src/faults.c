@@ -67,10 +67,14 @@ static void put_back(struct change *change) {
 }
 
 static void *wait_for_the_cut(void *unused) {
-    struct timespec pause = {0, 1000000};
+    const long period_us = 50000;
+    struct timespec now;
     (void)unused;
-    while (!commands->cut)
-        nanosleep(&pause, NULL);
+    /* All processes wake at the same instants, so that they lose power together. */
+    while (!commands->cut) {
+        clock_gettime(CLOCK_MONOTONIC, &now);
+        usleep(period_us - now.tv_nsec / 1000 % period_us);
+    }
     pthread_mutex_lock(&lock);
     srandom((unsigned)syscall(SYS_gettid));
     for (struct change *change = newest; change; change = change->older)

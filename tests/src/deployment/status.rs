@@ -1,15 +1,10 @@
 //! Observing a cluster, and waiting for it to reach a state.
 
-use std::thread;
-use std::time::{Duration, Instant};
-
 use lakebed_pgtest::wait_until;
 use serde_json::Value;
 
 use super::Deployment;
 use super::configuration::{id_of, role_of};
-
-const MAX_POLL_PAUSE: Duration = Duration::from_millis(50);
 
 impl Deployment {
     /// `lakebed status --json`; null if that fails.
@@ -20,11 +15,9 @@ impl Deployment {
 
     /// Waits until `lakebed status` satisfies a condition, and returns it.
     pub fn wait_for(&self, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
-        let (mut status, began) = (Value::Null, Instant::now());
+        let mut status = Value::Null;
         let waited = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             wait_until(what, || {
-                // Each poll starts a process: without a pause, a long wait would occupy a processor.
-                thread::sleep((began.elapsed() / 10).min(MAX_POLL_PAUSE));
                 status = self.status();
                 !status.is_null() && condition(&status)
             })

@@ -128,7 +128,7 @@ impl Programs<'_> {
     pub async fn remove_column_versions(&self, globals: &Globals) -> anyhow::Result<bool> {
         let knows = |bin: &Path| {
             fs::read(bin.join("postgres"))
-                .map(|program| String::from_utf8_lossy(&program).contains(COLUMN_VERSION))
+                .map(|program| memchr::memmem::find(&program, COLUMN_VERSION.as_bytes()).is_some())
         };
         if !knows(&self.job.old_bin)? || knows(&self.job.new_bin)? {
             return Ok(false);

@@ -125,6 +125,10 @@ impl Cluster {
             if let Ok(Some(status)) = server.try_wait() {
                 panic!("the server ended at start: {status}\n{}", self.log());
             }
+            // Cheaper than a program, but a server that has crashed leaves the file.
+            if !self.has_status("ready") {
+                return false;
+            }
             let mut ready = self.installation.program("pg_isready");
             ready.arg("-q").arg("-h").arg(self.home.path());
             ready.env("PGPORT", self.port.to_string());
@@ -146,8 +150,7 @@ impl Cluster {
                 panic!("the server ended in recovery: {status}\n{}", self.log());
             }
             // Not while the postmaster still goes from one state to the next, when a signal to it has been seen to be lost.
-            let pid_file = fs::read_to_string(self.data_dir().join("postmaster.pid")).unwrap_or_default();
-            if !pid_file.lines().any(|line| line.trim_end() == "ready") {
+            if !self.has_status("ready") {
                 return false;
             }
             // Written after the checkpoint.
@@ -158,6 +161,11 @@ impl Cluster {
                 .any(|line| line.starts_with("Database cluster state:") && line.ends_with("in production"))
         });
         self.stop(Stop::Crash);
+    }
+
+    fn has_status(&self, status: &str) -> bool {
+        let pid_file = fs::read_to_string(self.data_dir().join("postmaster.pid")).unwrap_or_default();
+        pid_file.lines().any(|line| line.trim_end() == status)
     }
 
     /// Has later starts preload a copy of this library.

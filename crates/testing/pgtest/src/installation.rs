@@ -90,11 +90,18 @@ impl Installation {
 
     fn find_all() -> Vec<Installation> {
         let cached = fs::read_dir(cache_dir()).into_iter().flatten();
+        // Builds are named after their releases, so none has to be started.
+        let named =
+            |entry: fs::DirEntry| Installation::of(entry.file_name().to_str()?, entry.path().join("bin"));
         let mut all: Vec<Installation> = cached
-            .map(|entry| entry.expect("an entry of the cache of builds").path().join("bin"))
-            .chain([bin_dir_15()])
-            .filter(|bin| bin.join("postgres").exists())
-            .map(Installation::in_dir)
+            .filter_map(|entry| named(entry.expect("an entry of the cache of builds")))
+            .filter(|build| build.bin_dir.join("postgres").exists())
+            .chain(
+                bin_dir_15()
+                    .join("postgres")
+                    .exists()
+                    .then(Installation::default_15),
+            )
             .collect();
         all.sort();
         all
@@ -125,6 +132,24 @@ impl Installation {
         tested.dedup_by_key(|installation| installation.major);
         tested.reverse();
         tested
+    }
+
+    /// This release alone, or in a full run [`Installation::tested_majors`].
+    pub fn or_all_majors(self) -> Vec<Installation> {
+        if is_full_run() {
+            Installation::tested_majors()
+        } else {
+            vec![self]
+        }
+    }
+
+    /// Runs a test on this release alone, or in a full run as [`Installation::each`] does.
+    pub fn or_each(self, test: impl Fn(&Installation) + Sync) {
+        if is_full_run() {
+            Installation::each(test)
+        } else {
+            test(&self)
+        }
     }
 
     /// One release of each major version, even in a run that is not full.
@@ -178,17 +203,18 @@ impl Installation {
     fn in_dir(bin_dir: PathBuf) -> Installation {
         let printed = run(Command::new(bin_dir.join("postgres")).arg("--version"));
         // "postgres (PostgreSQL) 15.18 (whose build it is)"
-        let version = printed.split_whitespace().nth(2).and_then(|version| {
-            let (major, minor) = version.split_once('.')?;
-            Some((major.parse().ok()?, minor.parse().ok()?))
-        });
-        let (major, minor) =
-            version.unwrap_or_else(|| panic!("{}: no release of Postgres: {printed}", bin_dir.display()));
-        Installation {
-            major,
-            minor,
+        let release = printed.split_whitespace().nth(2).unwrap_or_default();
+        Installation::of(release, bin_dir.clone())
+            .unwrap_or_else(|| panic!("{}: no release of Postgres: {printed}", bin_dir.display()))
+    }
+
+    fn of(release: &str, bin_dir: PathBuf) -> Option<Installation> {
+        let (major, minor) = release.split_once('.')?;
+        Some(Installation {
+            major: major.parse().ok()?,
+            minor: minor.parse().ok()?,
             bin_dir,
-        }
+        })
     }
 
     /// A command that runs one of its programs as a user that Postgres accepts. A client that speaks to any version

@@ -125,9 +125,15 @@ pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
 /// After the deadline, naming what was waited for.
 pub fn wait_long(what: &str, deadline: Duration, mut condition: impl FnMut() -> bool) {
     let begin = Instant::now();
-    while !condition() {
+    loop {
+        let asked = Instant::now();
+        if condition() {
+            return;
+        }
         assert!(begin.elapsed() < deadline, "waited {deadline:?} in vain: {what}");
-        thread::sleep(poll_interval(begin.elapsed()).max(Duration::from_millis(5)));
+        // A condition that starts a program would otherwise run most of the time.
+        let cost = (asked.elapsed() * 3).clamp(Duration::from_millis(5), Duration::from_millis(200));
+        thread::sleep(poll_interval(begin.elapsed()).max(cost));
     }
 }
 

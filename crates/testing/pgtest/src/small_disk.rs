@@ -57,9 +57,11 @@ impl SmallDisk {
     /// Takes all the room that is left, to the last byte.
     pub fn fill(&self) {
         let mut ballast = File::create(self.ballast()).expect("a file");
+        // Without optimisation, `io::repeat` takes seconds.
+        let mut zeros = io::BufReader::with_capacity(1 << 20, File::open("/dev/zero").expect("/dev/zero"));
         let mut length = 0;
         loop {
-            let error = io::copy(&mut io::repeat(1), &mut ballast).expect_err("an end of the room");
+            let error = io::copy(&mut zeros, &mut ballast).expect_err("an end of the room");
             assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
             // A file system gives back what it had set aside to note where it writes this.
             ballast.sync_all().expect("ballast on the disk");

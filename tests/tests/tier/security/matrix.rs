@@ -16,6 +16,7 @@ use lakebed_types::{TenantId, TimelineId};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::codegen::{Service, http};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{Token, https, only_ca, settings, token};
@@ -185,15 +186,18 @@ impl Victim {
         }
     }
 
-    async fn call(&self, credentials: Option<&Path>, rpc: &Rpc, node: &str) -> Code {
+    fn channel(&self, credentials: Option<&Path>, node: &str) -> Channel {
         let address = self.cluster.address(node);
-        let mut channel = match credentials {
+        match credentials {
             Some(directory) => Security::client(directory, None)
                 .unwrap()
                 .channel(&address)
                 .unwrap(),
             None => lakebed_transport::connect_lazy(&address).unwrap(),
-        };
+        }
+    }
+
+    async fn call(&self, channel: &mut Channel, rpc: &Rpc) -> Code {
         let request = http::Request::post(format!("/lakebed.v1.{}/{}", rpc.service, rpc.method))
             .header("content-type", "application/grpc");
         let request = request
@@ -464,15 +468,15 @@ fn nothing_opens_without_the_right_credential() {
                     wrong.push(format!("{name} by {}: {code:?}", case.name));
                 }
             };
+            let mut channels = BTreeMap::new();
             for rpc in rpcs
                 .iter()
                 .filter(|rpc| !case.changes.split_whitespace().any(|name| name == rpc.method))
             {
                 for node in Victim::nodes(&rpc.service) {
-                    judge(
-                        &rpc.method,
-                        victim.call(case.credentials.as_deref(), rpc, node).await,
-                    );
+                    let open = || victim.channel(case.credentials.as_deref(), node);
+                    let channel = channels.entry(node).or_insert_with(open);
+                    judge(&rpc.method, victim.call(channel, rpc).await);
                 }
             }
             for name in streams.iter().map(String::as_str).chain([LAKE_TUNNEL]) {
