@@ -28,7 +28,8 @@ fn fast_path(compute: &Compute) -> String {
 
 #[test]
 fn a_copy_of_the_data_directory_is_refused() {
-    for postgres in Installation::tested_majors() {
+    // Only this build has JIT.
+    for postgres in Installation::default_15().or_all_majors() {
         let tier = Tier::start(&Shape {
             postgres,
             safekeepers: 1,

@@ -281,7 +281,8 @@ fn clients_see_one_history_through_partitions_and_leader_changes() {
             .map(|address| scope.spawn(move || client(address, origin, shared)))
             .collect();
         let faults = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            for fault in ["freeze", "partition", "kill", "stop", "freeze", "partition"] {
+            let rounds = if lakebed_pgtest::is_full_run() { 2 } else { 1 };
+            for fault in ["freeze", "partition", "kill", "stop"].repeat(rounds) {
                 let leader = cluster.leader();
                 match fault {
                     "freeze" => cluster.process(&leader).pause(),

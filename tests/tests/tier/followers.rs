@@ -1,6 +1,6 @@
 //! Standbys, WAL archives and logical consumers get through restarts and crashes of computes.
 
-use lakebed_pgtest::{Cluster, InitOptions, Installation, is_full_run};
+use lakebed_pgtest::{Cluster, InitOptions, Installation};
 use lakebed_tests::followers::Followers;
 use lakebed_tests::{Compute, Shape, Tier};
 use lakebed_types::Lsn;
@@ -25,12 +25,10 @@ pub(crate) fn import(stock: &Cluster) -> Tier {
 #[test]
 fn wal_that_followers_received_is_never_replaced() {
     // From 17 on, walsenders read from WAL buffers as well as from files.
-    match is_full_run() {
-        true => Installation::tested_majors()
-            .iter()
-            .for_each(follow_without_slots),
-        false => follow_without_slots(&Installation::newest()),
-    }
+    Installation::newest()
+        .or_all_majors()
+        .iter()
+        .for_each(follow_without_slots);
 }
 
 fn follow_without_slots(postgres: &Installation) {

@@ -239,6 +239,12 @@ fn main_is_checked_rehearsed_switched_and_taken_back() {
     assert_eq!(sql(&main, statistics), "2|1|8192");
     assert_eq!(sql(&main, "insert into t (n) values (0) returning id"), "20002");
 
+    let check = ["--heapallindexed", "--install-missing", &main];
+    assert_eq!(
+        lakebed_pgtest::run(new.program("pg_amcheck").current_dir("/").args(check)),
+        ""
+    );
+
     // Its `--pg-bin` is still that of 15.
     up.interrupt();
     let up = local.start();

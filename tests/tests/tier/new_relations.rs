@@ -31,7 +31,7 @@ fn thirty_times(statement: &str) -> String {
 
 #[test]
 fn relation_files_need_few_requests() {
-    for postgres in Installation::tested_majors() {
+    for postgres in Installation::newest().or_all_majors() {
         let tier = Tier::start(&Shape {
             postgres,
             ..Shape::default()

@@ -144,7 +144,8 @@ fn compute_directory(tier: &Tier, number: usize) -> PathBuf {
 
 /// Next to nothing stays in memory or in local files. (Scans that follow each other would begin anywhere in a table then, and the suite
 /// expects rows in their order. It expects plans too, and those change where an autovacuum that begins holds up a vacuum of the suite.)
-const SMALL: [&str; 6] = [
+const SMALL: [&str; 7] = [
+    "--set=jit=off",
     "--set=max_prepared_transactions=2",
     "--set=shared_buffers=2MB",
     "--set=synchronize_seqscans=off",

@@ -106,7 +106,7 @@ fn assert_stays_read_only(replica: &Compute) {
 
 #[test]
 fn a_fixed_replica_shows_one_lsn_or_time_and_cannot_write() {
-    on_every_major(|postgres| {
+    Installation::need(16, 14).or_each(|postgres| {
         const SUM: &str = "select count(*), sum(i) from t";
         let tier = tier_of(postgres);
         let primary = tier.compute_with("main", "primary", PREPARED);
@@ -342,12 +342,7 @@ fn a_replica_follows_through_restarts_and_safekeeper_failures() {
 
 #[test]
 fn a_replica_keeps_copied_databases_and_tablespaces_in_its_own_directory() {
-    let tested = if is_full_run() {
-        Installation::tested_majors()
-    } else {
-        vec![Installation::newest()]
-    };
-    for postgres in &tested {
+    for postgres in &Installation::newest().or_all_majors() {
         let tier = tier_of(postgres);
         let primary = tier.compute("main", "primary");
         primary.sql(&["create database source"]);

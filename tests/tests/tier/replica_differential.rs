@@ -22,10 +22,7 @@ const SMALL_CACHE: &str = "--local-cache=4MiB";
 #[test]
 fn replicas_started_at_random_moments_equal_a_stock_standby() {
     let once = |postgres: &Installation| run(postgres, variable("SEED", 1) + u64::from(postgres.major), 1);
-    match is_full_run() {
-        true => Installation::each(once),
-        false => once(&Installation::newest()),
-    }
+    Installation::newest().or_each(once);
 }
 
 #[test]

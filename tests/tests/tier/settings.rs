@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 
-use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop, is_full_run, wait_until};
+use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop, wait_until};
 use lakebed_tests::{Compute, Shape, Tier, process_exists};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -20,10 +20,7 @@ pub fn on_versions(test: impl Fn(&Tier, &Installation) + Sync) {
             postgres,
         );
     };
-    match is_full_run() {
-        true => Installation::tested_majors().iter().for_each(run),
-        false => run(&Installation::default_15()),
-    }
+    Installation::default_15().or_all_majors().iter().for_each(run);
 }
 
 pub fn append(directory: &Path, file: &str, line: &str) {

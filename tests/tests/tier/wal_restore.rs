@@ -105,7 +105,8 @@ fn a_lost_quorum_comes_back_from_object_storage() {
     proxy.set(|seen| troubled(seen.number));
     let compute = tier.compute("main", "first");
     prepare(&compute);
-    compute.sql(&["create table filler as select n, md5(n::text) from generate_series(1, 300000) n"]);
+    compute
+        .sql(&["create table filler as select n, repeat(md5(n::text), 30) from generate_series(1, 30000) n"]);
     let load = Load::start(&compute);
     load.advance(100);
     // Everything that is acknowledged now reaches object storage while the load goes on.

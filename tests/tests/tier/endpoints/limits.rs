@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use lakebed_pgtest::{Installation, is_full_run, wait_until};
+use lakebed_pgtest::{Installation, wait_until};
 use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::http_get;
 use postgres::error::SqlState;
@@ -48,12 +48,7 @@ fn figures(cluster: &Hosted) -> impl Fn(&str) -> Option<u64> + use<> {
 
 #[test]
 fn a_statement_fails_at_a_size_limit_and_waits_for_a_stalled_pageserver() {
-    let versions = if is_full_run() {
-        Installation::every_major()
-    } else {
-        vec![Installation::newest()]
-    };
-    for postgres in versions {
+    for postgres in Installation::newest().or_all_majors() {
         let controller = "default_safekeepers = 1".to_owned();
         let settings = Settings {
             controllers: 1,

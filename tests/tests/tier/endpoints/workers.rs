@@ -99,7 +99,7 @@ fn assert_runs_parallel_queries(cluster: &Hosted, endpoint: &str) {
 
 #[test]
 fn unknown_workers_run_only_where_they_are_allowed_and_keep_that_endpoint_awake() {
-    for postgres in Installation::tested_majors() {
+    for postgres in Installation::newest().or_all_majors() {
         let (directory, cluster) = (temp_dir(), hosted(&postgres));
         let [feed, task] = ["feed", "task"].map(|name| build(&postgres, directory.path(), name));
         let feeds = |endpoint| cluster.sql(endpoint, "select feed_ran()") == "t";

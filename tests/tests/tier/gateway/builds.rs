@@ -14,7 +14,7 @@ use super::rig::{Raw, Rig, assert_has};
 
 #[test]
 fn a_session_is_pooled_and_parked_on_each_major_version() {
-    for postgres in Installation::every_major() {
+    for postgres in Installation::tested_majors() {
         let cluster = hosted(&postgres);
         cluster.update(DIRECT, &["--pool-size=1", "--idle-policy=park"]);
         let connect = |endpoint| log_in(port(&cluster), &format!("postgres@{endpoint}"));

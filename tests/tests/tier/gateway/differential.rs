@@ -333,7 +333,7 @@ fn jdbc_gets_the_results_of_stock_postgres() {
 #[test]
 fn sessions_get_the_results_of_stock_postgres() {
     let seed = seed();
-    for installation in Installation::tested_majors() {
+    for installation in Installation::newest().or_all_majors() {
         eprintln!("seed {seed}, Postgres {}", installation.major);
         let mut random = StdRng::seed_from_u64(seed * 100 + u64::from(installation.major));
         let (stock, cluster, ports) = servers(&installation);

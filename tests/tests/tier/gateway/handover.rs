@@ -49,7 +49,12 @@ pub(super) fn session(cluster: &Hosted, endpoint: &str, setup: &str) -> Raw {
 }
 
 #[test]
-fn pgbench_and_idle_connections_pass_through_ten_restarts_and_a_drain() {
+fn pgbench_and_idle_connections_pass_through_restarts_and_a_drain() {
+    let (restarts, connections) = if lakebed_pgtest::is_full_run() {
+        (10, 200)
+    } else {
+        (2, 40)
+    };
     let mut cluster = hosted(&Installation::default_15());
     cluster.update(DIRECT, &["--pool-size=4", "--set=max_connections=250"]);
     cluster.run(&["endpoint", "restart", DIRECT]);
@@ -57,7 +62,7 @@ fn pgbench_and_idle_connections_pass_through_ten_restarts_and_a_drain() {
     run(program("pgbench")
         .current_dir("/")
         .args(["-i", &cluster.url_at("g1", DIRECT)]));
-    let mut idle: Vec<_> = (0..200)
+    let mut idle: Vec<_> = (0..connections)
         .map(|index| {
             session(
                 &cluster,
@@ -90,7 +95,7 @@ fn pgbench_and_idle_connections_pass_through_ten_restarts_and_a_drain() {
         let before = committed();
         wait_until("more transactions", || committed() > before + 32);
     };
-    for (round, session) in (10..20).zip(&mut idle[10..]) {
+    for (round, session) in (10..10 + restarts).zip(&mut idle[10..]) {
         progress();
         cluster.update(DIRECT, &[&format!("--set=shared_buffers={round}MB")]);
         hand_over(&cluster, &[]);

@@ -31,7 +31,7 @@ const HOSTILE: &str = "
 
 #[test]
 fn session_state_blocks_a_suspension_and_is_named() {
-    for installation in Installation::tested_majors() {
+    for installation in Installation::default_15().or_all_majors() {
         let rig = Rig::start_with(&installation, TRUST);
         let (script, gateway) = (&rig.script, rig.gateway(json!({"trust_loopback": true})));
         let mut raw = Raw::log_in(&gateway, "app");
@@ -161,7 +161,7 @@ fn idle_sessions_are_closed_or_keep_the_endpoint_awake() {
 
 #[test]
 fn parked_sessions_resume_with_their_settings_and_statements() {
-    for installation in Installation::tested_majors() {
+    for installation in Installation::newest().or_all_majors() {
         let rig = Rig::start_with(
             &installation,
             &format!("host all app 127.0.0.1/32 scram-sha-256\n{TRUST}"),

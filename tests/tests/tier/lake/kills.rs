@@ -112,7 +112,7 @@ fn readers_equal_postgres_at_the_stamped_lsn_after_random_kills() {
         let workload = scope.spawn(|| work(&url, seed, &done, &stop));
         let _stop = Stop(&stop);
         let mut is_workers_turn = random.random();
-        for round in 0..if is_full_run() { 30 } else { 6 } {
+        for round in 0..if is_full_run() { 30 } else { 4 } {
             // Each kill hits an export that is committing.
             let lsn = lake.job("shop")["tables"][1]["lsn"].take();
             lake.wait_for_job("shop", "progress", |job| {

@@ -159,6 +159,7 @@ fn assert_equals_stock(path: &[Installation]) {
 }
 
 #[test]
+#[ignore = "upgrades the whole regression database twice: run ./test --full"]
 fn from_15_to_18_equals_stock_pg_upgrade() {
     assert_equals_stock(&[Installation::newest()]);
 }

@@ -3,7 +3,7 @@
 use lakebed_pgtest::{Installation, wait_until};
 use lakebed_tests::Compute;
 
-use super::{assert_follows, catch_up, on_every_major, tier_of};
+use super::{assert_follows, catch_up, tier_of};
 use crate::differential::observe::execute;
 
 const FEEDBACK: &[&str] = &[
@@ -21,8 +21,8 @@ fn is_held(primary: &Compute) -> bool {
 }
 
 #[test]
-fn a_report_outlasts_vacuum_and_a_restart_of_the_primary_on_every_major_version() {
-    on_every_major(|postgres| {
+fn a_report_outlasts_vacuum_and_a_restart_of_the_primary() {
+    Installation::need(17, 10).or_each(|postgres| {
         let tier = tier_of(postgres);
         let primary = tier.compute("main", "primary");
         primary.sql(&[TABLE]);

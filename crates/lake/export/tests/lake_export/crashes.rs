@@ -44,7 +44,7 @@ fn statement(random: &mut StdRng) -> String {
 
 #[test]
 fn snapshots_equal_postgres_despite_crashes() {
-    Installation::each(|installation| {
+    Installation::newest().or_each(|installation| {
         let seed = u64::from(installation.major);
         let (mut world, mut random) = (World::new(installation), StdRng::seed_from_u64(seed));
         world.sql(

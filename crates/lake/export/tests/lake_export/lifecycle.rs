@@ -8,7 +8,7 @@ use crate::world::World;
 
 #[test]
 fn a_clean_stop_drains_and_nothing_wakes_the_compute() {
-    Installation::each(|installation| {
+    Installation::default_15().or_each(|installation| {
         let mut world = World::new(installation);
         world.sql("create table t (id int primary key)");
         world.spec.commit_interval_ms = 3_600_000;

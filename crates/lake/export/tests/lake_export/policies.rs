@@ -4,7 +4,7 @@ use lakebed_lake_spec::State;
 use lakebed_pgtest::Installation;
 use lakebed_policy::{Mask, MaskKey, Rule};
 
-use crate::world::{World, on};
+use crate::world::World;
 
 const POLICY: &str = r#"
 version = 1
@@ -35,7 +35,7 @@ columns = "keep"
 
 #[test]
 fn policies_apply_to_the_copy_and_to_changes() {
-    on(Installation::default_15(), |installation| {
+    Installation::default_15().or_each(|installation| {
         let mut world = World::new(installation);
         world.sql(
             "create table people (id int primary key, name text, phone text, hidden bool, story text);

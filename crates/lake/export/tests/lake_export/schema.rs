@@ -4,7 +4,7 @@ use lakebed_laketest::python;
 use lakebed_pgtest::{Installation, is_full_run, run};
 use serde_json::Value;
 
-use crate::world::{World, on};
+use crate::world::World;
 
 impl World {
     /// Runs DDL and the writes around it, and checks whether that cost a copy.
@@ -21,7 +21,7 @@ impl World {
 
 #[test]
 fn columns_change_in_place_where_the_stream_has_all_values() {
-    on(Installation::newest(), |installation| {
+    Installation::newest().or_each(|installation| {
         let mut world = World::new(installation);
         world.sql(
             "create type mood as enum ('sad', 'ok'); create type pair as (a int, b int); create domain moods as mood[];
@@ -136,7 +136,7 @@ fn a_reused_column_name_costs_a_copy() {
 
 #[test]
 fn partitions_form_one_table() {
-    on(Installation::default_15(), |installation| {
+    Installation::default_15().or_each(|installation| {
         let mut world = World::new(installation);
         world.sql(
             "create table t (id int primary key, v text) partition by range (id);

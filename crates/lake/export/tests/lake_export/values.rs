@@ -4,7 +4,7 @@ use lakebed_lake_spec::{Format, State};
 use lakebed_laketest::python;
 use lakebed_pgtest::{Installation, Stop, run};
 
-use crate::world::{World, on};
+use crate::world::World;
 
 /// A type, its type in the lake, and two values.
 const TYPES: [(&str, &str, &str, &str); 24] = [
@@ -66,7 +66,7 @@ const TYPES: [(&str, &str, &str, &str); 24] = [
 
 #[test]
 fn all_types_survive_the_copy_and_the_stream() {
-    on(Installation::newest(), |installation| {
+    Installation::newest().or_each(|installation| {
         let mut world = World::new(installation);
         world.uses_all_readers = true;
         let columns: String = TYPES

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lakebed_lake_spec::{ExportSpec, Format, Options, State, Status, TableName, TableStatus};
 use lakebed_laketest::{Stock, TestJob, python};
-use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop, is_full_run};
+use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -73,15 +73,6 @@ pub struct World {
     expected: Vec<(String, u64, Contents)>,
     versions: Vec<Version>,
     _lake: TempDir,
-}
-
-/// Runs a test on one release, and in a full run on all.
-pub fn on(usual: Installation, test: impl Fn(&Installation) + Sync) {
-    if is_full_run() {
-        Installation::each(test);
-    } else {
-        test(&usual);
-    }
 }
 
 fn start_postgres(cluster: &mut Cluster, wal_level: &str) {

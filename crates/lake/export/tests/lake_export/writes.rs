@@ -10,7 +10,7 @@ const IDENTITIES: &str =
 
 #[test]
 fn updates_work_after_any_ddl_while_no_worker_runs() {
-    Installation::each(|installation| {
+    Installation::newest().or_each(|installation| {
         let mut world = World::new(installation);
         world.sql(
             "create role app; grant all on schema public to app; grant create on database postgres to app; set role app;
@@ -140,7 +140,7 @@ fn updates_work_after_any_ddl_while_no_worker_runs() {
 
 #[test]
 fn ddl_on_a_table_that_changed_since_the_snapshot_must_be_retried() {
-    Installation::each(|installation| {
+    Installation::default_15().or_each(|installation| {
         let mut world = World::new(installation);
         world.sql(
             "create table keyed (id int primary key, n int);

@@ -22,7 +22,7 @@ async fn old_snapshot(lab: &Lab) -> Session {
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_see_whole_versions_and_owners_keep_their_objects() {
     let mut lab = Lab::new(None);
-    for installation in Installation::tested_majors() {
+    for installation in Installation::newest().or_all_majors() {
         lab.use_postgres(&installation);
         readers(&mut lab).await;
         owners(&mut lab).await;

@@ -59,7 +59,7 @@ const COLUMNS: [[&str; 4]; 21] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn every_type_and_name_survives() {
     let mut lab = Lab::new(None);
-    for installation in Installation::tested_majors() {
+    for installation in Installation::default_15().or_all_majors() {
         lab.use_postgres(&installation);
         for (format, count, is_iceberg) in [("Iceberg", 21, "True"), ("Delta", 18, "False")] {
             let name = format!("{format} é {}", installation.major);

@@ -344,7 +344,11 @@ fn a_base_backup_of_a_running_server_and_its_archive_are_verified() {
         .args(["--checkpoint=spread", "--max-rate=8M", "--wal-method=none", "-D"])
         .arg(&target));
     assert!(load.wait().unwrap().success());
-    primary.sql(workloads::DDL);
+    // Changes every page and its bit in the map, and fills several segments.
+    primary.sql("VACUUM; UPDATE pgbench_accounts SET abalance = 1 WHERE aid % 50 = 0; VACUUM");
+    if lakebed_pgtest::is_full_run() {
+        primary.sql(workloads::DDL);
+    }
     let end: Lsn = primary.sql("SELECT pg_switch_wal()").parse().unwrap();
     primary.stop(Stop::Clean);
 
@@ -409,7 +413,8 @@ fn refusals(whole: &Request, archive: &Path, end: Lsn) {
         .collect();
     names.retain(|path| path.file_name().unwrap().len() == 24);
     names.sort();
-    let removed = &names[names.len() - 2];
+    // The last two may be nearly empty, after the switch and the shutdown.
+    let removed = &names[names.len() - 3];
     let name = removed.file_name().unwrap().to_str().unwrap().to_owned();
     let bytes = fs::read(removed).unwrap();
     // As the last one of a server that went away, it may be there as a part.

@@ -89,7 +89,10 @@ fn kind(record: &DecodedRecord) -> (u8, u8) {
 #[test]
 fn every_release_is_verified() {
     Installation::each(|installation| {
-        let everything = is_latest_of_its_major(installation);
+        let writes_corpus = installation.major == 15 && std::env::var_os("LAKEBED_WRITE_CORPUS").is_some();
+        // The test of `History::of_everything` verifies the indexes of 15 too.
+        let is_repeat = installation.major == 15 && !lakebed_pgtest::is_full_run() && !writes_corpus;
+        let everything = is_latest_of_its_major(installation) && !is_repeat;
         let history = History::of(installation, |primary, _| load(primary, everything));
         let recovered = history.recover();
         let mut request = history.request();
@@ -119,7 +122,7 @@ fn every_release_is_verified() {
                 assert!(seen(rmgr, operation) > 0, "{installation}: no {rmgr}/{operation}");
             }
         }
-        if installation.major == 15 && std::env::var_os("LAKEBED_WRITE_CORPUS").is_some() {
+        if writes_corpus {
             write_corpus(met.corpus, &history);
         }
     });
