@@ -473,6 +473,10 @@ fn nothing_opens_without_the_right_credential() {
                 .iter()
                 .filter(|rpc| !case.changes.split_whitespace().any(|name| name == rpc.method))
             {
+                // Nodes do not keep connections without a valid credential open.
+                if case.refusal == Code::Unauthenticated {
+                    channels.clear();
+                }
                 for node in Victim::nodes(&rpc.service) {
                     let open = || victim.channel(case.credentials.as_deref(), node);
                     let channel = channels.entry(node).or_insert_with(open);
