@@ -2,6 +2,7 @@
 
 mod back_pressure;
 mod backups;
+mod benchmarks;
 mod branch_isolation;
 mod branch_versions;
 mod branches;
