@@ -127,6 +127,7 @@ pub async fn run(args: &WalVolumeArgs, tier: &mut PrivateTier, report: &Report) 
             lakebed.measure()?;
             compute.stop()?;
         }
+        let mut has_lz4 = true;
         for (name, compression) in [
             ("stock", "wal_compression=off"),
             ("stock-lz4", "wal_compression=lz4"),
@@ -134,9 +135,15 @@ pub async fn run(args: &WalVolumeArgs, tier: &mut PrivateTier, report: &Report) 
             if args.no_stock {
                 break;
             }
+            if !has_lz4 {
+                eprintln!("skipping {name}: this Postgres was built without LZ4");
+                break;
+            }
             let mut settings = settings.clone();
             settings.push(compression);
             let mut stock = Stock::start(tier, name, &settings)?;
+            let query = "select 'lz4' = any (enumvals) from pg_settings where name = 'wal_compression'";
+            has_lz4 = stock.connect()?.query_one(query, &[])?.get(0);
             let proxy = Proxy::start(stock.port)?;
             stock.receive([stock.port, stock.port, proxy.address.port()])?;
             let system = System {
