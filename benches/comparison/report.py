@@ -1,0 +1,76 @@
+"""The tables of a comparison."""
+
+import itertools
+import math
+from collections import defaultdict
+from dataclasses import dataclass, field
+from statistics import median
+
+from .costs import MEASURES, Costs
+from .workloads import ROWS
+
+SIGNIFICANCE = 0.05
+
+
+@dataclass
+class Rounds:
+    """The results of one row on one system."""
+
+    name: str
+    speeds: list[float] = field(default_factory=list)
+    costs: defaultdict[tuple[str, str], list[float]] = field(default_factory=lambda: defaultdict(list))
+
+    def add_costs(self, costs: Costs, units: float) -> None:
+        for key, total in costs.items():
+            self.costs[key].append(total / units)
+
+
+def verdict(ratios: list[float]) -> str:
+    """An exact, two-sided permutation test: between equal builds, each round's ratio is as likely as its inverse."""
+    if 2 / 2 ** len(ratios) > SIGNIFICANCE:
+        return "too few rounds to tell"
+    logs = list(map(math.log, ratios))
+    extreme = sum(abs(sum(flipped)) >= abs(sum(logs)) for flipped in itertools.product(*((log, -log) for log in logs)))
+    if extreme / 2 ** len(logs) > SIGNIFICANCE:
+        return "within the noise"
+    return "faster" if sum(logs) > 0 else "slower"
+
+
+def spread(values: list[float], form: str) -> str:
+    return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
+
+
+def against(own: list[float], other: list[float]) -> str:
+    ratios = [mine / theirs for mine, theirs in zip(own, other, strict=True)]
+    return f"{spread(ratios, '.2f')}, {verdict(ratios)}"
+
+
+def line(*cells: str) -> None:
+    print("|", " | ".join(cells), "|", flush=True)
+
+
+def heading(*titles: str) -> None:
+    line(*titles)
+    print("|---" * len(titles) + "|")
+
+
+def print_speeds(row: str, baselines: list[Rounds], builds: list[Rounds]) -> None:
+    form = ",.0f" if min(baselines[0].speeds) >= 100 else ".1f"
+    for own in baselines:
+        line(f"`{row}`" if own is baselines[0] else "", own.name, spread(own.speeds, form), *[""] * (len(baselines) + 1))
+    for own in builds:
+        ratios = ("" if own is other else against(own.speeds, other.speeds) for other in [*baselines, builds[0]])
+        line("", own.name, spread(own.speeds, form), *ratios)
+
+
+def print_costs(rows: dict[str, list[Rounds]]) -> None:
+    print()
+    heading("Row, for each", "System", "Role", *MEASURES)
+    for row, systems in rows.items():
+        title = f"`{row}`, {ROWS[row]}"
+        for system in systems:
+            name = system.name
+            for role in sorted({role for role, _ in system.costs}):
+                values = (system.costs.get((role, measure)) for measure in MEASURES)
+                line(title, name, role, *(f"{median(each):,.{0 if median(each) >= 100 else 1}f}" if each else "" for each in values))
+                title = name = ""

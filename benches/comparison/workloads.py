@@ -1,0 +1,118 @@
+"""The rows of a comparison."""
+
+import re
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from .commands import REPOSITORY, run
+from .systems import Tier
+
+# What each row counts.
+ROWS = {
+    "tpcb-16": "transaction", "sysbench-write": "transaction", "tpcb-1": "transaction", "tpcb-64": "transaction", "tpcb-256": "transaction",
+    "order-entry": "transaction", "load": "MB", "sysbench-load": "row", "ddl": "table", "create-database": "database",
+    "branch-scan": "row", "wake-scan": "row", "idle": "second",
+}
+ORDER_ENTRY = {"new_order": 45, "payment": 43, "order_status": 4, "delivery": 4, "stock_level": 4}
+
+
+@dataclass
+class Work:
+    units: float
+    per_second: float
+
+
+def timed(units: float, work: Callable[[], object]) -> Work:
+    began = time.monotonic()
+    work()
+    return Work(units, units / (time.monotonic() - began))
+
+
+def number(pattern: str, output: str) -> float:
+    return float(re.findall(pattern + r"\s*([\d.]+)", output)[0])
+
+
+@dataclass
+class Workloads:
+    """The rows, on one system."""
+
+    pg_bin: Path
+    port: int
+    tier: Tier | None
+    scale: int
+    seconds: int
+
+    def sql(self, script: str) -> str:
+        return run(self.pg_bin / "psql", "-XqAt", "-v", "ON_ERROR_STOP=1", "-p", self.port, text=script)
+
+    def pgbench(self, *options: object) -> str:
+        return run(self.pg_bin / "pgbench", "-p", self.port, *options)
+
+    def sysbench(self, *options: object) -> str:
+        server = ["--db-driver=pgsql", "--pgsql-host=127.0.0.1", f"--pgsql-port={self.port}", "--pgsql-user=postgres", "--pgsql-db=postgres"]
+        return run("sysbench", "oltp_write_only", *server, "--tables=4", f"--table-size={self.scale * 10_000}", "--rand-type=uniform", *options)
+
+    def prepare(self, row: str) -> None:
+        # Autovacuum would otherwise work on the previous row's tables.
+        self.sql("drop schema public cascade; create schema public;")
+        if row.startswith("tpcb-") or row.endswith("-scan"):
+            self.pgbench("-iq", "-s", self.scale)
+        elif row == "sysbench-write":
+            self.sysbench("--threads=4", "prepare")
+            self.sql("vacuum analyze;")
+        elif row == "order-entry":
+            self.sql((REPOSITORY / "benches/tpcc/schema.sql").read_text().replace(":warehouses", str(self.warehouses())) + "vacuum analyze;")
+        elif row == "load":
+            rows = f"select n, md5(n::text) || md5((-n)::text) || md5((n + .5)::text) from generate_series(1, {self.scale * 40_000}) n"
+            self.sql(f"create table source as {rows}; vacuum source;")
+        self.sql("checkpoint;")
+
+    def warehouses(self) -> int:
+        return max(1, self.scale // 10)
+
+    def transactions(self, clients: int, *options: object) -> Work:
+        output = self.pgbench("-n", "-Mprepared", "-c", clients, "-j", min(clients, 2), "-T", self.seconds, *options)
+        return Work(number("actually processed:", output), number("tps =", output))
+
+    def scan(self) -> float:
+        output = self.sql("set jit = off;\n\\timing on\nselect sum(abalance) from pgbench_accounts;")
+        return self.scale * 100_000 / number("Time:", output) * 1000
+
+    def first_scan(self, starts: int) -> float:
+        """The scan of the last of several computes on a new branch. Stock just reads from the kernel's cache."""
+        if not self.tier:
+            return self.scan()
+        branch, speeds = f"scan{time.monotonic_ns()}", []
+        self.tier.command("branch", "create", branch)
+        for _ in range(starts):
+            with self.tier.compute(branch) as port:
+                speeds.append(replace(self, port=port).scan())
+        self.tier.command("branch", "delete", branch)
+        return speeds[-1]
+
+    def work(self, row: str) -> Work:
+        if row.endswith("-scan"):
+            return Work(self.scale * 100_000, self.first_scan(2 if row == "wake-scan" else 1))
+        if row.startswith("tpcb-"):
+            return self.transactions(int(row.removeprefix("tpcb-")))
+        if row == "order-entry":
+            scripts = (f"--file={REPOSITORY}/benches/tpcc/{name}.sql@{weight}" for name, weight in ORDER_ENTRY.items())
+            return self.transactions(8, f"--define=warehouses={self.warehouses()}", *scripts)
+        if row == "sysbench-write":
+            output = self.sysbench("--threads=16", f"--time={self.seconds}", "run")
+            return Work(number("transactions:", output), number(r"transactions:.*\(", output))
+        if row == "sysbench-load":
+            work = timed(self.scale * 40_000, lambda: self.sysbench("--threads=4", "prepare"))
+            self.sysbench("cleanup")
+            return work
+        if row == "load":
+            megabytes = int(self.sql("drop table if exists loaded; select pg_relation_size('source');")) / 1e6
+            return timed(megabytes, lambda: self.sql("create table loaded as table source;"))
+        if row == "ddl":
+            statements = ("create table t{} (id int primary key, body text);\n", "drop table t{};\n")
+            return timed(300, lambda: self.sql("".join(statement.format(n) for statement in statements for n in range(300))))
+        if row == "idle":
+            return timed(self.seconds, lambda: time.sleep(self.seconds))
+        return timed(10, lambda: self.sql("create database measured; drop database measured;\n" * 10))
