@@ -9,6 +9,8 @@
 //! writer that still fills its last page may hand out a half-written record, which also ends in an error: it calls
 //! [`WalDecoder::rewind`] and feeds the bytes from [`WalDecoder::position`] on again once there are more.
 
+mod scan;
+
 use bytes::{Bytes, BytesMut};
 use lakebed_types::{Lsn, PgVersion};
 
@@ -17,6 +19,7 @@ use crate::page::{
 };
 use crate::parse::{RECORD_HEADER_BYTES, RecordError, parse_record};
 use crate::record::DecodedRecord;
+pub use scan::RecordRef;
 
 /// The longest record that is accepted, in bytes: Postgres cannot write a longer one (`MaxAllocSize`).
 pub const MAX_RECORD_BYTES: u32 = 0x3fff_ffff;
@@ -334,22 +337,8 @@ impl WalDecoder {
     /// Checks the record that is complete. `None` when the rest of its segment has to be skipped first.
     fn finish(&mut self) -> Result<Option<RawRecord>, StreamError> {
         let lsn = self.record_start;
-        let told = le_u32(&self.record, 20);
-        let (header, body) = self.record.split_at(RECORD_HEADER_BYTES);
-        let found = crc32c::crc32c_append(crc32c::crc32c(body), &header[..20]);
-        if found != told {
-            return Err(StreamError::Crc { lsn, found, told });
-        }
-        let previous = Lsn(u64::from(le_u32(&self.record, 12)) << 32 | u64::from(le_u32(&self.record, 8)));
-        if self.last_start.is_valid() && previous != self.last_start {
-            let expected = self.last_start;
-            return Err(StreamError::Previous {
-                lsn,
-                told: previous,
-                expected,
-            });
-        }
-        let is_switch = self.record[17] == RMGR_XLOG && self.record[16] & 0xf0 == XLOG_SWITCH;
+        self.verify(lsn, &self.record)?;
+        let is_switch = is_switch(&self.record);
         let bytes = if self.block == 0 {
             std::mem::take(&mut self.record).freeze()
         } else {
@@ -369,6 +358,27 @@ impl WalDecoder {
             return Ok(None);
         }
         Ok(Some(self.complete(record)))
+    }
+
+    /// Checks the CRC of a whole record, and its link to the previous one.
+    #[inline]
+    fn verify(&self, lsn: Lsn, record: &[u8]) -> Result<(), StreamError> {
+        let told = le_u32(record, 20);
+        let (header, body) = record.split_at(RECORD_HEADER_BYTES);
+        let found = crc32c::crc32c_append(crc32c::crc32c(body), &header[..20]);
+        if found != told {
+            return Err(StreamError::Crc { lsn, found, told });
+        }
+        let previous = Lsn(u64::from(le_u32(record, 12)) << 32 | u64::from(le_u32(record, 8)));
+        if self.last_start.is_valid() && previous != self.last_start {
+            let expected = self.last_start;
+            return Err(StreamError::Previous {
+                lsn,
+                told: previous,
+                expected,
+            });
+        }
+        Ok(())
     }
 
     fn complete(&mut self, record: RawRecord) -> RawRecord {
@@ -436,6 +446,10 @@ impl WalDecoder {
         self.consumed += count;
         self.cursor = Lsn(self.cursor.0 + count as u64);
     }
+}
+
+fn is_switch(record: &[u8]) -> bool {
+    record[17] == RMGR_XLOG && record[16] & 0xf0 == XLOG_SWITCH
 }
 
 /// Four bytes of our own buffer, which holds at least a record header here.

@@ -60,9 +60,11 @@ fn first_record(wal: &[u8], start: Lsn) -> Lsn {
 }
 
 /// Feeds WAL in pieces that the choices tell; how many records came before the end or the first error.
+/// `scan` must agree with `next_raw`.
 fn decode(choices: &mut Choices<'_>, wal: &[u8], start: Lsn, whole: bool) -> (usize, bool) {
     let (format, ..) = stream();
     let mut decoder = WalDecoder::new(format, start, Lsn::INVALID);
+    let mut scanner = WalDecoder::new(format, start, Lsn::INVALID);
     let (mut rest, mut records) = (wal, 0);
     while !rest.is_empty() {
         let most = choices.of(&[1, 8, 24, 100, 8192, 1 << 20]);
@@ -74,14 +76,23 @@ fn decode(choices: &mut Choices<'_>, wal: &[u8], start: Lsn, whole: bool) -> (us
         let (piece, after) = rest.split_at(size.min(rest.len()));
         decoder.feed(piece);
         rest = after;
-        loop {
-            match decoder.next_raw() {
+        let mut scanned = Vec::new();
+        let end = scanner.scan(piece, |record| {
+            scanned.push(Ok(Some(record.to_raw(format.version))))
+        });
+        scanned.push(end.map(|()| None));
+        for scanned in scanned {
+            assert_eq!(scanned, decoder.next_raw());
+            match scanned {
                 Ok(Some(record)) => {
                     let _ = record.decode();
                     assert!(record.end <= decoder.position() && record.start < record.end);
                     records += 1;
                 }
-                Ok(None) => break,
+                Ok(None) => assert_eq!(
+                    (scanner.position(), scanner.fed_to()),
+                    (decoder.position(), decoder.fed_to())
+                ),
                 Err(_) => {
                     // Still an error, not a panic.
                     assert!(decoder.next_raw().is_err());
