@@ -8,7 +8,7 @@
 
 use core::fmt::Write;
 use core::ptr;
-use core::sync::atomic::{AtomicU32, Ordering};
+use core::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use lakebed_shim_abi::path::WalSegment;
 use lakebed_shim_abi::region::Region;
@@ -24,6 +24,11 @@ use crate::{backpressure, death, errno, place, postgres, replica, start};
 
 /// How often a wait looks whether the sidecar still lives.
 const CHECK_NS: i64 = 100_000_000;
+/// Without a flush, the sidecar is woken once for this much WAL or time. A load would otherwise wake it for each page.
+const BATCH_BYTES: u32 = 512 << 10;
+const BATCH_US: u64 = 10_000;
+/// When this process last woke it for a batch.
+static WOKEN_US: AtomicU64 = AtomicU64::new(0);
 
 /// The segment that Postgres is writing, or the next one.
 #[derive(Clone, Copy)]
@@ -89,16 +94,26 @@ pub(crate) fn is_being_written() -> bool {
     is_primary && postgres::commits::is_writing_wal() && caller::is_postgres()
 }
 
+/// Whether Postgres is syncing a segment, which needs no descriptor: only the quorum makes it durable.
+pub(crate) fn is_being_flushed() -> bool {
+    start::region().is_some() && postgres::commits::is_flushing_wal() && caller::is_postgres()
+}
+
 fn publish(region: &Region, write: WalWrite) {
     let _kept = errno::Kept::now();
     let sequence = region.wal_reserve();
     while let Some(wait) = region.wal_wait_for_room(sequence) {
         let full = &region.control().counters.ring_full;
         full.fetch_add(1, Ordering::Relaxed);
+        wake(region.wal_wake_reader());
         sleep(&wait);
     }
-    if let Some(word) = region.wal_publish(sequence, write) {
-        wake(word);
+    let (sleeper, now) = (region.wal_publish(sequence, write), now_us());
+    if write.offset % BATCH_BYTES + write.len >= BATCH_BYTES
+        || now >= WOKEN_US.load(Ordering::Relaxed) + BATCH_US
+    {
+        WOKEN_US.store(now, Ordering::Relaxed);
+        wake(sleeper);
     }
     backpressure::wal(region, write.len as usize);
 }
@@ -115,6 +130,8 @@ pub(crate) fn flush(region: &Region) -> Result<(), c_int> {
     counters.flush_waits.fetch_add(1, Ordering::Relaxed);
     let begin = now_us();
     loop {
+        // Each time: another process may have reserved its entry before this call, and published it later.
+        wake(region.wal_wake_reader_for(sequence));
         sleep(&wait);
         match region.wal_wait_for_ack(sequence) {
             Some(next) => wait = next,
@@ -156,7 +173,8 @@ fn sleep(wait: &Wait<'_>) {
     }
 }
 
-fn wake(word: &AtomicU32) {
+fn wake(word: Option<&AtomicU32>) {
+    let Some(word) = word else { return };
     // SAFETY: a word in the shared mapping.
     unsafe { libc::syscall(libc::SYS_futex, ptr::from_ref(word), libc::FUTEX_WAKE, i32::MAX) };
 }

@@ -101,7 +101,7 @@ exports! {
     }
 
     fdatasync: fn(fd: c_int) -> c_int {
-        let result = transfer::sync(fd, || real::fdatasync()(fd))?;
+        let result = if wal::is_being_flushed() { 0 } else { transfer::sync(fd, || real::fdatasync()(fd))? };
         // For every descriptor, so that no mistake about one can skip the quorum.
         if let Some(region) = start::region() {
             wal::flush(&region)?;

@@ -33,6 +33,11 @@ pub(crate) fn is_writing_wal() -> bool {
     is_in_io(b"WALWrite")
 }
 
+/// The same for that of `issue_xlog_fsync`.
+pub(crate) fn is_flushing_wal() -> bool {
+    is_in_io(b"WALSync")
+}
+
 /// Whether the main thread reports this I/O wait event. By name, because minor releases add events.
 pub(super) fn is_in_io(name: &[u8]) -> bool {
     // SAFETY: the variable always points to this process's wait event. The names of I/O events are static C strings.

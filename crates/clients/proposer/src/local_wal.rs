@@ -10,6 +10,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use lakebed_types::Lsn;
 
+/// A read returns a piece of this size alone, instead of copying it to append the next.
+const UNCOPIED_BYTES: usize = 128 << 10;
+
 /// Whole records.
 #[derive(Clone, Debug)]
 pub struct Chunk {
@@ -85,7 +88,7 @@ impl LocalWal {
         self.room.notify_all();
     }
 
-    /// Bytes from `begin`, a record boundary, to the last record boundary at or below `end`, but at least one record.
+    /// Bytes from `begin`, a record boundary, to a record boundary at or below `end`, but at least one record.
     /// None when `begin` is not held.
     pub fn read(&self, begin: Lsn, end: Lsn) -> Option<Bytes> {
         let held = self.lock();
@@ -109,7 +112,7 @@ impl LocalWal {
             );
             let piece = chunk.bytes.slice(from..to);
             let whole = until == chunk.end();
-            if out.is_empty() && (!whole || until >= end) {
+            if out.is_empty() && (!whole || until >= end || piece.len() >= UNCOPIED_BYTES) {
                 return Some(piece);
             }
             out.extend_from_slice(&piece);

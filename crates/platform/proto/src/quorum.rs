@@ -11,6 +11,28 @@ use lakebed_types::{Generation, Lsn, NodeId, TenantId, Term, TimelineId};
 use crate::convert::{self, InvalidMessage};
 use crate::v1::{self, RefusalKind};
 
+/// [`v1::AcceptorMessage`] as it is sent, with a field that the released type lacks and older proposers ignore.
+#[derive(prost::Message)]
+#[non_exhaustive]
+pub struct AcceptorReply {
+    /// The response.
+    #[prost(oneof = "v1::acceptor_message::Message", tags = "1, 2, 3, 4, 5, 6")]
+    pub message: Option<v1::acceptor_message::Message>,
+    /// A replica streams from this safekeeper, which should therefore get WAL and the commit LSN without delay.
+    #[prost(bool, tag = "7")]
+    pub has_replicas: bool,
+}
+
+impl AcceptorReply {
+    /// Extends a released message.
+    pub fn new(v1::AcceptorMessage { message }: v1::AcceptorMessage, has_replicas: bool) -> AcceptorReply {
+        AcceptorReply {
+            message,
+            has_replicas,
+        }
+    }
+}
+
 /// Version of the consensus protocol.
 pub const PROTOCOL_VERSION: u32 = 1;
 

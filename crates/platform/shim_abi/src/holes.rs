@@ -23,6 +23,11 @@ impl Holes {
         Ok(())
     }
 
+    /// How many changes have started.
+    pub fn changes(&self) -> u64 {
+        self.started.load(SeqCst)
+    }
+
     /// The result of `read`, if no change overlapped it.
     pub fn unchanged_during<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
         let finished = self.finished.load(SeqCst);

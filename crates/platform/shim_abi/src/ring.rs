@@ -148,6 +148,17 @@ impl Region {
         entry.offset.store(write.offset, Ordering::Relaxed);
         entry.len.store(write.len, Ordering::Relaxed);
         entry.stamp.store(sequence, Ordering::SeqCst);
+        self.wal_wake_reader()
+    }
+
+    /// As [`Region::wal_wake_reader`], unless the sidecar has read this number already.
+    pub fn wal_wake_reader_for(&self, sequence: u64) -> Option<&AtomicU32> {
+        let consumed = self.control().wal.consumed.position.load(Ordering::SeqCst);
+        (consumed < sequence).then(|| self.wal_wake_reader())?
+    }
+
+    /// The futex word to wake if the sidecar waits for an entry.
+    pub fn wal_wake_reader(&self) -> Option<&AtomicU32> {
         let wal = &self.control().wal;
         must_wake(&wal.published_wake, &wal.published_waiters)
     }

@@ -127,6 +127,7 @@ impl Owner {
         // Set from the arrival of `Elected` until its effects are durable.
         let mut barrier = false;
         let mut draining = false;
+        let mut cancelled = std::pin::pin!(shutdown.cancelled());
         loop {
             let queued = self.driver.queued_operations();
             let idle = queued == 0 && !self.disk.is_busy();
@@ -169,7 +170,7 @@ impl Owner {
                 biased;
                 Some(result) = self.disk.finished() => self.disk_done(result?).await?,
                 Some(()) = sleep_until(probe) => {}
-                () = shutdown.cancelled(), if !draining => draining = true,
+                () = &mut cancelled, if !draining => draining = true,
                 Some(check) = inbox.donor_checks.recv() => driver.check_donor(check),
                 Some(job) = inbox.maintenance.recv(), if accepting && maintenance.is_none() => maintenance = Some(job),
                 Some(update) = inbox.retention.recv(), if accepting => driver.update_retention(update)?,
@@ -192,9 +193,8 @@ impl Owner {
     async fn write_inline(&mut self) -> Result<(), Failure> {
         let result = self.disk.write(self.driver.take_batch());
         self.disk_done(result).await?;
-        // The streams first send the replies, and then read the requests that arrived during the flush.
+        // The streams send the replies.
         thread::yield_without_polling_io().await;
-        tokio::task::yield_now().await;
         self.after_flush().await
     }
 

@@ -6,5 +6,6 @@ pub mod decoded;
 pub mod feed;
 pub(crate) mod follow_wal;
 pub mod read_wal;
+pub(crate) mod recent_wal;
 pub mod selection;
 pub(crate) mod watch;

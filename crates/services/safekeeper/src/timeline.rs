@@ -31,6 +31,7 @@ use crate::owner::{
     RetentionUpdate,
 };
 use crate::read::decoded::DecodedWal;
+use crate::read::recent_wal::RecentWal;
 use crate::scrub::ScrubStatus;
 use crate::storage::control_file::{self, ControlFile, ControlFileError};
 use crate::storage::data_dir::{DataDirError, Name};
@@ -276,6 +277,7 @@ pub struct Working {
     pub files: WalFiles,
     /// Its committed WAL as records, shared by all feeds.
     pub decoded: DecodedWal,
+    pub(crate) recent: Arc<RecentWal>,
 }
 
 /// A timeline; see the module header.
@@ -389,6 +391,7 @@ impl Timeline {
             streams: new_streams,
         };
         let publisher = Publisher::new(view.clone(), activity.clone());
+        let recent = publisher.recent.clone();
         let owner = Owner::new(loaded, inbox, publisher, metrics.clone());
         let owner = tokio::spawn(owner.run(end.clone()).instrument(span));
         let working = Working {
@@ -400,6 +403,7 @@ impl Timeline {
             streams,
             room: Arc::new(Semaphore::new(MAX_IN_FLIGHT_BYTES)),
             decoded: DecodedWal::new(files.clone(), metrics.clone()),
+            recent,
             files,
         };
         Arc::new(Timeline {

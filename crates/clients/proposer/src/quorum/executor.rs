@@ -131,7 +131,9 @@ impl Executor {
     fn execute(&mut self, command: Command) -> Option<Input> {
         match command {
             Command::Send { to, msg } => {
-                if !matches!(&msg, Request::Append { bytes, .. } if bytes.is_empty()) {
+                if !matches!(&msg, Request::Append { bytes, .. } if bytes.is_empty())
+                    || self.links.has_replicas(to)
+                {
                     return self.links.send(to, msg);
                 }
                 self.links.delay_heartbeat(to, msg);
@@ -185,7 +187,8 @@ impl Executor {
         context.spans.released_since(now, commit);
         self.heartbeats.on_commit(now);
         let members = proposer.membership().old.iter().copied();
-        let lagging = members.filter(|node| flush_lsn(proposer, *node) < Some(commit));
+        let lagging = members
+            .filter(|node| flush_lsn(proposer, *node) < Some(commit) && !self.links.has_replicas(*node));
         self.spare.on_commit(now, commit, lagging);
         // Watchers only wait for the term's start to be committed, so later commits do not wake them.
         context.standing.send_if_modified(|standing| {
@@ -230,6 +233,19 @@ impl Executor {
         self.publish();
     }
 
+    /// Whether every member responds, and has flushed and reported the commit LSN, so that ticks only send heartbeats.
+    pub(super) fn is_idle(&self) -> bool {
+        let (members, commit) = (self.proposer.membership(), Some(self.proposer.commit()));
+        let is_current = |node: &NodeId| {
+            self.proposer.progress(*node) == Some((Phase::Streaming, commit))
+                && self.links.reported_commit(*node) == commit
+        };
+        members.new.is_none()
+            && self.context.members.current().joining.is_none()
+            && members.old.iter().all(is_current)
+            && self.proposer.silent().next().is_none()
+    }
+
     /// See [`Committed::wind_down`]. The lease only limits stale reads; a commit still needs a quorum in this term.
     fn excuse_restarting(&mut self) {
         if self.proposer.has_lease(|_| false) {
@@ -258,6 +274,10 @@ impl Executor {
             && members.new.is_none()
             && members.old.len() > 2
             && members.old.iter().all(streams)
+            && self
+                .proposer
+                .spare()
+                .is_none_or(|node| !self.links.has_replicas(node))
             && self.context.members.current().joining.is_none();
         if let Some(spare) = self.spare.review(Instant::now(), steady) {
             tracing::debug!(?spare, "the spare safekeeper changed");

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{anyhow, bail, ensure};
 use lakebed_proto::differences::Answers;
 use lakebed_proto::frame::{self, Frame, Inbound};
+use lakebed_proto::quorum::AcceptorReply;
 use lakebed_proto::reason::Reason;
 use lakebed_proto::stream;
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
@@ -49,6 +50,8 @@ pub(super) enum LinkEventKind {
     Received(Box<Response>),
     /// All pageservers that the safekeeper feeds have ingested the WAL below this LSN.
     Ingested(Lsn),
+    /// Whether replicas stream from the safekeeper. A new stream starts without.
+    HasReplicas(bool),
     /// The safekeeper announced that it is shutting down. `Closed` follows.
     ShuttingDown,
     Closed(String),
@@ -91,10 +94,11 @@ async fn read_stream(
     let open = |wire| LinkEventKind::Open { outbox, client, wire };
     emit(open(*wire)).await?;
     let (mut inbound, mut differences) = (Inbound::default(), Answers::default());
+    let mut has_replicas = false;
     loop {
         while let Some(frame) = inbound.next()? {
-            let message: v1::AcceptorMessage = match frame {
-                Frame::Message(message) => message,
+            let reply: AcceptorReply = match frame {
+                Frame::Message(reply) => reply,
                 Frame::End(end) => {
                     let (reason, status) = (Reason::of_stream_end(&inbound, &end), frame::status(end));
                     if status.code() == tonic::Code::DataLoss {
@@ -106,6 +110,12 @@ async fn read_stream(
                     }
                     bail!("{}", status.message());
                 }
+            };
+            if std::mem::replace(&mut has_replicas, reply.has_replicas) != has_replicas {
+                emit(LinkEventKind::HasReplicas(has_replicas)).await?;
+            }
+            let message = v1::AcceptorMessage {
+                message: reply.message,
             };
             if let Some(Message::Greeting(greeting)) = &message.message {
                 // Otherwise its vote would count for a member that may have voted and flushed differently.

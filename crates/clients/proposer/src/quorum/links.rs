@@ -43,6 +43,7 @@ struct Stream {
     client: SafekeeperClient<Channel>,
     /// See [`HeartbeatDelay`](super::timers::HeartbeatDelay). Any later request supersedes it.
     heartbeat: Option<Request>,
+    has_replicas: bool,
 }
 
 impl Link {
@@ -120,11 +121,13 @@ impl Links {
                     encoder: RequestEncoder::new(&self.branch, wire),
                     client,
                     heartbeat: None,
+                    has_replicas: false,
                 });
                 (link.last_error, link.reported_commit) = (None, None);
                 return Some(Input::Connected(from));
             }
             LinkEventKind::Codec(codec) => link.stream.as_mut()?.encoder.negotiate(codec),
+            LinkEventKind::HasReplicas(has) => link.stream.as_mut()?.has_replicas = has,
             LinkEventKind::Ingested(lsn) => ingested(from, lsn),
             LinkEventKind::ShuttingDown => link.shut_down = Some(Instant::now()),
             LinkEventKind::Received(msg) => {
@@ -181,6 +184,11 @@ impl Links {
             .filter(is_expected)
             .map(|link| link.id.node)
             .collect()
+    }
+
+    pub(super) fn has_replicas(&self, node: NodeId) -> bool {
+        let stream = self.links.get(&node).and_then(|link| link.stream.as_ref());
+        stream.is_some_and(|stream| stream.has_replicas)
     }
 
     pub(super) fn reported_commit(&self, node: NodeId) -> Option<Lsn> {

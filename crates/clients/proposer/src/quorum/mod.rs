@@ -47,6 +47,8 @@ use rpcs::{Reply, Rpcs};
 pub const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
 /// The core's clock.
 const TICK: Duration = Duration::from_millis(50);
+/// Limit on the interval between ticks while there is nothing to replicate.
+const IDLE_TICK: Duration = Duration::from_millis(250);
 /// An election without progress for this long is lost.
 const ELECTION: Duration = Duration::from_secs(5);
 /// Pause after a lost election, at least and at most.
@@ -266,7 +268,9 @@ async fn run_term(
     shared.install(Executor::start(context, proposer, links, rpcs));
     let mut clock = tokio::time::interval(TICK);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut deadline = None;
+    let idle_tick =
+        Duration::from_millis(config.heartbeat_ms.min(config.lease_ms / 8)).clamp(TICK, IDLE_TICK);
+    let (mut deadline, mut is_idle) = (None, false);
     loop {
         // Not biased: if an iteration takes longer than a tick, a tick is always due.
         let (wake, event) = tokio::select! {
@@ -294,10 +298,18 @@ async fn run_term(
                         executor.on_reply(reply);
                     }
                     executor.on_tick(now_ms());
+                    is_idle = executor.is_idle();
+                    if is_idle {
+                        clock.reset_after(idle_tick);
+                    }
                 }
                 Wake::Controller => executor.on_controller_update(),
                 Wake::Reply(reply) => executor.on_reply(reply),
                 Wake::Other => {}
+            }
+            if is_idle && !executor.is_idle() {
+                is_idle = false;
+                clock.reset_immediately();
             }
             deadline = executor.run_timers();
             executor.take_outcome()

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use lakebed_types::{Lsn, NodeId};
 
-const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+const BATCH_INTERVAL: Duration = Duration::from_millis(16);
 const LATE: Duration = Duration::from_millis(2);
 /// How long commits are measured before a spare is chosen, and before the choice is judged.
 const SAMPLE: Duration = Duration::from_millis(500);
@@ -19,6 +19,8 @@ const BUSY: u32 = 100;
 const SLOWER_PERCENT: u32 = 125;
 /// At most one commit in this many may be late.
 const ON_TIME: u32 = 20;
+/// The spare was outside the quorum of at least one commit in this many.
+const LAGGING_SHARE: u32 = 5;
 /// How long a choice lasts.
 const TENURE: Duration = Duration::from_secs(30);
 /// How long there is no spare after one made commits slower.
@@ -146,6 +148,8 @@ impl Spare {
                 return None;
             }
             let last = period.lagging.iter().max_by_key(|(_, times)| **times);
+            // Otherwise the slowest member is one that must not be the spare.
+            let last = last.filter(|(_, times)| **times >= period.commits / LAGGING_SHARE);
             let chosen = last.filter(|_| steady && period.is_busy(now) && now >= self.cooldown_until);
             (self.node, self.baseline) = (chosen.map(|(node, _)| *node), period.mean());
             self.period = Period::new(now);
@@ -222,7 +226,7 @@ mod tests {
         assert_eq!(load.changes, [Some(NodeId(3))]);
         load.runs(1000 * MS, MS);
         assert!(
-            (90..=110).contains(&load.refills),
+            (55..=70).contains(&load.refills),
             "{} refills in a second",
             load.refills
         );
@@ -267,6 +271,17 @@ mod tests {
         assert_eq!(slow.changes.len(), 3);
         assert_eq!(unsteady.spare.review(unsteady.now, false), Some(None));
         assert_eq!(unsteady.spare.review(unsteady.now, false), None);
+    }
+
+    #[test]
+    fn a_member_that_seldom_lags_is_not_the_spare() {
+        let now = Instant::now();
+        let mut spare = Spare::new(now);
+        for end in 1..=500 {
+            spare.on_append(now, Lsn(end));
+            spare.on_commit(now, Lsn(end), (end % 50 == 0).then_some(NodeId(2)).into_iter());
+        }
+        assert_eq!(spare.review(now + SAMPLE, true), None);
     }
 
     #[test]

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use super::read_wal::WalRead;
 
-const HEARTBEAT_DELAY: Duration = Duration::from_millis(1);
+const HEARTBEAT_DELAY: Duration = Duration::from_millis(8);
 const TIME_SLICE: Duration = Duration::from_millis(20);
 
 /// Delays heartbeats: empty appends, which carry the commit LSN and renew the lease. Under load the next append does both.
-/// If that usually takes longer than [`HEARTBEAT_DELAY`], they are not delayed, because replicas wait for the commit LSN.
+/// If that usually takes longer than [`HEARTBEAT_DELAY`], a delay would save nothing. Safekeepers with replicas are exempt.
 #[derive(Debug, Default)]
 pub(super) struct HeartbeatDelay {
     deadline: Option<Instant>,
@@ -32,7 +32,8 @@ impl HeartbeatDelay {
     }
 
     pub(super) fn arm(&mut self, now: Instant) {
-        let is_busy = self.mean_gap < HEARTBEAT_DELAY;
+        let is_busy =
+            self.mean_gap < HEARTBEAT_DELAY && self.committed_at.is_none_or(|at| now - at < HEARTBEAT_DELAY);
         self.deadline = Some(if is_busy { now + HEARTBEAT_DELAY } else { now });
     }
 

@@ -24,8 +24,6 @@ use tokio_util::sync::CancellationToken;
 use crate::configuration::own_config::OwnConfig;
 pub use lakebed_proposer::meter;
 
-/// How often it looks.
-const PERIOD: Duration = Duration::from_millis(500);
 /// How long a window is at least: each change has all processes of Postgres read their configuration.
 const SHORTEST: Duration = Duration::from_secs(2);
 /// How long it waits for enough commits to tell something.
@@ -48,12 +46,12 @@ impl GroupCommit {
         let mut tuner = policy::Tuner::default();
         let mut since = Instant::now();
         while stop
-            .run_until_cancelled(tokio::time::sleep(PERIOD))
+            .run_until_cancelled(tokio::time::sleep(SHORTEST))
             .await
             .is_some()
         {
             let few = self.spans.commits_in_window() < policy::MIN_COMMITS;
-            if since.elapsed() < if few { LONGEST } else { SHORTEST } {
+            if few && since.elapsed() < LONGEST {
                 continue;
             }
             let present = self.delay_us.load(Ordering::Relaxed);

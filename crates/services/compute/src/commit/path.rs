@@ -10,6 +10,7 @@ use lakebed_proposer::quorum::{Driver, Members, Standing, Written, written};
 use lakebed_proposer::spans::Spans;
 use lakebed_proto::stream::first::go_first;
 use lakebed_quorum::epoch;
+use lakebed_shim_abi::region::Region;
 use tokio::sync::{oneshot, watch};
 
 use super::acks::Acks;
@@ -17,6 +18,7 @@ use super::pace::Pace;
 use super::wal_source::{SourceError, WalSource};
 use crate::configuration::full_page_writes::Told;
 use crate::lifecycle::instance::{BootPoint, Instance};
+use crate::shared_memory::wake;
 
 /// The state that the two threads share.
 #[derive(Clone, Debug)]
@@ -90,7 +92,11 @@ impl CommitPath {
         };
         let thread = std::thread::Builder::new().name("wal_source".to_owned());
         thread.spawn(body).context("starting a thread")?;
-        Ok(WalReader { result, stop })
+        Ok(WalReader {
+            result,
+            stop,
+            region: instance.region(),
+        })
     }
 }
 
@@ -99,6 +105,7 @@ impl CommitPath {
 pub(crate) struct WalReader {
     result: oneshot::Receiver<Result<(), SourceError>>,
     stop: Arc<AtomicBool>,
+    region: Region,
 }
 
 impl WalReader {
@@ -112,6 +119,7 @@ impl WalReader {
 
 impl Drop for WalReader {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Release);
+        self.stop.store(true, Ordering::SeqCst);
+        wake(self.region.wal_wake_reader());
     }
 }

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lakebed_ingest::rmgr;
 use lakebed_proposer::local_wal::{Chunk, LocalWal};
 use lakebed_proposer::quorum::Written;
 use lakebed_proposer::spans::Spans;
@@ -25,7 +26,7 @@ use lakebed_shim_abi::region::Region;
 use lakebed_types::Lsn;
 use lakebed_wal::boot::first_record_position;
 use lakebed_wal::page::{WAL_PAGE_BYTES, WalFormat};
-use lakebed_wal::stream::{RawRecord, StreamError, WalDecoder};
+use lakebed_wal::stream::{RawRecord, RecordRef, StreamError, WalDecoder};
 use lakebed_wal::{commit_time, full_page_writes};
 use tokio::sync::watch;
 
@@ -36,6 +37,12 @@ use crate::shared_memory::{sleep, wake};
 
 /// How often a wait looks whether it should end.
 const LOOK: Duration = Duration::from_millis(100);
+/// For half of this time after a wake-up, the shim may publish WAL without another.
+const BATCH_LOOK: Duration = Duration::from_millis(20);
+/// Limit on a sleep after that.
+const IDLE_LOOK: Duration = Duration::from_secs(2);
+/// Longer XLOG records are page images, which are not worth a copy.
+const MAX_CHECKPOINT_BYTES: usize = 256;
 /// Ring entries taken at a time.
 const MAX_ENTRIES: usize = 256;
 /// Records are checked in a buffer of this size, instead of an allocation each.
@@ -128,7 +135,7 @@ impl WalSource {
             commits: Vec::new(),
         };
         self.boot_record(&mut reader)?;
-        let mut next = 1;
+        let (mut next, mut pause) = (1, BATCH_LOOK);
         while !self.stop.load(Ordering::Acquire) {
             if !self.local.wait_for_room(LOOK) || !self.pace.wait(LOOK) {
                 continue;
@@ -152,11 +159,18 @@ impl WalSource {
                 taken += 1;
             }
             if taken == 0 {
-                if let Some(wait) = self.region.wal_wait_for_entry(next) {
-                    sleep(&wait, LOOK);
+                if let Some(wait) = self.region.wal_wait_for_entry(next)
+                    && !self.stop.load(Ordering::SeqCst)
+                {
+                    let began = Instant::now();
+                    sleep(&wait, pause);
+                    if began.elapsed() >= BATCH_LOOK {
+                        pause = IDLE_LOOK;
+                    }
                 }
                 continue;
             }
+            pause = BATCH_LOOK;
             let taken = Instant::now();
             reader.written = end;
             let chunk = self.read_records(&mut reader)?;
@@ -235,17 +249,17 @@ impl WalSource {
         let last_page = reader.written.0.saturating_sub(WAL_PAGE_BYTES);
         let last_page = last_page - last_page % WAL_PAGE_BYTES;
         let final_bytes = (last_page.saturating_sub(begin.0) as usize).min(bytes.len());
-        let mut ends = Vec::new();
-        reader.commits.clear();
-        // In pieces, so that the decoder's copy stays in the processor's cache.
-        for piece in bytes[..final_bytes].chunks(BLOCK_BYTES) {
-            decoder.feed(piece);
-            while let Some(record) = decoder.next_raw()? {
-                self.mode(&record)?;
-                reader.commits.extend(commit_time::told(&record)?);
-                ends.push(record.end);
+        let (mut ends, mut notable) = (Vec::new(), Vec::new());
+        let mut note = |record: RecordRef<'_>| {
+            ends.push(record.end);
+            let manager = record.resource_manager();
+            if manager == rmgr::TRANSACTION
+                || manager == rmgr::XLOG && record.bytes.len() <= MAX_CHECKPOINT_BYTES
+            {
+                notable.push(record.to_raw(self.format.version));
             }
-        }
+        };
+        decoder.scan(&bytes[..final_bytes], &mut note)?;
         let at = first_record_position(decoder.position(), self.format.segment_bytes);
         let header =
             at.0.checked_sub(begin.0)
@@ -254,11 +268,12 @@ impl WalSource {
         if bytes[..final_bytes].get(header..header.saturating_add(4)) == Some(&[0; 4]) {
             return Err(SourceError::Zeros(at));
         }
-        decoder.feed(&bytes[final_bytes..]);
-        while let Ok(Some(record)) = decoder.next_raw() {
-            self.mode(&record)?;
-            reader.commits.extend(commit_time::told(&record)?);
-            ends.push(record.end);
+        // An invalid record in the last page is still being written.
+        let _ = decoder.scan(&bytes[final_bytes..], note);
+        reader.commits.clear();
+        for record in &notable {
+            self.mode(record)?;
+            reader.commits.extend(commit_time::told(record)?);
         }
         let complete = (decoder.position().0 - begin.0) as usize;
         // A segment switch may end beyond what is written: then it was not returned.

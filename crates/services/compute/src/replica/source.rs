@@ -20,7 +20,7 @@ use super::progress::Progress;
 
 /// Interval between two polls of the commit LSN.
 const POLL: Duration = Duration::from_millis(250);
-/// How long the source may take to send a commit that another safekeeper has reported. A spare lags by up to 10 ms.
+/// How long the source may take to send a commit that another safekeeper has reported. A spare lags by up to 16 ms.
 const OVERTAKEN: Duration = Duration::from_millis(4);
 /// The same for a new stream, which must first be opened. It doubles, up to [`MAX_PATIENCE`], while no stream delivers.
 const OVERTAKEN_AT_FIRST: Duration = Duration::from_millis(250);

@@ -37,7 +37,7 @@ pub(super) async fn agrees(
             };
         }
         // This verifies checksums, so that bit rot is not taken for another history.
-        let (local, _) = read_records(&files, begin, end)?;
+        let local = read_records(&files, begin, end)?;
         let mut archived = Vec::with_capacity(local.len());
         for entry in fetched.index.frames(begin, end) {
             let frame = fetched.frame(entry).map_err(|source| BackupError::Frame {

@@ -16,12 +16,11 @@ use crate::timeline::wal_format;
 use crate::write::intake::BLOCK_BYTES;
 
 /// Small enough to stay in the processor's cache while it is checked and copied.
-const READ_BYTES: u64 = 128 << 10;
+const READ_BYTES: u64 = 256 << 10;
 
 /// Reads the WAL between two record boundaries, which is committed, and makes an object of it; `state` goes into it.
 /// Blocks.
 pub fn pack(files: &WalFiles, state: &Durable, begin: Lsn, end: Lsn) -> Result<Vec<u8>, BackupError> {
-    let (wal, ends) = read_records(files, begin, end)?;
     let format = wal_format(state);
     let mut builder = ObjectBuilder::new(Header {
         pg_version: format.version,
@@ -30,46 +29,52 @@ pub fn pack(files: &WalFiles, state: &Durable, begin: Lsn, end: Lsn) -> Result<V
         begin,
         end,
     });
-    for cut in cuts(begin, &ends, TARGET_FRAME_BYTES) {
-        builder.frame(&cut, part(&wal, begin, &cut));
-    }
+    each_frame(files, begin, end, |cut, wal| builder.frame(cut, wal))?;
     Ok(builder.finish(&control_file::encode(state)))
 }
 
-fn part<'a>(wal: &'a [u8], begin: Lsn, cut: &Cut) -> &'a [u8] {
-    let at = |lsn: Lsn| (lsn.0 - begin.0) as usize;
-    wal.get(at(cut.range.start)..at(cut.range.end))
-        .unwrap_or_default()
+/// The verified bytes of a range.
+pub(super) fn read_records(files: &WalFiles, begin: Lsn, end: Lsn) -> Result<Vec<u8>, BackupError> {
+    let mut all = Vec::with_capacity((end.0 - begin.0) as usize);
+    each_frame(files, begin, end, |_, wal| all.extend_from_slice(wal))?;
+    Ok(all)
 }
 
-/// The bytes of a range, and where its records end.
-pub(super) fn read_records(
+/// Verifies a range and passes it on frame by frame, while it is still in the processor's cache.
+fn each_frame(
     files: &WalFiles,
     begin: Lsn,
     end: Lsn,
-) -> Result<(Vec<u8>, Vec<Lsn>), BackupError> {
+    mut each: impl FnMut(&Cut, &[u8]),
+) -> Result<(), BackupError> {
     let mut decoder = WalDecoder::new(files.format(), begin, Lsn::INVALID).with_blocks(BLOCK_BYTES);
-    let (mut wal, mut ends) = (Vec::with_capacity((end.0 - begin.0) as usize), Vec::new());
+    // The WAL from `first` on, and the ends of its records.
+    let (mut first, mut wal, mut ends) = (begin, Vec::new(), Vec::new());
     while decoder.fed_to() < end {
-        let from = decoder.fed_to();
-        let bytes = files.read(from, (end.0 - from.0).min(READ_BYTES) as usize)?;
-        decoder.feed(&bytes);
-        wal.extend(bytes);
-        loop {
-            match decoder.next_raw() {
-                Ok(Some(record)) => ends.push(record.end),
-                Ok(None) => break,
-                Err(error) => return Err(files.damaged(from, &error).into()),
-            }
+        let (from, known) = (decoder.fed_to(), wal.len());
+        wal.resize(known + (end.0 - from.0).min(READ_BYTES) as usize, 0);
+        let read = files.fill(from, &mut wal[known..])?;
+        wal.truncate(known + read);
+        let scanned = decoder.scan(&wal[known..], |record| ends.push(record.end));
+        scanned.map_err(|error| files.damaged(from, &error))?;
+        let mut frames = cuts(first, &ends, TARGET_FRAME_BYTES);
+        let offset = |lsn: Lsn| (lsn.0 - first.0) as usize;
+        let bytes = |cut: &Cut| &wal[offset(cut.range.start)..offset(cut.range.end)];
+        // The last one may still grow.
+        frames
+            .pop_if(|cut| cut.range.end < end && !cut.inside_record && bytes(cut).len() < TARGET_FRAME_BYTES);
+        frames.iter().for_each(|cut| each(cut, bytes(cut)));
+        if let Some(last) = frames.last() {
+            wal.drain(..offset(last.range.end));
+            first = last.range.end;
+            ends.retain(|end| *end > first);
         }
     }
-    match ends.last() {
-        Some(last) if *last != end => Err(BackupError::NotWal(format!(
-            "the record after {last} does not end at {end}"
+    match first == end {
+        true => Ok(()),
+        false => Err(BackupError::NotWal(format!(
+            "the record after {} does not end at {end}",
+            decoder.position()
         ))),
-        None if begin < end => Err(BackupError::NotWal(format!(
-            "no record ends between {begin} and {end}"
-        ))),
-        _ => Ok((wal, ends)),
     }
 }

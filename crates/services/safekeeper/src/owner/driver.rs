@@ -201,7 +201,10 @@ impl AcceptorDriver {
                     self.files.raise_start(state.truncate);
                     self.batch.operations.control(seq, state);
                 }
-                Command::WriteWal { begin, bytes } => self.batch.operations.write(begin, bytes),
+                Command::WriteWal { begin, bytes } => {
+                    self.publisher.recent.write(begin, &bytes);
+                    self.batch.operations.write(begin, bytes);
+                }
                 Command::FlushWal => self.batch.operations.flush(),
                 Command::TruncateWal { lsn } => {
                     tracing::info!(%lsn, "truncating WAL where the new proposer's history diverges");

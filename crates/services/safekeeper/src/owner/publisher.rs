@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tokio::task::JoinError;
 
 use crate::activity::Activity;
+use crate::read::recent_wal::RecentWal;
 use crate::storage::disk::DiskError;
 use crate::timeline::LoadError;
 use crate::view::{Shards, View};
@@ -28,11 +29,16 @@ pub(super) enum Failure {
 pub(crate) struct Publisher {
     view: Arc<watch::Sender<View>>,
     activity: Arc<Activity>,
+    pub(crate) recent: Arc<RecentWal>,
 }
 
 impl Publisher {
     pub(crate) fn new(view: Arc<watch::Sender<View>>, activity: Arc<Activity>) -> Publisher {
-        Publisher { view, activity }
+        Publisher {
+            view,
+            activity,
+            recent: Arc::default(),
+        }
     }
 
     pub(super) fn shards(&self) -> Arc<Shards> {

@@ -53,14 +53,10 @@ impl CheckedWal {
                 return Err(files.damaged(self.decoder.position(), &"no whole record"));
             };
             let wal = files.read(from, more as usize)?;
-            self.decoder.feed(&wal);
             self.bytes.extend_from_slice(&wal);
-            while self
-                .decoder
-                .next_raw()
-                .map_err(|error| files.damaged(from, &error))?
-                .is_some()
-            {}
+            self.decoder
+                .scan(&wal, |_| {})
+                .map_err(|error| files.damaged(from, &error))?;
         }
         let (skip, until) = (at.0.checked_sub(self.begin.0), end.0 - self.begin.0);
         let wanted = skip.and_then(|skip| self.bytes.get(skip as usize..until as usize));

@@ -1,18 +1,19 @@
 //! Committed WAL as records with their routes, decoded once for all shards that are at the same place.
 //!
 //! Feeds that keep up with commit ask for the same stretch at the same time: the first decodes it, the others get
-//! the same batch. Feeds that start at different places meet at the next commit. A feed far behind decodes on its
-//! own, because what it needs nobody else wants.
+//! the same batch. Feeds that start at different places meet at the next commit. Feeds that fall behind together, as during
+//! a load, keep sharing batches.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use lakebed_ingest::{IngestError, Route, ShardSet, interpret, reaches_every_shard, route};
+use lakebed_ingest::{Effects, IngestError, Route, ShardSet, interpret_into, reaches_every_shard, route};
 use lakebed_types::{Lsn, ShardCount};
 use lakebed_wal::page::WalFormat;
-use lakebed_wal::parse::RecordError;
+use lakebed_wal::parse::{RecordError, parse_record_into};
+use lakebed_wal::record::DecodedRecord;
 use lakebed_wal::stream::{RawRecord, StreamError, WalDecoder};
-use tokio::sync::Mutex;
+use tokio::sync::OnceCell;
 
 use crate::backup::BackupError;
 use crate::backup::archive::{Archive, Reader};
@@ -30,6 +31,8 @@ pub const BATCH_RECORDS: usize = 8192;
 const READ_BYTES: u64 = 128 << 10;
 /// Bytes of records that are kept for shards that are a little behind.
 const RECENT_BYTES: usize = 8 << 20;
+/// For the first capacity of a batch.
+const TYPICAL_RECORD_BYTES: u64 = 64;
 /// Batches that are kept.
 const RECENT_BATCHES: usize = 64;
 
@@ -55,16 +58,17 @@ pub struct Decoded {
     pub end: Boundary,
     /// All records between.
     pub records: Vec<RoutedRecord>,
-    /// Shards of the tenant that they were routed for.
-    count: ShardCount,
     bytes: usize,
 }
+
+/// Where a batch begins, and for how many shards. The first feed decodes it, and the others wait for that.
+type Batch = ((Lsn, ShardCount), Arc<OnceCell<Arc<Decoded>>>);
 
 /// See the module header.
 #[derive(Debug)]
 pub struct DecodedWal {
     files: WalFiles,
-    recent: Mutex<VecDeque<Arc<Decoded>>>,
+    recent: Mutex<VecDeque<Batch>>,
     metrics: Metrics,
 }
 
@@ -86,31 +90,32 @@ impl DecodedWal {
         count: ShardCount,
     ) -> Result<Arc<Decoded>, WalStoreError> {
         self.files.check_key()?;
-        if commit.0.saturating_sub(at.lsn.0) > RECENT_BYTES as u64 {
-            return self.decode(at, commit, count).await;
+        let batch = {
+            let (mut recent, key) = (self.recent(), (at.lsn, count));
+            let known = recent.iter().find(|(known, _)| *known == key);
+            known.map(|(_, batch)| batch.clone()).unwrap_or_else(|| {
+                let batch = Arc::default();
+                recent.push_back((key, Arc::clone(&batch)));
+                batch
+            })
+        };
+        let decoded = batch.get_or_try_init(|| self.decode(at, commit, count)).await;
+        let mut recent = self.recent();
+        let bytes = |(_, batch): &Batch| batch.get().map_or(0, |decoded| decoded.bytes);
+        while recent.len() > RECENT_BATCHES || recent.iter().map(bytes).sum::<usize>() > RECENT_BYTES {
+            recent.pop_front();
         }
-        // Held while decoding, so that others wait for the result instead of decoding the same.
-        let mut recent = self.recent.lock().await;
-        let wanted = |decoded: &&Arc<Decoded>| decoded.from == at.lsn && decoded.count == count;
-        if let Some(decoded) = recent.iter().find(wanted) {
-            return Ok(decoded.clone());
-        }
-        let decoded = self.decode(at, commit, count).await?;
-        recent.push_back(decoded.clone());
-        let mut bytes: usize = recent.iter().map(|decoded| decoded.bytes).sum();
-        while bytes > RECENT_BYTES || recent.len() > RECENT_BATCHES {
-            let Some(oldest) = recent.pop_front() else { break };
-            bytes -= oldest.bytes;
-        }
-        Ok(decoded)
+        decoded.cloned()
     }
 
-    /// Lets go of what is kept, unless somebody reads just now: nothing has been committed for a while, so that whoever keeps up
+    fn recent(&self) -> MutexGuard<'_, VecDeque<Batch>> {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lets go of what is kept: nothing has been committed for a while, so that whoever keeps up
     /// has it all, or a reader has left and may have been the last.
     pub fn forget(&self) {
-        if let Ok(mut recent) = self.recent.try_lock() {
-            recent.clear();
-        }
+        self.recent().clear();
     }
 
     async fn decode(
@@ -168,22 +173,23 @@ pub(crate) async fn from_archive(
             record_start: decoder.last_record_start(),
         },
         records,
-        count,
         bytes,
     })
 }
 
 fn decode(files: &WalFiles, at: Boundary, commit: Lsn, count: ShardCount) -> Result<Decoded, WalStoreError> {
     let mut decoder = WalDecoder::new(files.format(), at.lsn, at.record_start).with_blocks(BLOCK_BYTES);
-    let mut records = Vec::new();
-    let mut bytes = 0;
+    let mut records = Vec::with_capacity(
+        BATCH_RECORDS.min((commit.0.saturating_sub(at.lsn.0) / TYPICAL_RECORD_BYTES) as usize),
+    );
+    let (mut bytes, mut effects) = (0, Effects::default());
     'fill: while decoder.fed_to() < commit {
         let from = decoder.fed_to();
         let length = (commit.0 - from.0).min(READ_BYTES);
         decoder.feed_from(length as usize, |buffer| files.fill(from, buffer))?;
         while let Some(record) = decoder.next_raw().map_err(|error| files.damaged(from, &error))? {
             bytes += record.bytes.len();
-            records.push(routed(record, count));
+            records.push(routed_with(record, count, &mut effects));
             if bytes >= BATCH_BYTES || records.len() >= BATCH_RECORDS {
                 break 'fill;
             }
@@ -200,7 +206,6 @@ fn decode(files: &WalFiles, at: Boundary, commit: Lsn, count: ShardCount) -> Res
         from: at.lsn,
         end,
         records,
-        count,
         bytes,
     })
 }
@@ -216,7 +221,13 @@ enum Unknown {
 
 /// Finds out which of so many shards need a record.
 pub fn routed(raw: RawRecord, count: ShardCount) -> RoutedRecord {
-    match try_route(&raw, count) {
+    routed_with(raw, count, &mut Effects::default())
+}
+
+/// Reuses the memory of `effects`.
+#[inline]
+fn routed_with(raw: RawRecord, count: ShardCount, effects: &mut Effects) -> RoutedRecord {
+    match try_route(&raw, count, effects) {
         Ok((route, xid, forgets_sizes)) => RoutedRecord {
             raw,
             route,
@@ -240,9 +251,14 @@ pub fn routed(raw: RawRecord, count: ShardCount) -> RoutedRecord {
     }
 }
 
-fn try_route(raw: &RawRecord, count: ShardCount) -> Result<(Route, u32, bool), Unknown> {
-    let record = raw.decode()?;
-    let effects = interpret(&record)?;
+fn try_route(
+    raw: &RawRecord,
+    count: ShardCount,
+    effects: &mut Effects,
+) -> Result<(Route, u32, bool), Unknown> {
+    let mut record = DecodedRecord::empty(raw.version);
+    parse_record_into(&mut record, raw.start, raw.end, &raw.bytes)?;
+    interpret_into(&record, effects)?;
     let forgets_sizes = effects.catalogue.iter().any(reaches_every_shard);
-    Ok((route(&record, &effects, count), record.xid, forgets_sizes))
+    Ok((route(&record, effects, count), record.xid, forgets_sizes))
 }

@@ -36,6 +36,9 @@ pub const BATCHES_AHEAD: usize = 2;
 /// A shard that has everything gets what comes next in batches this far apart: under load one for many commits. Reads
 /// of computes do not wait for it, as they depend on nothing newer than the start of their term.
 pub const GATHER: Duration = Duration::from_millis(20);
+/// While commits keep coming, a batch grows for up to this many of those intervals, or to [`GATHERED_BYTES`].
+const GATHER_ROUNDS: u32 = 4;
+const GATHERED_BYTES: u64 = 256 << 10;
 /// A shard hears from its feed at least this often.
 pub const HEARTBEAT: Duration = Duration::from_secs(2);
 
@@ -188,8 +191,22 @@ async fn send(
             return Ok(());
         }
         if at.lsn >= commit {
-            tokio::time::sleep(GATHER).await;
+            gather(at.lsn, || timeline.view().borrow().commit).await;
         }
+    }
+}
+
+/// Lets WAL accumulate after `sent`, because a small batch costs both sides more than its records. A pause in the commits ends the
+/// wait: a stop or a new branch may be waiting for the last of them.
+async fn gather(sent: Lsn, commit: impl Fn() -> Lsn) {
+    let mut seen = sent;
+    for _ in 0..GATHER_ROUNDS {
+        tokio::time::sleep(GATHER).await;
+        let now = commit();
+        if now <= seen || now.0 - sent.0 >= GATHERED_BYTES {
+            return;
+        }
+        seen = now;
     }
 }
 
@@ -299,5 +316,26 @@ async fn wait_for_commit(timeline: &Timeline, least: Lsn) -> Result<Lsn, Status>
     match found {
         Ok(view) if view.stopped.is_none() => Ok(view.commit),
         _ => Err(stopped_status(timeline)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_batch_grows_only_while_small_commits_keep_coming() {
+        for (bytes_a_round, busy_rounds, expected) in
+            [(0, 0, 1), (100, 2, 3), (100, 99, 4), (128 << 10, 99, 2)]
+        {
+            let began = tokio::time::Instant::now();
+            let rounds = || (began.elapsed().as_millis() / GATHER.as_millis()) as u64;
+            gather(Lsn(8), || Lsn(8 + bytes_a_round * rounds().min(busy_rounds))).await;
+            assert_eq!(
+                rounds(),
+                expected,
+                "{bytes_a_round} bytes for {busy_rounds} rounds"
+            );
+        }
     }
 }

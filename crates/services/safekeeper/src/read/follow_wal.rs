@@ -35,6 +35,11 @@ pub(crate) async fn serve(safekeeper: Arc<Safekeeper>, timeline: Arc<Timeline>, 
 async fn send(safekeeper: &Safekeeper, timeline: &Timeline, mut at: Lsn, out: &Out) -> Result<(), Status> {
     let mut view = timeline.view();
     let mut cursor = Cursor::new(safekeeper, timeline);
+    let working = timeline
+        .working
+        .as_ref()
+        .ok_or_else(|| stopped_status(timeline))?;
+    let recent = working.recent.subscribe();
     // Room comes first, so that a chunk holds everything that was committed meanwhile.
     while let Ok(room) = out.reserve().await {
         let changed = view
@@ -50,15 +55,22 @@ async fn send(safekeeper: &Safekeeper, timeline: &Timeline, mut at: Lsn, out: &O
             ..Default::default()
         };
         let range = read_wal::check(timeline, &request, cursor.archive())?;
-        let chunk = cursor.read(timeline, &range, at).await?;
-        if chunk.wal.is_empty() {
+        let wal = match recent.read(at..commit.max(at)) {
+            Some(wal) if working.files.check_key().is_ok() => {
+                cursor.skip();
+                wal.into()
+            }
+            _ => cursor.read(timeline, &range, at).await?.wal,
+        };
+        if wal.is_empty() {
             return Err(Status::out_of_range(format!("object storage has no WAL at {at}")));
         }
-        safekeeper.metrics().read_bytes.inc_by(chunk.wal.len() as u64);
-        at = Lsn(at.0 + chunk.wal.len() as u64);
+        safekeeper.metrics().read_bytes.inc_by(wal.len() as u64);
+        let begin_lsn = at.0;
+        at = Lsn(at.0 + wal.len() as u64);
         room.send(Ok(v1::FollowedWal {
-            begin_lsn: chunk.begin_lsn,
-            wal: chunk.wal,
+            begin_lsn,
+            wal,
             commit_lsn: commit.0,
         }));
     }

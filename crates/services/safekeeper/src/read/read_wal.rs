@@ -148,6 +148,11 @@ impl Cursor {
         self.archive.as_ref()
     }
 
+    /// The next chunk does not begin where the previous one ended.
+    pub(super) fn skip(&mut self) {
+        self.checked = None;
+    }
+
     /// The chunk of `range` that begins at `at`, where the previous one ended.
     pub(super) async fn read(
         &mut self,

@@ -39,8 +39,9 @@ impl Selection {
         let own = records
             .iter()
             .filter(|record| record.route.shards.contains(self.shard.index()));
-        let bytes = own.map(|record| ENTRY_BYTES + record.raw.bytes.len()).sum();
-        let mut entries = Vec::with_capacity(bytes);
+        let bytes: usize = own.map(|record| record.raw.bytes.len()).sum();
+        // With room for hints, or the first one would make the whole batch move.
+        let mut entries = Vec::with_capacity(bytes + 2 * ENTRY_BYTES * records.len());
         for record in records {
             self.take_one(record, &mut entries);
         }

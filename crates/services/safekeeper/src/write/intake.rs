@@ -71,16 +71,9 @@ impl Intake {
     pub fn accept(&mut self, bytes: Bytes) -> Result<Bytes, IntakeError> {
         let before = self.boundary();
         let known = self.ends.len();
-        // In pieces, so that the decoder's copy stays in the processor's cache.
-        let decoded = bytes
-            .chunks(BLOCK_BYTES)
-            .try_for_each(|piece| -> Result<(), IntakeError> {
-                self.decoder.feed(piece);
-                while let Some(record) = self.decoder.next_raw()? {
-                    self.ends.push_back(record.end);
-                }
-                Ok(())
-            });
+        let decoded = self
+            .decoder
+            .scan(&bytes, |record| self.ends.push_back(record.end));
         let whole = (self.decoder.position().0 - before.lsn.0) as usize;
         let complete = if self.pending.is_empty() {
             let mut bytes = bytes;
@@ -91,7 +84,10 @@ impl Intake {
             self.pending.extend_from_slice(&bytes);
             self.pending.split_to(whole.min(self.pending.len())).freeze()
         };
-        if let Err(error) = decoded.and_then(|()| self.check_pending()) {
+        if let Err(error) = decoded
+            .map_err(IntakeError::from)
+            .and_then(|()| self.check_pending())
+        {
             self.ends.truncate(known);
             self.restart(before);
             return Err(error);
@@ -140,9 +136,8 @@ impl Intake {
 
     /// Positions below `commit` will not be asked for again.
     pub fn forget_below(&mut self, commit: Lsn) {
-        while self.ends.len() > 1 && self.ends.front().is_some_and(|end| *end < commit) {
-            self.ends.pop_front();
-        }
+        let below = self.ends.partition_point(|end| *end < commit);
+        self.ends.drain(..below.min(self.ends.len() - 1));
     }
 
     /// What is pending must be the beginning of a record. The decoder takes zeros for WAL that is still to be

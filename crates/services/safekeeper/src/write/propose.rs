@@ -14,6 +14,7 @@ use bytes::BytesMut;
 use lakebed_auth::Target;
 use lakebed_proto::access::WRITERS;
 use lakebed_proto::frame::{self, Frame, Inbound};
+use lakebed_proto::quorum::AcceptorReply;
 use lakebed_proto::stream::{door, end, part};
 use lakebed_proto::v1;
 use lakebed_quorum::message::Request;
@@ -24,6 +25,7 @@ use tonic::Status;
 
 use crate::metrics::Live;
 use crate::owner::{Outgoing, ProposerRequest};
+use crate::read::recent_wal::RecentWal;
 use crate::server::Safekeeper;
 use crate::storage::data_dir::Name;
 use crate::timeline::{Timeline, Working};
@@ -163,7 +165,7 @@ pub(crate) async fn serve(stream: ProposerStream) {
         inbound,
         unpack,
     };
-    let writing = write_answers(write, answers, pack, here);
+    let writing = write_answers(write, answers, pack, &working.recent, here);
     tokio::pin!(writing);
     let write = tokio::select! {
         taken = reader.read_requests(greeting, &out) => {
@@ -195,30 +197,27 @@ struct RequestReader<'a> {
 
 impl RequestReader<'_> {
     async fn read_requests(&mut self, greeting: Request, out: &mpsc::Sender<Outgoing>) -> Result<(), Status> {
-        let ending = self.safekeeper.ending();
-        let mut request = greeting;
+        let (safekeeper, timeline, working) = (self.safekeeper, self.timeline, self.working);
+        tokio::select! {
+            biased;
+            ended = self.forward(greeting, out) => ended,
+            () = safekeeper.ending().cancelled() => Err(Safekeeper::unavailable()),
+            // The view would show that the owner has gone too, but it changes with every append.
+            () = working.mail.closed() => Err(stopped_status(timeline)),
+        }
+    }
+
+    async fn forward(&mut self, mut request: Request, out: &mpsc::Sender<Outgoing>) -> Result<(), Status> {
         loop {
-            tokio::select! {
-                biased;
-                taken = self.enqueue(request, out) => taken?,
-                () = ending.cancelled() => return Err(Safekeeper::unavailable()),
-                status = self.stopped() => return Err(status),
-            }
+            self.enqueue(request, out).await?;
             request = loop {
                 if let Some(frame) = self.inbound.next()? {
                     let (again, next) = self.unpack.request(message(frame)?)?;
                     check_same(self.timeline.name, again)?;
                     break next;
                 }
-                let stopped = self.working.mail.closed();
-                tokio::select! {
-                    biased;
-                    read = self.inbound.read(&mut self.read) => match read {
-                        Ok(1..) => {}
-                        Ok(0) | Err(_) => return Ok(()),
-                    },
-                    () = ending.cancelled() => return Err(Safekeeper::unavailable()),
-                    () = stopped => return Err(stopped_status(self.timeline)),
+                if !matches!(self.inbound.read(&mut self.read).await, Ok(1..)) {
+                    return Ok(());
                 }
             };
         }
@@ -248,12 +247,6 @@ impl RequestReader<'_> {
             .await;
         sent.map_err(|_| stopped_status(self.timeline))
     }
-
-    /// Waits until the owner has gone. The view would tell as well, but it changes with every append.
-    async fn stopped(&self) -> Status {
-        self.working.mail.closed().await;
-        stopped_status(self.timeline)
-    }
 }
 
 /// Sends answers, all that are there in one write, until there will be none or the end was sent; the socket then, if
@@ -262,6 +255,7 @@ async fn write_answers(
     mut write: WriteHalf<Socket>,
     mut answers: mpsc::Receiver<Outgoing>,
     mut pack: Pack,
+    recent: &RecentWal,
     here: Live,
 ) -> Option<WriteHalf<Socket>> {
     let (mut some, mut bytes) = (Vec::new(), BytesMut::new());
@@ -269,8 +263,11 @@ async fn write_answers(
     while here.is_some() && answers.recv_many(&mut some, ANSWERS_AT_ONCE).await > 0 {
         for outgoing in some.drain(..) {
             match outgoing {
-                // An answer is far shorter than a frame may be.
-                Outgoing::Answer(answer) => drop(frame::put(&pack.answer(*answer), &mut bytes)),
+                Outgoing::Answer(answer) => {
+                    let reply = AcceptorReply::new(pack.answer(*answer), recent.has_replicas());
+                    // An answer is far shorter than a frame may be.
+                    drop(frame::put(&reply, &mut bytes));
+                }
                 Outgoing::End(status) => {
                     frame::put_end(&status, &mut bytes);
                     // Who reads it finds that the timeline has no proposer here any more.
