@@ -106,7 +106,10 @@ impl Named {
         let deadline = tokio::time::Instant::now() + RESOLVE;
         let mut logged = String::new();
         loop {
-            match self.describe(read_only, metadata).await {
+            match self
+                .describe(&Controllers::new(self.controllers.clone()), read_only, metadata)
+                .await
+            {
                 Ok(found) => return check_token(&found.0, read_only).map(|()| found),
                 Err((error, true)) => return Err(error),
                 Err((error, _)) if tokio::time::Instant::now() > deadline => {
@@ -165,7 +168,23 @@ impl Named {
     /// # Errors
     /// The last controller's error, and whether it is permanent.
     pub async fn resolve_as(&self, read_only: bool) -> Result<Branch, (anyhow::Error, bool)> {
-        Ok(self.describe(read_only, &MetadataMap::new()).await?.0)
+        self.resolve_with(&Controllers::new(self.controllers.clone()), read_only)
+            .await
+    }
+
+    /// As [`resolve_as`](Self::resolve_as), over connections that the caller keeps.
+    ///
+    /// # Errors
+    /// The last controller's error, and whether it is permanent.
+    pub async fn resolve_with(
+        &self,
+        controllers: &Controllers,
+        read_only: bool,
+    ) -> Result<Branch, (anyhow::Error, bool)> {
+        Ok(self
+            .describe(controllers, read_only, &MetadataMap::new())
+            .await?
+            .0)
     }
 
     /// The timeline and LSN that the branch's clients saw at a time. `None` if the controllers are of a release that cannot tell.
@@ -196,6 +215,7 @@ impl Named {
 
     async fn describe(
         &self,
+        controllers: &Controllers,
         read_only: bool,
         metadata: &MetadataMap,
     ) -> Result<(Branch, v1::BranchInfo), (anyhow::Error, bool)> {
@@ -211,7 +231,6 @@ impl Named {
             let request = Request::from_parts(metadata.clone(), Extensions::default(), request.clone());
             client.resolve_branch(request).await
         };
-        let controllers = Controllers::new(self.controllers.clone());
         let (address, result) = controllers
             .call_idempotent(ONE_CONTROLLER, resolve, |status| {
                 is_deleted(status) || has_moved(status)

@@ -1,6 +1,7 @@
 //! Notices that a tenant's encryption key is revoked. A compute never has the key, and may serve from its cache for hours,
 //! so it asks the nodes. Controllers have no part in that.
 
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -10,6 +11,7 @@ use lakebed_proto::v1::tenant_keys_client::TenantKeysClient;
 use lakebed_proto::v1::{self, KeyState};
 use lakebed_types::TenantId;
 use tokio::sync::watch;
+use tonic::transport::Channel;
 
 use crate::pages::Placement;
 
@@ -30,6 +32,8 @@ pub struct KeyWatch {
     tenant: TenantId,
     shards: watch::Receiver<Vec<ShardAddress>>,
     safekeepers: Vec<String>,
+    /// The connection that responded last, and its address.
+    kept: Arc<Mutex<Option<(String, Channel)>>>,
 }
 
 impl KeyWatch {
@@ -47,6 +51,7 @@ impl KeyWatch {
             tenant: branch.tenant,
             shards: watch::channel(branch.shards.clone()).1,
             safekeepers: branch.safekeepers.values().cloned().collect(),
+            kept: Arc::default(),
         }
     }
 
@@ -82,13 +87,23 @@ impl KeyWatch {
     }
 
     async fn ask(&self, address: &str) -> Option<Result<(), KeyRevoked>> {
+        let kept = || self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = kept().take_if(|(known, _)| known == address);
         let ask = async {
-            let mut client = TenantKeysClient::new(connect(address).await.ok()?);
-            let tenant = self.tenant.0.to_vec().into();
-            client
+            let channel = match known {
+                Some((_, channel)) => channel,
+                None => connect(address).await.ok()?,
+            };
+            let (mut client, tenant) = (
+                TenantKeysClient::new(channel.clone()),
+                self.tenant.0.to_vec().into(),
+            );
+            let response = client
                 .get_key_condition(v1::GetKeyConditionRequest { tenant })
                 .await
-                .ok()
+                .ok()?;
+            *kept() = Some((address.to_owned(), channel));
+            Some(response)
         };
         let condition = tokio::time::timeout(TIMEOUT, ask).await.ok()??.into_inner();
         match condition.state() {

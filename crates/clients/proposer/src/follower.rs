@@ -83,6 +83,7 @@ impl Follower {
     /// by all who know the branch by its name. A restore refuses while somebody writes, but may not have seen one who just began.
     pub async fn run(mut self, stop: CancellationToken) {
         let (mut reported, mut trouble) = (Generation::default(), false);
+        let controllers = Controllers::new(self.named.controllers.clone());
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -93,7 +94,7 @@ impl Follower {
             }
             let settled = *self.settled.borrow_and_update();
             self.caught_up.mark_unchanged();
-            match self.look(settled, &mut reported).await {
+            match self.look(&controllers, settled, &mut reported).await {
                 Ok(true) => trouble = false,
                 Ok(false) => {
                     let name = &self.named.name;
@@ -123,19 +124,24 @@ impl Follower {
     }
 
     /// Whether the branch still has its name.
-    async fn look(&self, settled: Generation, reported: &mut Generation) -> anyhow::Result<bool> {
+    async fn look(
+        &self,
+        controllers: &Controllers,
+        settled: Generation,
+        reported: &mut Generation,
+    ) -> anyhow::Result<bool> {
         if settled != *reported {
-            self.tell(News::Settled(settled)).await?;
+            self.tell(controllers, News::Settled(settled)).await?;
             *reported = settled;
         }
         // Each time: it is so now, and says nothing of later.
         let caught_up = *self.caught_up.borrow();
         if let Some(attempt) = caught_up {
-            self.tell(News::CaughtUp(attempt)).await?;
+            self.tell(controllers, News::CaughtUp(attempt)).await?;
         }
         let branch = self
             .named
-            .resolve_as(self.read_only)
+            .resolve_with(controllers, self.read_only)
             .await
             .map_err(|(error, _)| error)?;
         if convert::timeline_ref(branch.tenant, branch.timeline) != self.timeline {
@@ -148,7 +154,7 @@ impl Follower {
     }
 
     /// Tells the first controller that takes it.
-    async fn tell(&self, news: News) -> anyhow::Result<()> {
+    async fn tell(&self, controllers: &Controllers, news: News) -> anyhow::Result<()> {
         let report = |mut client: Client| async move {
             let timeline = Some(self.timeline.clone());
             Ok(match news {
@@ -162,7 +168,6 @@ impl Follower {
                 }
             })
         };
-        let controllers = Controllers::new(self.named.controllers.clone());
         let (address, result) = controllers
             .call_idempotent(ONE_CONTROLLER, report, |_| false)
             .await;

@@ -40,7 +40,7 @@ use crate::lock;
 use crate::ports::{self, Reservation, usual_port};
 use crate::server_logs::ServerLogs;
 use crate::target::{Target, compute_directory};
-pub(crate) use access::{Access, Stream, as_user};
+pub(crate) use access::{Access, AdminClient, Stream, as_user};
 use kept::KeptFiles;
 pub(crate) use key::Key;
 pub(crate) use process::Process;

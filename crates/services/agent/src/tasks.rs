@@ -70,9 +70,14 @@ impl Task {
             .collect()
     }
 
+    /// Separated by spaces.
+    pub fn child_ids(&self) -> String {
+        read(self.id, "children")
+    }
+
     /// The processes that this thread has started.
     pub fn children(&self) -> Vec<Task> {
-        let ids = read(self.id, "children");
+        let ids = self.child_ids();
         let ids = ids.split_whitespace().take(MAX_PROCESSES);
         ids.filter_map(|id| Task::find(id.parse().ok()?)).collect()
     }

@@ -139,7 +139,7 @@ impl ExtensionFiles {
         while self.finishing.run_until_cancelled(sleep(pause)).await.is_some() {
             let began = Instant::now();
             let round = async {
-                let tracker = self.scan().await?;
+                let tracker = self.scan(false).await?;
                 pause = POLL.max(began.elapsed() * SCAN_SHARE);
                 if paid_until > began + BURST {
                     self.report_losses(&tracker);
@@ -162,7 +162,7 @@ impl ExtensionFiles {
                 Some(files) => files.store().await,
                 None => Ok(()),
             };
-            self.store(self.scan().await?, true).await.and(configured)
+            self.store(self.scan(true).await?, true).await.and(configured)
         };
         let stored = timeout(STOP_TIMEOUT, store).await;
         if let Err(error) = stored
@@ -178,12 +178,20 @@ impl ExtensionFiles {
         }
     }
 
-    async fn scan(&self) -> anyhow::Result<OwnedMutexGuard<Tracker>> {
-        let mut tracker = self.tracker.clone().lock_owned().await;
-        if let Some(destination) = &self.destination {
-            tracker.take_over(std::mem::take(&mut *destination.released.lock().await));
-        }
-        Ok(blocking(tracker, Tracker::scan).await?.0)
+    async fn scan(&self, has_stopped: bool) -> anyhow::Result<OwnedMutexGuard<Tracker>> {
+        let tracker = self.tracker.clone().lock_owned().await;
+        let released = match &self.destination {
+            Some(destination) => std::mem::take(&mut *destination.released.lock().await),
+            None => Default::default(),
+        };
+        let scan = move |tracker: &mut Tracker| {
+            if !has_stopped && released.is_empty() && tracker.is_current() {
+                return Ok(());
+            }
+            tracker.take_over(released);
+            tracker.scan()
+        };
+        Ok(blocking(tracker, scan).await?.0)
     }
 
     /// Returns the cost in bytes.

@@ -28,6 +28,7 @@ pub mod old_wal;
 mod platform;
 mod prewarm;
 pub mod replica;
+mod scanned;
 pub mod shared_memory;
 pub mod sidecar;
 

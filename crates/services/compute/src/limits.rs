@@ -23,6 +23,8 @@ use sizes::Sizes;
 
 /// How often the shim's requests and counters are checked while there is a limit.
 const POLL: Duration = Duration::from_millis(25);
+/// The same once nothing has called for a measurement, and no file has grown, for a [`REFRESH`].
+const IDLE_POLL: Duration = Duration::from_millis(250);
 /// The time between measurements that nothing calls for. It is extended to 100 times their duration.
 const REFRESH: Duration = Duration::from_secs(2);
 /// The cache and WAL keep a quarter of the local disk, and at least this.
@@ -90,7 +92,7 @@ pub(crate) async fn run(storage: Storage, data: PathBuf) {
     let (control, quotas) = (storage.region.control(), storage.limits.quotas());
     let (mut listing, mut untouched) = (pin!(list(&storage)), None);
     let (mut due, mut added, mut waited_ms) = (Instant::now(), 0, 0);
-    let mut last_cause = None;
+    let (mut last_cause, mut busy_until) = (None, due);
     loop {
         if !quotas.are_set() && quotas.is_answered(quotas.requested()) {
             storage.limits.changed.notified().await;
@@ -98,8 +100,15 @@ pub(crate) async fn run(storage: Storage, data: PathBuf) {
         let has_grown = quotas.disk.added().wrapping_sub(added) > quotas.disk.limit() / 32;
         // A writer may be waiting for space that has been freed.
         let has_waited = quotas.disk.limit() > 0 && control.backpressure.waited_ms() != waited_ms;
-        let (began, mut pause) = (Instant::now(), POLL);
-        if began >= due || has_grown || has_waited || !quotas.is_answered(quotas.requested()) {
+        let (began, is_wanted) = (
+            Instant::now(),
+            has_grown || has_waited || !quotas.is_answered(quotas.requested()),
+        );
+        if is_wanted || quotas.disk.added() != added {
+            busy_until = began + REFRESH;
+        }
+        let mut pause = if began < busy_until { POLL } else { IDLE_POLL };
+        if began >= due || is_wanted {
             (added, waited_ms) = (quotas.disk.added(), control.backpressure.waited_ms());
             let (own, data) = (storage.clone(), data.clone());
             let measured = tokio::task::spawn_blocking(move || {
@@ -114,12 +123,13 @@ pub(crate) async fn run(storage: Storage, data: PathBuf) {
             }
             untouched = rest;
             due = began + REFRESH.max(began.elapsed() * 100);
-            pause = POLL.max(began.elapsed() * 4);
+            pause = pause.max(began.elapsed() * 4);
         }
         tokio::select! {
             listed = &mut listing, if untouched.is_none() && quotas.database.limit() > 0 => {
                 (untouched, due) = (Some(listed), began);
             }
+            () = storage.limits.changed.notified() => {}
             () = tokio::time::sleep(pause) => {}
         }
     }

@@ -44,6 +44,8 @@ use start_point::StartPoint;
 /// The longest and shortest time between two measurements of the files.
 const LOOK: Duration = Duration::from_secs(1);
 const SHORTEST_LOOK: Duration = Duration::from_millis(20);
+/// The longest time between two while nothing is known to have changed.
+const IDLE_LOOK: Duration = Duration::from_secs(10);
 /// Bytes per second at which scans may fill the files. They are measured before that rate could fill the disk.
 const FILL_RATE: f64 = (4u64 << 30) as f64;
 /// The time between two measurements while written pages exceed the bound.
@@ -86,6 +88,8 @@ pub struct LocalCache {
     removable_wal: AtomicU64,
     /// Postgres refuses rounds, or they wait for a writer. Slowing writes down would not help.
     is_blocked: AtomicBool,
+    /// The evictor is skipping measurements.
+    is_idle: AtomicBool,
     /// Copies of counters, as of the last measurement.
     restored: AtomicU64,
     throttled_ms: AtomicU64,
@@ -279,7 +283,8 @@ impl Evictor {
     async fn keep_bound(&self, mut horizons: watch::Receiver<Horizon>, report: watch::Sender<Pass>) {
         let (mut hand, mut complained) = (Hand::default(), false);
         loop {
-            let horizon = *horizons.borrow_and_update();
+            let (horizon, activity) = (*horizons.borrow_and_update(), self.activity());
+            self.cache.is_idle.store(false, Ordering::Relaxed);
             match self.pass(horizon, &mut hand).await {
                 Ok(pass) => {
                     complained = false;
@@ -290,8 +295,20 @@ impl Evictor {
                         } else {
                             LOOK
                         };
+                        let pause = async {
+                            let idle_until = Instant::now() + IDLE_LOOK;
+                            self.cache.pause(longest).await;
+                            while !pass.is_short()
+                                && pass.freed == 0
+                                && Instant::now() < idle_until
+                                && self.is_unchanged(activity)
+                            {
+                                self.cache.is_idle.store(true, Ordering::Relaxed);
+                                self.cache.pause(longest).await;
+                            }
+                        };
                         tokio::select! {
-                            () = self.cache.pause(longest) => {}
+                            () = pause => {}
                             _ = horizons.changed() => {}
                         }
                     }
@@ -307,6 +324,25 @@ impl Evictor {
                 }
             }
         }
+    }
+
+    /// Counters of all that changes the size of the files, and of waits for space.
+    fn activity(&self) -> [u64; 4] {
+        let (control, names) = (self.region.control(), &self.region.files().changes);
+        [
+            control.quotas.disk.added(),
+            control.holes.changes(),
+            names.load(Ordering::SeqCst),
+            control.backpressure.waited_ms(),
+        ]
+    }
+
+    /// Whether a measurement, which visits every file, would find about the same as the last one.
+    fn is_unchanged(&self, activity: [u64; 4]) -> bool {
+        let free = self.cache.disk_free.load(Ordering::Relaxed);
+        self.activity() == activity
+            && self.region.control().quotas.disk.limit() == 0
+            && free_bytes(&self.cache.data).abs_diff(free) < free / 64
     }
 
     /// Measures, and evicts the excess.

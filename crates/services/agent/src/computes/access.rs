@@ -108,6 +108,11 @@ impl Access {
         body: Option<serde_json::Value>,
         timeout: Duration,
     ) -> anyhow::Result<(reqwest::StatusCode, Vec<u8>)> {
+        self.admin_client(address, timeout)?.request(path, body).await
+    }
+
+    /// `timeout` applies to each request.
+    pub fn admin_client(&self, address: &str, timeout: Duration) -> anyhow::Result<AdminClient> {
         let client = reqwest::Client::builder()
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
@@ -121,7 +126,29 @@ impl Access {
             Some(socket) => (client.unix_socket(socket.path()), "localhost"),
             None => (client, address),
         };
-        let (client, url) = (client.build()?, format!("http://{host}{path}"));
+        Ok(AdminClient {
+            client: client.build()?,
+            host: host.to_owned(),
+            _socket: socket,
+        })
+    }
+}
+
+/// Keeps its connection to a sidecar's admin service.
+pub(crate) struct AdminClient {
+    client: reqwest::Client,
+    host: String,
+    _socket: Option<Pinned>,
+}
+
+impl AdminClient {
+    /// A `PUT` of `body`, or a `GET`.
+    pub async fn request(
+        &self,
+        path: &str,
+        body: Option<serde_json::Value>,
+    ) -> anyhow::Result<(reqwest::StatusCode, Vec<u8>)> {
+        let (client, url) = (&self.client, format!("http://{}{path}", self.host));
         let request = match body {
             Some(body) => client
                 .put(url)

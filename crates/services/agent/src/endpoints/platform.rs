@@ -117,11 +117,12 @@ pub(super) async fn report(agent: Arc<Agent>) {
     let (mut has_failed, mut probed) = (false, Vec::new());
     loop {
         // An upgrade may have brought another version.
-        let preferred = Vec::from_iter(binaries::preferred(&agent.computes.common));
-        let is_full =
-            Instant::now() >= next_probe || preferred != probed || hosts.iter().any(Host::is_outdated);
+        let preferred = || Vec::from_iter(binaries::preferred(&agent.computes.common));
+        let is_full = Instant::now() >= next_probe
+            || Instant::now() >= next_report
+                && (preferred() != probed || hosts.iter().any(Host::is_outdated));
         if is_full {
-            let common = agent.computes.common.clone();
+            let (common, preferred) = (agent.computes.common.clone(), preferred());
             hosts = tokio::task::spawn_blocking(move || probe_all(&common))
                 .await
                 .unwrap_or_default();

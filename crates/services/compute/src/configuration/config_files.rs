@@ -23,6 +23,7 @@ use tokio::sync::Mutex;
 
 use crate::configuration::settings::Settings;
 use crate::files::Files;
+use crate::scanned::Scanned;
 
 const POLL: Duration = Duration::from_secs(1);
 /// An editor may remove a file for a moment while it saves it.
@@ -96,6 +97,8 @@ pub struct ConfigFiles {
     catalogue: CatalogueClient,
     term: Term,
     known: Snapshot,
+    /// Of the last scan whose changes were all stored.
+    scanned: Scanned,
     pub(crate) released: Released,
     running: Option<(Arc<Files>, Settings)>,
 }
@@ -111,6 +114,7 @@ impl ConfigFiles {
             catalogue,
             term,
             known: read(data)?,
+            scanned: Scanned::default(),
             released: Released::default(),
             running: None,
         })
@@ -140,7 +144,9 @@ impl ConfigFiles {
             let before = self.known.clone();
             while self.known == before {
                 tokio::time::sleep(POLL).await;
-                self.carry().await;
+                if !self.scanned.is_current() {
+                    self.carry().await;
+                }
             }
         }
     }
@@ -157,7 +163,7 @@ impl ConfigFiles {
 
     /// Stores new files, then changes, then deletions, so that an interruption leaves no dangling include.
     pub(crate) async fn store(&mut self) -> anyhow::Result<()> {
-        let now = read(&self.data).context("reading the data directory")?;
+        let (now, scanned) = scan(&self.data).context("reading the data directory")?;
         let absent: Vec<_> = self
             .known
             .keys()
@@ -184,6 +190,7 @@ impl ConfigFiles {
                 self.known.remove(&path);
             }
         }
+        self.scanned = scanned;
         Ok(())
     }
 
@@ -362,6 +369,12 @@ fn read_file(data: &Path, path: &str) -> io::Result<Option<Vec<u8>>> {
 
 /// The configuration files of a data directory. Symbolic links are not followed.
 pub(crate) fn read(data: &Path) -> io::Result<Snapshot> {
+    Ok(scan(data)?.0)
+}
+
+fn scan(data: &Path) -> io::Result<(Snapshot, Scanned)> {
+    let mut scanned = Scanned::default();
+    scanned.add(data.to_owned());
     let referenced = referenced(data, &Configuration::of_data_directory(&LocalFiles(data)));
     let is_wanted = |path: &str| {
         ENDINGS.iter().any(|ending| path.ends_with(ending)) || is_among(Path::new(path), &referenced)
@@ -384,6 +397,9 @@ pub(crate) fn read(data: &Path) -> io::Result<Snapshot> {
             if !may_be_configuration(&path) {
                 continue;
             }
+            if status.is_dir() || is_wanted(&path) {
+                scanned.add(data.join(&path));
+            }
             if status.is_dir() {
                 directories.push(path + "/");
             } else if is_storable(&status) && is_wanted(&path) {
@@ -391,7 +407,7 @@ pub(crate) fn read(data: &Path) -> io::Result<Snapshot> {
             }
         }
     }
-    Ok(files)
+    Ok((files, scanned))
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use lakebed_types::data_directory::tablespace_of;
 
 use crate::configuration::config_files;
 use crate::lifecycle::server_log::LogLink;
+use crate::scanned::Scanned;
 
 /// Further entries are only counted, unless they are stored already.
 const MAX_LISTED: usize = 10_000;
@@ -60,6 +61,7 @@ pub(super) struct Listing {
     pub configuration: BTreeMap<String, bool>,
     /// Those of them that the configuration does not refer to. Only their contents are stored that way.
     pub unreferenced: BTreeMap<String, Stamp>,
+    pub scanned: Scanned,
 }
 
 impl Listing {
@@ -119,6 +121,7 @@ impl Tree {
     /// Lists the `stored` files however many others there are, so that none appears to be deleted.
     pub fn list(&self, stored: &BTreeSet<String>) -> io::Result<Listing> {
         let mut listing = Listing {
+            scanned: Scanned::default(),
             configuration: config_files::claimed(&self.data)?,
             ..Listing::default()
         };
@@ -133,6 +136,7 @@ impl Tree {
         stored: &BTreeSet<String>,
         listing: &mut Listing,
     ) -> io::Result<()> {
+        listing.scanned.add(self.data.join(prefix));
         for name in directory.names()? {
             let name = name?;
             let path = format!("{prefix}{}", name.to_string_lossy());
@@ -163,6 +167,9 @@ impl Tree {
                 }
                 found => found?,
             };
+            if entry.is_some() {
+                listing.scanned.add(self.data.join(&path));
+            }
             match (entry, listing.configuration.get(&path)) {
                 (Some(entry), None) => drop(listing.entries.insert(path, entry)),
                 (Some(Entry::File(stamp)), Some(false)) => drop(listing.unreferenced.insert(path, stamp)),
@@ -175,6 +182,7 @@ impl Tree {
     /// Lists what is not a log. It outlives the data directory, so a stored copy could not be restored there.
     fn walk_logs(&self, link: &LogLink, listing: &mut Listing) -> io::Result<()> {
         let directory = self.home.directory(COLLECTED)?;
+        listing.scanned.add(self.data.with_file_name(COLLECTED));
         for name in directory.names()?.take(MAX_LISTED) {
             let name = name?;
             let text = name.to_string_lossy();

@@ -139,6 +139,11 @@ impl Tracker {
             .extend(paths.into_iter().map(|path| (path, Stored::Unknown)));
     }
 
+    /// Whether the last scan found nothing new, and another would not either.
+    pub fn is_current(&self) -> bool {
+        self.previous == self.listing.entries && self.listing.scanned.is_current()
+    }
+
     /// Lists the files, and decides which of them are kept.
     pub fn scan(&mut self) -> io::Result<()> {
         let listing = self.tree.list(&self.stored.keys().cloned().collect())?;

@@ -16,6 +16,8 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit on logging in and setting the xmin.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Between requests until a replica has sent feedback. The relay forgets a primary after twice this time.
+const UNUSED_INTERVAL: Duration = Duration::from_secs(1);
 /// Postgres logs every refused login.
 const LOGIN_RETRY: Duration = Duration::from_secs(5);
 
@@ -69,12 +71,16 @@ impl Collector {
     }
 
     pub(crate) async fn run(mut self) {
+        let mut interval = UNUSED_INTERVAL;
         loop {
             let before = self.outcome.held.clone();
             self.round().await;
+            if !self.xmins.0.is_empty() {
+                interval = INTERVAL;
+            }
             // A new replica is waiting for the outcome.
             if self.outcome.held == before {
-                tokio::time::sleep(INTERVAL).await;
+                tokio::time::sleep(interval).await;
             }
         }
     }

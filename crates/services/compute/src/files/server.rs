@@ -99,6 +99,9 @@ pub fn serve(
 async fn reconcile(files: Arc<Files>) {
     loop {
         tokio::time::sleep(RECONCILE).await;
+        if files.table.is_reconciled() {
+            continue;
+        }
         let files = files.clone();
         if let Err(error) = tokio::task::spawn_blocking(move || files.reconcile()).await {
             tracing::error!(%error, "cannot close removed relation files");

@@ -67,6 +67,12 @@ impl Table {
         files.filter(|(path, _)| is_inside(path))
     }
 
+    /// Never blocks.
+    pub(super) fn is_reconciled(&self) -> bool {
+        let changes = self.region.files().changes.load(Ordering::SeqCst);
+        self.seen.try_lock().is_ok_and(|seen| seen.changes == changes)
+    }
+
     /// Releases the slots of removed files, and opens new files so that their pages can be evicted. Blocks on the disk.
     pub(super) fn reconcile(&self, slots: &Slots, data: &Path) {
         let table = self.region.files();

@@ -25,12 +25,17 @@ const UNUSED_SEGMENT_BYTES: u64 = 64 << 10;
 pub(super) async fn run(
     cache: &LocalCache,
     postgres: &tokio_postgres::Config,
-    passes: watch::Receiver<Pass>,
+    mut passes: watch::Receiver<Pass>,
 ) {
     // What outlasts a checkpoint, such as the WAL of a slot, is no reason for another, unless it makes statements fail.
     let (mut first_segment, mut unwritten_before) = (OsString::new(), 0);
     let mut next_retry = Instant::now();
     loop {
+        passes.mark_unchanged();
+        cache.pause(LOOK).await;
+        if cache.is_idle.load(Ordering::Relaxed) {
+            let _ = passes.changed().await;
+        }
         let (current, removable) = measure(cache, &first_segment).await;
         let unwritten = passes.borrow().unwritten;
         let frees = removable
@@ -49,7 +54,7 @@ pub(super) async fn run(
         let done = loop {
             tokio::select! {
                 done = &mut checkpoint => break done,
-                _ = measure(cache, &first_segment) => {}
+                () = cache.pause(LOOK) => drop(measure(cache, &first_segment).await),
             }
         };
         cache.removable_wal.store(0, Ordering::Relaxed);
@@ -66,9 +71,8 @@ pub(super) async fn run(
     }
 }
 
-/// After a pause, returns the current segment and the size of the finished ones from `first` on.
+/// Returns the current segment and the size of the finished ones from `first` on.
 async fn measure(cache: &LocalCache, first: &OsStr) -> (OsString, u64) {
-    cache.pause(LOOK).await;
     let pg_wal = cache.data.join("pg_wal");
     let mut segments = spawn_blocking(move || segments(&pg_wal))
         .await

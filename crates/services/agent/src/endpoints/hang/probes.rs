@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::detector::{INTERVAL, Part, Round, Silence};
 use super::threads::Threads;
-use crate::computes::{Access, Stream, as_user};
+use crate::computes::{Access, AdminClient, Stream, as_user};
 use crate::endpoints::run::Run;
 use crate::tasks::Task;
 
@@ -19,7 +19,9 @@ use crate::tasks::Task;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Probes of one kind that may be waiting.
 const MAX_PENDING: usize = 4;
-/// With `log_connections`, the time between two connections to a postmaster that waits for clients.
+/// The time between two connections to a postmaster that waits for clients and has no new child. Each costs a process.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// The same with `log_connections`, whatever its children.
 const LOGGED_INTERVAL: Duration = Duration::from_secs(600);
 /// While no WAL arrives, the time between two searches for backends that wait.
 const LOCK_INTERVAL: Duration = Duration::from_secs(3);
@@ -53,9 +55,14 @@ pub struct Probes {
     run: Arc<Run>,
     sidecar: Task,
     progress: Progress,
+    admin: Option<Arc<AdminClient>>,
     reports: Pending<Option<Progress>>,
     connections: Pending<()>,
     connected: Instant,
+    /// No connection has got a response since then.
+    is_unanswered: bool,
+    /// The postmaster's children in the previous round.
+    children: String,
     searches: Pending<bool>,
     searched: Instant,
     has_lock_waiters: bool,
@@ -68,9 +75,12 @@ impl Probes {
             run,
             sidecar,
             progress: Progress::default(),
+            admin: None,
             reports: Pending::default(),
             connections: Pending::default(),
             connected: Instant::now(),
+            is_unanswered: false,
+            children: String::new(),
             searches: Pending::default(),
             searched: Instant::now(),
             has_lock_waiters: false,
@@ -80,14 +90,16 @@ impl Probes {
 
     pub async fn round(&mut self) -> Round {
         let (began, process) = (Instant::now(), self.run.process.clone());
-        self.reports.begin(async move {
-            let response = process.admin_get(PROGRESS_PATH, 2 * PROBE_TIMEOUT).await;
-            Some(
-                response
-                    .ok()
-                    .and_then(|(_, body)| serde_json::from_slice(&body).ok()),
-            )
-        });
+        let open = || {
+            process
+                .access
+                .admin_client(&process.info().admin, 2 * PROBE_TIMEOUT)
+        };
+        self.admin = self.admin.take().or_else(|| open().ok().map(Arc::new));
+        let admin = self.admin.clone();
+        let report =
+            async { serde_json::from_slice(&admin?.request(PROGRESS_PATH, None).await.ok()?.1).ok() };
+        self.reports.begin(async { Some(report.await) });
         let connects = self.is_connection_due();
         if connects {
             self.connected = began;
@@ -97,15 +109,14 @@ impl Probes {
 
         let (report, before) = (self.reports.response(), self.progress);
         self.progress = report.flatten().unwrap_or(before);
+        // New backends need the sidecar to accept connections, so the next probe tests that.
+        self.admin.take_if(|_| connects || report.flatten().is_none());
         let awaits_tier = awaits_tier(&before, &self.progress);
         let position = |progress: Progress| progress.wal_writes.map(|writes| (writes, progress.durable_lsn));
         let lacks_wal = position(before).is_some() && position(before) == report.flatten().and_then(position);
         self.search_for_waiters(lacks_wal && !awaits_tier);
-        let is_silent = [
-            report.is_none(),
-            connects && self.connections.response().is_none(),
-            self.has_lock_waiters,
-        ];
+        self.is_unanswered = connects && self.connections.response().is_none();
+        let is_silent = [report.is_none(), self.is_unanswered, self.has_lock_waiters];
         let mut silent = Part::ALL.map(|part| self.explain(part, is_silent[part as usize]));
         // A shutdown waits for every process.
         if self.run.process.is_stopping() && super::frozen_process(&self.run.process).is_some() {
@@ -124,18 +135,26 @@ impl Probes {
         Task::find(self.progress.postmaster).filter(|task| task.parent == self.sidecar.id)
     }
 
-    fn is_connection_due(&self) -> bool {
-        let awaits_clients = |postmaster: Task| {
-            let channel =
-                as_user(self.run.process.access.owner, || postmaster.wait_channel()).unwrap_or_default();
-            postmaster.state == 'S' && ["poll", "select"].iter().any(|call| channel.contains(call))
+    /// A client that gets no response either keeps the postmaster from waiting for clients, or is a new child.
+    fn is_connection_due(&mut self) -> bool {
+        let Some(postmaster) = self.postmaster() else {
+            return false;
         };
-        self.postmaster().is_some_and(|postmaster| {
-            !self.progress.logs_connections
-                || !self.connections.0.is_empty()
-                || self.connected.elapsed() >= LOGGED_INTERVAL
-                || !block_in_place(|| awaits_clients(postmaster))
-        })
+        let polls = || {
+            let channel = postmaster.wait_channel();
+            channel.contains("poll") || channel.contains("select")
+        };
+        let owner = self.run.process.access.owner;
+        let children = std::mem::replace(&mut self.children, postmaster.child_ids());
+        let interval = match self.progress.logs_connections {
+            true => LOGGED_INTERVAL,
+            false if children == self.children => IDLE_INTERVAL,
+            false => Duration::ZERO,
+        };
+        self.is_unanswered
+            || self.connected.elapsed() >= interval
+            || postmaster.state != 'S'
+            || !(polls() || block_in_place(|| as_user(owner, polls)).unwrap_or(false))
     }
 
     fn search_for_waiters(&mut self, lacks_wal: bool) {
