@@ -48,6 +48,7 @@ mod group_commit;
 mod health;
 mod history;
 mod http_api;
+mod idle;
 mod import;
 mod jobs;
 mod kept_files;

@@ -35,6 +35,38 @@ fn change_two_settings(cluster: &Deployment) {
 }
 
 #[test]
+#[ignore = "compiles the fourth release: run ./test --full"]
+fn computes_and_safekeepers_of_the_fourth_release_work_with_current_ones() {
+    let released = released_build("eb0d878d");
+    let settings = Settings {
+        controllers: 1,
+        released: Some(released.clone()),
+        ..Settings::default()
+    };
+    let mut cluster = Deployment::start(settings, &NODES);
+    cluster.create_tenant("acme", 2);
+    for (safekeepers, computes) in [(Some(&released), None), (None, Some(released.clone()))] {
+        ["s1", "s2", "s3"]
+            .iter()
+            .for_each(|name| replace(&mut cluster, name, safekeepers));
+        cluster.settings.released = computes;
+        let primary = cluster.compute("acme/main");
+        primary.run("pgbench", &["-i"]);
+        let replica = cluster.compute_with("acme/main", &["--replica"]);
+        primary.run("pgbench", &["-n", "-c", "4", "-t", "250"]);
+        let state = |compute: &Compute| compute.sql(&["select count(*) from pgbench_history", BALANCED]);
+        wait_until("the replica to have every commit", || {
+            state(&replica) == "1000\nt"
+        });
+        replica.stop();
+        primary.kill();
+        let successor = cluster.compute("acme/main");
+        assert_eq!(state(&successor), "1000\nt");
+        successor.stop();
+    }
+}
+
+#[test]
 #[ignore = "compiles the first release: run ./test --full"]
 fn the_first_release_is_upgraded_node_by_node_under_load() {
     let released = released_build("42762df");

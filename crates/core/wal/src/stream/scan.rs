@@ -41,6 +41,7 @@ impl RecordRef<'_> {
 
 impl WalDecoder {
     /// Has the effect of [`WalDecoder::feed`], and then of [`WalDecoder::next_raw`] until that yields no record.
+    /// [`WalDecoder::fed_from`] does not have the bytes afterwards.
     ///
     /// # Errors
     /// Those of `next_raw`, after `each` has got the records before the fault.

@@ -17,6 +17,7 @@ mod malformed;
 mod membership;
 mod node;
 mod removal;
+mod replicas;
 mod rot;
 mod sample;
 mod scrub;

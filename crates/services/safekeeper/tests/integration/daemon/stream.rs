@@ -20,6 +20,8 @@ use crate::daemon::sample::{SEGMENT, sample};
 pub struct Stream {
     socket: TcpStream,
     inbound: Inbound,
+    /// As of the last answer.
+    pub has_replicas: bool,
 }
 
 impl Stream {
@@ -36,6 +38,7 @@ impl Stream {
         Stream {
             socket: socket.unwrap(),
             inbound: Inbound::default(),
+            has_replicas: false,
         }
     }
 
@@ -63,8 +66,11 @@ impl Stream {
     /// The next answer, or how the stream ends.
     pub async fn answer(&mut self) -> Result<Answer, Status> {
         loop {
-            match self.inbound.next::<v1::AcceptorMessage>().unwrap() {
-                Some(Frame::Message(answer)) => return Ok(answer.message.unwrap()),
+            match self.inbound.next::<quorum::AcceptorReply>().unwrap() {
+                Some(Frame::Message(answer)) => {
+                    self.has_replicas = answer.has_replicas;
+                    return Ok(answer.message.unwrap());
+                }
                 Some(Frame::End(end)) => return Err(frame::status(end)),
                 None => {}
             }
