@@ -32,6 +32,7 @@ pub mod random;
 pub mod recoveries;
 pub mod registration;
 pub mod tenant;
+pub mod ticks;
 pub mod trust;
 pub mod unanswered;
 pub mod workers;

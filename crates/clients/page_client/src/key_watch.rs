@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use lakebed_control_client::branch::{Branch, ShardAddress};
+use lakebed_control_client::ticks::next_tick;
 use lakebed_proto::connect;
 use lakebed_proto::v1::tenant_keys_client::TenantKeysClient;
 use lakebed_proto::v1::{self, KeyState};
@@ -78,7 +79,10 @@ impl KeyWatch {
     pub async fn revoked(&self) -> KeyRevoked {
         let mut was_revoked = false;
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            match was_revoked {
+                true => tokio::time::sleep(INTERVAL).await,
+                false => next_tick(INTERVAL).await,
+            }
             match self.check().await {
                 Err(revoked) if was_revoked => return revoked,
                 checked => was_revoked = checked.is_err(),

@@ -9,9 +9,11 @@ use lakebed_control_client::branch::{Branch, Placement, ShardAddress};
 use lakebed_control_client::controller::{Client, told};
 use lakebed_control_client::controllers::Controllers;
 use lakebed_control_client::named::{Deleted, Named, ONE_CONTROLLER, RETRY};
+use lakebed_control_client::ticks::next_tick;
 use lakebed_proto::{convert, v1};
 use lakebed_types::Generation;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::quorum::{Members, Safekeepers, replace};
@@ -84,13 +86,17 @@ impl Follower {
     pub async fn run(mut self, stop: CancellationToken) {
         let (mut reported, mut trouble) = (Generation::default(), false);
         let controllers = Controllers::new(self.named.controllers.clone());
+        let mut earliest = Instant::now();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.stale.notified() => {}
                 Ok(()) = self.settled.changed() => {}
                 Ok(()) = self.caught_up.changed() => {}
-                () = tokio::time::sleep(FOLLOW) => {}
+                () = next_tick(FOLLOW) => {}
+            }
+            if earliest > Instant::now() {
+                tokio::time::sleep_until(earliest).await;
             }
             let settled = *self.settled.borrow_and_update();
             self.caught_up.mark_unchanged();
@@ -119,7 +125,7 @@ impl Follower {
                 }
                 Err(_) => {}
             }
-            tokio::time::sleep(RETRY).await;
+            earliest = Instant::now() + RETRY;
         }
     }
 

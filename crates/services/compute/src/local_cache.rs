@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use lakebed_control_client::ticks::next_tick;
 use lakebed_page_client::history_lease::HistoryLease;
 use lakebed_shim_abi::backpressure::Reserve;
 use lakebed_shim_abi::region::Region;
@@ -143,7 +144,10 @@ impl LocalCache {
     async fn pause(&self, longest: Duration) {
         let until_full = self.disk_free.load(Ordering::Relaxed) as f64 / FILL_RATE;
         let pause = Duration::from_secs_f64(until_full.min(longest.as_secs_f64())).max(SHORTEST_LOOK);
-        let _ = tokio::time::timeout(pause, self.quota_measured.notified()).await;
+        tokio::select! {
+            () = if pause == LOOK { next_tick(pause) } else { tokio::time::sleep(pause) } => {}
+            () = self.quota_measured.notified() => {}
+        }
     }
 
     pub(crate) fn set_quota(&self, quota: Option<u64>) {

@@ -18,13 +18,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use lakebed_control_client::ticks::next_tick;
 use lakebed_proposer::spans::Spans;
 use tokio_util::sync::CancellationToken;
 
 use crate::configuration::own_config::OwnConfig;
 pub use lakebed_proposer::meter;
 
-/// How long a window is at least: each change has all processes of Postgres read their configuration.
+/// How long a window is under load: each change has all processes of Postgres read their configuration.
 const SHORTEST: Duration = Duration::from_secs(2);
 /// How long it waits for enough commits to tell something.
 const LONGEST: Duration = Duration::from_secs(10);
@@ -45,13 +46,9 @@ impl GroupCommit {
     pub async fn run(self, stop: CancellationToken) {
         let mut tuner = policy::Tuner::default();
         let mut since = Instant::now();
-        while stop
-            .run_until_cancelled(tokio::time::sleep(SHORTEST))
-            .await
-            .is_some()
-        {
+        while stop.run_until_cancelled(next_tick(SHORTEST)).await.is_some() {
             let few = self.spans.commits_in_window() < policy::MIN_COMMITS;
-            if few && since.elapsed() < LONGEST {
+            if since.elapsed() < if few { LONGEST } else { SHORTEST / 2 } {
                 continue;
             }
             let present = self.delay_us.load(Ordering::Relaxed);

@@ -13,6 +13,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Context, anyhow};
+use lakebed_control_client::ticks::next_tick;
 use lakebed_fs::beneath::{Beneath, is_unavailable};
 use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_pgconf::includes::resolve;
@@ -143,7 +144,7 @@ impl ConfigFiles {
             }
             let before = self.known.clone();
             while self.known == before {
-                tokio::time::sleep(POLL).await;
+                next_tick(POLL).await;
                 if !self.scanned.is_current() {
                     self.carry().await;
                 }

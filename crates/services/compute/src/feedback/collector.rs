@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use lakebed_control_client::ticks::next_tick;
 use lakebed_proto::v1;
 use lakebed_types::Lsn;
 
@@ -80,7 +81,7 @@ impl Collector {
             }
             // A new replica is waiting for the outcome.
             if self.outcome.held == before {
-                tokio::time::sleep(interval).await;
+                next_tick(interval).await;
             }
         }
     }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use lakebed_control_client::ticks::next_tick;
 use lakebed_page_client::pages::PageError;
 use lakebed_shim_abi::frame::{HEADER_BYTES, Header};
 use lakebed_shim_abi::message::{Answer, Outcome, Question};
@@ -98,7 +99,7 @@ pub fn serve(
 
 async fn reconcile(files: Arc<Files>) {
     loop {
-        tokio::time::sleep(RECONCILE).await;
+        next_tick(RECONCILE).await;
         if files.table.is_reconciled() {
             continue;
         }
