@@ -108,7 +108,7 @@ fn publish(region: &Region, write: WalWrite) {
         wake(region.wal_wake_reader());
         sleep(&wait);
     }
-    let (sleeper, now) = (region.wal_publish(sequence, write), now_us());
+    let (now, sleeper) = (now_us(), region.wal_publish(sequence, write));
     if write.offset % BATCH_BYTES + write.len >= BATCH_BYTES
         || now >= WOKEN_US.load(Ordering::Relaxed) + BATCH_US
     {

@@ -92,7 +92,7 @@ pub(crate) async fn run(storage: Storage, data: PathBuf) {
     let (control, quotas) = (storage.region.control(), storage.limits.quotas());
     let (mut listing, mut untouched) = (pin!(list(&storage)), None);
     let (mut due, mut added, mut waited_ms) = (Instant::now(), 0, 0);
-    let (mut last_cause, mut busy_until) = (None, due);
+    let (mut last_cause, mut busy_until, mut growth) = (None, due, [0; 2]);
     loop {
         if !quotas.are_set() && quotas.is_answered(quotas.requested()) {
             storage.limits.changed.notified().await;
@@ -104,7 +104,9 @@ pub(crate) async fn run(storage: Storage, data: PathBuf) {
             Instant::now(),
             has_grown || has_waited || !quotas.is_answered(quotas.requested()),
         );
-        if is_wanted || quotas.disk.added() != added {
+        if std::mem::replace(&mut growth, [quotas.disk.added(), quotas.database.added()]) != growth
+            || is_wanted
+        {
             busy_until = began + REFRESH;
         }
         let mut pause = if began < busy_until { POLL } else { IDLE_POLL };

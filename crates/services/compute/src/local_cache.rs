@@ -330,11 +330,11 @@ impl Evictor {
         }
     }
 
-    /// Counters of all that changes the size of the files, and of waits for space.
+    /// Counters of WAL writes, fetches, new and removed files, and waits for space.
     fn activity(&self) -> [u64; 4] {
         let (control, names) = (self.region.control(), &self.region.files().changes);
         [
-            control.quotas.disk.added(),
+            self.region.wal_reserved(),
             control.holes.changes(),
             names.load(Ordering::SeqCst),
             control.backpressure.waited_ms(),
@@ -346,7 +346,7 @@ impl Evictor {
         let free = self.cache.disk_free.load(Ordering::Relaxed);
         self.activity() == activity
             && self.region.control().quotas.disk.limit() == 0
-            && free_bytes(&self.cache.data).abs_diff(free) < free / 64
+            && !space::has_moved(free, free_bytes(&self.cache.data), self.cache.limit())
     }
 
     /// Measures, and evicts the excess.

@@ -24,6 +24,12 @@ pub(super) fn needs_checkpoint(frees: u64, free: u64) -> bool {
     frees > free / 4
 }
 
+/// Whether the free space has changed enough to measure the files. Writes without WAL show only there.
+pub(super) fn has_moved(measured_free: u64, free: u64, limit: u64) -> bool {
+    // A file system that cannot tell shows no change.
+    free == u64::MAX || free.abs_diff(measured_free) >= measured_free.min(limit) / 64
+}
+
 /// One measurement, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Space {
@@ -92,6 +98,14 @@ mod tests {
             free,
             limit,
         }
+    }
+
+    #[test]
+    fn growth_counts_against_a_small_limit_on_a_large_disk() {
+        let (free, limit) = (500 << 30, 64 << 20);
+        assert!(!has_moved(free, free - 8192, limit));
+        assert!(has_moved(free, free - limit / 8, limit));
+        assert!(has_moved(u64::MAX, u64::MAX, limit));
     }
 
     #[test]

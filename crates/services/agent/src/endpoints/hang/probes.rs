@@ -110,7 +110,8 @@ impl Probes {
         let (report, before) = (self.reports.response(), self.progress);
         self.progress = report.flatten().unwrap_or(before);
         // New backends need the sidecar to accept connections, so the next probe tests that.
-        self.admin.take_if(|_| connects || report.flatten().is_none());
+        self.admin
+            .take_if(|_| connects || self.progress.logs_connections || report.flatten().is_none());
         let awaits_tier = awaits_tier(&before, &self.progress);
         let position = |progress: Progress| progress.wal_writes.map(|writes| (writes, progress.durable_lsn));
         let lacks_wal = position(before).is_some() && position(before) == report.flatten().and_then(position);
