@@ -47,20 +47,24 @@ def accounted(system: System) -> Iterator[Costs]:
     costs.update(totals(system))
 
 
+def start_perf(stack: ExitStack, system: System, role: str) -> subprocess.Popen[str]:
+    """It counts while its command runs, which is until the end of the input."""
+    # A process may exit before perf has attached to it.
+    for _ in range(3):
+        pids = ",".join(str(process.pid) for process in system.processes() if process.role == role)
+        command, pipe = ["perf", "stat", "-x,", "-e", ",".join(EVENTS), "-p", pids, "sh", "-c", "echo; cat"], subprocess.PIPE
+        perf = stack.enter_context(subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True))
+        if perf.stdout and perf.stdout.readline():
+            return perf
+    sys.exit(f"error: perf failed:\n{perf.communicate()[1]}")
+
+
 @contextmanager
 def traced(system: System) -> Iterator[Costs]:
     """The same for the counts of `perf`, which slow every system call."""
     costs: Costs = Counter()
-    processes, counters = system.processes(), {}
     with ExitStack() as stack:
-        for role in {process.role for process in processes}:
-            pids = ",".join(str(process.pid) for process in processes if process.role == role)
-            # It counts while its command runs, which is until the end of the input.
-            command = ["perf", "stat", "-x,", "-e", ",".join(EVENTS), "-p", pids, "sh", "-c", "echo; cat"]
-            pipe = subprocess.PIPE
-            counters[role] = perf = stack.enter_context(subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True))
-            if not perf.stdout or not perf.stdout.readline():
-                sys.exit(f"error: perf failed:\n{perf.communicate()[1]}")
+        counters = {role: start_perf(stack, system, role) for role in {process.role for process in system.processes()}}
         yield costs
         for role, perf in counters.items():
             for line in perf.communicate()[1].splitlines():
@@ -70,11 +74,11 @@ def traced(system: System) -> Iterator[Costs]:
 
 
 def settle(seconds: int) -> None:
-    """Waits until the host uses less than a quarter of a core."""
+    """Waits until the host uses less than a quarter of a core, with its waits for disks."""
 
     def busy() -> float:
-        user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
-        return (user + nice + system) / os.sysconf("SC_CLK_TCK")
+        user, nice, system, _, disk = map(int, Path("/proc/stat").read_text().split()[1:6])
+        return (user + nice + system + disk) / os.sysconf("SC_CLK_TCK")
 
     for _ in range(seconds * 4):
         before = busy()

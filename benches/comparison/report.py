@@ -2,7 +2,7 @@
 
 import itertools
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from statistics import median
 
@@ -18,11 +18,20 @@ class Rounds:
 
     name: str
     speeds: list[float] = field(default_factory=list)
-    costs: defaultdict[tuple[str, str], list[float]] = field(default_factory=lambda: defaultdict(list))
+    # Sums, because a median would omit work that falls into few rounds, such as a compaction.
+    costs: Costs = field(default_factory=Counter)
+    units: defaultdict[tuple[str, str], float] = field(default_factory=lambda: defaultdict(float))
 
     def add_costs(self, costs: Costs, units: float) -> None:
-        for key, total in costs.items():
-            self.costs[key].append(total / units)
+        self.costs.update(costs)
+        for key in costs:
+            self.units[key] += units
+
+    def cost(self, key: tuple[str, str]) -> str:
+        if key not in self.units:
+            return ""
+        each = self.costs[key] / self.units[key]
+        return f"{each:,.{0 if each >= 100 else 1}f}"
 
 
 def verdict(ratios: list[float]) -> str:
@@ -71,6 +80,5 @@ def print_costs(rows: dict[str, list[Rounds]]) -> None:
         for system in systems:
             name = system.name
             for role in sorted({role for role, _ in system.costs}):
-                values = (system.costs.get((role, measure)) for measure in MEASURES)
-                line(title, name, role, *(f"{median(each):,.{0 if median(each) >= 100 else 1}f}" if each else "" for each in values))
+                line(title, name, role, *(system.cost((role, measure)) for measure in MEASURES))
                 title = name = ""

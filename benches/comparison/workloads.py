@@ -70,7 +70,7 @@ class Workloads:
         self.sql("checkpoint;")
 
     def warehouses(self) -> int:
-        return max(1, self.scale // 10)
+        return max(1, self.scale // 2)
 
     def transactions(self, clients: int, *options: object) -> Work:
         output = self.pgbench("-n", "-Mprepared", "-c", clients, "-j", min(clients, 2), "-T", self.seconds, *options)
@@ -99,7 +99,7 @@ class Workloads:
             return self.transactions(int(row.removeprefix("tpcb-")))
         if row == "order-entry":
             scripts = (f"--file={REPOSITORY}/benches/tpcc/{name}.sql@{weight}" for name, weight in ORDER_ENTRY.items())
-            return self.transactions(8, f"--define=warehouses={self.warehouses()}", *scripts)
+            return self.transactions(8, "--max-tries=10", f"--define=warehouses={self.warehouses()}", *scripts)
         if row == "sysbench-write":
             output = self.sysbench("--threads=16", f"--time={self.seconds}", "run")
             return Work(number("transactions:", output), number(r"transactions:.*\(", output))
