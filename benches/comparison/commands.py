@@ -27,7 +27,7 @@ def run(*command: object, text: str = "") -> str:
 def program(build: str, target: Path | None) -> Path:
     """Builds a source directory or a commit, if necessary."""
     path = Path(build).resolve()
-    if path.is_file():
+    if path.is_file() and os.access(path, os.X_OK):
         return path
     if (path / "Cargo.toml").is_file():
         target = path / os.environ.get("CARGO_TARGET_DIR", "target")
