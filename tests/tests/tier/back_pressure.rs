@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use lakebed_pgtest::wait_until;
+use lakebed_pgtest::{is_full_run, wait_until};
 use lakebed_tests::{Shape, Tier};
 use postgres::{Client, NoTls};
 
@@ -64,8 +64,12 @@ fn a_compute_that_codes_much_wal_keeps_its_lease() {
     let tier = Tier::start(&Shape::default());
     let compute = tier.compute_with("main", "first", &["--wire-wal=compact", "--lease-ms=3000"]);
     compute.sql(&["create table t (n int, text text)"]);
-    compute.sql(&["insert into t select n, md5(n::text) from generate_series(1, 400000) n"]);
+    // Either is more WAL than the 16 MiB that may be on its way to a safekeeper.
+    let rows = if is_full_run() { "400000" } else { "200000" };
+    compute.sql(&[&format!(
+        "insert into t select n, md5(n::text) from generate_series(1, {rows}) n"
+    )]);
     compute.sql(&["create index on t (text)"]);
-    assert_eq!(compute.sql(&["select count(*) from t"]), "400000");
+    assert_eq!(compute.sql(&["select count(*) from t"]), rows);
     compute.stop();
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lakebed_pgtest::{Installation, wait_until};
+use lakebed_pgtest::{Installation, is_full_run, wait_until};
 use lakebed_tests::pages::Pages;
 use lakebed_tests::{Compute, Shape, Tier};
 use lakebed_types::Lsn;
@@ -47,10 +47,15 @@ fn a_branch_is_as_large_as_its_relations() {
         about(before, files.parse().expect("a number")),
         "{before} {files}"
     );
-    main.sql(&["create table filler as select repeat('x', 1000) from generate_series(1, 80000)"]);
+    // Several stripes for each shard, and far more than the tolerance.
+    let megabytes: u64 = if is_full_run() { 80 } else { 16 };
+    let count = megabytes * 1000;
+    main.sql(&[&format!(
+        "create table filler as select repeat('x', 1000) from generate_series(1, {count})"
+    )]);
     let table = main.sql(&["select pg_table_size('filler')"]);
     let table: u64 = table.parse().expect("a number");
-    assert!(table > 80 << 20);
+    assert!(table > megabytes << 20);
     wait_until("the table to count", || {
         about(sizes(&tier)["main"], before + table)
     });

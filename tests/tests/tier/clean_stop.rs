@@ -117,6 +117,7 @@ fn stops_as_stock(postgres: Installation, data_checksums: bool) {
 }
 
 #[test]
+#[ignore = "a further version: run ./test --full"]
 fn imports_clean_stops_and_crashes_keep_what_stock_15_keeps() {
     stops_as_stock(Installation::default_15(), false);
 }

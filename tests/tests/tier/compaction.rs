@@ -164,13 +164,15 @@ fn equal_work_uploads_what_the_simulation_predicts_at_every_age() {
         &format!("insert into t select gen_random_bytes({ROW_BYTES}) from generate_series(1, {ROWS})"),
     ]);
     let (wal_before, mut flushes, mut real) = (wal(), 0, Vec::new());
+    let mut session = compute.connection();
+    let mut execute = |statement: &str| session.batch_execute(statement).expect(statement);
     for _ in 0..periods {
         let before = uploaded();
         for _ in 0..compactions * 4 {
             flushes += 1;
-            compute.sql(&[&format!("update t set v = gen_random_bytes({ROW_BYTES})")]);
+            execute(&format!("update t set v = gen_random_bytes({ROW_BYTES})"));
             // A changed settings file is stored by a flush.
-            compute.sql(&[&format!("alter system set work_mem = {}", 1000 + flushes)]);
+            execute(&format!("alter system set work_mem = {}", 1000 + flushes));
             wait_until("compaction has caught up", || level0(&tier, "pageserver-1") < 4);
         }
         real.push(uploaded() - before);

@@ -240,6 +240,7 @@ pub const IDLE: [&str; 2] = ["--set=shared_buffers=256MB", "--set=bgwriter_lru_m
 
 /// Test 6: after everything that SQL does, every block equals the primary's own file.
 #[test]
+#[ignore = "a further version, beside versions::postgres_18_with_data_checksums: run ./test --full"]
 fn every_page_equals_the_primary_after_load_and_ddl() {
     let tier = Tier::start(&Shape::default());
     let settings = [workload::SETTINGS, IDLE].concat();
@@ -247,11 +248,10 @@ fn every_page_equals_the_primary_after_load_and_ddl() {
     let tablespace = temp_dir();
     let location = format!("create tablespace ts location '{}'", tablespace.path().display());
     compute.sql(&[&location]);
-    let (scale, pages) = if is_full_run() { (12, 100_000) } else { (2, 23_000) };
-    everything(&compute, scale);
+    everything(&compute, 12);
     let expected = answers(&compute);
     let result = compare_with_primary(&tier, &compute);
-    assert!(result.relation_pages() > pages, "{result}");
+    assert!(result.relation_pages() > 100_000, "{result}");
     compute.stop();
 
     let compute = tier.compute_with("main", "second", &settings);

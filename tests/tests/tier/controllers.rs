@@ -184,6 +184,7 @@ fn client(
         .enable_all()
         .build()
         .unwrap();
+    let pause = Duration::from_millis(if lakebed_pgtest::is_full_run() { 10 } else { 50 });
     let mut history = Vec::new();
     for turn in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
         let (written, start) = (
@@ -233,7 +234,7 @@ fn client(
         }));
         answered.fetch_add(u64::from(value.is_some() && written.is_some()), Ordering::Relaxed);
         // Paces the client; it waits for nothing.
-        std::thread::sleep(Duration::from_millis(10));
+        std::thread::sleep(pause);
     }
     history
 }

@@ -139,7 +139,7 @@ fn disturbance(random: &mut StdRng) -> String {
 
 #[test]
 fn random_calls_between_commits_and_cold_reads_give_the_rows_of_stock_postgres() {
-    Installation::each(|postgres| {
+    Installation::newest().or_each(|postgres| {
         let seed = std::env::var("LAKEBED_SEED").map_or(postgres.major.into(), |seed| seed.parse().unwrap());
         let random = &mut StdRng::seed_from_u64(seed);
         let ways = ways(random);

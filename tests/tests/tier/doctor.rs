@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
 
 use lakebed_pgtest::{SmallDisk, wait_until};
 use lakebed_tests::build_dir;
@@ -40,6 +41,10 @@ fn expect(cluster: &Deployment, code: i32, lines: &[&str]) {
     let mut last = (0, String::new());
     let waited = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         wait_until("the doctor's findings", || {
+            // Each run asks every node, and most findings wait for a timer.
+            if !last.1.is_empty() {
+                std::thread::sleep(Duration::from_secs(1));
+            }
             last = doctor(cluster, &[], None);
             last.0 == code && lines.iter().all(|line| last.1.contains(line))
         });

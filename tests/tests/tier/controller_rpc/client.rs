@@ -1,6 +1,6 @@
 //! gRPC calls to a deployment's nodes, each with a deadline.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lakebed_controller::bootstrap::{BootstrapError, Bootstrapped, NewTenant, create_tenant};
 use lakebed_controller::registration::{Registration, register};
@@ -23,12 +23,15 @@ pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
 
 /// Asks until the answer is there.
 pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl FnMut() -> F) -> T {
+    let began = Instant::now();
     soon(what, async {
         loop {
             if let Some(found) = ask().await {
                 return found;
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            // Grows with the wait, because most questions open a connection.
+            let pause = (began.elapsed() / 8).clamp(Duration::from_millis(10), Duration::from_millis(200));
+            tokio::time::sleep(pause).await;
         }
     })
     .await

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
-use lakebed_pgtest::{Cluster, Installation, Stop, run, wait_until};
+use lakebed_pgtest::{Cluster, Installation, Stop, is_full_run, run, wait_until};
 use lakebed_tests::deployment::{Deployment, Settings};
 use postgres::Client;
 use rand::rngs::StdRng;
@@ -55,14 +55,22 @@ fn kept_files_give_the_results_of_stock_postgres() {
                 Restore,
                 Upgrade,
             ];
+            if !is_full_run() && variable("SECONDS", 0) == 0 {
+                // To kept files, an upgrade is another timeline, as a restore is.
+                events.retain(|event| *event != Upgrade);
+                events.dedup();
+            }
             events.shuffle(&mut random);
             // These take the places of the history's own events.
             for step in history::generate(seed, 2) {
+                if events.is_empty() {
+                    break;
+                }
                 if let Step::Sql(sql) = step {
                     pair.same(&sql, |session| execute(session, &sql));
                     continue;
                 }
-                let event = events.pop().unwrap_or(Wake);
+                let event = events.pop().unwrap();
                 println!("seed {seed}: {event:?}");
                 pair.apply(event);
                 // Otherwise some files stay unopened until a later start.

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use lakebed_pgtest::wait_until;
+use lakebed_pgtest::{is_full_run, wait_until};
 use lakebed_s3test::S3Server;
 use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::lakebed;
@@ -14,15 +14,17 @@ use crate::load::{self, Load};
 
 #[test]
 fn a_frozen_site_that_thaws_after_a_recovery_changes_nothing() {
-    let s3 = S3Server::start();
-    let store = S3Server::store(&s3.address, "production");
-    let settings = Settings {
+    // The S3 server takes much processor time, so in a short run the sites share a directory.
+    let s3 = is_full_run().then(S3Server::start);
+    let mut settings = Settings {
         controllers: 1,
-        store: Some(store.clone()),
+        store: s3.as_ref().map(|s3| S3Server::store(&s3.address, "production")),
         ..Settings::default()
     };
     let all = [&["c1"], &NODES[..]].concat();
     let mut old = Deployment::start(settings.clone(), &NODES);
+    let store = old.store();
+    settings.store = Some(store.clone());
     old.create_tenant("acme", 2);
     let frozen = old.compute_with("acme/main", &["--lease-ms=10min"]);
     load::prepare(&frozen);

@@ -50,10 +50,10 @@ pub(super) fn session(cluster: &Hosted, endpoint: &str, setup: &str) -> Raw {
 
 #[test]
 fn pgbench_and_idle_connections_pass_through_restarts_and_a_drain() {
-    let (restarts, connections) = if lakebed_pgtest::is_full_run() {
-        (10, 200)
+    let (restarts, connections, rate) = if lakebed_pgtest::is_full_run() {
+        (10, 200, "-R100")
     } else {
-        (2, 40)
+        (2, 40, "-R50")
     };
     let mut cluster = hosted(&Installation::default_15());
     cluster.update(DIRECT, &["--pool-size=4", "--set=max_connections=250"]);
@@ -79,7 +79,7 @@ fn pgbench_and_idle_connections_pass_through_restarts_and_a_drain() {
             "-c8",
             "-j8",
             "-T3600",
-            "-R100",
+            rate,
             "-Mprepared",
             &cluster.url_at("g1", endpoint),
         ]);
@@ -456,7 +456,7 @@ fn sessions_survive_a_minor_upgrade_and_computes_that_fail_to_start() {
 
 #[test]
 fn currval_and_lastval_are_carried_over_or_block() {
-    Installation::each(|installation| {
+    Installation::newest().or_each(|installation| {
         let cluster = hosted(installation);
         cluster.sql(DIRECT, "create sequence a; create sequence b increment 5 cache 2; create sequence c; create sequence d;
             create sequence secret; create role plain login;
