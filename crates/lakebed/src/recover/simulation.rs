@@ -393,11 +393,32 @@ async fn recover(store: &BlobStore, incarnation: u64) -> anyhow::Result<Record> 
     Ok(record)
 }
 
+/// After how many requests each of a seed's two recoveries freezes.
+fn freezes(seed: u64) -> [u64; 2] {
+    [seed % STEPS, seed * 7 % STEPS]
+}
+
+/// Enough seeds to freeze a recovery at every step. A full run does that to both recoveries.
+fn seeds() -> Vec<u64> {
+    if let Ok(count) = std::env::var("LAKEBED_RECOVERY_SEEDS") {
+        return (0..count.parse::<u64>().unwrap()).collect();
+    }
+    let is_full = std::env::var("LAKEBED_TEST_FULL").is_ok_and(|full| full == "1");
+    let (mut seeds, mut frozen) = (Vec::new(), BTreeSet::<u64>::new());
+    for seed in 0..STEPS {
+        if is_full || !frozen.contains(&seed) {
+            frozen.extend(freezes(seed));
+            seeds.push(seed);
+        }
+    }
+    seeds
+}
+
 async fn simulate(seed: u64, mutant: Option<Mutant>) -> anyhow::Result<()> {
     let mut world = World::new(seed, mutant);
     let story = async {
         world.create_cluster().await?;
-        for steps in [seed % STEPS, seed * 7 % STEPS] {
+        for steps in freezes(seed) {
             world.run_and_verify().await?;
             world.disaster(steps)?;
         }
@@ -409,9 +430,8 @@ async fn simulate(seed: u64, mutant: Option<Mutant>) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn no_request_of_an_old_site_changes_what_a_recovered_one_reads() {
-    let seeds = std::env::var("LAKEBED_RECOVERY_SEEDS").map_or(STEPS, |seeds| seeds.parse().unwrap());
     // In the first, parts of the last WAL page are old enough to expire.
-    for seed in [1029].into_iter().chain(0..seeds) {
+    for seed in [1029].into_iter().chain(seeds()) {
         simulate(seed, None)
             .await
             .unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));

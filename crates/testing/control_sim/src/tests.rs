@@ -5,6 +5,11 @@ use lakebed_placement::entry::LogEntry;
 use super::*;
 use crate::rules::{Checked, Rule};
 
+/// Whether this is `./test --full`.
+pub fn is_full_run() -> bool {
+    std::env::var("LAKEBED_TEST_FULL").is_ok_and(|full| full == "1")
+}
+
 /// Runs the first `quick` seeds, or those in `variable` as `FIRST..END`. A single seed prints its events. Returns what has
 /// happened, unless the seeds are too few to cover everything.
 pub fn explore(

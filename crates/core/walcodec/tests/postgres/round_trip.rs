@@ -1,4 +1,4 @@
-//! WAL of every Postgres that is installed: it comes out as it went in, and what the model is for pays off.
+//! WAL of the newest Postgres, or in a full run of each: it comes out as it went in, and what the model is for pays off.
 
 use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop, run};
 use lakebed_types::Lsn;
@@ -37,7 +37,7 @@ fn position(cluster: &Cluster) -> Lsn {
 
 #[test]
 fn wal_of_every_release_comes_out_as_it_went_in() {
-    Installation::each(|installation| {
+    Installation::newest().or_each(|installation| {
         let mut cluster = Cluster::init_with(installation, &InitOptions::default());
         cluster.start(&[
             "wal_keep_size=2GB",

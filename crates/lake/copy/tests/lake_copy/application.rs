@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use lakebed_laketest::{Stock, TestJob};
-use lakebed_pgtest::Installation;
+use lakebed_pgtest::{Installation, is_full_run};
 
 use crate::common::{copy, pristine, started};
 
@@ -38,7 +38,8 @@ const WORK: &str = r#"set role app; set search_path = public, util, "Odd, 'one";
 
 #[test]
 fn the_application_runs_in_the_copy() {
-    for installation in [Installation::default_15(), Installation::newest()] {
+    let oldest = is_full_run().then(Installation::default_15);
+    for installation in oldest.into_iter().chain([Installation::newest()]) {
         let pristine = pristine(&installation);
         let (source, target) = (started(&pristine), started(&pristine));
         source.sql(include_str!("application.sql"));

@@ -32,7 +32,7 @@ use crate::shared_memory::SharedMemory;
 
 const BLOCKS: u32 = 64;
 const PROCESSES: u32 = 3;
-/// Pages that come back before it is enough, unless somebody wants more.
+/// Pages that come back in a full run, unless somebody wants more.
 const ENOUGH: u64 = 30_000;
 /// So many of them take a second at the very least.
 const SLOWEST: u64 = 500;
@@ -202,7 +202,9 @@ fn a_page_that_was_taken_out_is_never_seen_missing_or_old() {
         filled: AtomicU64::new(0),
     };
     let listener = UnixListener::bind(home.path().join("socket")).expect("a socket");
-    let wanted = std::env::var("LAKEBED_PAGES").map_or(ENOUGH, |pages| pages.parse().expect("a number"));
+    let is_full = std::env::var("LAKEBED_TEST_FULL").is_ok_and(|full| full == "1");
+    let enough = if is_full { ENOUGH } else { ENOUGH / 3 };
+    let wanted = std::env::var("LAKEBED_PAGES").map_or(enough, |pages| pages.parse().expect("a number"));
     let is_over = AtomicBool::new(false);
     let (mut freed, mut hand) = (0, Hand::default());
     thread::scope(|scope| {

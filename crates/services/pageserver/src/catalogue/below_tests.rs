@@ -17,7 +17,7 @@ fn all(catalogue: &Catalogue, lsn: Lsn) -> String {
 #[test]
 fn a_branch_sees_what_was_there_and_what_it_did_itself() {
     let mut random = random(7);
-    for round in 0..300 {
+    for round in 0..if lakebed_pgtest::is_full_run() { 300 } else { 60 } {
         let parents = some_entries(&mut random, Lsn(0), 1 + round % 3);
         let start = Lsn(1 + random(200));
         // The parent goes on after the branch is there, which it may be behind its head as well.

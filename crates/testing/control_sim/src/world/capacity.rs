@@ -9,6 +9,7 @@ use lakebed_types::{NodeId, TenantId, TimelineId};
 use super::sick_nodes::Cluster;
 use super::*;
 use crate::agents::{self, CAPACITY};
+use crate::tests::is_full_run;
 
 const REPLICAS: u64 = 8;
 
@@ -108,7 +109,7 @@ fn churn(seed: u64, reported_capacity: Resources) -> Checked {
 
 #[test]
 fn minimums_never_exceed_an_agent() {
-    for seed in 0..40 {
+    for seed in 0..if is_full_run() { 40 } else { 8 } {
         assert_eq!(churn(seed, CAPACITY), Ok(()), "seed {seed}");
     }
     // The mutant: a leader for which everything fits.

@@ -11,6 +11,7 @@ use super::*;
 use crate::nodes::{PAGESERVERS, SAFEKEEPERS};
 use crate::sickness::Fault::{self, *};
 use crate::sickness::{GATEWAYS, LEADER, process};
+use crate::tests::is_full_run;
 use crate::{agents, clients};
 
 const DEFAULTS: Timeouts = Timeouts {
@@ -152,7 +153,8 @@ fn failed_start(message: &str) -> v1::RegisterAgentRequest {
 
 #[test]
 fn service_returns_in_every_cell_and_only_the_sick_node_loses_work() {
-    for (seed, node) in (0..2)
+    let seeds = if is_full_run() { 2 } else { 1 };
+    for (seed, node) in (0..seeds)
         .flat_map(|seed| [SAFEKEEPERS[0], PAGESERVER, AGENT, GATEWAYS[0], LEADER].map(|node| (seed, node)))
     {
         // The resource is none where heartbeats stop. A clock matters once certificates look invalid.

@@ -16,10 +16,11 @@ pub struct History {
     tablespace: TempDir,
 }
 
-pub const SETTINGS: [&str; 7] = [
+pub const SETTINGS: [&str; 8] = [
     "wal_consistency_checking=all",
     "wal_keep_size=16GB",
     "wal_recycle=off",
+    "wal_init_zero=off",
     "fsync=off",
     "max_prepared_transactions=10",
     "autovacuum_naptime=1",
@@ -30,17 +31,29 @@ pub const SETTINGS: [&str; 7] = [
 /// [`workloads::DDL`] does.
 pub const ONLY_INDEX_IMAGES: &str = "SET wal_consistency_checking = 'hash,gin,gist,spgist,brin,generic';\n";
 
+/// [`workloads::INDEXES`] with one index on each of the tables `gist` and `spgist`. The others make the same record types, and
+/// `every_release_is_verified` has them on the newest release.
+fn fewer_indexes() -> String {
+    let is_repeat = |line: &str| {
+        (line.contains(" ON gist ") && !line.contains(" gist_p "))
+            || (line.contains(" ON spgist ") && !line.contains(" spgist_t "))
+    };
+    workloads::INDEXES
+        .split_inclusive('\n')
+        .filter(|line| !is_repeat(line))
+        .collect()
+}
+
 impl History {
     /// Runs every workload on Postgres 15.
     pub fn of_everything() -> History {
         History::of(&Installation::default_15(), |primary, tablespace| {
             primary.sql(workloads::DDL);
-            let images = if lakebed_pgtest::is_full_run() {
-                ""
+            if lakebed_pgtest::is_full_run() {
+                primary.sql(workloads::INDEXES);
             } else {
-                ONLY_INDEX_IMAGES
-            };
-            primary.sql(&format!("{images}{}", workloads::INDEXES));
+                primary.sql(&format!("{ONLY_INDEX_IMAGES}{}", fewer_indexes()));
+            }
             primary.sql(&format!("{WITHOUT_GIST_IMAGES}{}", workloads::GIST_DEAD));
             primary.sql(MULTIXACTS);
             primary.sql(&format!(

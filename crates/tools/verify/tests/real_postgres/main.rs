@@ -18,6 +18,7 @@ use lakebed_types::Lsn;
 use lakebed_verify::compare::Allowed;
 use lakebed_verify::report::{Mismatch, NotCheckable};
 use lakebed_verify::{Native, Redo, Report, Request, VerifyError, verify};
+use releases::{AlsoStored, heap_coverage};
 use sabotage::{ForgottenMapClears, WrongEffects, WrongPages};
 
 fn verified(request: &Request, redo: &dyn Redo) -> Result<Report, VerifyError> {
@@ -149,9 +150,11 @@ fn a_workload_of_everything_is_verified_and_every_wrong_redo_is_reported() {
 
     let mut request = history.request();
     request.against = Some(recovered.data_dir());
-    let report = verified(&request, &Native).unwrap();
+    let redo = AlsoStored::default();
+    let report = verified(&request, &redo).unwrap();
     println!("{:#?}", report.summary());
     assert_ok(&report);
+    heap_coverage(&redo.0.into_inner().unwrap(), &Installation::default_15());
     for (rmgr, operations) in CHECKED {
         for operation in *operations {
             let counts = report.of(rmgr, operation);
@@ -228,6 +231,8 @@ fn wrong_effects(history: &History, recovered: &Cluster) {
     fs::write(&table, bytes).unwrap();
     let mut request = history.request();
     request.shown = usize::MAX;
+    // Only the recovered cluster shows these mistakes, so no image is compared.
+    request.from = Some(Lsn::MAX);
     request.against = Some(recovered.data_dir());
     let report = verified(&request, &wrong).unwrap();
     let mut done = wrong.0.into_inner().unwrap();

@@ -7,7 +7,7 @@ use std::fs;
 use std::sync::Mutex;
 
 use lakebed_ingest::{Effects, IngestError};
-use lakebed_pgtest::{Cluster, Installation, run, workloads};
+use lakebed_pgtest::{Cluster, Installation, is_full_run, run, workloads};
 use lakebed_redo::{Managers, PageBytes, PageRecord, StoredPlace};
 use lakebed_types::{ForkNumber, Lsn};
 use lakebed_verify::segments::Segments;
@@ -22,10 +22,10 @@ use crate::{assert_ok, verified};
 
 /// Redo that goes through the stored form too, and takes note of what it met.
 #[derive(Default)]
-struct AlsoStored(Mutex<Met>);
+pub struct AlsoStored(pub Mutex<Met>);
 
 #[derive(Default)]
-struct Met {
+pub struct Met {
     /// Images for checking, by kind of record.
     checked: BTreeMap<(u8, u8), u32>,
     /// Resource manager, operation and role of pages of visibility maps with such images.
@@ -90,9 +90,11 @@ fn kind(record: &DecodedRecord) -> (u8, u8) {
 fn every_release_is_verified() {
     Installation::each(|installation| {
         let writes_corpus = installation.major == 15 && std::env::var_os("LAKEBED_WRITE_CORPUS").is_some();
-        // The test of `History::of_everything` verifies the indexes of 15 too.
-        let is_repeat = installation.major == 15 && !lakebed_pgtest::is_full_run() && !writes_corpus;
-        let everything = is_latest_of_its_major(installation) && !is_repeat;
+        // The test of `History::of_everything` verifies the records of 15 and their stored forms too.
+        if installation.major == 15 && !is_full_run() && !writes_corpus {
+            return;
+        }
+        let everything = is_latest_of_its_major(installation);
         let history = History::of(installation, |primary, _| load(primary, everything));
         let recovered = history.recover();
         let mut request = history.request();
@@ -137,7 +139,8 @@ fn is_latest_of_its_major(installation: &Installation) -> bool {
 }
 
 fn load(primary: &Cluster, everything: bool) {
-    run(primary.client("pgbench").args(["-i", "-q", "-s", "2"]));
+    let (scale, transactions) = if is_full_run() { ("2", "150") } else { ("1", "60") };
+    run(primary.client("pgbench").args(["-i", "-q", "-s", scale]));
     primary.sql(workloads::DDL);
     if everything {
         primary.sql(&format!("{ONLY_INDEX_IMAGES}{}", workloads::INDEXES));
@@ -156,7 +159,7 @@ fn load(primary: &Cluster, everything: bool) {
         fs::write(&script, concurrent).unwrap();
         run(primary
             .client("pgbench")
-            .args(["-n", "-c", "4", "-j", "2", "-t", "150", "-f"])
+            .args(["-n", "-c", "4", "-j", "2", "-t", transactions, "-f"])
             .arg(script));
     }
     // Every page, and not every row: each record carries two images.
@@ -198,7 +201,7 @@ fn assert_checked(met: &Met, kinds: impl IntoIterator<Item = (u8, u8)>) {
 }
 
 /// Heap, B-trees, sequences, and the pages of visibility maps in all their roles.
-fn heap_coverage(met: &Met, installation: &Installation) {
+pub fn heap_coverage(met: &Met, installation: &Installation) {
     let mut expected_maps = vec![(9, 0x40, 0)];
     if installation.names_map_pages() {
         expected_maps.extend([

@@ -61,8 +61,10 @@ async fn create(storage: Storage) -> Arc<Timeline> {
 /// A page that does not compress.
 fn content(block: u32) -> Vec<u8> {
     let (mut numbers, mut page) = (Numbers(u64::from(block) + 1), vec![0; PAGE_SIZE]);
-    for word in page.chunks_exact_mut(2) {
-        word.copy_from_slice(&(numbers.below(1 << 16) as u16).to_le_bytes());
+    for word in page.chunks_exact_mut(8) {
+        // The low bits of the generator's state have short periods.
+        let high = numbers.below(1 << 31);
+        word.copy_from_slice(&(numbers.0 ^ high).to_le_bytes());
     }
     page
 }
