@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::ExitStatus;
 
 use lakebed_pghost::platform::{Host, RECORD_FILE, Record};
-use lakebed_pgtest::{Installation, SmallDisk};
+use lakebed_pgtest::{Installation, SmallDisk, is_full_run};
 use serde_json::Value;
 
 use crate::Compute;
@@ -46,6 +46,16 @@ impl Default for Shape {
             store: None,
             faults: None,
             postgres: Installation::default_15(),
+        }
+    }
+}
+
+impl Shape {
+    /// For tests that write much WAL and do not concern the quorum: one safekeeper, except in a full run.
+    pub fn lean() -> Shape {
+        Shape {
+            safekeepers: if is_full_run() { 3 } else { 1 },
+            ..Shape::default()
         }
     }
 }

@@ -49,7 +49,7 @@ fn a_compute_and_a_branch_read_on_while_history_goes_and_space_comes_back() {
     let shape = Shape {
         flush_bytes: 256 << 10,
         lease_s: 10,
-        ..Shape::default()
+        ..Shape::lean()
     };
     let tier = Tier::start(&shape);
     let first = tier.compute("main", "first");
@@ -225,6 +225,8 @@ fn a_branch_with_a_time_goes_by_itself_once_nobody_uses_it() {
     assert!(tier.branches()["unused"]["expires"].is_string());
     let names = || tier.branches().into_keys().collect::<Vec<_>>();
     wait_until("the branch that nobody uses to go", || {
+        // Each look starts a program.
+        std::thread::sleep(std::time::Duration::from_secs(1));
         !names().contains(&"unused".to_owned())
     });
     // Their time was over before.
@@ -247,7 +249,7 @@ fn what_is_dropped_truncated_or_gone_with_its_database_gives_its_space_back() {
     let shape = Shape {
         flush_bytes: 512 << 10,
         lease_s: 10,
-        ..Shape::default()
+        ..Shape::lean()
     };
     let mut tier = Tier::start(&shape);
     let compute = tier.compute("main", "main");

@@ -235,6 +235,7 @@ fn command_ids_survive(postgres: Installation, data_checksums: bool) {
 }
 
 #[test]
+#[ignore = "a second version: run ./test --full"]
 fn command_ids_survive_eviction_on_15() {
     command_ids_survive(Installation::default_15(), false);
 }

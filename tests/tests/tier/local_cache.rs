@@ -37,6 +37,7 @@ fn push_out(compute: &Compute, pages: u64) {
 }
 
 #[test]
+#[ignore = "a second version: run ./test --full"]
 fn pages_that_were_taken_out_come_back_under_load() {
     come_back(Shape::default(), &[]);
 }
@@ -46,7 +47,7 @@ fn pages_that_were_taken_out_come_back_under_load() {
 fn pages_come_back_to_processes_that_read_for_others() {
     let shape = Shape {
         postgres: Installation::newest(),
-        ..Shape::default()
+        ..Shape::lean()
     };
     come_back(shape, &["--set=io_method=worker", "--set=io_combine_limit=256kB"]);
 }
@@ -81,6 +82,7 @@ fn come_back(shape: Shape, more: &[&str]) {
     load.stdout(Stdio::null()).stderr(Stdio::null());
     let mut load = load
         .args(["-n", "-c", "4", "-T", "600"])
+        .args((!is_full_run()).then_some("--rate=200"))
         .spawn()
         .expect("pgbench");
     let (before, mut session) = (evicted(&compute), compute.connection());
@@ -149,7 +151,7 @@ fn a_database_larger_than_the_disk_needs_no_option() {
 /// Postgres copies all files before it writes the record of that, and has no transaction meanwhile.
 #[test]
 fn a_database_that_moves_takes_all_its_pages_along() {
-    let tier = Tier::start(&Shape::default());
+    let tier = Tier::start(&Shape::lean());
     let compute = tier.compute_with("main", "first", &SETTINGS);
     let directory = temp_dir();
     let tablespace = format!(
@@ -178,6 +180,7 @@ fn a_database_that_moves_takes_all_its_pages_along() {
 
 /// Redo does not know in which order a transaction did things.
 #[test]
+#[ignore = "a larger form of a case in large_transactions: run ./test --full"]
 fn a_transaction_sees_its_own_rows_in_their_order() {
     let tier = Tier::start(&Shape::default());
     let compute = tier.compute_with("main", "first", &SETTINGS);

@@ -1,6 +1,8 @@
 //! Safekeepers that are replaced while transactions run: none fails, none is lost, and whoever joined counts.
 
-use lakebed_pgtest::wait_until;
+use std::time::{Duration, Instant};
+
+use lakebed_pgtest::{is_full_run, wait_until};
 use lakebed_tests::{Compute, Shape, Tier};
 use serde_json::Value;
 
@@ -292,13 +294,17 @@ fn a_safekeeper_joins_where_wal_was_removed_and_all_three_are_exchanged() {
         let timeline = &status["timelines"][0];
         timeline["truncate_lsn"] != timeline["start_lsn"]
     };
+    let rows = if is_full_run() { 5000 } else { 2000 };
+    let fill = format!(
+        "create table filler as select repeat(md5(n::text), 50) from generate_series(1, {rows}) as n"
+    );
+    let (mut segments, mut filled) = (0, Instant::now());
     wait_until("WAL to be removed", || {
-        compute.sql(&[
-            "create table filler as select repeat(md5(n::text), 50) from generate_series(1, 5000) as n",
-            "drop table filler",
-            "checkpoint",
-            "select pg_switch_wal()",
-        ]);
+        // Safekeepers keep four old segments. Beyond those, removal waits for uploads, which more WAL only delays.
+        if is_full_run() || segments < 6 || filled.elapsed() > Duration::from_secs(10) {
+            compute.sql(&[&fill, "drop table filler", "checkpoint", "select pg_switch_wal()"]);
+            (segments, filled) = (segments + 1, Instant::now());
+        }
         tier.names("safekeeper").iter().all(truncated)
     });
     let load = Load::start(&compute);

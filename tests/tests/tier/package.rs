@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use lakebed_pgtest::{free_port, run, temp_dir};
+use lakebed_pgtest::{free_port, is_full_run, run, temp_dir};
 use lakebed_tests::{build_dir, lakebed};
 
 use crate::up::{Up, sql};
@@ -14,10 +15,19 @@ use crate::up::{Up, sql};
 fn the_packaged_program_serves_by_itself() {
     let home = temp_dir();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/package");
+    // The worker is not run here, and compressing it takes long.
+    let worker = if is_full_run() {
+        build_dir().join("lakebed-lake")
+    } else {
+        "/bin/true".into()
+    };
+    let programs = temp_dir();
+    symlink(worker, programs.path().join("lakebed-lake")).expect("a link");
+    symlink(build_dir().join("lakebed"), programs.path().join("lakebed")).expect("a link");
     let made = run(Command::new(script)
         .env("LAKEBED_GZIP_LEVEL", "1")
         .arg("--program")
-        .arg(build_dir().join("lakebed"))
+        .arg(programs.path().join("lakebed"))
         .arg(home.path()));
     let (tarball, deb) = made.trim_end().split_once('\n').expect("two paths");
     let unpacked = home.path().join("unpacked");

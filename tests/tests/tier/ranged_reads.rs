@@ -85,6 +85,7 @@ fn read_cold(encrypted: bool) {
 }
 
 #[test]
+#[ignore = "a repeat without encryption: run ./test --full"]
 fn a_point_read_fetches_ranges_and_a_scan_whole_layers() {
     read_cold(false);
 }

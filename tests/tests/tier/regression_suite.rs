@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use lakebed_pgtest::{Cluster, InitOptions, Installation, as_postgres, temp_dir};
+use lakebed_pgtest::{Cluster, InitOptions, Installation, as_postgres, is_full_run, temp_dir};
 use lakebed_tests::comparison::{Writer, compare};
 use lakebed_tests::pages::Pages;
 use lakebed_tests::recovery::{longest_wal_directory, recover};
@@ -142,16 +142,14 @@ fn compute_directory(tier: &Tier, number: usize) -> PathBuf {
     tier.home().join(format!("group-{number}"))
 }
 
-/// Next to nothing stays in memory or in local files. (Scans that follow each other would begin anywhere in a table then, and the suite
+/// For a compute with few buffers and a small cache. (Scans that follow each other would begin anywhere in a table then, and the suite
 /// expects rows in their order. It expects plans too, and those change where an autovacuum that begins holds up a vacuum of the suite.)
-const SMALL: [&str; 7] = [
+const SMALL: [&str; 5] = [
     "--set=jit=off",
     "--set=max_prepared_transactions=2",
-    "--set=shared_buffers=2MB",
     "--set=synchronize_seqscans=off",
     "--set=autovacuum=off",
     "--set=max_connections=100",
-    "--local-cache=4MiB",
 ];
 
 #[test]
@@ -164,7 +162,13 @@ fn the_regression_suite_passes_while_pages_come_and_go() {
         ..Shape::default()
     };
     let tier = Tier::start_from(&shape, Some(&base.data_dir()));
-    let compute = tier.compute_with("main", "small", &SMALL);
+    // The suite leaves about 100 MB. The smaller cache is below what cannot be evicted, so eviction never rests.
+    let sizes = if is_full_run() {
+        ["--set=shared_buffers=2MB", "--local-cache=4MiB"]
+    } else {
+        ["--set=shared_buffers=8MB", "--local-cache=40MiB"]
+    };
+    let compute = tier.compute_with("main", "small", &[&SMALL[..], &sizes[..]].concat());
     for (number, group) in groups(&suite.directory.join("parallel_schedule"))
         .iter()
         .enumerate()

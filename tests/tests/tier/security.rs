@@ -93,35 +93,40 @@ fn https(
     more: &[String],
     body: Option<&str>,
 ) -> (u16, Value) {
+    https_all(cluster, &[(node, method, path, body)], more).remove(0)
+}
+
+/// Node, method, path and body.
+type Request<'a> = (&'a str, &'a str, &'a str, Option<&'a str>);
+
+/// As [`https`], for several requests in turn. They share a process, and connections where possible.
+fn https_all(cluster: &Deployment, requests: &[Request<'_>], more: &[String]) -> Vec<(u16, Value)> {
     let mut curl = Command::new("curl");
-    curl.args([
-        "--silent",
-        "--show-error",
-        "--noproxy",
-        "*",
-        "--max-time",
-        "120",
-        "--write-out",
-        "\n%{http_code}",
-        "--request",
-        method,
-    ]);
-    curl.arg("--cacert").arg(cluster.path("pki/ca/ca.crt")).args(more);
-    curl.args(
-        body.iter()
-            .flat_map(|body| ["--header", "Content-Type: application/json", "--data", body]),
-    );
-    let output = curl
-        .arg(format!("https://{}{path}", cluster.process(node).admin))
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{method} {path}: {output:?}");
+    curl.args(["--silent", "--show-error", "--fail-early"]);
+    for (number, &(node, method, path, body)) in requests.iter().enumerate() {
+        curl.args((number > 0).then_some("--next"));
+        curl.args(["--noproxy", "*", "--max-time", "120", "--request", method]);
+        curl.args(["--write-out", "\n%{http_code}\x1e"]);
+        curl.arg("--cacert").arg(cluster.path("pki/ca/ca.crt")).args(more);
+        curl.args(
+            body.iter()
+                .flat_map(|body| ["--header", "Content-Type: application/json", "--data", body]),
+        );
+        curl.arg(format!("https://{}{path}", cluster.process(node).admin));
+    }
+    let output = curl.output().unwrap();
+    assert!(output.status.success(), "{requests:?}: {output:?}");
     let printed = String::from_utf8(output.stdout).unwrap();
-    let (body, status) = printed.rsplit_once('\n').unwrap();
-    (
-        status.parse().unwrap(),
-        serde_json::from_str(body).unwrap_or_else(|_| body.into()),
-    )
+    let parse = |answer: &str| -> (u16, Value) {
+        let (body, status) = answer.rsplit_once('\n').unwrap();
+        (
+            status.parse().unwrap(),
+            serde_json::from_str(body).unwrap_or_else(|_| body.into()),
+        )
+    };
+    let answers: Vec<_> = printed.split_terminator('\x1e').map(parse).collect();
+    assert_eq!(answers.len(), requests.len());
+    answers
 }
 
 #[track_caller]

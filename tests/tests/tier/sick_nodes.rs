@@ -123,11 +123,13 @@ fn clients_survive_an_agent_that_resolves_no_names() {
 }
 
 #[test]
+#[ignore = "a further cell: run ./test --full"]
 fn clients_survive_a_leader_whose_clock_is_ahead() {
     campaign(&[Cell(Role::Controller, Fault::ClockAhead)], Trial::run);
 }
 
 #[test]
+#[ignore = "a further cell: run ./test --full"]
 fn a_shard_leaves_a_frozen_pageserver() {
     campaign(&[Cell(Role::Pageserver, Fault::Frozen)], Trial::run);
 }

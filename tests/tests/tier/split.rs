@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use lakebed_pgtest::wait_until;
+use lakebed_pgtest::{is_full_run, wait_until};
 use lakebed_tests::pages::Pages;
 use lakebed_tests::{Compute, Shape, Tier, lakebed};
 use lakebed_types::{Lsn, PageKey};
@@ -68,6 +69,9 @@ fn work(compute: &Compute, reader: &Compute, rows: &str, stop: &AtomicBool) -> u
         compute.sql(&["insert into own values (1)"]);
         written += 1;
         assert_eq!(reader.sql(&[ROWS]), rows);
+        if !is_full_run() {
+            std::thread::sleep(Duration::from_millis(100));
+        }
     }
     written
 }
@@ -76,7 +80,7 @@ fn work(compute: &Compute, reader: &Compute, rows: &str, stop: &AtomicBool) -> u
 fn a_tenant_in_use_gets_more_shards() {
     let shape = Shape {
         flush_bytes: 512 << 10,
-        ..Shape::default()
+        ..Shape::lean()
     };
     let mut tier = Tier::start(&shape);
     let main = tier.compute_with("main", "main", &SETTINGS);

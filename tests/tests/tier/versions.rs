@@ -52,7 +52,7 @@ fn found(compute: &Compute) -> String {
 fn serves(postgres: &Installation, data: Option<&Cluster>, more: &[&str]) {
     let shape = Shape {
         postgres: postgres.clone(),
-        ..Shape::default()
+        ..Shape::lean()
     };
     let data_dir = data.map(Cluster::data_dir);
     let tier = Tier::start_from(&shape, data_dir.as_deref());

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Stdio;
 
-use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop, free_port, wait_until};
+use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop, free_port, is_full_run, wait_until};
 use lakebed_tests::comparison::{Writer, compare};
 use lakebed_tests::pages::Pages;
 use lakebed_tests::recorder::Recorder;
@@ -124,7 +124,8 @@ fn history(server: &Server, count: u64) {
 /// A base backup under load, streaming, a branch at the head with a compute on it, and one in the past.
 fn protects(installation: &Installation, checksums: bool) {
     let mut server = Server::start(installation, checksums);
-    let init = pgbench(&server, &["-i", "-q", "-s", "4"])
+    let scale = if is_full_run() { "4" } else { "2" };
+    let init = pgbench(&server, &["-i", "-q", "-s", scale])
         .wait()
         .expect("pgbench");
     assert!(init.success());
@@ -134,7 +135,9 @@ fn protects(installation: &Installation, checksums: bool) {
     server
         .cluster
         .sql("begin; insert into pgbench_history (tid, delta) values (-1, 0); prepare transaction 'p'");
-    let mut load = pgbench(&server, &["-n", "-c", "2", "-T", "600"]);
+    let mut arguments = vec!["-n", "-c", "2", "-T", "600"];
+    arguments.extend((!is_full_run()).then_some("--rate=300"));
+    let mut load = pgbench(&server, &arguments);
     let shape = Shape {
         postgres: installation.clone(),
         ..Shape::default()

@@ -81,13 +81,12 @@ fn assert_same_wal(restored: &Path, lost: &Path, (begin, end): (Lsn, Lsn)) {
         assert!(ours[range.clone()] == theirs[range], "{digits}: other bytes");
         // Behind the end are zeros and, at most, the mark that tells how far it was durable.
         let behind = &ours[(end.0.clamp(first, first + SEGMENT_BYTES) - first) as usize..];
-        let mark = 64..96.min(behind.len());
-        let is_mark = |at| mark.contains(&at) && behind[64..].starts_with(b"LKBDMARK");
-        let others = behind.iter().enumerate().filter(|(at, _)| !is_mark(*at));
-        assert!(
-            others.into_iter().all(|(_, byte)| *byte == 0),
-            "{digits}: bytes behind the end"
-        );
+        let mut expected = vec![0_u8; behind.len()];
+        if behind.get(64..).is_some_and(|rest| rest.starts_with(b"LKBDMARK")) {
+            let mark = 64..96.min(behind.len());
+            expected[mark.clone()].copy_from_slice(&behind[mark]);
+        }
+        assert!(behind == expected.as_slice(), "{digits}: bytes behind the end");
     }
 }
 

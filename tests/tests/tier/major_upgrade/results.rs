@@ -46,6 +46,8 @@ fn affected_indexes_are_rebuilt_and_differences_are_carried_over_or_named() {
     let main = up.connection.clone();
     sql(&main, SCHEMA);
     sql(&main, "alter database postgres set enable_seqscan = off");
+    // The penalty on sequential scans would have Postgres 15 compile the upgrade's catalog queries.
+    sql(&main, "alter database postgres set jit = off");
     let carried = sql(&main, CARRIED);
 
     let (trial, messages) = local.upgrade("trial --no-reindex", &new, true);

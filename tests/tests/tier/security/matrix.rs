@@ -19,7 +19,7 @@ use tonic::codegen::{Service, http};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{Token, https, only_ca, settings, token};
+use super::{Token, https, https_all, only_ca, settings, token};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -197,15 +197,15 @@ impl Victim {
         }
     }
 
-    async fn call(&self, channel: &mut Channel, rpc: &Rpc) -> Code {
+    async fn call(&self, channel: &mut Channel, rpc: &Rpc) -> Result<Code, tonic::transport::Error> {
         let request = http::Request::post(format!("/lakebed.v1.{}/{}", rpc.service, rpc.method))
             .header("content-type", "application/grpc");
         let request = request
             .body(tonic::body::Body::new(axum::body::Body::from(self.request(rpc))))
             .unwrap();
-        std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
-        Status::from_header_map(channel.call(request).await.unwrap().headers())
-            .map_or(Code::Ok, |status| status.code())
+        std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
+        let response = channel.call(request).await?;
+        Ok(Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code()))
     }
 
     async fn stream(&self, credentials: Option<&Path>, name: &str) -> Code {
@@ -473,14 +473,16 @@ fn nothing_opens_without_the_right_credential() {
                 .iter()
                 .filter(|rpc| !case.changes.split_whitespace().any(|name| name == rpc.method))
             {
-                // Nodes do not keep connections without a valid credential open.
-                if case.refusal == Code::Unauthenticated {
-                    channels.clear();
-                }
                 for node in Victim::nodes(&rpc.service) {
                     let open = || victim.channel(case.credentials.as_deref(), node);
                     let channel = channels.entry(node).or_insert_with(open);
-                    judge(&rpc.method, victim.call(channel, rpc).await);
+                    let mut code = victim.call(channel, rpc).await;
+                    // Nodes do not keep connections without a valid credential open.
+                    if code.is_err() && case.refusal == Code::Unauthenticated {
+                        *channel = open();
+                        code = victim.call(channel, rpc).await;
+                    }
+                    judge(&rpc.method, code.unwrap());
                 }
             }
             for name in streams.iter().map(String::as_str).chain([LAKE_TUNNEL]) {
@@ -547,9 +549,23 @@ fn nothing_opens_without_the_right_credential() {
         ]
         .map(|(node, method, path)| (node, method.to_owned(), path.to_owned())),
     );
+    let mut requests = Vec::new();
     for (node, method, path) in &routes {
         let body = (path == "/v1/endpoints" && method == "POST")
             .then_some(r#"{"tenant": "acme", "branch": "main", "name": "new"}"#);
+        requests.push((*node, method.as_str(), path.as_str(), body));
+    }
+    // A node may close a connection without a valid credential during its next request.
+    let close = vec!["--header".to_owned(), "Connection: close".to_owned()];
+    let [by_nobody, by_expired, by_rival, by_compute, by_observer] = [
+        close.clone(),
+        [expired.curl(), close].concat(),
+        rival.curl(),
+        compute.curl(),
+        observer.curl(),
+    ]
+    .map(|credential| https_all(cluster, &requests, &credential));
+    for (number, (node, method, path)) in routes.iter().enumerate() {
         let lists = [
             "/v1/tenants",
             "/v1/endpoints",
@@ -567,18 +583,18 @@ fn nothing_opens_without_the_right_credential() {
             || path.contains("/explain")
             || path.contains("/upgrades/");
         let is_read = method == "GET" && !is_content && path != "/v1/tokens";
-        for (name, credential, expected) in [
-            ("no credential", Vec::new(), 401),
-            ("an expired token", expired.curl(), 401),
+        for (name, answers, expected) in [
+            ("no credential", &by_nobody, 401),
+            ("an expired token", &by_expired, 401),
             (
                 "another tenant's admin",
-                rival.curl(),
+                &by_rival,
                 if is_list { 200 } else { 403 },
             ),
-            ("the compute", compute.curl(), 403),
-            ("a viewer", observer.curl(), if is_read { 200 } else { 403 }),
+            ("the compute", &by_compute, 403),
+            ("a viewer", &by_observer, if is_read { 200 } else { 403 }),
         ] {
-            let (status, answer) = https(cluster, node, (method, path), &credential, body);
+            let (status, answer) = answers[number].clone();
             let leaks = name.starts_with("another") && status == 200 && answer.to_string().contains("acme");
             // The tenant is not encrypted, and follows nothing.
             let expected =

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use lakebed_pgtest::wait_until;
+use lakebed_pgtest::{is_full_run, wait_until};
 use lakebed_tests::deployment::{Deployment, Settings};
 use postgres::Client;
 
@@ -15,13 +15,13 @@ fn under_load(mut client: Client, work: impl FnOnce(&dyn Fn())) -> u64 {
     client
         .batch_execute("create table if not exists load (filler text)")
         .unwrap();
+    let pause = if is_full_run() { "0.005" } else { "0.025" };
+    let insert = format!("insert into load values (repeat('x', 500)); select pg_sleep({pause})");
     let (commits, done) = (AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
-                client
-                    .batch_execute("insert into load values (repeat('x', 500)); select pg_sleep(0.005)")
-                    .unwrap();
+                client.batch_execute(&insert).unwrap();
                 commits.fetch_add(1, Ordering::Relaxed);
             }
         });
