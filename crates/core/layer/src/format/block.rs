@@ -3,6 +3,7 @@
 use std::ops::{Deref, Range};
 
 use bytes::{BufMut, Bytes};
+use lz4::block::CompressionMode;
 use twox_hash::XxHash3_64;
 
 use super::scratch::Scratch;
@@ -17,6 +18,8 @@ pub const MAX_VALUE_BYTES: usize = 32 << 20;
 const MAX_DECODED_BYTES: usize = MAX_VALUE_BYTES + (1 << 20);
 const CHECKSUM_AT: usize = 28;
 const ZSTD_LEVEL: i32 = 1;
+/// Random text then takes under a third of LZ4's usual time, and up to an eighth more space.
+const LZ4_ACCELERATION: i32 = 8;
 
 /// How a block's bytes are compressed. The numbers are part of the format.
 ///
@@ -124,6 +127,10 @@ pub(super) struct Encoder {
 #[derive(Default)]
 struct Lz4 {
     packed: Vec<u8>,
+    /// In level 0, whose space the next compaction frees.
+    may_accelerate: bool,
+    /// The previous block shrank by less than a quarter. LZ4 is slowest on such data.
+    gains_little: bool,
 }
 
 impl Lz4 {
@@ -133,7 +140,10 @@ impl Lz4 {
         if self.packed.len() < room {
             self.packed.resize(room, 0);
         }
-        let packed = lz4::block::compress_to_buffer(decoded, None, false, &mut self.packed).ok()?;
+        let mode =
+            (self.may_accelerate && self.gains_little).then_some(CompressionMode::FAST(LZ4_ACCELERATION));
+        let packed = lz4::block::compress_to_buffer(decoded, mode, false, &mut self.packed).ok()?;
+        self.gains_little = packed > decoded.len() / 4 * 3;
         self.packed.get(..packed)
     }
 }
@@ -145,7 +155,10 @@ impl Encoder {
             Codec::Zstd => Some(zstd::bulk::Compressor::new(ZSTD_LEVEL)?),
             _ => None,
         };
-        let lz4 = Lz4::default();
+        let lz4 = Lz4 {
+            may_accelerate: kind == LayerKind::Level0,
+            ..Lz4::default()
+        };
         Ok(Encoder {
             layer,
             codec,
@@ -413,3 +426,6 @@ impl<'a> Checked<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
