@@ -11,12 +11,13 @@
 mod alternatives;
 mod ask;
 mod error;
+mod wait;
 
 use std::pin::pin;
 use std::time::Duration;
 
 use futures::future::{Either, select};
-use lakebed_placement::branch_point::{Awaited, Head, history_start, holder};
+use lakebed_placement::branch_point::{Head, history_start, holder};
 use lakebed_placement::history::History;
 use lakebed_placement::{State, Tenant, Timeline};
 use lakebed_types::{Lsn, TenantId, TimelineId};
@@ -27,11 +28,8 @@ use crate::nodes::Nodes;
 pub(crate) use alternatives::explain;
 use ask::{Ask, Reports};
 pub(crate) use error::BranchPointError;
+use wait::committed_head;
 
-/// How long it is waited for what is committed to be known as such: the proposer's next message says it.
-const COMMIT_PATIENCE: Duration = Duration::from_secs(5);
-/// The pauses between two looks at the safekeepers: the first, and the longest that they grow to.
-const LOOK_AGAIN: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
 /// How much longer than for the head it is waited for a committed boundary that was asked for beside it.
 const LAST_PATIENCE: Duration = Duration::from_millis(5);
 /// How far a time may lie in the future of this controller's clock.
@@ -131,7 +129,10 @@ async fn look_at_head(ask: &Ask<'_>, timeline: TimelineId) -> Result<Look, Branc
             None => None,
         }
     };
-    let (told, last) = (pin!(told_head(ask, timeline, None)), pin!(last));
+    let (told, last) = (
+        pin!(committed_head(|| ask.head(timeline), timeline, None)),
+        pin!(last),
+    );
     let ((head, reports), boundary) = match select(told, last).await {
         // Who does not answer is not waited for: another one may be asked.
         Either::Left((told, last)) => (told?, timeout(LAST_PATIENCE, last).await.ok().flatten()),
@@ -149,34 +150,6 @@ fn get(tenant: &Tenant, timeline: TimelineId) -> Result<&Timeline, BranchPointEr
         .timelines
         .get(&timeline)
         .ok_or(BranchPointError::NoTimeline(timeline))
-}
-
-/// The head with the reports that tell it, once everything up to `needed` is known as committed, or everything that may have been
-/// acknowledged by now.
-async fn told_head(
-    ask: &Ask<'_>,
-    timeline: TimelineId,
-    needed: Option<Lsn>,
-) -> Result<(Head, Reports), BranchPointError> {
-    let deadline = tokio::time::Instant::now() + COMMIT_PATIENCE;
-    let mut awaited = needed.map_or_else(Awaited::all, Awaited::upto);
-    let (mut pause, longest) = LOOK_AGAIN;
-    loop {
-        let (head, reports) = ask.head(timeline).await?;
-        // Beyond the end waiting would not help.
-        if needed.is_some_and(|needed| needed > head.possible) || awaited.is_known(&head) {
-            return Ok((head, reports));
-        }
-        if tokio::time::Instant::now() >= deadline {
-            return Err(BranchPointError::CommitNotTold {
-                timeline,
-                known: head.known,
-                possible: head.possible,
-            });
-        }
-        tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(longest);
-    }
 }
 
 /// The last boundary at or below `lsn`, which lies at or after the timeline's start.
@@ -211,7 +184,7 @@ async fn boundary(
     } = match seen {
         Some(seen) => seen,
         None => {
-            let (head, reports) = told_head(ask, id, Some(lsn)).await?;
+            let (head, reports) = committed_head(|| ask.head(id), id, Some(lsn)).await?;
             Look {
                 head,
                 reports,
@@ -246,7 +219,7 @@ async fn boundary(
 /// What the branch's clients saw at a time.
 async fn by_time(ask: &Ask<'_>, history: &History, micros: i64) -> Result<BranchPoint, BranchPointError> {
     let lsn_on = async |timeline| {
-        let (head, _) = told_head(ask, timeline, None).await?;
+        let (head, _) = committed_head(|| ask.head(timeline), timeline, None).await?;
         ask.at_time(timeline, micros, head.known).await
     };
     for period in history.contenders(micros) {
