@@ -50,7 +50,7 @@ fn argument(arg: &Arg) -> String {
         .filter(|value| !value.is_hide_set())
         .map(|value| value.get_name())
         .collect();
-    if !values.is_empty() {
+    if !values.is_empty() && !arg.is_hide_possible_values_set() {
         help += &format!(" Values: {}.", values.join(", "));
     }
     help.extend(
