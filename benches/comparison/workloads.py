@@ -1,6 +1,7 @@
 """The rows of a comparison."""
 
 import re
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -31,7 +32,9 @@ def timed(units: float, work: Callable[[], object]) -> Work:
 
 
 def number(pattern: str, output: str) -> float:
-    return float(re.findall(pattern + r"\s*([\d.]+)", output)[0])
+    if not (found := re.search(pattern + r"\s*([\d.]+)", output)):
+        sys.exit(f"error: the workload reported no result, perhaps because --seconds is too short:\n{output}")
+    return float(found[1])
 
 
 @dataclass
