@@ -112,8 +112,7 @@ impl DecodedWal {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets go of what is kept: nothing has been committed for a while, so that whoever keeps up
-    /// has it all, or a reader has left and may have been the last.
+    /// Frees the recent batches, when the timeline has become idle or a feed has ended.
     pub fn forget(&self) {
         self.recent().clear();
     }
