@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use lakebed_pgtest::{is_full_run, wait_until};
+use lakebed_pgtest::wait_until;
 use lakebed_tests::recorder::{Recorder, TABLE};
 use lakebed_tests::{Compute, Shape, Tier};
 
@@ -36,8 +36,7 @@ fn relation_bytes(compute: &Compute) -> u64 {
 fn acknowledged_transactions_survive_the_loss_of_the_compute() {
     let tier = Tier::start(&Shape::default());
     let compute = tier.compute("main", "first");
-    let scale = if is_full_run() { "5" } else { "2" };
-    compute.run("pgbench", &["-i", "-q", "-s", scale]);
+    compute.run("pgbench", &["-i", "-q", "-s", "5"]);
     compute.sql(&[TABLE, "create extension amcheck"]);
     compute.run("pgbench", &["-n", "-c", "4", "-t", "250"]);
     let recorders: Vec<Recorder> = (0..4)

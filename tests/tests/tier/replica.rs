@@ -4,7 +4,7 @@ mod feedback;
 
 use std::process::Stdio;
 
-use lakebed_pgtest::{Installation, temp_dir, wait_until};
+use lakebed_pgtest::{Installation, is_full_run, temp_dir, wait_until};
 use lakebed_tests::followers::Followers;
 use lakebed_tests::{Compute, Tier};
 use lakebed_types::Lsn;
@@ -23,6 +23,17 @@ pub(crate) const LOCKS: &str = "select distinct database, relation from pg_locks
 
 fn tier_of(postgres: &Installation) -> Tier {
     import(&small_segments(postgres))
+}
+
+/// Recovery differs between major versions, so even a default run includes those between the oldest and the newest.
+fn on_every_major(test: impl Fn(&Installation) + Sync) {
+    Installation::each(&test);
+    if !is_full_run() {
+        for postgres in [Installation::need(16, 14), Installation::need(17, 10)] {
+            println!("Postgres {postgres}");
+            test(&postgres);
+        }
+    }
 }
 
 fn replay_lsn(replica: &Compute) -> Lsn {
@@ -155,7 +166,7 @@ fn a_fixed_replica_shows_one_lsn_or_time_and_cannot_write() {
 
 #[test]
 fn a_replica_starts_amid_open_transactions_as_a_stock_standby_sees_them() {
-    Installation::each(|postgres| {
+    on_every_major(|postgres| {
         const ROWS: &str = "select count(*), sum(i) from t";
         let tier = tier_of(postgres);
         let primary = tier.compute_with("main", "primary", PREPARED);

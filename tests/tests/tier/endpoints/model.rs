@@ -2,7 +2,7 @@
 //!
 //! `LAKEBED_CAMPAIGN_SEED` chooses the sequence, and `LAKEBED_MODEL_ROUNDS` how often each operation occurs.
 
-use lakebed_pgtest::{Installation, bin_dir, is_full_run, wait_until};
+use lakebed_pgtest::{Installation, bin_dir, wait_until};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -203,10 +203,8 @@ fn every_name_has_the_rows_that_its_clients_saw() {
     .repeat(number("LAKEBED_MODEL_ROUNDS", 1) as usize);
     operations.shuffle(&mut model.random);
     operations.into_iter().for_each(|operation| model.step(operation));
-    // Each read starts a compute. Every operation leaves two observations in a row, of which a short run reads one.
-    let stride = if is_full_run() { 1 } else { 2 };
     for (at, branch) in model.branches.iter().enumerate() {
-        for then in branch.past.iter().step_by(stride) {
+        for then in &branch.past {
             assert_eq!(model.read(at, then), Ok(()), "{} at {then:?}", branch.name);
         }
     }
