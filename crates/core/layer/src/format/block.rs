@@ -18,7 +18,7 @@ pub const MAX_VALUE_BYTES: usize = 32 << 20;
 const MAX_DECODED_BYTES: usize = MAX_VALUE_BYTES + (1 << 20);
 const CHECKSUM_AT: usize = 28;
 const ZSTD_LEVEL: i32 = 1;
-/// Random text then takes under a third of LZ4's usual time, and up to an eighth more space.
+/// Random text then takes under a third of LZ4's usual time, and up to a seventh more space.
 const LZ4_ACCELERATION: i32 = 8;
 
 /// How a block's bytes are compressed. The numbers are part of the format.
