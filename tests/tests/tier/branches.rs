@@ -279,7 +279,9 @@ fn what_cannot_be_is_refused_in_words() {
             text.contains(expected) && !text.contains("panicked"),
             "`{expected}`: {text}"
         );
-        assert_eq!(text.trim_end().lines().count(), 1, "{text}");
+        let lines = text.trim_end().lines();
+        let message = lines.skip_while(|line| line.starts_with("waiting for the branch ["));
+        assert_eq!(message.count(), 1, "{text}");
     }
     let names = || tier.branches().into_keys().collect::<Vec<_>>();
     assert_eq!(names(), ["b", "c", "main"]);
