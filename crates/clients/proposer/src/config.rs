@@ -43,7 +43,7 @@ impl std::str::FromStr for WireWal {
 pub struct ProposerConfig {
     /// Without a quorum for this long the term is given up, in milliseconds.
     pub lease_ms: u64,
-    /// A safekeeper hears from the proposer at least this often, in milliseconds.
+    /// A safekeeper hears from the proposer this often, in milliseconds. An idle proposer may pause for up to 1.25 s.
     pub heartbeat_ms: u64,
     /// How WAL goes to safekeepers that understand more than plain bytes.
     pub wire_wal: WireWal,

@@ -41,7 +41,7 @@ pub struct ComputeConfig {
     /// Stop Postgres after this long without a safekeeper quorum.
     #[serde(default = "default_lease_ms")]
     pub lease_ms: u64,
-    /// Interval between heartbeats to safekeepers.
+    /// Interval between heartbeats to safekeepers. An idle compute may pause for up to 1.25 s.
     #[serde(default = "default_heartbeat_ms")]
     pub heartbeat_ms: u64,
     /// Exit if another compute is running on the branch, instead of fencing it.

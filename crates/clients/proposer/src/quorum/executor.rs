@@ -56,6 +56,7 @@ pub(super) struct Executor {
     heartbeats: HeartbeatDelay,
     slice: TimeSlice,
     outcome: Option<Outcome>,
+    saw_ingest_lag: bool,
 }
 
 impl Executor {
@@ -72,6 +73,7 @@ impl Executor {
             heartbeats: HeartbeatDelay::default(),
             slice: TimeSlice::new(Instant::now()),
             outcome: None,
+            saw_ingest_lag: false,
         };
         executor.update_learners();
         executor
@@ -107,7 +109,10 @@ impl Executor {
     }
 
     pub(super) fn on_link_event(&mut self, event: LinkEvent) {
-        let ingested = |node, lsn| self.context.acks.ingested(node, lsn, self.proposer.commit());
+        let ingested = |node, lsn| {
+            self.saw_ingest_lag |= lsn < self.proposer.commit();
+            self.context.acks.ingested(node, lsn, self.proposer.commit());
+        };
         if let Some(input) = self.links.on_event(event, ingested) {
             self.step(input);
         }
@@ -244,6 +249,11 @@ impl Executor {
             && self.context.members.current().joining.is_none()
             && members.old.iter().all(is_current)
             && self.proposer.silent().next().is_none()
+    }
+
+    /// Whether a pageserver has lagged since the last call.
+    pub(super) fn take_ingest_lag(&mut self) -> bool {
+        std::mem::take(&mut self.saw_ingest_lag)
     }
 
     /// See [`Committed::wind_down`]. The lease only limits stale reads; a commit still needs a quorum in this term.

@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lakebed_control_client::branch::Branch;
+use lakebed_control_client::ticks::next_tick;
 use lakebed_quorum::proposer::{Config, Phase, Proposer};
 use lakebed_types::{Generation, Lsn, NodeId, Term};
 use rand::{Rng, SeedableRng};
@@ -42,13 +43,10 @@ use links::Links;
 pub(crate) use members::replace;
 pub use members::{Members, Safekeepers};
 use rpcs::{Reply, Rpcs};
+use timers::{IdleTick, TICK, idle_tick};
 
 /// How long a safekeeper that announced its shutdown is expected back: enough for a reboot.
 pub const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
-/// The core's clock.
-const TICK: Duration = Duration::from_millis(50);
-/// Limit on the interval between ticks while there is nothing to replicate.
-const IDLE_TICK: Duration = Duration::from_millis(250);
 /// An election without progress for this long is lost.
 const ELECTION: Duration = Duration::from_secs(5);
 /// Pause after a lost election, at least and at most.
@@ -268,9 +266,7 @@ async fn run_term(
     shared.install(Executor::start(context, proposer, links, rpcs));
     let mut clock = tokio::time::interval(TICK);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let idle_tick =
-        Duration::from_millis(config.heartbeat_ms.min(config.lease_ms / 8)).clamp(TICK, IDLE_TICK);
-    let (mut deadline, mut is_idle) = (None, false);
+    let (mut deadline, mut idle_ticks) = (None, 0);
     loop {
         // Not biased: if an iteration takes longer than a tick, a tick is always due.
         let (wake, event) = tokio::select! {
@@ -298,17 +294,24 @@ async fn run_term(
                         executor.on_reply(reply);
                     }
                     executor.on_tick(now_ms());
-                    is_idle = executor.is_idle();
-                    if is_idle {
-                        clock.reset_after(idle_tick);
+                    if executor.is_idle() {
+                        // Eviction may be waiting for the pageservers' progress, which only responses bring.
+                        if executor.take_ingest_lag() {
+                            idle_ticks = 0;
+                        }
+                        match idle_tick(config.heartbeat_ms, config.lease_ms, idle_ticks) {
+                            IdleTick::After(pause) => clock.reset_after(pause),
+                            IdleTick::Aligned(period) => clock.reset_at(next_tick(period).deadline()),
+                        }
+                        idle_ticks += 1;
                     }
                 }
                 Wake::Controller => executor.on_controller_update(),
                 Wake::Reply(reply) => executor.on_reply(reply),
                 Wake::Other => {}
             }
-            if is_idle && !executor.is_idle() {
-                is_idle = false;
+            if idle_ticks > 0 && !executor.is_idle() {
+                idle_ticks = 0;
                 clock.reset_immediately();
             }
             deadline = executor.run_timers();

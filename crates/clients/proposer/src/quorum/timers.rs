@@ -7,6 +7,32 @@ use super::read_wal::WalRead;
 
 const HEARTBEAT_DELAY: Duration = Duration::from_millis(8);
 const TIME_SLICE: Duration = Duration::from_millis(20);
+/// The core's clock.
+pub(super) const TICK: Duration = Duration::from_millis(50);
+/// Limit on the interval between ticks while there is nothing to replicate.
+const IDLE_TICK: Duration = Duration::from_millis(250);
+/// Ticks slow down after this many idle ones.
+const SETTLING_TICKS: u64 = 8;
+const SLOWDOWN: u32 = 4;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum IdleTick {
+    After(Duration),
+    /// Together with the process's other checks of this period.
+    Aligned(Duration),
+}
+
+/// The next tick after `idle_ticks` in a row that had nothing to replicate.
+pub(super) fn idle_tick(heartbeat_ms: u64, lease_ms: u64, idle_ticks: u64) -> IdleTick {
+    let longest = Duration::from_millis(lease_ms / 8);
+    let heartbeat = Duration::from_millis(heartbeat_ms);
+    let pause = heartbeat.min(longest).clamp(TICK, IDLE_TICK);
+    if idle_ticks >= SETTLING_TICKS && heartbeat <= pause && pause * SLOWDOWN <= longest {
+        IdleTick::Aligned(pause * SLOWDOWN)
+    } else {
+        IdleTick::After(pause)
+    }
+}
 
 /// Delays heartbeats: empty appends, which carry the commit LSN and renew the lease. Under load the next append does both.
 /// If that usually takes longer than [`HEARTBEAT_DELAY`], a delay would save nothing. Safekeepers with replicas are exempt.
@@ -86,6 +112,17 @@ impl TimeSlice {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn idle_ticks_slow_down_only_where_the_lease_allows() {
+        let ms = Duration::from_millis;
+        assert_eq!(idle_tick(250, 10_000, 0), IdleTick::After(ms(250)));
+        assert_eq!(idle_tick(250, 10_000, 8), IdleTick::Aligned(ms(1000)));
+        assert_eq!(idle_tick(250, 3000, 8), IdleTick::After(ms(250)));
+        assert_eq!(idle_tick(250, 800, 8), IdleTick::After(ms(100)));
+        // A slower tick would round this interval up to 2 s.
+        assert_eq!(idle_tick(1100, 10_000, 8), IdleTick::After(ms(250)));
+    }
 
     #[test]
     fn heartbeats_are_delayed_only_while_appends_follow_commits_closely() {

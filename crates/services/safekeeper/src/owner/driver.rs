@@ -326,6 +326,7 @@ impl AcceptorDriver {
 
     pub(super) fn release_buffers(&mut self) {
         self.intake.release_buffers();
+        self.replies.release_stream();
     }
 
     pub(super) fn files(&self) -> &WalFiles {

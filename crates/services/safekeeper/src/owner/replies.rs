@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use lakebed_quorum::acceptor::{Acceptor, Durable, When};
 use lakebed_quorum::membership::Membership;
-use lakebed_quorum::message::{Body, Response};
-use lakebed_types::Lsn;
+use lakebed_quorum::message::{Body, Refusal, Response};
+use lakebed_types::{Lsn, Term};
 use prometheus_client::metrics::{counter::Counter, histogram::Histogram};
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
@@ -20,7 +20,7 @@ const FEEDBACK_INTERVAL: Duration = Duration::from_millis(100);
 /// A message on a proposer's stream.
 #[derive(Debug)]
 pub enum Outgoing {
-    /// The reply to a request.
+    /// The reply to a request, or the unrequested refusal that announces a higher term.
     Answer(Box<Answer>),
     /// The stream's final status.
     End(Status),
@@ -51,7 +51,32 @@ struct Pending {
     answer: Answer,
 }
 
+/// The stream of the elected proposer, which is told of a higher term at once: an idle one sends few heartbeats.
+#[derive(Default)]
+struct Writer(Option<(Term, mpsc::WeakSender<Outgoing>)>);
+
+impl Writer {
+    fn send(&mut self, slot: ReplySlot, answer: Answer) {
+        let term = answer.response.term;
+        let deposed = self.0.take_if(|(elected, _)| *elected < term);
+        if let Some(stream) = deposed.and_then(|(_, stream)| stream.upgrade())
+            && !slot.same_channel_as_sender(&stream)
+        {
+            let mut notice = answer.clone();
+            (notice.response.body, notice.reason) = (Body::Refused(Refusal::Term(term)), None);
+            // If its queue is full, its next request is refused instead.
+            let _ = stream.try_send(Outgoing::Answer(Box::new(notice)));
+        }
+        let is_elected = matches!(answer.response.body, Body::Applied { .. });
+        let stream = slot.send(Outgoing::Answer(Box::new(answer)));
+        if is_elected {
+            self.0 = Some((term, stream.downgrade()));
+        }
+    }
+}
+
 pub(super) struct PendingReplies {
+    writer: Writer,
     to_proposers: Vec<Pending>,
     to_controller: Vec<(When, MembershipReply)>,
     shards: Arc<Shards>,
@@ -63,6 +88,7 @@ pub(super) struct PendingReplies {
 impl PendingReplies {
     pub(super) fn new(shards: Arc<Shards>, metrics: &Metrics) -> PendingReplies {
         PendingReplies {
+            writer: Writer::default(),
             to_proposers: Vec::new(),
             to_controller: Vec::new(),
             shards,
@@ -116,11 +142,16 @@ impl PendingReplies {
             if matches!(reply.answer.response.body, Body::Appended { .. }) {
                 self.append_seconds.observe(reply.since.elapsed().as_secs_f64());
             }
-            reply.slot.send(Outgoing::Answer(Box::new(reply.answer)));
+            self.writer.send(reply.slot, reply.answer);
         }
         for (_, reply) in self.to_controller.extract_if(.., |r| acceptor.is_met(r.0)) {
             let _ = reply.send(Ok(()));
         }
+    }
+
+    /// A weak sender keeps the queue of an ended stream allocated.
+    pub(super) fn release_stream(&mut self) {
+        self.writer.0.take_if(|(_, stream)| stream.strong_count() == 0);
     }
 
     /// Ends a stream at once: a status promises nothing.

@@ -56,6 +56,12 @@ async fn a_cut_replaces_what_was_not_committed_and_its_reader_is_told() {
     let mut new = Stream::greeted(&nodes, 1, &members).await;
     let answer = new.ask(vote(2)).await.unwrap();
     assert!(matches!(&answer, Answer::Vote(vote) if vote.flush_lsn == end.0 && vote.term == 2));
+    // The older proposer is told without a request.
+    let notice = old.answer().await.unwrap();
+    assert!(
+        matches!(&notice, Answer::Refusal(refusal) if refusal.term == 2),
+        "{notice:?}"
+    );
     let status = nodes.read(1, start, end, 1).await.unwrap_err();
     assert_eq!(status.code(), Code::Aborted, "{status}");
 
