@@ -23,6 +23,8 @@ pub const FENCING_TOKEN: &str = "lakebed-fencing-token";
 pub const IN_USE: &str = "lakebed-in-use";
 /// `ResolveBranch`: the assignment under which an agent started this compute. The request fails if that has ended.
 pub const ASSIGNMENT: &str = "lakebed-assignment";
+/// `CollectXmins`: if no replica has reported, the response may wait up to 30 s for one.
+pub const AWAIT_REPLICA: &str = "lakebed-await-replica";
 /// Enlarges a health probe.
 pub const PADDING: &str = "lakebed-padding";
 /// `RegisterAgent`: the agent's capacity in thousandths of a processor.

@@ -49,7 +49,7 @@ impl Relay {
         }
     }
 
-    async fn call<T, F>(&mut self, request: impl FnOnce(Client) -> F) -> anyhow::Result<T>
+    async fn call<T, F>(&mut self, timeout: Duration, request: impl FnOnce(Client) -> F) -> anyhow::Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -62,7 +62,13 @@ impl Relay {
             Some((known, client)) if known == address => client,
             _ => Client::new(connect_lazy(&address)?),
         };
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, request(client.clone())).await;
+        let moved = self
+            .shards
+            .wait_for(|shards| shards.first().is_none_or(|owner| owner.address != address));
+        let response = tokio::select! {
+            response = tokio::time::timeout(timeout, request(client.clone())) => response,
+            true = async { moved.await.is_ok() } => bail!("shard 0 has moved"),
+        };
         if let Ok(Err(status)) = &response
             && matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)
         {

@@ -5,14 +5,17 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use lakebed_proto::v1::standby_feedback_server::{StandbyFeedback, StandbyFeedbackServer};
-use lakebed_proto::{convert, v1};
+use lakebed_proto::{convert, metadata, v1};
 use lakebed_types::{TenantId, TimelineId};
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 /// No primary respects an older report.
 const REPORT_LIFETIME: Duration = Duration::from_secs(60);
 /// A primary that has not called for this long is assumed to be stopped.
 const PRIMARY_LIFETIME: Duration = Duration::from_secs(2);
+/// See [`metadata::AWAIT_REPLICA`].
+const MAX_WAIT: Duration = Duration::from_secs(30);
 const MAX_BRANCHES: usize = 100_000;
 const MAX_REPLICAS: usize = 256;
 const MAX_REQUEST_BYTES: usize = 16 << 10;
@@ -35,13 +38,16 @@ struct Branches {
 struct Exchange {
     xmins: BTreeMap<u64, (u64, Instant)>,
     primary: Option<(v1::CollectXminsRequest, Instant)>,
+    /// A primary subscribes while it waits for a report.
+    reported: watch::Sender<()>,
 }
 
 impl Exchange {
     /// Returns whether anything is left.
     fn expire(&mut self, now: Instant) -> bool {
         self.xmins.retain(|_, (_, at)| now - *at < REPORT_LIFETIME);
-        self.primary.take_if(|(_, at)| now - *at >= PRIMARY_LIFETIME);
+        self.primary
+            .take_if(|(_, at)| self.reported.is_closed() && now - *at >= PRIMARY_LIFETIME);
         self.primary.is_some() || !self.xmins.is_empty()
     }
 
@@ -53,6 +59,7 @@ impl Exchange {
             )));
         }
         self.xmins.insert(replica, (xmin, now));
+        self.reported.send_replace(());
         let Some((primary, _)) = &self.primary else {
             return Ok(v1::ReportXminResponse::default());
         };
@@ -104,6 +111,20 @@ impl Relay {
     }
 }
 
+/// Counts the end of a wait as a call, so that a primary whose connection breaks has time to call again.
+struct Waiting<'a>(&'a Relay, Option<v1::TimelineRef>);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        drop(self.0.with_exchange(self.1.take(), |exchange, now| {
+            if let Some((_, at)) = &mut exchange.primary {
+                *at = now;
+            }
+            Ok(())
+        }));
+    }
+}
+
 #[tonic::async_trait]
 impl StandbyFeedback for Relay {
     async fn report_xmin(
@@ -122,9 +143,70 @@ impl StandbyFeedback for Relay {
         &self,
         request: Request<v1::CollectXminsRequest>,
     ) -> Result<Response<v1::CollectXminsResponse>, Status> {
+        let may_wait = request.metadata().contains_key(metadata::AWAIT_REPLICA);
         let mut request = request.into_inner();
-        self.with_exchange(request.timeline.take(), |exchange, now| {
-            Ok(exchange.collect(request, now))
-        })
+        let timeline = request.timeline.take();
+        let collect = || {
+            self.with_exchange(timeline.clone(), |exchange, now| {
+                Ok((
+                    exchange.collect(request.clone(), now),
+                    exchange.reported.subscribe(),
+                ))
+            })
+        };
+        let (mut response, mut reported) = collect()?.into_inner();
+        if may_wait && response.replicas.is_empty() {
+            let _waiting = Waiting(self, timeline.clone());
+            let _ = tokio::time::timeout(MAX_WAIT, reported.changed()).await;
+            response = collect()?.into_inner().0;
+        }
+        Ok(Response::new(response))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_waiting_primary_counts_as_running_and_gets_the_first_report() {
+        let (relay, id) = (Relay::default(), "1".repeat(32));
+        let timeline = Some(convert::timeline_ref(id.parse().unwrap(), id.parse().unwrap()));
+        let request = || {
+            Request::new(v1::CollectXminsRequest {
+                timeline: timeline.clone(),
+                ..Default::default()
+            })
+        };
+        let at_once = relay.collect_xmins(request()).now_or_never();
+        assert!(at_once.expect("older primaries do not wait").is_ok());
+
+        let wait = || {
+            let mut request = request();
+            request.metadata_mut().insert(metadata::AWAIT_REPLICA, 1.into());
+            let mut waiting = relay.collect_xmins(request);
+            assert!((&mut waiting).now_or_never().is_none());
+            waiting
+        };
+        let (broken, before) = (wait(), Instant::now());
+        drop(broken);
+        let seen = relay.with_exchange(timeline.clone(), |exchange, _| Ok(exchange.primary.clone()));
+        assert!(seen.unwrap().into_inner().unwrap().1 >= before);
+
+        let waiting = wait();
+        let has_primary = || {
+            let report = |exchange: &mut Exchange, now| exchange.report(7, 100, now + PRIMARY_LIFETIME);
+            relay
+                .with_exchange(timeline.clone(), report)
+                .unwrap()
+                .get_ref()
+                .has_primary
+        };
+        assert!(has_primary());
+        let response = waiting.now_or_never().expect("the report ends the wait");
+        assert_eq!(response.unwrap().get_ref().replicas[0].xmin, 100);
+        assert!(!has_primary());
     }
 }

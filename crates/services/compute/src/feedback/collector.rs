@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use lakebed_control_client::ticks::next_tick;
-use lakebed_proto::v1;
+use lakebed_proto::{metadata, v1};
 use lakebed_types::Lsn;
 
 use super::hold::{Hold, Login};
-use super::{INTERVAL, Problem, Relay};
+use super::{INTERVAL, Problem, REQUEST_TIMEOUT, Relay};
 use crate::configuration::settings::Settings;
 
 /// Limits on the time for which a silent replica holds back vacuum.
@@ -17,8 +17,8 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit on logging in and setting the xmin.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between requests until a replica has sent feedback. The relay forgets a primary after twice this time.
-const UNUSED_INTERVAL: Duration = Duration::from_secs(1);
+/// For a request with [`metadata::AWAIT_REPLICA`].
+const WAIT_TIMEOUT: Duration = Duration::from_secs(35);
 /// Postgres logs every refused login.
 const LOGIN_RETRY: Duration = Duration::from_secs(5);
 
@@ -72,28 +72,33 @@ impl Collector {
     }
 
     pub(crate) async fn run(mut self) {
-        let mut interval = UNUSED_INTERVAL;
         loop {
             let before = self.outcome.held.clone();
-            self.round().await;
-            if !self.xmins.0.is_empty() {
-                interval = INTERVAL;
-            }
+            self.collect(self.xmins.0.is_empty()).await;
             // A new replica is waiting for the outcome.
             if self.outcome.held == before {
-                next_tick(interval).await;
+                next_tick(INTERVAL).await;
             }
         }
     }
 
     pub(crate) async fn round(&mut self) {
-        let request = v1::CollectXminsRequest {
+        self.collect(false).await;
+    }
+
+    async fn collect(&mut self, awaits_replica: bool) {
+        let mut request = tonic::Request::new(v1::CollectXminsRequest {
             timeline: Some(self.relay.timeline.clone()),
             ..self.outcome.clone()
-        };
-        let response = self
-            .relay
-            .call(|mut client| async move { client.collect_xmins(request).await });
+        });
+        let mut timeout = REQUEST_TIMEOUT;
+        if awaits_replica {
+            request.metadata_mut().insert(metadata::AWAIT_REPLICA, 1.into());
+            timeout = WAIT_TIMEOUT;
+        }
+        let response = self.relay.call(timeout, |mut client| async move {
+            client.collect_xmins(request).await
+        });
         // Replicas report an unreachable relay. Here their xmins only expire.
         let reports = response.await.unwrap_or_default().replicas;
         let configured = reports

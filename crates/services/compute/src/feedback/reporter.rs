@@ -9,7 +9,7 @@ use lakebed_types::Lsn;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{INTERVAL, Problem, Relay};
+use super::{INTERVAL, Problem, REQUEST_TIMEOUT, Relay};
 use crate::replica::progress::Progress;
 
 /// Limit on the time for which a start waits for the primary.
@@ -97,7 +97,9 @@ impl Reporter {
         self.has_reported = true;
         let response = self
             .relay
-            .call(|mut client| async move { client.report_xmin(request).await })
+            .call(REQUEST_TIMEOUT, |mut client| async move {
+                client.report_xmin(request).await
+            })
             .await;
         self.has_reported = xmin != 0 || response.is_err();
         let cause = match &response {
