@@ -60,7 +60,7 @@ pub(super) struct Run {
     pub usage: Mutex<usage::History>,
     started_unix_micros: i64,
     activity: Mutex<Activity>,
-    samples: Mutex<Samples>,
+    pub samples: Mutex<Samples>,
 }
 
 impl Run {
@@ -125,10 +125,16 @@ impl Run {
         );
         let sampled = run.clone();
         tokio::spawn(run.over.clone().run_until_cancelled_owned(async move {
+            let mut work = None;
             loop {
                 tokio::time::sleep(samples::INTERVAL).await;
                 let with_statistics = lock(&sampled.samples).take_login();
-                sampled.sample(with_statistics).await;
+                let unchanged = lock(&sampled.samples).unchanged(&mut work);
+                if let Some(last) = unchanged.filter(|_| !with_statistics) {
+                    sampled.add_sample(last);
+                } else if !sampled.sample(with_statistics).await.error.is_empty() {
+                    work = None;
+                }
             }
         }));
         tokio::spawn(
@@ -323,9 +329,8 @@ impl Run {
         match self.admin("/metrics").await {
             Ok(text) => {
                 seen.commit_lsn = metric(&text, "commit_lsn");
-                let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-                lock(&self.samples).add(v1::ComputeSample {
-                    unix_micros: since_1970.map_or(0, |since| since.as_micros() as i64),
+                self.add_sample(v1::ComputeSample {
+                    unix_micros: 0,
                     flushes: metric(&text, "flush_waits_total"),
                     flush_micros: metric(&text, "flush_wait_us_total"),
                     blocks_fetched: metric(&text, "blocks_waited_for_total"),
@@ -335,6 +340,13 @@ impl Run {
             Err(error) => seen.error = format!("cannot read the compute's metrics: {error:#}"),
         }
         seen
+    }
+
+    /// Dates the sample too.
+    fn add_sample(&self, mut sample: v1::ComputeSample) {
+        let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        sample.unix_micros = since_1970.map_or(0, |since| since.as_micros() as i64);
+        lock(&self.samples).add(sample);
     }
 
     /// Changes when the compute flushes or replays WAL.

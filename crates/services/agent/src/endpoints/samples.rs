@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use lakebed_pghost::supervision::Progress;
 use lakebed_proto::v1::ComputeSample;
 
 /// How often a running compute is sampled.
@@ -19,9 +20,26 @@ pub(super) struct Samples {
     recent: VecDeque<ComputeSample>,
     /// The time and the fetched blocks at the last login.
     login: Option<(i64, u64)>,
+    /// From the last probe for hangs, until the next periodic sample.
+    probed: Option<Work>,
 }
 
+/// Counters of WAL and of reads. No sampled metric changes without them.
+type Work = (Option<u64>, u64, u64, u64);
+
 impl Samples {
+    pub fn note_progress(&mut self, now: &Progress) {
+        self.probed = Some((now.wal_writes, now.durable_lsn, now.requests, now.responses));
+    }
+
+    /// The last sample, if nothing has happened since `work`, which this updates. That saves reading an idle compute's metrics.
+    pub fn unchanged(&mut self, work: &mut Option<Work>) -> Option<ComputeSample> {
+        let before = std::mem::replace(work, self.probed.take())?;
+        let mut last = *self.recent.back()?;
+        last.blocks_used = None;
+        (Some(before) == *work).then_some(last)
+    }
+
     pub fn add(&mut self, sample: ComputeSample) {
         // The clock may have been set back.
         let kept = sample.unix_micros - KEPT_MICROS..=sample.unix_micros;
@@ -102,6 +120,23 @@ mod tests {
         ] {
             samples.add(next);
             assert_eq!(samples.take_login(), expected, "{next:?}");
+        }
+    }
+
+    #[test]
+    fn a_sample_is_repeated_only_while_probes_show_no_work() {
+        let (mut samples, mut progress) = (Samples::default(), Progress::default());
+        samples.note_progress(&progress);
+        let mut work = None;
+        samples.add(sample(0, 5, Some(9)));
+        assert_eq!(samples.unchanged(&mut work), None);
+        samples.note_progress(&progress);
+        assert_eq!(samples.unchanged(&mut work), Some(sample(0, 5, None)));
+        progress.requests += 1;
+        samples.note_progress(&progress);
+        assert_eq!(samples.unchanged(&mut work), None);
+        for _ in 0..2 {
+            assert_eq!(samples.unchanged(&mut work), None, "no probe");
         }
     }
 

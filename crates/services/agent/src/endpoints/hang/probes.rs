@@ -13,6 +13,7 @@ use super::detector::{INTERVAL, Part, Round, Silence};
 use super::threads::Threads;
 use crate::computes::{Access, AdminClient, Stream, as_user};
 use crate::endpoints::run::Run;
+use crate::lock;
 use crate::tasks::Task;
 
 /// A probe outlasts its round, because a late response counts too.
@@ -108,7 +109,10 @@ impl Probes {
         sleep(INTERVAL).await;
 
         let (report, before) = (self.reports.response(), self.progress);
-        self.progress = report.flatten().unwrap_or(before);
+        if let Some(progress) = report.flatten() {
+            self.progress = progress;
+            lock(&self.run.samples).note_progress(&progress);
+        }
         // New backends need the sidecar to accept connections, so the next probe tests that.
         self.admin
             .take_if(|_| connects || self.progress.logs_connections || report.flatten().is_none());
