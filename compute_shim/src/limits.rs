@@ -165,7 +165,7 @@ unsafe extern "C" fn name_limit(_argument: *mut c_void) {
     let (_, hint) = match limit {
         Limit::DatabaseSize => (
             write!(message, "the branch has reached its tenant's database size limit of {} MiB", quotas.database.limit() >> 20),
-            c"Drop or truncate tables, or delete rows and vacuum. `lakebed tenant limits TENANT --database-size SIZE` raises the limit.",
+            c"Drop or truncate tables, or delete rows and run VACUUM FULL. `lakebed tenant limits TENANT --database-size SIZE` raises the limit.",
         ),
         Limit::LocalOnly => (
             write!(
