@@ -61,6 +61,8 @@ fn round(hash: u32, value: u32) -> u32 {
 
 /// The checksum that a page should have as this block of its fork (not of its segment file). What its checksum field
 /// holds does not matter.
+// The baseline of x86-64 cannot multiply vectors of 32-bit words.
+#[multiversion::multiversion(targets("x86_64+avx2"))]
 pub fn of_page(page: &PageBytes, block: u32) -> u16 {
     const _: () = assert!(PAGE_SIZE.is_multiple_of(ROW_BYTES));
     let (rows, _) = page.as_chunks::<ROW_BYTES>();
@@ -74,7 +76,9 @@ pub fn of_page(page: &PageBytes, block: u32) -> u16 {
     let mut first = rows[0];
     first[FIELD].fill(0);
     add(&first);
-    rows[1..].iter().for_each(add);
+    for row in &rows[1..] {
+        add(row);
+    }
     let folded = sums.iter().fold(0, |all, sum| all ^ round(round(*sum, 0), 0));
     // At most 65535.
     ((folded ^ block) % 65_535 + 1) as u16
@@ -85,6 +89,13 @@ pub fn set(page: &mut PageBytes, block: u32) {
     if !is_new(page) {
         let checksum = of_page(page, block);
         page[FIELD].copy_from_slice(&checksum.to_le_bytes());
+    }
+}
+
+/// Gives a changed copy of `old` its checksum. Without data checksums the field stays 0, and a wrong one stays wrong.
+pub fn update(old: &PageBytes, new: &mut PageBytes, block: u32) {
+    if old[FIELD] != [0; 2] && is_right(old, block) {
+        set(new, block);
     }
 }
 

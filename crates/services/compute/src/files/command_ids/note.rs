@@ -153,10 +153,7 @@ impl Note {
         if page == *heap.page {
             return Ok(None);
         }
-        // `pd_checksum` is 0 without data checksums. A wrong one must stay wrong.
-        if page[8..10] != [0; 2] && checksum::is_right(heap.page, block) {
-            checksum::set(&mut page, block);
-        }
+        checksum::update(heap.page, &mut page, block);
         Ok(Some(page))
     }
 }
