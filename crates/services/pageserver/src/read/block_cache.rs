@@ -9,11 +9,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lakebed_layer::clock::{Clock, Kept};
+use lakebed_layer::format::BLOCK_BYTES;
+
+use super::doorkeeper::Doorkeeper;
 
 /// See the module header; one for a node.
 #[derive(Debug)]
 pub struct BlockCache {
     blocks: Clock<(u64, u64), Block>,
+    doorkeeper: Doorkeeper,
     next_file: AtomicU64,
 }
 
@@ -39,6 +43,7 @@ impl BlockCache {
     pub fn new(bytes: usize) -> BlockCache {
         BlockCache {
             blocks: Clock::new(bytes),
+            doorkeeper: Doorkeeper::new(bytes / BLOCK_BYTES),
             next_file: AtomicU64::new(0),
         }
     }
@@ -61,6 +66,11 @@ impl BlocksOfFile {
     pub fn look<T>(&self, offset: u64, length: usize, look: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let look = |Block(bytes): &Block| (bytes.len() == length).then(|| look(bytes));
         self.cache.blocks.look(&(self.file, offset), look).flatten()
+    }
+
+    /// Whether a block that is missing here was read before, and so is worth keeping.
+    pub(crate) fn admits(&self, offset: u64) -> bool {
+        self.cache.doorkeeper.admits((self.file, offset))
     }
 
     /// Keeps a block.

@@ -91,7 +91,7 @@ impl Order {
 }
 
 /// Whether a read must not be missed: it would lead in one of the orders by itself.
-fn is_unusual(cost: &Cost) -> bool {
+pub(crate) fn is_unusual(cost: &Cost) -> bool {
     cost.values >= 64 || cost.redo >= Duration::from_micros(100)
 }
 

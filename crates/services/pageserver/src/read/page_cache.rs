@@ -2,7 +2,7 @@
 //!
 //! A page at an LSN never changes, so an entry `(page, LSN)` is right for ever: a read at or past that LSN starts from
 //! it instead of from the page's last image. An entry is charged to the branch that read it, and evicted by a
-//! [`FairClock`]. A full cache admits a page only when it is built for the second time, so a single pass evicts nothing.
+//! [`FairClock`]. Requests add a page only when it is built for the second time, so a single pass evicts nothing.
 
 use std::hash::BuildHasher;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,6 +11,8 @@ use bytes::Bytes;
 use lakebed_fair::{FairClock, Owner};
 use lakebed_types::{Lsn, PAGE_SIZE, PageKey, TimelineId};
 use rustc_hash::{FxBuildHasher, FxHashMap};
+
+use super::doorkeeper::Doorkeeper;
 
 /// Parts with a lock each.
 const PARTS: usize = 16;
@@ -22,6 +24,7 @@ type Name = (TimelineId, PageKey);
 pub struct PageCache {
     /// None where nothing is kept.
     parts: Vec<Mutex<Part>>,
+    doorkeeper: Doorkeeper,
 }
 
 #[derive(Debug)]
@@ -36,8 +39,6 @@ struct Part {
     entries: FxHashMap<Name, Entry>,
     clock: FairClock<Name>,
     capacity: usize,
-    /// Marks of pages that were built when there was no room; a later page may have taken the place.
-    built_once: Vec<u32>,
 }
 
 impl PageCache {
@@ -48,11 +49,11 @@ impl PageCache {
             entries: FxHashMap::default(),
             clock: FairClock::default(),
             capacity,
-            built_once: Vec::new(),
         };
         let parts = if capacity == 0 { 0 } else { PARTS };
         PageCache {
             parts: (0..parts).map(|_| Mutex::new(part())).collect(),
+            doorkeeper: Doorkeeper::new(capacity * parts),
         }
     }
 
@@ -78,7 +79,15 @@ impl PageCache {
 
     /// Keeps a copy of a page as of an LSN, unless a later one is known.
     pub fn put(&self, timeline: TimelineId, key: &PageKey, at: Lsn, page: &Bytes) {
-        let name = (timeline, *key);
+        self.keep((timeline, *key), at, page, true);
+    }
+
+    /// As [`PageCache::put`], but even free room is only for a page that was offered before.
+    pub(crate) fn offer(&self, timeline: TimelineId, key: &PageKey, at: Lsn, page: &Bytes) {
+        self.keep((timeline, *key), at, page, false);
+    }
+
+    fn keep(&self, name: Name, at: Lsn, page: &Bytes, takes_room: bool) {
         let Some(mut part) = self.part(&name) else { return };
         if let Some(entry) = part.entries.get_mut(&name) {
             if at > entry.at {
@@ -90,7 +99,8 @@ impl PageCache {
             }
             return;
         }
-        if part.entries.len() == part.capacity && !part.was_built(&name) {
+        let has_room = takes_room && part.entries.len() < part.capacity;
+        if !has_room && !self.doorkeeper.admits(name) {
             return;
         }
         part.insert(
@@ -129,20 +139,6 @@ fn take_used(entries: &mut FxHashMap<Name, Entry>, name: &Name) -> bool {
 }
 
 impl Part {
-    /// Whether the page was built before, as far as is known; from now on it was.
-    fn was_built(&mut self, name: &Name) -> bool {
-        if self.built_once.is_empty() {
-            self.built_once = vec![0; self.capacity];
-        }
-        // Other bits than those that choose the part. 0 is nobody's mark.
-        let hash = FxBuildHasher.hash_one(name);
-        let mark = hash as u32 | 1;
-        let place = (hash >> 40) as usize % self.capacity;
-        self.built_once
-            .get_mut(place)
-            .is_some_and(|known| std::mem::replace(known, mark) == mark)
-    }
-
     fn insert(&mut self, name: Name, entry: Entry) {
         if self.entries.len() == self.capacity
             && let Some(evicted) = self.clock.evict(|name| take_used(&mut self.entries, name))

@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::{invalid, read_point, timeline_id};
 use crate::node::{Node, NodeError, provisional};
-use crate::read::hot::PageName;
+use crate::read::hot::{PageName, is_unusual};
 use crate::read::page_cache::PageCache;
 use crate::read::readers::PAGES_A_TURN;
 use crate::storage::local_file::{scanning, without_waiting};
@@ -76,8 +76,10 @@ pub(super) async fn get(
         Err(error) if error.code() == tonic::Code::InvalidArgument => return Err(error),
         Err(error) => return Ok(whole(PageStatus::Retry, error.message().to_owned())),
     };
-    let keys = request.keys.iter().map(|key| convert::page_key(key));
-    let keys: Vec<PageKey> = keys.collect::<Result<_, _>>().map_err(invalid)?;
+    let mut keys = Vec::with_capacity(count);
+    for key in &request.keys {
+        keys.push(convert::page_key(key).map_err(invalid)?);
+    }
     let is_run = count >= RUN_PAGES && keys.is_sorted_by(are_near);
     let mode = Mode {
         is_scan: is_run || count >= SCAN_PAGES,
@@ -122,6 +124,14 @@ impl Reads<'_> {
                 pages.push(page);
             }
         }
+        if !on_disk.is_empty() || !missing.is_empty() {
+            // Boxed, because this future is large and most requests do not need it.
+            Box::pin(self.delayed(on_disk, missing, &mut pages)).await;
+        }
+        pages
+    }
+
+    async fn delayed(&self, on_disk: Vec<Wanted>, missing: Vec<(Wanted, Read)>, pages: &mut [PackedPage]) {
         // Neighbouring pages wait for the same disk read, so a thread for each would only add wake-ups.
         let runs = on_disk
             .chunk_by(|(_, a), (_, b)| are_near(a, b))
@@ -131,7 +141,6 @@ impl Reads<'_> {
         for (index, page) in on_disk.into_iter().flatten().chain(missing) {
             pages[index] = page;
         }
-        pages
     }
 
     async fn in_memory(&self, keys: &[PageKey]) -> Vec<Read> {
@@ -160,8 +169,8 @@ impl Reads<'_> {
             node.disk.note_scan(owner);
         }
         let costs = keys.iter().zip(&reads);
-        let costs = costs.filter_map(|(key, read)| Some((*key, read.as_ref().ok()?.1)));
-        served(node, timeline, lsn, &costs.collect::<Vec<_>>());
+        let costs = costs.filter_map(|(key, read)| Some((*key, &read.as_ref().ok()?.1)));
+        served(node, timeline, (lsn, mode), costs);
         reads
     }
 
@@ -215,7 +224,7 @@ impl Reads<'_> {
             };
             if let Ok((_, cost)) = &mut read {
                 cost.took = began.elapsed();
-                served(node, timeline, lsn, &[(key, *cost)]);
+                served(node, timeline, (lsn, mode), std::iter::once((key, &*cost)));
             }
             (index, answer(node, timeline, (&key, lsn), read))
         };
@@ -243,7 +252,12 @@ fn are_near(a: &PageKey, b: &PageKey) -> bool {
 }
 
 /// Counts pages that were built, and has images made of those with long chains.
-fn served(node: &Node, timeline: &Timeline, lsn: Lsn, pages: &[(PageKey, Cost)]) {
+fn served<'a>(
+    node: &Node,
+    timeline: &Timeline,
+    (lsn, mode): (Lsn, Mode),
+    pages: impl Iterator<Item = (PageKey, &'a Cost)> + Clone,
+) {
     let identity = &timeline.identity;
     let name = |key| PageName {
         tenant: identity.tenant,
@@ -251,12 +265,20 @@ fn served(node: &Node, timeline: &Timeline, lsn: Lsn, pages: &[(PageKey, Cost)])
         shard: identity.shard,
         key,
     };
-    timeline.pages_served.fetch_add(pages.len() as u64, Relaxed);
-    node.metrics.served(pages.iter().map(|(_, cost)| cost));
+    timeline
+        .pages_served
+        .fetch_add(pages.clone().count() as u64, Relaxed);
+    node.metrics.served(pages.clone().map(|(_, cost)| cost));
+    // The first page of a scan stands for its ordinary ones, which would only displace the hot pages.
+    let is_notable = |cost| !mode.is_scan || timeline.wants_image(cost) || is_unusual(cost);
+    let notable = pages
+        .clone()
+        .enumerate()
+        .filter(|(index, (_, cost))| *index == 0 || is_notable(cost));
     node.hot
-        .read(lsn, pages.iter().map(|(key, cost)| (name(*key), cost)));
+        .read(lsn, notable.map(|(_, (key, cost))| (name(key), cost)));
     for (key, cost) in pages {
-        if timeline.wants_image(cost) && !node.images.offer(name(*key)) {
+        if timeline.wants_image(cost) && !node.images.offer(name(key)) {
             node.metrics.read_images_refused.inc();
         }
     }

@@ -194,10 +194,12 @@ impl ReadAt for LocalFile {
             if let Some(seen) = kept.look(offset, length, &look) {
                 return Ok(seen);
             }
-            let bytes = self.read_vec(offset, length)?.into_boxed_slice();
-            let seen = look(&bytes);
-            kept.put(offset, bytes);
-            return Ok(seen);
+            if kept.admits(offset) {
+                let bytes = self.read_vec(offset, length)?.into_boxed_slice();
+                let seen = look(&bytes);
+                kept.put(offset, bytes);
+                return Ok(seen);
+            }
         }
         if let Some(container) = &self.container {
             return self.with_decrypted(container, (offset, length), look);
@@ -248,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_was_read_is_there_without_its_file() {
+    fn a_block_that_was_read_twice_is_there_without_its_file() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&[7; 5000]).unwrap();
         let blocks = Arc::new(BlockCache::new(1 << 20));
@@ -260,7 +262,9 @@ mod tests {
         };
         // What may wait, as a scan does, keeps nothing.
         assert_eq!(sum(&local, 2000, 100), Some(700));
-        assert_eq!(without_waiting(|| sum(&local, 1000, 100)), Some(700));
+        for offset in [1000, 2000, 1000] {
+            assert_eq!(without_waiting(|| sum(&local, offset, 100)), Some(700));
+        }
         file.set_len(0).unwrap();
         assert_eq!(without_waiting(|| sum(&local, 1000, 100)), Some(700));
         assert_eq!(without_waiting(|| sum(&local, 2000, 100)), None);

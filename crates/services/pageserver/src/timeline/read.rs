@@ -319,7 +319,7 @@ impl Reader {
         }
         for (key, page) in keys.iter().zip(&pages) {
             if let Ok((Page::Built(page), _)) = page {
-                cache.put(self.common.identity.timeline, key, lsn, page);
+                cache.offer(self.common.identity.timeline, key, lsn, page);
             }
         }
         pages
