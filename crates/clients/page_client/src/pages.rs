@@ -242,40 +242,37 @@ impl PageClient {
     async fn fetch(&self, keys: &[PageKey], awaited: &AtomicU8) -> Result<Vec<Bytes>, PageError> {
         let began = Instant::now();
         let mut pages = vec![Bytes::new(); keys.len()];
-        let mut wanted: Vec<usize> = (0..keys.len()).collect();
+        // Each with its shard, once that is known.
+        let mut wanted: Vec<(u8, usize)> = (0..keys.len()).map(|place| (0, place)).collect();
         while !wanted.is_empty() {
             // Held for this round only: what is not answered may belong to others in the next.
             let routes = self.routes.borrow().clone();
             let at = self.at.now();
-            let mut by_shard: BTreeMap<u8, Vec<usize>> = BTreeMap::new();
-            for place in wanted {
-                if let Some(key) = keys.get(place) {
-                    let shard = shard_of(key, routes.count);
-                    by_shard.entry(shard).or_default().push(place);
-                }
+            let mut asked = std::mem::take(&mut wanted);
+            for (shard, place) in &mut asked {
+                *shard = shard_of(&keys[*place], routes.count);
             }
+            asked.sort_unstable();
             let mut replies = Vec::new();
-            for (shard, places) in &by_shard {
-                awaited.store(*shard, Ordering::Relaxed);
-                for places in places.chunks(MAX_KEYS) {
-                    let asked = places.iter().filter_map(|place| keys.get(*place).copied());
-                    let reply = routes
-                        .ask(*shard, keys.len() >= BATCH_PAGES, asked.collect())
-                        .await?;
-                    replies.push((*shard, places, reply));
+            for of_shard in asked.chunk_by(|a, b| a.0 == b.0) {
+                let shard = of_shard[0].0;
+                awaited.store(shard, Ordering::Relaxed);
+                for places in of_shard.chunks(MAX_KEYS) {
+                    let request = places.iter().map(|(_, place)| keys[*place]).collect();
+                    let reply = routes.ask(shard, keys.len() >= BATCH_PAGES, request).await?;
+                    replies.push((shard, places, reply));
                 }
             }
             drop(routes);
-            wanted = Vec::new();
             for (shard, places, reply) in replies {
                 awaited.store(shard, Ordering::Relaxed);
                 let results = reply.await.map_err(|_| PageError::Stopping)?;
-                for (place, packed) in places.iter().zip(results) {
-                    let Some(key) = keys.get(*place) else { continue };
+                for ((_, place), packed) in places.iter().zip(results) {
+                    let key = &keys[*place];
                     let result = self.verified(shard, key, packed);
                     let left = result.status() == v1::PageStatus::Gone && self.at.now() > at;
                     if left || take(keys, &mut pages, *place, result, || self.delays.owner(shard))? {
-                        wanted.push(*place);
+                        wanted.push((shard, *place));
                     }
                 }
             }
@@ -434,10 +431,14 @@ impl ShardStream {
             shard: self.shard,
             address: address.to_owned(),
         };
-        let Some(connected) = unless_moved(&self.shards, &owner, PageStream::connect(address)).await else {
-            return Ok(false);
-        };
-        let mut stream = connected?;
+        let shards = self.shards.clone();
+        unless_moved(&shards, &owner, self.exchange(address))
+            .await
+            .unwrap_or(Ok(false))
+    }
+
+    async fn exchange(&mut self, address: &str) -> anyhow::Result<bool> {
+        let mut stream = PageStream::connect(address).await?;
         self.pending.retain(|_, ask| !ask.reply.is_closed());
         for (id, ask) in &self.pending {
             stream.request_packed(self.message(*id, &ask.keys))?;
@@ -445,12 +446,7 @@ impl ShardStream {
         let mut worked = false;
         loop {
             tokio::select! {
-                // Perhaps it is elsewhere, or there are others in its place.
-                Ok(()) = self.shards.changed() => {
-                    if !self.shards.borrow_and_update().contains(&owner) {
-                        return Ok(false);
-                    }
-                }
+                biased;
                 ask = self.asks.recv(), if self.pending.len() < PENDING => {
                     let Some(ask) = ask else { return Ok(true) };
                     self.take_up(&mut stream, ask)?;
