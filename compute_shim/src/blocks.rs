@@ -3,6 +3,7 @@
 //! A process holds several blocks BUSY in two cases: as a writer, taking them in ascending order, and as a reader
 //! that has claimed a run and waits for the sidecar alone, never for another process. So no two wait for each other.
 
+use core::ops::Range;
 use core::sync::atomic::{AtomicU32, Ordering, fence};
 
 use lakebed_shim_abi::demand::{self, MissCost};
@@ -16,9 +17,10 @@ use libc::{c_int, off_t, ssize_t};
 use crate::caller::{self, Section};
 use crate::interrupt::{self, Call};
 use crate::iov::{MAX_BLOCKS, Transfer, blocks};
+use crate::patience::Patience;
 use crate::socket::{Reply, ask_until_interrupt, now_us, tell};
 use crate::status::Status;
-use crate::{death, errno, real};
+use crate::{bypass, death, errno, real};
 
 /// Most blocks of one question.
 const MAX_FILL: usize = 64;
@@ -40,6 +42,11 @@ pub(crate) fn read(file: File, into: &impl Transfer, offset: off_t) -> Result<ss
         return Ok(into.read_at(file.fd, offset));
     }
     read_ahead(file, first, end);
+    match bypass::read(file, into, offset) {
+        Ok(true) => return Ok(PAGE_SIZE as ssize_t),
+        Ok(false) => {}
+        Err(error) => return failed_read(error),
+    }
     // Nearly every read is of one block: the small array costs nothing to clear.
     if end - first <= 4 {
         read_sized::<4>(file, into, offset)
@@ -48,10 +55,23 @@ pub(crate) fn read(file: File, into: &impl Transfer, offset: off_t) -> Result<ss
     }
 }
 
+fn failed_read(error: c_int) -> Result<ssize_t, c_int> {
+    match error {
+        INTERRUPTED => Ok(interrupt::fail_read() as ssize_t),
+        error => Err(error),
+    }
+}
+
 /// Requests the blocks that a read of `first..end` makes worth fetching.
 fn read_ahead(file: File, first: u32, end: u32) {
-    let cost = || MissCost::new(file.region.control().miss_cost.load(Ordering::Relaxed));
-    if let Some(regions) = demand::around(first..end, with_words(file), |block| load(file, block), cost) {
+    let (control, words) = (file.region.control(), file.region.words(file.of.slot));
+    let cost = || MissCost::new(control.miss_cost.load(Ordering::Relaxed));
+    let adjusted = control.admission.for_read_ahead();
+    let word = |block: u32| match Word::from_bits(words[block as usize].load(Ordering::Relaxed)) {
+        word if (first..end).contains(&block) => word,
+        word => adjusted(word),
+    };
+    if let Some(regions) = demand::around(first..end, words.len() as u32, word, cost) {
         for region in regions {
             ask_ahead(file, region.start, region.len() as u32);
         }
@@ -66,8 +86,7 @@ fn read_sized<const N: usize>(file: File, into: &impl Transfer, offset: off_t) -
         for block in first..end {
             match present(file, block, end, Some(Call::Read)) {
                 Ok(word) => seen[(block - first) as usize] = word.bits(),
-                Err(INTERRUPTED) => return Ok(interrupt::fail_read() as ssize_t),
-                Err(error) => return Err(error),
+                Err(error) => return failed_read(error),
             }
         }
         let result = into.read_at(file.fd, offset);
@@ -89,7 +108,9 @@ pub(crate) fn write(file: File, from: &impl Transfer, offset: off_t) -> Result<s
     if offset < 0 || first == end {
         return Ok(from.write_at(file.fd, offset));
     }
-    if end - first <= 4 {
+    if bypass::write(file, from, offset) {
+        Ok(PAGE_SIZE as ssize_t)
+    } else if end - first <= 4 {
         write_sized::<4>(file, from, offset)
     } else {
         write_sized::<MAX_BLOCKS>(file, from, offset)
@@ -214,8 +235,10 @@ pub(crate) fn pin(file: File) -> Result<(), c_int> {
 
 /// Asks the sidecar for blocks that will be read soon, from the first absent one to the last.
 pub(crate) fn ask_ahead(file: File, first: u32, count: u32) {
-    let end = first.saturating_add(count).min(with_words(file));
-    let mut absent = (first..end).filter(|&block| load(file, block).state() == State::Absent);
+    let words = file.region.words(file.of.slot);
+    let state = |block: u32| Word::from_bits(words[block as usize].load(Ordering::Relaxed)).state();
+    let end = first.saturating_add(count).min(words.len() as u32);
+    let mut absent = (first..end).filter(|&block| state(block) == State::Absent);
     if let Some(first) = absent.next().filter(|_| file.region.is_current(file.of)) {
         tell(&Question::Prefetch(Blocks {
             of: file.of,
@@ -225,8 +248,18 @@ pub(crate) fn ask_ahead(file: File, first: u32, count: u32) {
     }
 }
 
+/// The runs of local blocks among these.
+pub(crate) fn local_runs(file: File, mut blocks: Range<u32>) -> impl Iterator<Item = Range<u32>> {
+    let is_local =
+        move |block: &u32| *block >= with_words(file) || load(file, *block).state() == State::Present;
+    core::iter::from_fn(move || {
+        let first = blocks.find(is_local)?;
+        Some(first..blocks.find(|block| !is_local(block)).unwrap_or(blocks.end))
+    })
+}
+
 /// How many blocks of the file have words. Those behind are local.
-fn with_words(file: File) -> u32 {
+pub(crate) fn with_words(file: File) -> u32 {
     file.region.blocks(file.of.slot)
 }
 
@@ -248,11 +281,11 @@ pub(crate) fn get_memory(word: &AtomicU32) -> bool {
     woken >= 0 || errno::get() != libc::EFAULT
 }
 
-fn load(file: File, block: u32) -> Word {
+pub(crate) fn load(file: File, block: u32) -> Word {
     Word::from_bits(file.region.word(file.of.slot, block).load(Ordering::Acquire))
 }
 
-fn store(file: File, block: u32, word: Word) {
+pub(crate) fn store(file: File, block: u32, word: Word) {
     let place = file.region.word(file.of.slot, block);
     place.store(word.bits(), Ordering::Release);
 }
@@ -264,7 +297,7 @@ fn release(file: File, block: u32, before: Word) {
 }
 
 /// Makes the block ours if its word is still this one.
-fn claim(section: &Section, file: File, block: u32, word: Word) -> bool {
+pub(crate) fn claim(section: &Section, file: File, block: u32, word: Word) -> bool {
     let busy = word.next(State::Busy, section.owner);
     let place = file.region.word(file.of.slot, block);
     place
@@ -313,14 +346,14 @@ fn fill_run(file: File, first: u32, end: u32, call: Option<Call>) -> Result<(), 
     if count == 0 {
         return Ok(());
     }
-    let filled = fill(file, first, count as u32, call);
+    let filled = fetch(file, first, count as u32, None, call);
     for (block, word) in (first..).zip(&before[..count]) {
         let state = if filled.is_ok() {
             State::Present
         } else {
             State::Absent
         };
-        store(file, block, word.next(State::Busy, 0).next(state, word.epoch()));
+        store(file, block, word.next(State::Busy, 0).next(state, 0));
     }
     filled
 }
@@ -335,22 +368,28 @@ fn lock(section: &Section, file: File, block: u32, must_fill: bool) -> Result<Wo
             State::Busy | State::Evicting => patience.wait(file, block, word),
             State::Present | State::Absent if !claim(section, file, block, word) => {}
             State::Absent if must_fill => {
-                if let Err(unavailable) = fill(file, block, 1, None) {
+                if let Err(unavailable) = fetch(file, block, 1, None, None) {
                     release(file, block, word);
                     return Err(unavailable);
                 }
-                return Ok(Word::from_bits(word.bits() & !3));
+                return Ok(word.next(State::Present, 0));
             }
             State::Present | State::Absent => return Ok(word),
         }
     }
 }
 
-/// Has the sidecar put blocks that we hold into the file.
-fn fill(file: File, first: u32, count: u32, call: Option<Call>) -> Result<(), c_int> {
+/// Has the sidecar put blocks that we hold into the file, or one into `page`.
+pub(crate) fn fetch(
+    file: File,
+    first: u32,
+    count: u32,
+    page: Option<&mut [u8; PAGE_SIZE]>,
+    call: Option<Call>,
+) -> Result<(), c_int> {
     let begin = now_us();
     let of = file.of;
-    let reply = ask_until_interrupt(&Question::Fill(Blocks { of, first, count }), call);
+    let reply = ask_until_interrupt(&Question::Fill(Blocks { of, first, count }), page, call);
     let counters = &file.region.control().counters;
     counters
         .fill_wait_us
@@ -364,58 +403,5 @@ fn fill(file: File, first: u32, count: u32, call: Option<Call>) -> Result<(), c_
         }
         Some(_) => Err(libc::EIO),
         None => Err(INTERRUPTED),
-    }
-}
-
-/// Waiting for another process that holds a block: microseconds as a rule, or as long as a fetch by the sidecar takes.
-struct Patience {
-    rounds: u32,
-    slept_us: i64,
-}
-
-impl Patience {
-    const YIELDS: u32 = 4;
-    /// After so long, the holder is probably waiting for an unavailable pageserver.
-    const STALLED_US: i64 = 300_000;
-
-    fn new() -> Patience {
-        Patience {
-            rounds: 0,
-            slept_us: 0,
-        }
-    }
-
-    fn is_stalled(&self) -> bool {
-        self.slept_us >= Patience::STALLED_US
-    }
-
-    fn wait(&mut self, file: File, block: u32, word: Word) {
-        let _kept = errno::Kept::now();
-        self.rounds = self.rounds.wrapping_add(1);
-        if self.rounds <= Patience::YIELDS {
-            // SAFETY: no arguments.
-            unsafe { libc::sched_yield() };
-            return;
-        }
-        // Frequent wake-ups would take the processor from the holder.
-        let pause_us = (self.slept_us / 2).clamp(50, 2000);
-        self.slept_us += pause_us;
-        let pause = libc::timespec {
-            tv_sec: 0,
-            tv_nsec: pause_us * 1000,
-        };
-        // SAFETY: a valid structure.
-        unsafe { libc::nanosleep(&raw const pause, core::ptr::null_mut()) };
-        if self.is_stalled() && self.rounds.is_multiple_of(100) {
-            death::check();
-            // Whoever died while writing may have left half a page, and nobody here can know: start afresh.
-            if let Some(owner) = word.owner()
-                && death::has_ended(owner)
-                // It may have released the block first.
-                && load(file, block) == word
-            {
-                death::end(format_args!("process {owner} died while it held a block"));
-            }
-        }
     }
 }

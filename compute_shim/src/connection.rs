@@ -17,7 +17,7 @@ use crate::status::Status;
 use crate::{caller, death, errno};
 
 /// How often a wait checks that the sidecar still lives.
-const CHECK_MS: i64 = 200;
+pub(crate) const CHECK_MS: i64 = 200;
 
 /// With its inode, because other code may close it and reuse its number. For the holder of [`KEPT_IS_BUSY`].
 static mut KEPT: Option<(c_int, Inode)> = None;
@@ -101,9 +101,13 @@ fn connect() -> Option<c_int> {
             tv_usec: CHECK_MS * 1000,
         };
         let size = size_of::<libc::timeval>() as libc::socklen_t;
-        for option in [libc::SO_RCVTIMEO, libc::SO_SNDTIMEO] {
-            libc::setsockopt(fd, libc::SOL_SOCKET, option, (&raw const timeout).cast(), size);
-        }
+        libc::setsockopt(
+            fd,
+            libc::SOL_SOCKET,
+            libc::SO_SNDTIMEO,
+            (&raw const timeout).cast(),
+            size,
+        );
         let address = (&raw const ADDRESS).cast();
         let size = size_of::<libc::sockaddr_un>() as libc::socklen_t;
         while libc::connect(fd, address, size) != 0 {

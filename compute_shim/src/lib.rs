@@ -28,6 +28,7 @@
 
 mod backpressure;
 mod blocks;
+mod bypass;
 mod caller;
 mod connection;
 mod death;
@@ -45,6 +46,7 @@ mod locales;
 mod log;
 mod loopback;
 mod new_relations;
+mod patience;
 mod place;
 mod postgres;
 mod programs;

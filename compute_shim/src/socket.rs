@@ -6,11 +6,13 @@
 //! gone, hence the end of this process.
 
 use core::sync::atomic::{AtomicU64, Ordering};
+use std::io::IoSliceMut;
 
+use lakebed_shim_abi::PAGE_SIZE;
 use lakebed_shim_abi::frame::{HEADER_BYTES, Header, MAX_BODY_BYTES};
 use lakebed_shim_abi::message::{Answer, Outcome, Question};
 use lakebed_shim_abi::region::SlotRef;
-use libc::{c_int, c_void};
+use libc::c_int;
 
 use crate::interrupt::{self, Call};
 use crate::{caller, connection, death, errno, log, new_relations};
@@ -33,7 +35,7 @@ pub(crate) enum Reply {
 
 /// Asks and waits for the final answer.
 pub(crate) fn ask(question: &Question<'_>) -> Reply {
-    let reply = ask_until_interrupt(question, None);
+    let reply = ask_until_interrupt(question, None, None);
     reply.unwrap_or_else(|| death::end(format_args!("the sidecar cancelled a request by mistake")))
 }
 
@@ -41,7 +43,7 @@ pub(crate) fn ask(question: &Question<'_>) -> Reply {
 pub(crate) fn ask_or_raise(question: &Question<'_>, call: Call) -> Reply {
     loop {
         // The jump must not leave a section, as it would from a signal handler.
-        match ask_until_interrupt(question, caller::may_wait().is_ok().then_some(call)) {
+        match ask_until_interrupt(question, None, caller::may_wait().is_ok().then_some(call)) {
             Some(reply) => return reply,
             None => interrupt::raise(),
         }
@@ -49,11 +51,17 @@ pub(crate) fn ask_or_raise(question: &Question<'_>, call: Call) -> Reply {
 }
 
 /// As [`ask`]; `None` if the question was cancelled because `call` can be abandoned.
-pub(crate) fn ask_until_interrupt(question: &Question<'_>, call: Option<Call>) -> Option<Reply> {
+/// With a `page`, a `Fill` reads into that and not into the file.
+pub(crate) fn ask_until_interrupt(
+    question: &Question<'_>,
+    mut page: Option<&mut [u8; PAGE_SIZE]>,
+    call: Option<Call>,
+) -> Option<Reply> {
     debug_assert!(call.is_none() || question.is_cancellable());
     let _kept = errno::Kept::now();
     loop {
-        match connection::with(|fd| ask_once(fd, question, call)).unwrap_or(Ok(Some(Reply::Refused))) {
+        let ask = |fd| ask_once(fd, question, page.as_deref_mut(), call);
+        match connection::with(ask).unwrap_or(Ok(Some(Reply::Refused))) {
             Ok(reply) => return reply,
             Err(after_ms) => {
                 death::check();
@@ -87,19 +95,34 @@ pub(crate) fn is_closed() -> bool {
     connection::with(|fd| unsafe { libc::recv(fd, (&raw mut byte).cast(), 1, flags) }) == Some(0)
 }
 
-fn ask_once(fd: c_int, question: &Question<'_>, call: Option<Call>) -> Result<Option<Reply>, u32> {
+fn ask_once(
+    fd: c_int,
+    question: &Question<'_>,
+    page: Option<&mut [u8; PAGE_SIZE]>,
+    call: Option<Call>,
+) -> Result<Option<Reply>, u32> {
+    const _: () = assert!(MAX_BODY_BYTES <= PAGE_SIZE);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed) + 1;
-    send_all(fd, question.encode(number).bytes());
+    let (frame, body, page_bytes): (_, &mut [u8], _) = match (question, page) {
+        (Question::Fill(blocks), Some(page)) => (blocks.encode_read(number), page, PAGE_SIZE),
+        _ => (question.encode(number), &mut [0; MAX_BODY_BYTES], 0),
+    };
+    send_all(fd, frame.bytes());
     let mut header = [0; HEADER_BYTES];
-    receive(fd, &mut header, call);
+    let early = receive(fd, &mut header, body, call);
     let header = match Header::decode(&header) {
         Ok(header) if header.number == number => header,
         _ => death::end(format_args!("the sidecar sent a frame that is not a response")),
     };
-    let mut body = [0; MAX_BODY_BYTES];
-    let body = &mut body[..header.body_bytes];
-    receive(fd, body, None);
-    match Answer::decode(header.kind, body) {
+    let length = match Answer::decode(header.kind, &[]) {
+        Ok(Answer::Done) => page_bytes,
+        _ => header.body_bytes,
+    };
+    match body.get_mut(early..length) {
+        Some(rest) => receive(fd, rest, &mut [], None),
+        None => death::end(format_args!("the sidecar sent more than a response")),
+    };
+    match Answer::decode(header.kind, &body[..header.body_bytes]) {
         Ok(Answer::Done) => Ok(Some(Reply::Done)),
         Ok(Answer::Opened { outcome, of }) => Ok(Some(Reply::Opened(outcome, of))),
         Ok(Answer::NotInTier { first, last }) => {
@@ -133,16 +156,17 @@ pub(crate) fn send_all(fd: c_int, mut bytes: &[u8]) {
     }
 }
 
+/// Fills `room`, and returns how many further bytes have arrived in `more`.
+///
 /// Sends `Cancel` once if `call` can be abandoned, and still waits for the response: until then the sidecar may write
 /// the blocks that this process holds.
-fn receive(fd: c_int, mut room: &mut [u8], mut call: Option<Call>) {
+fn receive(fd: c_int, mut room: &mut [u8], more: &mut [u8], mut call: Option<Call>) -> usize {
     let begin = now_us();
     let mut complained_ms = 0;
     while !room.is_empty() {
-        // SAFETY: the slice.
-        let got = unsafe { libc::recv(fd, room.as_mut_ptr().cast::<c_void>(), room.len(), 0) };
-        match got {
-            1.. => room = &mut room[got as usize..],
+        match receive_some(fd, [room, more]) {
+            got if got > room.len() as isize => return got as usize - room.len(),
+            got @ 1.. => room = &mut room[got as usize..],
             0 => death::end(format_args!("the sidecar is gone")),
             _ => {
                 interrupted_or_end();
@@ -156,6 +180,24 @@ fn receive(fd: c_int, mut room: &mut [u8], mut call: Option<Call>) {
                 }
             }
         }
+    }
+    0
+}
+
+/// As `recvmsg` with a timeout. A process that slept in that call would also be woken when the sidecar reads its request.
+fn receive_some(fd: c_int, buffers: [&mut [u8]; 2]) -> isize {
+    let mut readable = libc::pollfd {
+        fd,
+        events: libc::POLLIN,
+        revents: 0,
+    };
+    let mut buffers = buffers.map(IoSliceMut::new);
+    // SAFETY: structures on the stack. All zeros is a valid message, and `IoSliceMut` has the layout of `iovec`.
+    unsafe {
+        libc::poll(&raw mut readable, 1, connection::CHECK_MS as c_int);
+        let mut message: libc::msghdr = core::mem::zeroed();
+        (message.msg_iov, message.msg_iovlen) = (buffers.as_mut_ptr().cast(), 2);
+        libc::recvmsg(fd, &raw mut message, libc::MSG_DONTWAIT)
     }
 }
 

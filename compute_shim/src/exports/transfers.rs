@@ -1,5 +1,6 @@
 //! Calls on a descriptor that the shim performs itself.
 
+use lakebed_shim_abi::PAGE_SIZE;
 use libc::{c_int, c_uint, c_void, iovec, off_t, size_t, ssize_t};
 
 use crate::descriptor::{Access, Meaning, expose, meaning};
@@ -94,6 +95,11 @@ exports! {
         if advice == libc::POSIX_FADV_WILLNEED && offset >= 0 && len > 0 && let Ok(Meaning::Tracked(file)) = meaning(fd) {
             let (first, end) = iov::blocks(offset as u64, len as usize);
             blocks::ask_ahead(file, first, end - first);
+            // Local blocks may be on the disk. For holes, the kernel would cache zeros.
+            let bytes = |blocks: u32| off_t::from(blocks) * PAGE_SIZE as off_t;
+            for run in blocks::local_runs(file, first..end) {
+                real::posix_fadvise()(fd, bytes(run.start), bytes(run.end - run.start), advice);
+            }
             return Ok(0);
         }
         // Other advice is about the kernel's cache of the local file, and as good here as anywhere.

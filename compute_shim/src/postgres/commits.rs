@@ -39,7 +39,7 @@ pub(crate) fn is_flushing_wal() -> bool {
 }
 
 /// Whether the main thread reports this I/O wait event. By name, because minor releases add events.
-pub(super) fn is_in_io(name: &[u8]) -> bool {
+pub(crate) fn is_in_io(name: &[u8]) -> bool {
     // SAFETY: the variable always points to this process's wait event. The names of I/O events are static C strings.
     is_server()
         && unsafe {

@@ -67,4 +67,12 @@ fn scans_rarely_miss_and_random_reads_beyond_the_cache_fetch_little_else() {
     let (sum, misses, pages) = cost(&small, indexed, &points, "Index Scan");
     assert_eq!(sum, "400");
     assert!(pages <= 2 * misses, "{pages} pages for {misses} misses");
+
+    small.sql(&["update c set n = 2", "vacuum c"]);
+    small.stop();
+    let fresh = tier.compute_with("main", "vacuumed", &QUIET);
+    let plan = fresh.sql(&["explain (analyze, buffers) select sum(n) from c"]);
+    let execution = plan.split("Planning").next().unwrap();
+    let scan = execution.split_once("Seq Scan").unwrap().1;
+    assert!(scan.contains("read=") && !scan.contains("dirtied="), "{plan}");
 }

@@ -22,23 +22,23 @@ const SCHEMA: &str = "
     create unlogged table ballast with (fillfactor = 10) as select ''::char(900) from generate_series(1, 1000);
     create function gate(k int) returns int immutable language plpgsql as
         'begin if k = 1500 then perform pg_advisory_lock_shared(1), pg_advisory_unlock_shared(1); end if; return k; end'";
-const ROWS: &str = "select count(*), sum(hashtext(t::text)) from t";
+pub const ROWS: &str = "select count(*), sum(hashtext(t::text)) from t";
 const DISK_BYTES: u64 = 96 << 20;
 
 /// Fields are dropped in order.
-struct Pair {
+pub struct Pair {
     stock: Cluster,
-    compute: Compute,
+    pub compute: Compute,
     _disk: SmallDisk,
-    tier: Tier,
+    pub tier: Tier,
 }
 
 /// The same session on the compute and on stock Postgres.
-struct Sessions([Client; 2]);
+pub struct Sessions([Client; 2]);
 
 impl Sessions {
     #[track_caller]
-    fn same(&mut self, sql: &str) -> Vec<String> {
+    pub fn same(&mut self, sql: &str) -> Vec<String> {
         let [tier, stock] = self.0.each_mut().map(|session| execute(session, sql));
         assert_eq!(tier, stock, "{sql}: the tier (left) differs from stock Postgres");
         stock
@@ -46,7 +46,7 @@ impl Sessions {
 }
 
 impl Pair {
-    fn start(postgres: Installation, data_checksums: bool, disk_bytes: u64, options: &[&str]) -> Pair {
+    pub fn start(postgres: Installation, data_checksums: bool, disk_bytes: u64, options: &[&str]) -> Pair {
         // Segments are scaled down with the disk.
         let arguments = vec!["--wal-segsize=1".to_owned()];
         let mut stock = Cluster::init_with(
@@ -74,7 +74,7 @@ impl Pair {
         }
     }
 
-    fn sessions(&self) -> Sessions {
+    pub fn sessions(&self) -> Sessions {
         Sessions([self.compute.connection(), connect(&self.stock)])
     }
 
@@ -120,7 +120,7 @@ impl Pair {
     }
 }
 
-fn insert(first: u32, last: u32) -> String {
+pub fn insert(first: u32, last: u32) -> String {
     format!("insert into t select k, 0 from generate_series({first}, {last}) k")
 }
 
@@ -246,7 +246,7 @@ fn command_ids_survive_eviction_on_18_with_checksums() {
 }
 
 /// One row in each page, so that the table is large and cheap.
-const WIDE: &str =
+pub const WIDE: &str =
     "create table t (k int primary key, v int, filler char(850) default '') with (fillfactor = 10)";
 const DISK_PAGES: u32 = (DISK_BYTES / PAGE_SIZE as u64) as u32;
 

@@ -40,6 +40,7 @@ mod follow_physical;
 mod follow_regions;
 mod followers;
 mod frequent_starts;
+mod full_cache;
 mod full_page_writes;
 mod gateway;
 mod gateway_tier;

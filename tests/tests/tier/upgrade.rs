@@ -50,7 +50,8 @@ fn computes_and_safekeepers_of_the_fourth_release_work_with_current_ones() {
             .iter()
             .for_each(|name| replace(&mut cluster, name, safekeepers));
         cluster.settings.released = computes;
-        let primary = cluster.compute("acme/main");
+        // Small caches, so that pages come from the release's pageservers in every way.
+        let primary = cluster.compute_with("acme/main", &["--local-cache=4MiB", "--set=shared_buffers=1MB"]);
         primary.run("pgbench", &["-i"]);
         let replica = cluster.compute_with("acme/main", &["--replica"]);
         primary.run("pgbench", &["-n", "-c", "4", "-t", "250"]);

@@ -21,8 +21,8 @@ const FEWEST_USED: u32 = 4;
 /// A hit applies the rule only at multiples of this block number, which saves most of the counting.
 const HIT_INTERVAL: u32 = 16;
 /// Estimates of what a miss and a page of a batch cost beyond the pageserver's best response time. On one host, the totals
-/// are about 200 and 25 microseconds.
-const LOCAL_REQUEST: Duration = Duration::from_micros(160);
+/// are about 400 and 25 microseconds.
+const LOCAL_REQUEST: Duration = Duration::from_micros(360);
 const LOCAL_PAGE: Duration = Duration::from_micros(10);
 
 /// The cost of a miss, in pages of a batch.
@@ -34,7 +34,7 @@ impl MissCost {
     /// would displace a needed one.
     pub const LOWEST: MissCost = MissCost(2);
     /// With pageservers on the same host.
-    pub const NEARBY: MissCost = MissCost(8);
+    pub const NEARBY: MissCost = MissCost(16);
     const HIGHEST: MissCost = MissCost(64);
 
     /// The nearest valid cost.
@@ -84,6 +84,7 @@ pub fn around(
 }
 
 /// A word of zero may lie beyond the end of the file.
+#[inline]
 fn is_used(word: Word) -> bool {
     word.state() == State::Present && !word.is_unread() && word.bits() != 0
 }
@@ -111,4 +112,4 @@ fn paid_blocks(mut used: impl Iterator<Item = bool>, cost: MissCost, is_miss: bo
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -8,7 +8,7 @@ use crate::PAGE_SIZE;
 /// The start of `PageHeaderData` (`storage/bufpage.h`), up to and including `pd_special`.
 pub type Header = [u8; 18];
 
-const PD_ALL_VISIBLE: u16 = 0x0004;
+pub(crate) const PD_ALL_VISIBLE: u16 = 0x0004;
 
 /// Whether losing the write of `new` over `old` loses only hints.
 ///

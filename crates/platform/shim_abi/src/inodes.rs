@@ -5,7 +5,7 @@
 //! pass to another file earlier. Entries are never unlinked: when an inode is reused, its entry points to the new slot.
 
 use core::sync::atomic::Ordering::SeqCst;
-use core::sync::atomic::{AtomicU32, AtomicU64};
+use core::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use crate::region::{Region, SlotRef};
 
@@ -54,6 +54,8 @@ pub(crate) struct InodeEntry {
     slot: AtomicU32,
     /// The [`Pin`] of the slot that has this entry's index.
     pin: AtomicU32,
+    /// Of the same slot.
+    is_evictable: AtomicBool,
 }
 
 /// The table of a region.
@@ -109,6 +111,18 @@ impl Inodes<'_> {
             2 => Pin::Complete,
             _ => Pin::Requested,
         }
+    }
+
+    /// Whether the sidecar has found that pages of a registered slot may be evicted.
+    pub fn is_evictable(&self, of: SlotRef) -> bool {
+        self.entries[of.slot as usize].is_evictable.load(SeqCst)
+    }
+
+    /// See [`Inodes::is_evictable`].
+    pub fn set_evictable(&self, of: SlotRef, is_evictable: bool) {
+        self.entries[of.slot as usize]
+            .is_evictable
+            .store(is_evictable, SeqCst);
     }
 
     /// Advances the pin of a registered slot.

@@ -18,6 +18,7 @@
 //! paths); the shim copies them and removes them before Postgres or a child can see them.
 //! Without [`ENV_SHM`] the shim does not use the tier.
 
+pub mod admission;
 pub mod backpressure;
 pub mod demand;
 pub mod file_table;
@@ -37,7 +38,7 @@ pub mod word;
 /// First eight bytes of the shared region and of each connection.
 pub const MAGIC: u64 = u64::from_le_bytes(*b"lakebed\x01");
 /// Raised with every change of layout or message.
-pub const VERSION: u32 = 9;
+pub const VERSION: u32 = 10;
 
 /// Path of the shared region's file.
 pub const ENV_SHM: &str = "LAKEBED_SHM";

@@ -22,6 +22,7 @@
 //! | 7 | `Renamed` path, path | `Done` |
 //! | 8 | `Library` preloaded u8, path | `Done` |
 //! | 9 | `Cancel`, while another question is under way | none |
+//! | 10 | [`READ`]: a `Fill` of one block that leaves the file alone | `Done`, and then the page |
 //!
 //! | kind | answer |
 //! |---|---|
@@ -38,6 +39,9 @@
 use crate::frame::{DecodeError, Fields, Frame};
 use crate::region::SlotRef;
 
+/// The kind of a [`Question::Fill`] whose page follows the response, and is not written to the file.
+pub const READ: u16 = 10;
+
 /// A run of blocks of one file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Blocks {
@@ -47,6 +51,15 @@ pub struct Blocks {
     pub first: u32,
     /// How many.
     pub count: u32,
+}
+
+impl Blocks {
+    /// Encodes a [`READ`].
+    pub fn encode_read(self, number: u64) -> Frame {
+        let mut frame = Frame::new(READ, number);
+        frame.put_blocks(self);
+        frame
+    }
 }
 
 /// What the shim asks.
@@ -232,6 +245,10 @@ impl<'a> Question<'a> {
                 path: fields.text()?,
             },
             9 => Question::Cancel,
+            READ => match fields.blocks()? {
+                blocks @ Blocks { count: 1, .. } => Question::Fill(blocks),
+                _ => return Err(DecodeError::Body),
+            },
             _ => return Err(DecodeError::Kind),
         };
         fields.end(question)

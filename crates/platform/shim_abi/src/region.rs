@@ -22,6 +22,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
+use crate::admission::Admission;
 use crate::backpressure::Backpressure;
 use crate::file_table::FileTable;
 use crate::holes::Holes;
@@ -83,6 +84,8 @@ pub struct Control {
     pub holes: Holes,
     /// The limits on database size and local disk.
     pub quotas: Quotas,
+    /// Which pages enter the local files.
+    pub admission: Admission,
 }
 
 /// Positions of the WAL ring; see [`crate::ring`].
@@ -363,9 +366,7 @@ impl Region {
         let Some(header) = self.slot(slot) else { return 0 };
         let mut blocks = header.blocks.load(Ordering::Acquire);
         while blocks < end.min(SEGMENT_BLOCKS) {
-            // SAFETY: half of a word, which is as well aligned, and accessed through atomics alone.
-            let first = unsafe { &*core::ptr::from_ref(self.word(slot, blocks)).cast::<AtomicU32>() };
-            if !get(first) {
+            if !get(crate::word::futex(self.word(slot, blocks))) {
                 break;
             }
             blocks += (PAGE / size_of::<AtomicU64>()) as u32;
@@ -385,6 +386,15 @@ impl Region {
         let offset = self.layout.arena() + slot as usize * SLOT_BYTES + block as usize * 8;
         // SAFETY: within `total_bytes` by the assertion, aligned to 8, an atomic.
         unsafe { &*self.base.add(offset).cast::<AtomicU64>() }
+    }
+
+    /// The words of all blocks that have one.
+    pub fn words(&self, slot: u32) -> &[AtomicU64] {
+        let count = self.blocks(slot).min(SEGMENT_BLOCKS) as usize;
+        // SAFETY: within the slot, aligned, atomics alone.
+        self.words_of(slot).map_or(&[], |(first, _)| unsafe {
+            core::slice::from_raw_parts(first.cast(), count)
+        })
     }
 
     /// Where the words of a slot are, and how many bytes they take; none beyond the last slot.

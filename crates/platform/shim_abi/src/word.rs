@@ -4,20 +4,22 @@
 //! |---|---|
 //! | 0–1 | [`State`] |
 //! | 2–30 | version, raised with every change of state |
-//! | 31 | UNREAD: the block was fetched ahead, and Postgres has not used it |
-//! | 32–63 | the epoch of the last local write; while BUSY or EVICTING the pid of the owner |
+//! | 31 | UNREAD: the block was fetched ahead, and Postgres has not used it; while the sidecar fills it, a process sleeps on the word |
+//! | 32–63 | the epoch of the last local write; while BUSY or EVICTING the pid of the owner; while ABSENT a [stamp](crate::admission) or 0 |
 //!
 //! PRESENT is 0 on purpose: the arena is a sparse file, so a block that nobody has told anything about, such as one
 //! that Postgres has just extended a relation by, is local and valid.
 //!
 //! * **Reader**: load each word. PRESENT: clear UNREAD and remember it. ABSENT: exchange for BUSY, have the sidecar fill it, store
-//!   PRESENT with the *old epoch* (a fill is no write). BUSY, EVICTING: wait. Read the file. Then, after a full
+//!   PRESENT with epoch 0 (a fill is no write). BUSY, EVICTING: wait. Read the file. Then, after a full
 //!   fence, load every word again; if one changed, the file may have had a hole meanwhile: do it all again.
 //! * **Writer**: ascending, exchange PRESENT or ABSENT for BUSY (a partial write of an ABSENT block fills first),
 //!   write, store PRESENT with the epoch read *after* the write.
 //! * **Evictor** (sidecar): from PRESENT with an epoch that is safe, exchange *exactly that word* for EVICTING, which
 //!   proves that nothing was written since it looked; punch the hole; store ABSENT.
-//! * **Prefetcher** (sidecar): as a reader, with its own pid, and it sets UNREAD.
+//! * **Prefetcher** (sidecar): as a reader, with its own pid, and it sets UNREAD. It wakes those who sleep on the [`futex`].
+
+use core::sync::atomic::{AtomicU32, AtomicU64};
 
 /// Whether a block's bytes are in the local file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +44,13 @@ pub const PINNED: u32 = u32::MAX;
 
 const VERSION_MASK: u64 = (1 << 29) - 1;
 const UNREAD: u64 = 1 << 31;
+
+/// The half of a word that has its state and version. Only the kernel may access it.
+pub fn futex(word: &AtomicU64) -> &AtomicU32 {
+    const _: () = assert!(cfg!(target_endian = "little"));
+    // SAFETY: half of a word, which is as well aligned.
+    unsafe { &*core::ptr::from_ref(word).cast() }
+}
 
 impl Word {
     /// From what was loaded.

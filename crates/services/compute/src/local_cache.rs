@@ -27,7 +27,7 @@ use lakebed_control_client::ticks::next_tick;
 use lakebed_page_client::history_lease::HistoryLease;
 use lakebed_shim_abi::backpressure::Reserve;
 use lakebed_shim_abi::region::Region;
-use lakebed_types::Lsn;
+use lakebed_types::{Lsn, PAGE_SIZE};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -260,8 +260,10 @@ impl Evictor {
 
     /// As [`Evictor::run`], and eventually releases the lease of `start`.
     pub(crate) async fn run_from(self, start: Option<StartPoint>, stop: CancellationToken) {
+        let boot = self.files.pages().read_lsn();
+        self.region.control().admission.start_at(boot.0);
         let (advance, horizon) = watch::channel(Horizon {
-            boot: self.files.pages().read_lsn(),
+            boot,
             ..Horizon::default()
         });
         let (report, passes) = watch::channel(Pass::default());
@@ -360,6 +362,8 @@ impl Evictor {
         let (space, pass, moved) = work.await?.context("evicting pages from the local cache")?;
         *hand = moved;
         self.set_backpressure(&space, &pass);
+        let admission = &self.region.control().admission;
+        admission.set_window(space.full_bytes(admission.is_full()) / PAGE_SIZE as u64);
         Ok(pass)
     }
 

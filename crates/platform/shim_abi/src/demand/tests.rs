@@ -48,7 +48,7 @@ fn run(starts: &[u32], length: u32, cache: u32, cost: Option<MissCost>) -> Count
     counts
 }
 
-fn random(mut seed: u64) -> impl FnMut(u32) -> u32 {
+pub(crate) fn random(mut seed: u64) -> impl FnMut(u32) -> u32 {
     move |below| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (((seed >> 32) * u64::from(below)) >> 32) as u32
@@ -155,7 +155,7 @@ fn distance_raises_the_cost_of_a_miss_and_a_slow_link_lowers_it() {
     let cost =
         |request, page| MissCost::measured(Duration::from_micros(request), Duration::from_micros(page));
     assert_eq!(cost(45, 15), MissCost::NEARBY);
-    assert_eq!(cost(1040, 27), DISTANT);
+    assert_eq!(cost(1040, 33), DISTANT);
     assert_eq!(cost(750, 650), MissCost::LOWEST);
     assert_eq!(cost(u64::MAX, 0), MissCost::HIGHEST);
 }

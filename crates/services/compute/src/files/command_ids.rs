@@ -51,13 +51,17 @@ impl CommandIds {
         self.store().expire(lsn);
     }
 
+    pub(crate) fn settled(&self) -> Lsn {
+        Lsn(self.settled.load(Ordering::SeqCst))
+    }
+
     /// The number of fetched pages whose command IDs had to be corrected.
     pub(crate) fn restored(&self) -> u64 {
         self.restored.load(Ordering::Relaxed)
     }
 
     fn unsettled<'a>(&self, page: &'a PageBytes) -> Option<HeapPage<'a>> {
-        let is_recent = page::lsn(page).0 > self.settled.load(Ordering::SeqCst);
+        let is_recent = page::lsn(page) > self.settled();
         is_recent.then(|| HeapPage::parse(page))?
     }
 

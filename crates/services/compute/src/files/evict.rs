@@ -35,7 +35,11 @@ const FEW_BLOCKS: u32 = 32;
 /// Greatest cycle id (`access/nbtree.h`).
 const MAX_BT_CYCLE_ID: u16 = 0xFF7F;
 /// Blocks that are held at a time, and freed in one call. Who wants one of them waits.
-const RUN: usize = 16;
+const RUN: u32 = 128;
+/// The most of them that are present. Each is read while the earlier ones are held.
+const RUN_PRESENT: u32 = 32;
+/// Fetched pages between two measurements of the free space.
+const STEP: u64 = 16;
 
 /// Where the next pages are taken: it goes round all files, so what came first goes first.
 #[derive(Clone, Copy, Debug, Default)]
@@ -106,13 +110,15 @@ impl Files {
             all: self.kept.bytes(),
             stay: 0,
         };
-        for (_, file) in self.slots.all() {
+        for (of, file) in self.slots.all() {
             // What cannot be looked at is being removed.
             let here = file.file.metadata().map_or(0, |status| status.blocks() * 512);
             bytes.all += here;
             // Small ones are many, and no sum that matters.
-            if here >= u64::from(FEW_BLOCKS) * PAGE_SIZE as u64 && !may_go(&file) {
-                bytes.stay += here;
+            if here >= u64::from(FEW_BLOCKS) * PAGE_SIZE as u64 {
+                let may_go = may_go(&file);
+                self.slots.region.inodes().set_evictable(of, may_go);
+                bytes.stay += if may_go { 0 } else { here };
             }
         }
         bytes
@@ -141,8 +147,12 @@ impl Files {
         let control = self.slots.region.control();
         let (backpressure, quota) = (&control.backpressure, &control.quotas.disk);
         quota.add((pages * PAGE_SIZE) as u64);
+        if self.unmeasured_pages.fetch_add(pages as u64, Ordering::Relaxed) + (pages as u64) < STEP {
+            return;
+        }
         for _ in 0..MAX_PAUSES {
             if !backpressure.must_pause(Consumer::Fetch, || free_bytes(&self.data).min(quota.free())) {
+                self.unmeasured_pages.store(0, Ordering::Relaxed);
                 return;
             }
             tokio::time::sleep(PAUSE).await;
@@ -211,11 +221,21 @@ impl<'a> Sweep<'a> {
         }
         self.is_other_method = false;
         let end = blocks.end.min(length).min(self.slots.blocks(of));
-        let mut held = Vec::with_capacity(RUN);
+        let (mut held, mut present) = (Vec::with_capacity(RUN as usize), 0);
         for block in blocks.start..end {
-            let taken = self.take(of, file, block);
+            let taken = self.take(of, file, block, !held.is_empty());
             held.extend(taken);
-            if !held.is_empty() && (taken.is_none() || held.len() == RUN) {
+            if taken.is_some_and(|word| word.state() == State::Present) {
+                present += 1;
+                self.pass.freed += PAGE_SIZE as u64;
+            }
+            // Aligned, so that the kernel need not split the large pages of its cache.
+            if taken.is_none()
+                || (block + 1).is_multiple_of(RUN)
+                || present == RUN_PRESENT
+                || !self.pass.is_short()
+            {
+                present = 0;
                 let after = block + u32::from(taken.is_some());
                 self.slots
                     .free(of, file, after, &mut held, &mut self.pass.freed)?;
@@ -228,8 +248,8 @@ impl<'a> Sweep<'a> {
         Ok(None)
     }
 
-    /// Takes hold of a block that may go; what its state was.
-    fn take(&mut self, of: SlotRef, file: &SlotFile, block: u32) -> Option<Word> {
+    /// Takes hold of a block that may go; what its state was. A run includes absent blocks, so that one call frees scattered pages.
+    fn take(&mut self, of: SlotRef, file: &SlotFile, block: u32, is_in_run: bool) -> Option<Word> {
         // A file that was dropped meanwhile has given its words back: to look at one would take memory for it again.
         if !self.slots.is_current(of) {
             return None;
@@ -237,6 +257,15 @@ impl<'a> Sweep<'a> {
         let place = self.slots.word(of, block);
         let bits = place.load(Ordering::Acquire);
         let word = Word::from_bits(bits);
+        let evicting = word.next(State::Evicting, self.slots.pid);
+        let hold = || {
+            place
+                .compare_exchange(bits, evicting.bits(), Ordering::AcqRel, Ordering::Relaxed)
+                .ok()
+        };
+        if is_in_run && word.state() == State::Absent {
+            return hold().map(Word::from_bits);
+        }
         // Nobody has written a block whose word is 0, so it has no bytes; or it had no word then, and stays.
         if bits == 0 || word.state() != State::Present || word.epoch() == PINNED {
             return None;
@@ -248,10 +277,7 @@ impl<'a> Sweep<'a> {
         }
         let page = self.read_if_evictable(file, block, word.epoch())?;
         // Exactly this word: nothing was written since the page was looked at.
-        let evicting = word.next(State::Evicting, self.slots.pid);
-        place
-            .compare_exchange(bits, evicting.bits(), Ordering::AcqRel, Ordering::Relaxed)
-            .ok()?;
+        hold()?;
         if !self.command_ids.save(file.pages.key(block), &page) {
             let kept = evicting
                 .next(State::Present, word.epoch())
@@ -290,7 +316,7 @@ impl<'a> Sweep<'a> {
 }
 
 impl Slots {
-    /// Makes a hole of the blocks that are held, the last of which is the one before `end`.
+    /// Makes a hole of the blocks that are held, the last of which is the one before `end`. A failure takes them off `freed`.
     fn free(
         &self,
         of: SlotRef,
@@ -307,18 +333,23 @@ impl Slots {
         let holes = &self.region.control().holes;
         let punched = holes.change(|| fallocate(&file.file, hole, offset(first), bytes));
         for (block, word) in (first..).zip(held.drain(..)).take_while(|_| self.is_current(of)) {
-            let (state, epoch) = match punched {
-                Ok(()) => (State::Absent, 0),
-                // It is as it was.
-                Err(_) => (State::Present, word.epoch()),
+            let after = |state, epoch| {
+                word.next(State::Evicting, 0)
+                    .next(state, epoch)
+                    .with_unread(word.is_unread())
             };
-            let next = word.next(State::Evicting, 0).next(state, epoch);
-            let next = next.with_unread(word.is_unread());
+            let next = match punched {
+                // The same word, which also tells whether the block was ever used.
+                _ if word.state() == State::Absent => word,
+                Ok(()) => after(State::Absent, 0),
+                Err(_) => {
+                    *freed -= PAGE_SIZE as u64;
+                    after(State::Present, word.epoch())
+                }
+            };
             self.word(of, block).store(next.bits(), Ordering::Release);
         }
-        punched?;
-        *freed += bytes;
-        Ok(())
+        Ok(punched?)
     }
 }
 
@@ -329,7 +360,7 @@ fn offset(block: u32) -> u64 {
 /// Whether pages of this file may go at all.
 fn may_go(file: &SlotFile) -> bool {
     matches!(file.pages, Pages::Relation { rel, .. } if rel.fork == ForkNumber::Main)
-        && !init_fork(&file.path).exists()
+        && matches!(init_fork(&file.path).try_exists(), Ok(false))
 }
 
 /// Where an unlogged relation has its `init` fork, from the path of a segment.
@@ -429,7 +460,9 @@ mod tests {
         }
         let mut hand = Hand::default();
         let freed = sweep(&slots, Horizon::settled_at(1), offset(3), &mut hand).freed;
-        assert_eq!((freed, hand.block), (offset(3), 6));
+        assert_eq!((freed, hand.block), (offset(3), 5));
+        assert_eq!(memory.region().control().holes.changes(), 1);
+        assert_eq!(slots.word(of, 1).load(Ordering::Acquire), Word::ABSENT.bits());
     }
 
     #[test]

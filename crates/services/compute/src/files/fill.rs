@@ -18,7 +18,8 @@ use super::{FileError, Files};
 /// Pages that may be on their way ahead of demand: 32 MiB.
 pub(super) const PREFETCH_PAGES: usize = 4096;
 /// Prefetched blocks are requested and released in aligned pieces of this many, so a reader waits for one piece only.
-const PIECE_BLOCKS: u32 = 64;
+/// A larger piece and its copies would not fit the processor's cache.
+const PIECE_BLOCKS: u32 = 32;
 
 /// Blocks of one file that the sidecar holds for filling, in ascending order.
 pub(super) struct Claim {
@@ -41,6 +42,13 @@ impl Files {
         self.write_run(&file, blocks.first, &self.read(&keys).await?)
     }
 
+    /// The page of a [`READ`](lakebed_shim_abi::message::READ); the asker holds its word.
+    pub(super) async fn page(&self, Blocks { of, first, .. }: Blocks) -> Result<Bytes, FileError> {
+        let removed = || FileError::Protocol("the file was removed during the read".to_owned());
+        let key = self.slots.get(of).ok_or_else(removed)?.pages.key(first);
+        Ok(self.fetch(&[key]).await?.swap_remove(0))
+    }
+
     /// Fetches claimed blocks as one batch, and releases them whether or not that succeeds. Returns how many there were.
     pub(super) async fn fill_claimed(&self, claims: &[Claim]) -> Result<usize, FileError> {
         let mut keys = Vec::new();
@@ -58,7 +66,8 @@ impl Files {
             Ok(written)
         });
         for claim in claims {
-            for block in &claim.blocks {
+            // Last first, so that a scan that is woken finds the following blocks present.
+            for block in claim.blocks.iter().rev() {
                 self.slots.release(claim.of, *block, filled.is_ok());
             }
         }

@@ -14,11 +14,13 @@
 
 mod carried;
 mod command_ids;
+mod connection;
 pub mod evict;
 mod fill;
 mod free_space;
 pub(crate) mod keep;
 pub(crate) mod names;
+mod prune_hint;
 mod save;
 pub mod server;
 mod slots;
@@ -136,6 +138,8 @@ pub struct Files {
     paths: Mutex<HashMap<String, Arc<AsyncMutex<PathState>>>>,
     listed: AsyncMutex<HashSet<String>>,
     prefetches: Arc<Semaphore>,
+    /// Pages fetched since the disk was last seen to have room.
+    unmeasured_pages: AtomicU64,
     counters: FileCounters,
 }
 
@@ -172,6 +176,7 @@ impl Files {
             paths: Mutex::default(),
             listed: AsyncMutex::default(),
             prefetches: Arc::new(Semaphore::new(fill::PREFETCH_PAGES)),
+            unmeasured_pages: AtomicU64::new(0),
             counters: FileCounters::default(),
         }
     }
@@ -458,18 +463,27 @@ impl Files {
         })
     }
 
-    /// Pages as Postgres gets them. Every page of a local file must come from here, after its block was claimed.
-    async fn read(&self, keys: &[PageKey]) -> Result<Vec<Bytes>, FileError> {
+    /// Pages as Postgres gets them. Every page must come from here, after its block was claimed.
+    async fn fetch(&self, keys: &[PageKey]) -> Result<Vec<Bytes>, FileError> {
         let mut pages = self.pages.get(keys).await?;
         for (key, page) in keys.iter().zip(&mut pages) {
             let restored = self.command_ids.restore(*key, page);
             restored.map_err(|error| self.io(&key.to_string())(error))?;
-            if let PageKey::Rel { rel, block } = *key
-                && rel.fork == ForkNumber::Fsm
-            {
-                *page = self.corrected(rel, block, std::mem::take(page)).await?;
+            match *key {
+                PageKey::Rel { rel, block } if rel.fork == ForkNumber::Main => prune_hint::clear(block, page),
+                PageKey::Rel { rel, block } if rel.fork == ForkNumber::Fsm => {
+                    // Boxed, because this future is large and most reads do not need it.
+                    *page = Box::pin(self.corrected(rel, block, std::mem::take(page))).await?;
+                }
+                _ => {}
             }
         }
+        Ok(pages)
+    }
+
+    /// The same for pages that are about to be written to a file.
+    async fn read(&self, keys: &[PageKey]) -> Result<Vec<Bytes>, FileError> {
+        let pages = self.fetch(keys).await?;
         self.wait_for_room(pages.len()).await;
         Ok(pages)
     }

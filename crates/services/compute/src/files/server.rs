@@ -8,18 +8,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use lakebed_control_client::ticks::next_tick;
 use lakebed_page_client::pages::PageError;
 use lakebed_shim_abi::frame::{HEADER_BYTES, Header};
-use lakebed_shim_abi::message::{Answer, Outcome, Question};
+use lakebed_shim_abi::message::{Answer, Outcome, Question, READ};
 use lakebed_shim_abi::{MAGIC, VERSION};
 use lakebed_types::data_directory::is_inside;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::connection::Connection;
 use super::{FileError, Files};
 use crate::lifecycle::data_dir::{Owner, give};
 
@@ -111,7 +113,7 @@ async fn reconcile(files: Arc<Files>) {
 }
 
 /// Reads one frame; none at the end of the connection.
-async fn receive(stream: &mut BufReader<UnixStream>, body: &mut Vec<u8>) -> io::Result<Option<Header>> {
+async fn receive(stream: &mut BufReader<Connection>, body: &mut Vec<u8>) -> io::Result<Option<Header>> {
     let mut header = [0; HEADER_BYTES];
     match stream.read_exact(&mut header).await {
         Ok(_) => {}
@@ -128,7 +130,7 @@ async fn receive(stream: &mut BufReader<UnixStream>, body: &mut Vec<u8>) -> io::
 
 /// Waits for `Cancel` or the end of the connection. Nothing is lost when this is dropped, because `Cancel` is a bare
 /// header, which arrives whole.
-async fn cancellation(stream: &mut BufReader<UnixStream>) -> io::Result<()> {
+async fn cancellation(stream: &mut BufReader<Connection>) -> io::Result<()> {
     let mut body = Vec::new();
     match receive(stream, &mut body).await? {
         Some(header) if Question::decode(header.kind, &body) != Ok(Question::Cancel) => Err(
@@ -140,7 +142,10 @@ async fn cancellation(stream: &mut BufReader<UnixStream>) -> io::Result<()> {
 
 async fn converse(stream: UnixStream, files: &Arc<Files>, connected: &Notify) -> io::Result<()> {
     let bad = |what: &str| io::Error::other(what.to_owned());
-    let (mut stream, mut body) = (BufReader::with_capacity(READ_BYTES, stream), Vec::new());
+    let (mut stream, mut body) = (
+        BufReader::with_capacity(READ_BYTES, Connection::new(stream)?),
+        Vec::new(),
+    );
     let hello = tokio::time::timeout(HELLO, receive(&mut stream, &mut body)).await;
     let hello = hello.map_err(|_| bad("the handshake timed out"))??;
     let Some(hello) = hello else { return Ok(()) };
@@ -157,10 +162,20 @@ async fn converse(stream: UnixStream, files: &Arc<Files>, connected: &Notify) ->
         let question = Question::decode(header.kind, &body);
         let question = question.map_err(|error| io::Error::other(format!("malformed request: {error:?}")))?;
         let refused;
+        let mut page = Bytes::new();
+        let work = async {
+            match question {
+                Question::Fill(blocks) if header.kind == READ => {
+                    page = files.page(blocks).await?;
+                    Ok(Some(Answer::Done))
+                }
+                _ => answer(files, question).await,
+            }
+        };
         files.requests.begun.fetch_add(1, Ordering::Relaxed);
         let answered = tokio::select! {
             biased;
-            answered = answer(files, question) => Ok(answered),
+            answered = work => Ok(answered),
             // Drops the work on the question before the process learns that it is cancelled.
             cancelled = cancellation(&mut stream), if question.is_cancellable() => {
                 cancelled.map(|()| Ok(Some(Answer::Cancelled)))
@@ -180,7 +195,11 @@ async fn converse(stream: UnixStream, files: &Arc<Files>, connected: &Notify) ->
                 }
             }
         };
-        match stream.write_all(answer.encode(header.number).bytes()).await {
+        match stream
+            .get_ref()
+            .send(answer.encode(header.number).bytes(), &page)
+            .await
+        {
             Ok(()) => {}
             Err(_) => return Ok(()), // The process died.
         }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use lakebed_shim_abi::file_table::{Failure, SharedFile};
 use lakebed_shim_abi::inodes::Inode;
 use lakebed_shim_abi::region::{Region, SlotRef};
-use lakebed_shim_abi::word::{State, Word};
+use lakebed_shim_abi::word::{State, Word, futex};
 use lakebed_types::{PageKey, RelTag, SlruKind};
 use rustix::process::{Resource, getrlimit};
 
@@ -264,7 +264,8 @@ impl Slots {
         let place = self.region.word(of.slot, block);
         let word = Word::from_bits(place.load(Ordering::Acquire));
         let state = if filled { State::Present } else { State::Absent };
-        place.store(word.next(state, 0).with_unread(true).bits(), Ordering::Release);
+        let held = place.swap(word.next(state, 0).with_unread(true).bits(), Ordering::Release);
+        shared_memory::wake(Word::from_bits(held).is_unread().then(|| futex(place)));
     }
 }
 

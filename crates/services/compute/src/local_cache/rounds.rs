@@ -14,7 +14,8 @@
 //! On a replica only replay changes pages, so steps 2 to 4 are: take the end of the WAL that was sent to Postgres, and wait
 //! until it is replayed. Reading at an LSN ahead of replay would make redo skip records.
 //!
-//! A round also runs every few hours, so that a compute whose cache never fills retains no old history.
+//! A round also runs every few hours, so that a compute whose cache never fills retains no old history. And it runs while
+//! writes can be [skipped](lakebed_shim_abi::admission), so that pages are settled by the time that they leave shared buffers.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -38,6 +39,10 @@ const POLL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_mi
 const LONG: Duration = Duration::from_secs(60);
 /// The time between periodic rounds, in durations of a lease: six hours by default.
 const PERIOD_LEASES: u32 = 24;
+/// Writes that could be skipped between two rounds. Storing them would cost several times as much as a round.
+const CANDIDATES: u64 = 2048;
+/// With less WAL than this since the last round, most of those writes only set hints.
+const CANDIDATES_WAL_BYTES: u64 = 32 * CANDIDATES;
 
 /// Transactions that wrote in `epoch` or up to `lsn` have IDs below `xid`.
 #[derive(Clone, Copy)]
@@ -55,6 +60,8 @@ pub(super) struct Rounds<'a> {
     passes: watch::Receiver<Pass>,
     /// The oldest mark that is not settled.
     open: Option<Mark>,
+    /// The count of writes that could be skipped, at the last round.
+    candidates: u64,
     /// Of the LSN at which pages are read.
     lease: Option<(HistoryLease, DropGuard)>,
     /// `None` once its lease is released.
@@ -73,6 +80,7 @@ impl<'a> Rounds<'a> {
             horizon,
             passes,
             open: None,
+            candidates: 0,
             lease: None,
             start,
         }
@@ -107,7 +115,11 @@ impl<'a> Rounds<'a> {
                 .as_ref()
                 .is_err_and(|error| error.is::<tokio_postgres::Error>());
             cache.is_blocked.store(is_refused, Ordering::Relaxed);
-            let problem = done.err().map(|error| format!("{error:#}"));
+            // Within the limit, a failed round only makes the cache store more pages.
+            let problem = done
+                .err()
+                .filter(|_| self.passes.borrow().wanted > 0)
+                .map(|error| format!("{error:#}"));
             cache.wait_for(problem.clone());
             if let Some(error) = &problem {
                 if !complained {
@@ -160,7 +172,11 @@ impl<'a> Rounds<'a> {
                 .taken_in()
                 .0
                 .saturating_sub(self.evictor.files.pages().read_lsn().0);
-            return Ok(pass.is_short() || (pass.wanted > 0 && written > self.evictor.cache.limit() / 4));
+            let candidates = self.evictor.region.control().admission.candidates();
+            return Ok(pass.is_short()
+                || (candidates.wrapping_sub(self.candidates) >= CANDIDATES
+                    && written >= CANDIDATES_WAL_BYTES)
+                || (pass.wanted > 0 && written > self.evictor.cache.limit() / 4));
         }
         let xid = self.open.context(PINNED)?.xid;
         let mut postgres = Session::open(postgres).await?;
@@ -183,6 +199,8 @@ impl<'a> Rounds<'a> {
             ..
         } = self.evictor;
         let epoch = region.control().epoch.fetch_add(1, Ordering::SeqCst);
+        let admission = &region.control().admission;
+        self.candidates = admission.candidates();
         let (end, settled, open) = match writer {
             PageWriter::Sessions(postgres, pace) => {
                 let (mark, oldest, end) = self.end_of_wal(epoch, postgres, pace).await?;
@@ -204,6 +222,7 @@ impl<'a> Rounds<'a> {
             files.pages().read_at(end);
             previous = self.lease.replace((lease, renewals));
         }
+        admission.settle(files.command_ids.settled().min(files.pages().read_lsn()).0);
         self.open = open;
         self.horizon.send_modify(|horizon| {
             horizon.ingested = epoch;

@@ -67,6 +67,13 @@ impl Space {
         }
     }
 
+    /// The room for evictable pages while it is full, and otherwise 0. What a pass frees does not end that.
+    pub(super) fn full_bytes(&self, was_full: bool) -> u64 {
+        let (others, room) = (self.files.all.saturating_sub(self.files.stay), self.room());
+        let slack = if was_full { 2 * (room / FREED) } else { 0 };
+        if others > room - slack { room } else { 0 }
+    }
+
     /// The space to keep free: a third of what is free or will be. Waiting does not free `pinned` bytes, so they may fill the disk.
     pub(super) fn reserve(&self, pinned: u64, removable_wal: u64) -> Reserve {
         let kept = pinned.max(self.files.stay + SMALLEST_BOUND.max(self.bound() / FREED));
@@ -106,6 +113,15 @@ mod tests {
         assert!(!has_moved(free, free - 8192, limit));
         assert!(has_moved(free, free - limit / 8, limit));
         assert!(has_moved(u64::MAX, u64::MAX, limit));
+    }
+
+    #[test]
+    fn a_cache_stays_full_after_a_pass_but_not_after_a_large_drop() {
+        let full = |used, was_full| space(used * MIB, 0, u64::MAX, 80 * MIB).full_bytes(was_full) / MIB;
+        assert_eq!(
+            [full(80, false), full(81, false), full(70, true), full(50, true)],
+            [0, 80, 80, 0]
+        );
     }
 
     #[test]

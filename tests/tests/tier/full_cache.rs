@@ -1,0 +1,108 @@
+//! Scattered reads and writes stay out of a full cache, and results equal those of stock Postgres.
+
+use lakebed_pgtest::{Installation, wait_until};
+use postgres::error::SqlState;
+
+use crate::differential::observe::execute;
+use crate::large_transactions::{Pair, ROWS, WIDE, insert};
+use crate::prewarm::metric;
+
+/// Of `t`, with one row on each.
+const PAGES: u32 = 4000;
+const OPTIONS: &[&str] = &[
+    "--local-cache=4MiB",
+    "--set=shared_buffers=4MB",
+    "--set=autovacuum=off",
+];
+const BY_INDEX: &str = "set enable_seqscan = off; set enable_bitmapscan = off";
+
+/// A condition for 20 scattered rows, which differ from those of the 199 previous steps.
+fn scattered(step: u32) -> String {
+    format!("k = any (array(select 1 + ({step} * 20 + n) * 1237 % {PAGES} from generate_series(0, 19) n))")
+}
+
+fn scattered_pages_stay_out(postgres: Installation, data_checksums: bool) {
+    let pair = Pair::start(postgres, data_checksums, 512 << 20, OPTIONS);
+    let count = |name: &str| metric(&pair.compute, &format!("{name}_total"));
+    let (mut both, mut steps) = (pair.sessions(), (0..).map(scattered));
+    let mut rows = || steps.next().unwrap();
+    both.same(&format!("{WIDE}; {}; {BY_INDEX}", insert(1, PAGES)));
+    wait_until("writes to be skipped", || {
+        both.same(&format!("update t set v = v + k where {}", rows()));
+        count("page_writes_skipped") > 200
+    });
+    both.same("vacuum t");
+
+    // An open transaction needs the command IDs of its pages, which leave shared buffers meanwhile.
+    let own = rows();
+    let (update, sum) = (
+        format!("update t set v = v + 1 where {own}"),
+        "select sum(v) from t where",
+    );
+    both.same(&format!(
+        "begin; {update}; declare between_updates cursor for {sum} {own}; {update}"
+    ));
+    let before = count("pages_bypassed");
+    wait_until("reads to bypass the files", || {
+        both.same(&format!("delete from t where {} and v % 10 = 3", rows()));
+        count("pages_bypassed") > before + 2500
+    });
+    both.same(&format!(
+        "fetch between_updates; commit; {ROWS}; select count(k) from t where k > 0"
+    ));
+
+    // Unlike a sequential scan, this reads one page at a time on every version.
+    let before = count("blocks_waited_for");
+    both.same(&format!("{sum} k > 0"));
+    let misses = count("blocks_waited_for") - before;
+    assert!(misses < u64::from(PAGES) / 4, "{misses} misses in a scan");
+
+    // The response to a cancelled read must not be taken for a later one.
+    let mut session = pair.compute.connection();
+    session
+        .batch_execute(&format!("{BY_INDEX}; {sum} {}", rows()))
+        .unwrap();
+    pair.tier.pause_role("pageserver-1");
+    wait_until("a read to time out", || {
+        let read = session.batch_execute(&format!("set local statement_timeout = 500; {sum} {}", rows()));
+        read.inspect_err(|error| assert_eq!(error.code(), Some(&SqlState::QUERY_CANCELED)))
+            .is_err()
+    });
+    pair.tier.resume_role("pageserver-1");
+    assert_eq!(execute(&mut session, ROWS), both.same(ROWS));
+
+    // A replica that stored its hints could not evict them while replay waits.
+    let replica = pair
+        .tier
+        .compute_with("main", "replica", &[OPTIONS, &["--replica"]].concat());
+    let mut session = replica.connection();
+    // With checksums, a standby writes no hints.
+    let counter = if data_checksums {
+        "pages_bypassed_total"
+    } else {
+        "page_writes_skipped_total"
+    };
+    wait_until("pages to stay out of the replica's cache", || {
+        let query = format!("{BY_INDEX}; {sum} {}", rows());
+        assert_eq!(execute(&mut session, &query), both.same(&query));
+        metric(&replica, counter) > 200
+    });
+    for _ in 0..50 {
+        both.same(&format!("update t set v = v - 1 where {}", rows()));
+    }
+    let expected = both.same(ROWS);
+    wait_until("the replica to have every row", || {
+        execute(&mut session, ROWS) == expected
+    });
+}
+
+#[test]
+fn scattered_pages_stay_out_on_15() {
+    scattered_pages_stay_out(Installation::default_15(), false);
+}
+
+/// With checksums, hints are logged and Postgres writes a copy of each buffer.
+#[test]
+fn scattered_pages_stay_out_on_18_with_checksums() {
+    scattered_pages_stay_out(Installation::newest(), true);
+}
