@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -72,6 +72,8 @@ class System:
     roots: dict[int, str] = field(default_factory=dict)
     # The ports at which other hosts receive the primary's WAL and requests.
     remote_ports: list[int] = field(default_factory=list)
+    # Restarts a single server, with its files out of the kernel's cache.
+    restart: Callable[[], None] | None = None
 
     def processes(self) -> list[Process]:
         return [process for pid, role in self.roots.items() for process in family(pid, role, str(pid))]
@@ -135,6 +137,13 @@ class Servers:
             system.roots[self.postgres(copy, "started streaming", free_port(), [])] = "standbys"
         ports = run(self.pg_bin / "psql", "-XAt", "-p", system.port, text="select client_port from pg_stat_replication")
         system.remote_ports = list(map(int, ports.split()))
+
+        def restart() -> None:
+            run(*self.as_postgres("pg_ctl", name), "stop")
+            evict(self.home / name)
+            system.roots = {self.postgres(name, "ready to accept", system.port, settings): "Postgres"}
+
+        system.restart = restart if name == "limit" else None
         return system
 
     def postgres(self, name: str, ready: str, port: int, settings: list[str]) -> int:
@@ -150,6 +159,16 @@ class Servers:
             os.chown(data, owner.pw_uid, owner.pw_gid)
             user = ["setpriv", f"--reuid={owner.pw_uid}", f"--regid={owner.pw_gid}", "--init-groups"]
         return [*user, self.pg_bin / command, "-D", data]
+
+
+def evict(directory: Path) -> None:
+    """Removes the files of a stopped server from the kernel's cache."""
+    if not directory.is_dir():
+        sys.exit(f"error: there are no files to read from the disk in {directory}")
+    os.sync()
+    for path in filter(Path.is_file, directory.rglob("*")):
+        with suppress(FileNotFoundError), path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def free_port() -> int:

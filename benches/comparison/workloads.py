@@ -8,14 +8,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from .commands import REPOSITORY, run
-from .systems import Tier
+from .costs import Costs, accounted, settle
+from .systems import System, evict
 
-# What each row counts.
+# What each row counts. The speed of a scan is in rows.
 ROWS = {
     "tpcb-16": "transaction", "sysbench-write": "transaction", "tpcb-1": "transaction", "tpcb-64": "transaction", "tpcb-256": "transaction",
     "order-entry": "transaction", "load": "MB", "sysbench-load": "row", "ddl": "table", "create-database": "database",
-    "branch-scan": "row", "wake-scan": "row", "idle": "second",
+    "select-16": "select", "branch-scan": "page", "wake-scan": "page", "branch-points": "select", "idle": "second",
 }
+# They measure the first queries of a compute of their own.
+COLD_ROWS = {"branch-scan", "wake-scan", "branch-points"}
 ORDER_ENTRY = {"new_order": 45, "payment": 43, "order_status": 4, "delivery": 4, "stock_level": 4}
 
 
@@ -23,6 +26,8 @@ ORDER_ENTRY = {"new_order": 45, "payment": 43, "order_status": 4, "delivery": 4,
 class Work:
     units: float
     per_second: float
+    # In place of those of the whole round.
+    costs: Costs | None = None
 
 
 def timed(units: float, work: Callable[[], object]) -> Work:
@@ -43,9 +48,11 @@ class Workloads:
 
     pg_bin: Path
     port: int
-    tier: Tier | None
+    system: System
     scale: int
     seconds: int
+    from_disk: bool
+    used: bool
 
     def sql(self, script: str) -> str:
         return run(self.pg_bin / "psql", "-XqAt", "-v", "ON_ERROR_STOP=1", "-p", self.port, text=script)
@@ -60,8 +67,10 @@ class Workloads:
     def prepare(self, row: str) -> None:
         # Autovacuum would otherwise work on the previous row's tables.
         self.sql("drop schema public cascade; create schema public;")
-        if row.startswith("tpcb-") or row.endswith("-scan"):
+        if row.startswith(("tpcb-", "select-")) or row in COLD_ROWS:
             self.pgbench("-iq", "-s", self.scale)
+            if self.used:
+                self.sql("update pgbench_accounts set abalance = 1 where aid % 10 = 0; vacuum analyze;")
         elif row == "sysbench-write":
             self.sysbench("--threads=4", "prepare")
             self.sql("vacuum analyze;")
@@ -79,25 +88,44 @@ class Workloads:
         output = self.pgbench("-n", "-Mprepared", "-c", clients, "-j", min(clients, 2), "-T", self.seconds, *options)
         return Work(number("actually processed:", output), number("tps =", output))
 
-    def scan(self) -> float:
-        output = self.sql("set jit = off;\n\\timing on\nselect sum(abalance) from pgbench_accounts;")
-        return self.scale * 100_000 / number("Time:", output) * 1000
+    def scan(self) -> Work:
+        size = "select 'Pages:', pg_relation_size('pgbench_accounts') / 8192;"
+        output = self.sql(f"set jit = off;\n\\timing on\nselect sum(abalance) from pgbench_accounts; {size}")
+        return Work(number(r"Pages:\|", output), self.scale * 100_000 / number("Time:", output) * 1000)
 
-    def first_scan(self, starts: int) -> float:
-        """The scan of the last of several computes on a new branch. Stock just reads from the kernel's cache."""
-        if not self.tier:
-            return self.scan()
-        branch, speeds = f"scan{time.monotonic_ns()}", []
-        self.tier.command("branch", "create", branch)
-        for _ in range(starts):
-            with self.tier.compute(branch) as port:
-                speeds.append(replace(self, port=port).scan())
-        self.tier.command("branch", "delete", branch)
-        return speeds[-1]
+    def points(self) -> Work:
+        count = self.scale * 400
+        return Work(count, number("tps =", self.pgbench("-nS", "-Mprepared", "-t", count)))
+
+    def first_queries(self, row: str) -> Work:
+        with accounted(self.system) as costs:
+            work = self.points() if row == "branch-points" else self.scan()
+        return replace(work, costs=costs)
+
+    def cold(self, row: str) -> Work:
+        """On a new branch, or after its restart. Stock restarts only if it is to read from the disk."""
+        if not (tier := self.system.tier):
+            if self.from_disk and self.system.restart:
+                self.system.restart()
+            return self.first_queries(row)
+        branch = f"scan{time.monotonic_ns()}"
+        tier.command("branch", "create", branch)
+        if row == "wake-scan":
+            with tier.compute(branch) as port:
+                replace(self, port=port).scan()
+            if self.from_disk:
+                evict(tier.directory / "computes/+kept+files")
+                settle(20)
+        with tier.compute(branch) as port:
+            work = replace(self, port=port).first_queries(row)
+        tier.command("branch", "delete", branch)
+        return work
 
     def work(self, row: str) -> Work:
-        if row.endswith("-scan"):
-            return Work(self.scale * 100_000, self.first_scan(2 if row == "wake-scan" else 1))
+        if row in COLD_ROWS:
+            return self.cold(row)
+        if row == "select-16":
+            return self.transactions(16, "-S")
         if row.startswith("tpcb-"):
             return self.transactions(int(row.removeprefix("tpcb-")))
         if row == "order-entry":

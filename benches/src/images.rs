@@ -7,6 +7,10 @@
 //!
 //! *Hot*: one small table is updated very often, once with images as they are configured by default and once without any. Its
 //! pages are read, and those of a table that nobody changes.
+//!
+//! *Skewed*: see [`skewed`].
+
+mod skewed;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -44,7 +48,7 @@ const HOT_SCRIPT: &str = "\\set id random(1, 100)\nupdate hot set n = n + 1 wher
 /// Its options.
 #[derive(Debug, Args)]
 pub struct ImagesArgs {
-    /// Number of TPC-B transactions.
+    /// Number of TPC-B transactions, and of skewed updates.
     #[arg(long, default_value_t = 300_000)]
     pub transactions: u64,
     /// pgbench scale factor.
@@ -69,6 +73,10 @@ pub struct ImagesArgs {
 pub async fn run(args: &ImagesArgs, tier: &mut PrivateTier, report: &Report) -> anyhow::Result<()> {
     let directory = args.keep.clone().unwrap_or_else(|| tier.home().join("workload"));
     if !args.deltas.is_empty() {
+        eprintln!("skewed updates");
+        for deltas in std::iter::once(None).chain(args.deltas.iter().copied().map(Some)) {
+            skewed::run(args, tier, &directory, deltas, report).await?;
+        }
         let tpcb = directory.join("tpcb");
         let workload = block_in_place(|| Workload::tpcb(tier, tpcb, args.scale, args.transactions))?;
         for deltas in &args.deltas {
@@ -85,6 +93,7 @@ pub async fn run(args: &ImagesArgs, tier: &mut PrivateTier, report: &Report) -> 
             Workload::make(
                 tier,
                 directory.join("hot"),
+                &[],
                 |pgbench| {
                     let mut client = connect(pgbench)?;
                     client.batch_execute(HOT_TABLES)?;
@@ -136,6 +145,16 @@ async fn settle(replayed: &Replayed) -> anyhow::Result<()> {
     replayed.compacted().await
 }
 
+/// Settings under which only this number of deltas makes an image.
+fn thresholds(deltas: u32) -> [(&'static str, Value); 4] {
+    [
+        ("image_deltas", json!(deltas)),
+        ("image_bytes", json!(u64::MAX >> 1)),
+        ("image_replayed", json!(0)),
+        ("flush_bytes", json!(FLUSH_BYTES)),
+    ]
+}
+
 async fn sweep(
     args: &ImagesArgs,
     workload: &Workload,
@@ -143,13 +162,7 @@ async fn sweep(
     deltas: u32,
     report: &Report,
 ) -> anyhow::Result<()> {
-    let settings = [
-        ("image_deltas", json!(deltas)),
-        ("image_bytes", json!(u64::MAX >> 1)),
-        ("image_replayed", json!(0)),
-        ("flush_bytes", json!(FLUSH_BYTES)),
-    ];
-    let replayed = Replayed::prepare(workload, home, 1, &settings).await?;
+    let replayed = Replayed::prepare(workload, home, 1, &thresholds(deltas)).await?;
     let timeline = replayed.timelines.first().context("a timeline")?.clone();
     let objects = home.join("objects");
     let merged_before = replayed.node.metrics.compaction_written_bytes.get();
@@ -251,11 +264,22 @@ struct Read {
 }
 
 fn read(timeline: &Timeline, pages: &[PageKey], reads: usize) -> anyhow::Result<Read> {
+    read_with(timeline, pages, reads, 1, |_| Ok(()))
+}
+
+/// A page's position is a uniform number to the power of `skew`. `image_due` is not timed.
+fn read_with(
+    timeline: &Timeline,
+    pages: &[PageKey],
+    reads: usize,
+    skew: i32,
+    image_due: impl Fn(&PageKey) -> anyhow::Result<()>,
+) -> anyhow::Result<Read> {
     let head: Lsn = timeline.last_record();
     let mut random = rand::rngs::StdRng::seed_from_u64(1);
     let (mut read, began) = (Read::default(), Instant::now());
     for _ in 0..reads {
-        let place = random.random_range(0..pages.len().max(1));
+        let place = (random.random::<f64>().powi(skew) * pages.len() as f64) as usize;
         let key = pages.get(place).context("there are no pages")?;
         let begin = Instant::now();
         // A merge may take a layer away in the middle.
@@ -263,6 +287,9 @@ fn read(timeline: &Timeline, pages: &[PageKey], reads: usize) -> anyhow::Result<
         read.micros.push(begin.elapsed().as_secs_f64() * 1e6);
         read.values.push(cost.values as f64);
         read.sum += cost.values as f64;
+        if timeline.wants_image(&cost) {
+            image_due(key)?;
+        }
         if began.elapsed() >= READING {
             break;
         }

@@ -58,14 +58,15 @@ const SETTINGS: [&str; 10] = [
 pub struct Workload(PathBuf);
 
 impl Workload {
-    /// The one in this directory. If it is not there, `prepare` makes the base in a running Postgres and `work` the rest.
-    /// Blocks.
+    /// The one in this directory. If it is not there, `prepare` makes the base in a running Postgres and `work` the rest,
+    /// under further `settings`. Blocks.
     ///
     /// # Errors
     /// Postgres does not start, or what the two say.
     pub fn make(
         tier: &PrivateTier,
         directory: PathBuf,
+        settings: &[&str],
         prepare: impl FnOnce(&Pgbench) -> anyhow::Result<()>,
         work: impl FnOnce(&Pgbench) -> anyhow::Result<()>,
     ) -> anyhow::Result<Workload> {
@@ -85,7 +86,7 @@ impl Workload {
         let initial = stock.stop()?;
         copy(&initial.data(), &directory.join("base"))?;
         eprintln!("running the workload");
-        let stock = Stock::start_on(tier, initial, &SETTINGS)?;
+        let stock = Stock::start_on(tier, initial, &[&SETTINGS, settings].concat())?;
         work(&pgbench(&stock))?;
         let initial = stock.stop()?;
         copy(&initial.data(), &directory.join("after"))?;
@@ -106,6 +107,7 @@ impl Workload {
         Workload::make(
             tier,
             directory,
+            &[],
             |pgbench| pgbench.initialize(scale),
             |pgbench| pgbench.run_transactions(CLIENTS, transactions).map(drop),
         )
