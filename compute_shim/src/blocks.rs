@@ -18,7 +18,7 @@ use crate::caller::{self, Section};
 use crate::interrupt::{self, Call};
 use crate::iov::{MAX_BLOCKS, Transfer, blocks};
 use crate::patience::Patience;
-use crate::socket::{Reply, ask_until_interrupt, now_us, tell};
+use crate::socket::{Delivery, Reply, ask_until_interrupt, now_us, tell};
 use crate::status::Status;
 use crate::{bypass, death, errno, real};
 
@@ -46,6 +46,17 @@ pub(crate) fn read(file: File, into: &impl Transfer, offset: off_t) -> Result<ss
         Ok(true) => return Ok(PAGE_SIZE as ssize_t),
         Ok(false) => {}
         Err(error) => return failed_read(error),
+    }
+    if end - first == 1 && first < with_words(file) && file.region.control().admission.is_full() {
+        let mark = |bits| {
+            Some(Word::from_bits(bits))
+                .filter(|word| word.lacks_reuse())
+                .map(|word| word.with_reused(true).bits())
+        };
+        let _ =
+            file.region
+                .word(file.of.slot, first)
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, mark);
     }
     // Nearly every read is of one block: the small array costs nothing to clear.
     if end - first <= 4 {
@@ -154,7 +165,13 @@ fn write_sized<const N: usize>(file: File, from: &impl Transfer, offset: off_t) 
         let old = before[(block - first) as usize];
         let complete = (u64::from(block) + 1) * page <= written;
         if complete || old.state() == State::Present {
-            store(file, block, old.next(State::Busy, 0).next(State::Present, epoch));
+            store(
+                file,
+                block,
+                old.next(State::Busy, 0)
+                    .next(State::Present, epoch)
+                    .with_reused(old.is_reused()),
+            );
         } else {
             release(file, block, old);
         }
@@ -379,17 +396,17 @@ fn lock(section: &Section, file: File, block: u32, must_fill: bool) -> Result<Wo
     }
 }
 
-/// Has the sidecar put blocks that we hold into the file, or one into `page`.
+/// Has the sidecar put blocks that we hold into the file, or one into a mailbox.
 pub(crate) fn fetch(
     file: File,
     first: u32,
     count: u32,
-    page: Option<&mut [u8; PAGE_SIZE]>,
+    delivery: Delivery<'_>,
     call: Option<Call>,
 ) -> Result<(), c_int> {
     let begin = now_us();
     let of = file.of;
-    let reply = ask_until_interrupt(&Question::Fill(Blocks { of, first, count }), page, call);
+    let reply = ask_until_interrupt(&Question::Fill(Blocks { of, first, count }), delivery, call);
     let counters = &file.region.control().counters;
     counters
         .fill_wait_us

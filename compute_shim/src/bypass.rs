@@ -39,12 +39,20 @@ pub(crate) fn read(file: File, into: &impl Transfer, offset: off_t) -> Result<bo
         return Ok(false);
     }
     let section = Section::enter()?;
+    let Some((index, mailbox)) = (0..)
+        .zip(file.region.mailboxes())
+        .find(|(_, mailbox)| mailbox.claim())
+    else {
+        return Ok(false);
+    };
     if !blocks::claim(&section, file, block, word) {
+        mailbox.release(None);
         return Ok(false);
     }
     // SAFETY: Postgres's buffer, which nothing else uses during the read.
     let page = unsafe { &mut *page };
-    let fetched = blocks::fetch(file, block, 1, Some(page), Some(Call::Read));
+    let fetched = blocks::fetch(file, block, 1, Some((index, mailbox)), Some(Call::Read));
+    mailbox.release(fetched.is_ok().then_some(&mut *page));
     let stamp = fetched.map_or(0, |()| admission.stamp(page));
     blocks::store(file, block, word.next(State::Busy, 0).next(State::Absent, stamp));
     fetched.map(|()| true)

@@ -5,7 +5,7 @@ use core::sync::atomic::Ordering::Relaxed;
 use lakebed_shim_abi::word::{State, Word, futex};
 
 use crate::blocks::{File, load};
-use crate::socket::now_us;
+use crate::socket::{now_us, sleep_on};
 use crate::{death, errno};
 
 pub(crate) struct Patience {
@@ -15,8 +15,6 @@ pub(crate) struct Patience {
 
 impl Patience {
     const YIELDS: u32 = 4;
-    /// Longer than a tick, so that the kernel need not program a timer.
-    const FETCH_US: i64 = 20_000;
     /// After so long, the holder is probably waiting for an unavailable pageserver.
     const STALLED_US: i64 = 300_000;
 
@@ -75,20 +73,7 @@ impl Patience {
             .is_ok()
         {
             let began = now_us();
-            let timeout = libc::timespec {
-                tv_sec: 0,
-                tv_nsec: Patience::FETCH_US * 1000,
-            };
-            // SAFETY: a word in the shared mapping, and a structure on the stack.
-            unsafe {
-                libc::syscall(
-                    libc::SYS_futex,
-                    futex(place).as_ptr(),
-                    libc::FUTEX_WAIT,
-                    awaited as u32,
-                    &raw const timeout,
-                )
-            };
+            sleep_on(futex(place), awaited as u32);
             self.slept_us += (now_us() - began) as i64;
         }
     }

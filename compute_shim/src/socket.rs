@@ -5,14 +5,13 @@
 //! ten seconds, unless an [`interrupt`] allows the question to be cancelled. A connection that breaks means the sidecar is
 //! gone, hence the end of this process.
 
-use core::sync::atomic::{AtomicU64, Ordering};
-use std::io::IoSliceMut;
+use core::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use lakebed_shim_abi::PAGE_SIZE;
 use lakebed_shim_abi::frame::{HEADER_BYTES, Header, MAX_BODY_BYTES};
+use lakebed_shim_abi::mailbox::{AWAITED, Mailbox};
 use lakebed_shim_abi::message::{Answer, Outcome, Question};
 use lakebed_shim_abi::region::SlotRef;
-use libc::c_int;
+use libc::{c_int, c_void};
 
 use crate::interrupt::{self, Call};
 use crate::{caller, connection, death, errno, log, new_relations};
@@ -33,6 +32,9 @@ pub(crate) enum Reply {
     Refused,
 }
 
+/// A claimed mailbox and its index, for a `Fill` that bypasses the file.
+pub(crate) type Delivery<'a> = Option<(u8, &'a Mailbox)>;
+
 /// Asks and waits for the final answer.
 pub(crate) fn ask(question: &Question<'_>) -> Reply {
     let reply = ask_until_interrupt(question, None, None);
@@ -51,17 +53,17 @@ pub(crate) fn ask_or_raise(question: &Question<'_>, call: Call) -> Reply {
 }
 
 /// As [`ask`]; `None` if the question was cancelled because `call` can be abandoned.
-/// With a `page`, a `Fill` reads into that and not into the file.
 pub(crate) fn ask_until_interrupt(
     question: &Question<'_>,
-    mut page: Option<&mut [u8; PAGE_SIZE]>,
+    delivery: Delivery<'_>,
     call: Option<Call>,
 ) -> Option<Reply> {
     debug_assert!(call.is_none() || question.is_cancellable());
     let _kept = errno::Kept::now();
     loop {
-        let ask = |fd| ask_once(fd, question, page.as_deref_mut(), call);
-        match connection::with(ask).unwrap_or(Ok(Some(Reply::Refused))) {
+        match connection::with(|fd| ask_once(fd, question, delivery, call))
+            .unwrap_or(Ok(Some(Reply::Refused)))
+        {
             Ok(reply) => return reply,
             Err(after_ms) => {
                 death::check();
@@ -98,31 +100,29 @@ pub(crate) fn is_closed() -> bool {
 fn ask_once(
     fd: c_int,
     question: &Question<'_>,
-    page: Option<&mut [u8; PAGE_SIZE]>,
+    delivery: Delivery<'_>,
     call: Option<Call>,
 ) -> Result<Option<Reply>, u32> {
-    const _: () = assert!(MAX_BODY_BYTES <= PAGE_SIZE);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed) + 1;
-    let (frame, body, page_bytes): (_, &mut [u8], _) = match (question, page) {
-        (Question::Fill(blocks), Some(page)) => (blocks.encode_read(number), page, PAGE_SIZE),
-        _ => (question.encode(number), &mut [0; MAX_BODY_BYTES], 0),
-    };
-    send_all(fd, frame.bytes());
+    if let (Question::Fill(blocks), Some((index, mailbox))) = (question, delivery) {
+        send_all(fd, blocks.encode_read(index, number).bytes());
+        sleep_on(&mailbox.state, AWAITED);
+        if mailbox.stop_waiting() {
+            return Ok(Some(Reply::Done));
+        }
+    } else {
+        send_all(fd, question.encode(number).bytes());
+    }
     let mut header = [0; HEADER_BYTES];
-    let early = receive(fd, &mut header, body, call);
+    receive(fd, &mut header, call);
     let header = match Header::decode(&header) {
         Ok(header) if header.number == number => header,
         _ => death::end(format_args!("the sidecar sent a frame that is not a response")),
     };
-    let length = match Answer::decode(header.kind, &[]) {
-        Ok(Answer::Done) => page_bytes,
-        _ => header.body_bytes,
-    };
-    match body.get_mut(early..length) {
-        Some(rest) => receive(fd, rest, &mut [], None),
-        None => death::end(format_args!("the sidecar sent more than a response")),
-    };
-    match Answer::decode(header.kind, &body[..header.body_bytes]) {
+    let mut body = [0; MAX_BODY_BYTES];
+    let body = &mut body[..header.body_bytes];
+    receive(fd, body, None);
+    match Answer::decode(header.kind, body) {
         Ok(Answer::Done) => Ok(Some(Reply::Done)),
         Ok(Answer::Opened { outcome, of }) => Ok(Some(Reply::Opened(outcome, of))),
         Ok(Answer::NotInTier { first, last }) => {
@@ -156,17 +156,30 @@ pub(crate) fn send_all(fd: c_int, mut bytes: &[u8]) {
     }
 }
 
-/// Fills `room`, and returns how many further bytes have arrived in `more`.
-///
 /// Sends `Cancel` once if `call` can be abandoned, and still waits for the response: until then the sidecar may write
 /// the blocks that this process holds.
-fn receive(fd: c_int, mut room: &mut [u8], more: &mut [u8], mut call: Option<Call>) -> usize {
+fn receive(fd: c_int, mut room: &mut [u8], mut call: Option<Call>) {
     let begin = now_us();
     let mut complained_ms = 0;
     while !room.is_empty() {
-        match receive_some(fd, [room, more]) {
-            got if got > room.len() as isize => return got as usize - room.len(),
-            got @ 1.. => room = &mut room[got as usize..],
+        let mut readable = libc::pollfd {
+            fd,
+            events: libc::POLLIN,
+            revents: 0,
+        };
+        // SAFETY: that structure, and the slice.
+        let got = unsafe {
+            // A process that slept in `recv` would also be woken when the sidecar reads its request.
+            libc::poll(&raw mut readable, 1, connection::CHECK_MS as c_int);
+            libc::recv(
+                fd,
+                room.as_mut_ptr().cast::<c_void>(),
+                room.len(),
+                libc::MSG_DONTWAIT,
+            )
+        };
+        match got {
+            1.. => room = &mut room[got as usize..],
             0 => death::end(format_args!("the sidecar is gone")),
             _ => {
                 interrupted_or_end();
@@ -180,24 +193,6 @@ fn receive(fd: c_int, mut room: &mut [u8], more: &mut [u8], mut call: Option<Cal
                 }
             }
         }
-    }
-    0
-}
-
-/// As `recvmsg` with a timeout. A process that slept in that call would also be woken when the sidecar reads its request.
-fn receive_some(fd: c_int, buffers: [&mut [u8]; 2]) -> isize {
-    let mut readable = libc::pollfd {
-        fd,
-        events: libc::POLLIN,
-        revents: 0,
-    };
-    let mut buffers = buffers.map(IoSliceMut::new);
-    // SAFETY: structures on the stack. All zeros is a valid message, and `IoSliceMut` has the layout of `iovec`.
-    unsafe {
-        libc::poll(&raw mut readable, 1, connection::CHECK_MS as c_int);
-        let mut message: libc::msghdr = core::mem::zeroed();
-        (message.msg_iov, message.msg_iovlen) = (buffers.as_mut_ptr().cast(), 2);
-        libc::recvmsg(fd, &raw mut message, libc::MSG_DONTWAIT)
     }
 }
 
@@ -219,6 +214,24 @@ pub(crate) fn now_us() -> u64 {
     // SAFETY: a valid structure.
     unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut now) };
     now.tv_sec as u64 * 1_000_000 + now.tv_nsec as u64 / 1000
+}
+
+/// Sleeps while a shared futex has this value, for at most 20 ms. That is longer than a tick, so the kernel programs no timer.
+pub(crate) fn sleep_on(futex: &AtomicU32, value: u32) {
+    let timeout = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 20_000_000,
+    };
+    // SAFETY: that futex, and a structure on the stack.
+    unsafe {
+        libc::syscall(
+            libc::SYS_futex,
+            futex.as_ptr(),
+            libc::FUTEX_WAIT,
+            value,
+            &raw const timeout,
+        )
+    };
 }
 
 /// Sleeps, or less if a signal comes.

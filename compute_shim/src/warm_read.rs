@@ -44,12 +44,15 @@ pub(crate) fn attempt(fd: c_int, into: &impl Transfer, offset: off_t) -> Option<
     count.filter(|count| *count == bytes as ssize_t && !into.has_zero_page(bytes))
 }
 
-/// The first read of a block drives read-ahead.
+/// The first read of a block drives read-ahead, and the next one on its own protects it from eviction.
 fn seems_warm(region: Region, fd: c_int, (first, end): (u32, u32)) -> bool {
     let of = guess(fd).load(Relaxed).checked_sub(1).map(SlotRef::live);
+    let marks_reuse = end - first == 1 && region.control().admission.is_full();
     of.filter(|of| region.is_current(*of)).is_none_or(|of| {
         (first..end.min(region.blocks(of.slot)))
             .map(|block| Word::from_bits(region.word(of.slot, block).load(Relaxed)))
-            .all(|word| word.state() == State::Present && !word.is_unread())
+            .all(|word| {
+                word.state() == State::Present && !word.is_unread() && !(marks_reuse && word.lacks_reuse())
+            })
     })
 }

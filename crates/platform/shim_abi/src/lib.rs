@@ -26,6 +26,7 @@ pub mod frame;
 pub mod hints;
 pub mod holes;
 pub mod inodes;
+pub mod mailbox;
 pub mod message;
 pub mod path;
 pub mod quota;

@@ -22,7 +22,7 @@
 //! | 7 | `Renamed` path, path | `Done` |
 //! | 8 | `Library` preloaded u8, path | `Done` |
 //! | 9 | `Cancel`, while another question is under way | none |
-//! | 10 | [`READ`]: a `Fill` of one block that leaves the file alone | `Done`, and then the page |
+//! | 10 | [`READ`] mailbox u8, then as `Fill` | `Done`, or none |
 //!
 //! | kind | answer |
 //! |---|---|
@@ -39,7 +39,7 @@
 use crate::frame::{DecodeError, Fields, Frame};
 use crate::region::SlotRef;
 
-/// The kind of a [`Question::Fill`] whose page follows the response, and is not written to the file.
+/// The kind of a [`Question::Fill`] of one block into a [mailbox](crate::mailbox), and not into the file.
 pub const READ: u16 = 10;
 
 /// A run of blocks of one file.
@@ -55,9 +55,9 @@ pub struct Blocks {
 
 impl Blocks {
     /// Encodes a [`READ`].
-    pub fn encode_read(self, number: u64) -> Frame {
+    pub fn encode_read(self, mailbox: u8, number: u64) -> Frame {
         let mut frame = Frame::new(READ, number);
-        frame.put_blocks(self);
+        frame.put(&[mailbox]).put_blocks(self);
         frame
     }
 }
@@ -245,7 +245,7 @@ impl<'a> Question<'a> {
                 path: fields.text()?,
             },
             9 => Question::Cancel,
-            READ => match fields.blocks()? {
+            READ => match fields.bytes(1).and_then(|_mailbox| fields.blocks())? {
                 blocks @ Blocks { count: 1, .. } => Question::Fill(blocks),
                 _ => return Err(DecodeError::Body),
             },

@@ -6,6 +6,7 @@
 //! | 4096 | the ring of WAL writes ([`crate::ring`]) |
 //! | then, page-aligned | one [`SlotHeader`] for each slot |
 //! | then, page-aligned | the [`FileTable`] |
+//! | then, page-aligned | the [mailboxes](crate::mailbox) |
 //! | then, page-aligned | the buckets of the [`Inodes`], and one entry for each slot |
 //! | then, 1 MiB-aligned | the arena: slot *n* has [`SEGMENT_BLOCKS`] state words at 1 MiB × *n* |
 //!
@@ -27,6 +28,7 @@ use crate::backpressure::Backpressure;
 use crate::file_table::FileTable;
 use crate::holes::Holes;
 use crate::inodes::{BUCKETS, InodeEntry, Inodes};
+use crate::mailbox::{MAILBOXES, Mailbox};
 use crate::quota::Quotas;
 use crate::ring::WalEntry;
 use crate::stop_reason::StopReason;
@@ -208,9 +210,13 @@ impl Layout {
         (self.slot_table() + self.slots as usize * size_of::<SlotHeader>()).next_multiple_of(PAGE)
     }
 
+    fn mailboxes(&self) -> usize {
+        (self.file_table() + size_of::<FileTable>()).next_multiple_of(PAGE)
+    }
+
     /// Where the buckets of the [`Inodes`] are. Everything up to their end is used by every compute.
     pub fn inode_buckets(&self) -> core::ops::Range<usize> {
-        let start = (self.file_table() + size_of::<FileTable>()).next_multiple_of(PAGE);
+        let start = (self.mailboxes() + size_of::<[Mailbox; MAILBOXES]>()).next_multiple_of(PAGE);
         start..start + size_of::<[AtomicU32; BUCKETS]>()
     }
 
@@ -233,7 +239,7 @@ pub struct Region {
     layout: Layout,
 }
 
-// SAFETY: everything behind `base` is accessed through atomics, and the mapping outlives the region by the contract
+// SAFETY: everything behind `base` is accessed through atomics or guarded by one, and the mapping outlives the region by the contract
 // of `Region::attach`.
 unsafe impl Send for Region {}
 // SAFETY: as above.
@@ -315,6 +321,12 @@ impl Region {
     pub fn files(&self) -> &FileTable {
         // SAFETY: before the arena, page-aligned, atomics alone.
         unsafe { &*self.base.add(self.layout.file_table()).cast::<FileTable>() }
+    }
+
+    /// For pages that bypass the files.
+    pub fn mailboxes(&self) -> &[Mailbox] {
+        // SAFETY: before the arena, page-aligned, and any bits are valid.
+        unsafe { core::slice::from_raw_parts(self.base.add(self.layout.mailboxes()).cast(), MAILBOXES) }
     }
 
     /// The slots by inode.

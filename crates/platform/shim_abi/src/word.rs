@@ -3,7 +3,8 @@
 //! | bits | holds |
 //! |---|---|
 //! | 0–1 | [`State`] |
-//! | 2–30 | version, raised with every change of state |
+//! | 2–29 | version, raised with every change of state |
+//! | 30 | REUSED: Postgres has read the block again in a full cache, so the evictor spares it once |
 //! | 31 | UNREAD: the block was fetched ahead, and Postgres has not used it; while the sidecar fills it, a process sleeps on the word |
 //! | 32–63 | the epoch of the last local write; while BUSY or EVICTING the pid of the owner; while ABSENT a [stamp](crate::admission) or 0 |
 //!
@@ -42,7 +43,8 @@ pub struct Word(u64);
 /// The epoch of a block that is never evicted.
 pub const PINNED: u32 = u32::MAX;
 
-const VERSION_MASK: u64 = (1 << 29) - 1;
+const VERSION_MASK: u64 = (1 << 28) - 1;
+const REUSED: u64 = 1 << 30;
 const UNREAD: u64 = 1 << 31;
 
 /// The half of a word that has its state and version. Only the kernel may access it.
@@ -80,7 +82,7 @@ impl Word {
         }
     }
 
-    /// The version, modulo 2^29.
+    /// The version, modulo 2^28.
     pub const fn version(self) -> u64 {
         self.0 >> 2 & VERSION_MASK
     }
@@ -108,7 +110,22 @@ impl Word {
         Word(if unread { self.0 | UNREAD } else { self.0 & !UNREAD })
     }
 
-    /// The next word, in this state, with this epoch or owner. It is not marked unread.
+    /// Whether Postgres has read the block again since it was stored or last spared.
+    pub const fn is_reused(self) -> bool {
+        self.0 & REUSED != 0
+    }
+
+    /// The same word with that mark set or cleared.
+    pub const fn with_reused(self, reused: bool) -> Word {
+        Word(if reused { self.0 | REUSED } else { self.0 & !REUSED })
+    }
+
+    /// Whether a read would be a reuse that is not marked yet. A word of 0 stays 0, because its block is never evicted.
+    pub const fn lacks_reuse(self) -> bool {
+        self.0 != 0 && self.0 & (3 | UNREAD | REUSED) == 0
+    }
+
+    /// The next word, in this state, with this epoch or owner. It has no mark.
     pub const fn next(self, state: State, epoch_or_owner: u32) -> Word {
         Word::new(state, self.version() + 1, epoch_or_owner)
     }

@@ -3,17 +3,13 @@
 //! A Unix socket reports that it is writable each time that its peer reads. Tokio's own stream would be woken by that after
 //! every response, so this one is registered for reading only.
 
-use std::io::{self, ErrorKind, IoSlice, Read, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, Interest, ReadBuf};
-
-/// A socket holds one response at a time, so it is full only if the host's `wmem_default` is tiny.
-const FULL_PAUSE: Duration = Duration::from_millis(1);
 
 pub(super) struct Connection(AsyncFd<UnixStream>);
 
@@ -26,16 +22,9 @@ impl Connection {
         }?))
     }
 
-    pub(super) async fn send(&self, frame: &[u8], page: &[u8]) -> io::Result<()> {
-        let mut rest = &mut [IoSlice::new(frame), IoSlice::new(page)][..];
-        while !rest.is_empty() {
-            match self.0.get_ref().write_vectored(rest) {
-                Ok(written) => IoSlice::advance_slices(&mut rest, written),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => tokio::time::sleep(FULL_PAUSE).await,
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
+    /// The socket holds one response at a time, for which even the smallest buffer has room.
+    pub(super) fn send(&self, frame: &[u8]) -> io::Result<()> {
+        self.0.get_ref().write_all(frame)
     }
 }
 

@@ -41,7 +41,7 @@ const RUN_PRESENT: u32 = 32;
 /// Fetched pages between two measurements of the free space.
 const STEP: u64 = 16;
 
-/// Where the next pages are taken: it goes round all files, so what came first goes first.
+/// Where the next pages are taken: it goes round all files, and spares once those that were read again.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Hand {
     slot: u32,
@@ -169,6 +169,8 @@ struct Sweep<'a> {
     is_other_method: bool,
     /// Bytes that were fetched ahead of use, and left in place.
     spared: u64,
+    /// Reused pages that got a second chance; `None` once they get none.
+    reused: Option<u64>,
 }
 
 impl<'a> Sweep<'a> {
@@ -183,10 +185,21 @@ impl<'a> Sweep<'a> {
             },
             is_other_method: false,
             spared: 0,
+            reused: Some(0),
         }
     }
 
     fn run(&mut self, hand: &mut Hand) -> io::Result<()> {
+        self.lap(hand)?;
+        // What a short pass leaves counts as pinned, so it must spare nothing.
+        if self.pass.is_short() && self.reused.take() > Some(0) {
+            (self.pass.recent, self.pass.unwritten, self.spared) = (0, 0, 0);
+            self.lap(hand)?;
+        }
+        Ok(())
+    }
+
+    fn lap(&mut self, hand: &mut Hand) -> io::Result<()> {
         let files = self.slots.all();
         let begin = files.partition_point(|(of, _)| of.slot < hand.slot);
         let (before, after) = files.split_at(begin);
@@ -268,6 +281,16 @@ impl<'a> Sweep<'a> {
         }
         // Nobody has written a block whose word is 0, so it has no bytes; or it had no word then, and stays.
         if bits == 0 || word.state() != State::Present || word.epoch() == PINNED {
+            return None;
+        }
+        if let Some(reused) = self.reused.as_mut().filter(|_| word.is_reused()) {
+            *reused += 1;
+            let _ = place.compare_exchange(
+                bits,
+                word.with_reused(false).bits(),
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+            );
             return None;
         }
         // While written pages wait for a round, the writer's own read-ahead would be the first to go.
@@ -516,6 +539,23 @@ mod tests {
         }
         let freed = |epoch| sweep(&slots, Horizon::settled_at(epoch), u64::MAX, &mut Hand::default()).freed;
         assert_eq!([0, 1].map(freed), [14, 50].map(offset));
+    }
+
+    #[test]
+    fn pages_that_were_read_again_go_last() {
+        let memory =
+            SharedMemory::create(&format!("lakebed-reused-{}", std::process::id()), None).expect("memory");
+        let (slots, file) = (Slots::new(memory.region()), tempfile::tempfile().expect("a file"));
+        let of = slots.give(relation(&file, PathBuf::new()), 64).expect("a slot");
+        for block in 0..64 {
+            file.write_all_at(&page(0x5000, 8192, 0), offset(block))
+                .expect("a page");
+            let word = Word::ABSENT.next(State::Present, 0).with_reused(block < 40);
+            slots.word(of, block).store(word.bits(), Ordering::Release);
+        }
+        sweep(&slots, Horizon::default(), offset(30), &mut Hand::default());
+        let state = |block| Word::from_bits(slots.word(of, block).load(Ordering::Acquire)).state();
+        assert!((0..64).filter(|block| state(*block) == State::Present).eq(6..40));
     }
 
     #[test]

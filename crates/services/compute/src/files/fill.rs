@@ -12,8 +12,10 @@ use lakebed_shim_abi::region::SlotRef;
 use lakebed_types::{PAGE_SIZE, PageKey};
 use rustix::io::{Errno, pwritev};
 
+use super::free_space::whole;
 use super::slots::SlotFile;
 use super::{FileError, Files};
+use crate::shared_memory;
 
 /// Pages that may be on their way ahead of demand: 32 MiB.
 pub(super) const PREFETCH_PAGES: usize = 4096;
@@ -42,11 +44,23 @@ impl Files {
         self.write_run(&file, blocks.first, &self.read(&keys).await?)
     }
 
-    /// The page of a [`READ`](lakebed_shim_abi::message::READ); the asker holds its word.
-    pub(super) async fn page(&self, Blocks { of, first, .. }: Blocks) -> Result<Bytes, FileError> {
-        let removed = || FileError::Protocol("the file was removed during the read".to_owned());
-        let key = self.slots.get(of).ok_or_else(removed)?.pages.key(first);
-        Ok(self.fetch(&[key]).await?.swap_remove(0))
+    /// Serves a [`READ`](lakebed_shim_abi::message::READ); the asker holds its word. False if it needs a response.
+    pub(super) async fn deliver(
+        &self,
+        Blocks { of, first, .. }: Blocks,
+        mailbox: u8,
+    ) -> Result<bool, FileError> {
+        let refusal = |reason: &str| FileError::Protocol(reason.to_owned());
+        let file = self
+            .slots
+            .get(of)
+            .ok_or_else(|| refusal("the file was removed during the read"))?;
+        let pages = self.fetch(&[file.pages.key(first)]).await?;
+        let mailbox = self.slots.region.mailboxes().get(usize::from(mailbox));
+        let mailbox = mailbox.ok_or_else(|| refusal("there is no such mailbox"))?;
+        let is_awaited = mailbox.deliver(whole(&pages[0])?);
+        shared_memory::wake(is_awaited.then_some(&mailbox.state));
+        Ok(is_awaited)
     }
 
     /// Fetches claimed blocks as one batch, and releases them whether or not that succeeds. Returns how many there were.

@@ -130,7 +130,7 @@ impl Files {
     }
 }
 
-fn whole(page: &[u8]) -> Result<&PageBytes, FileError> {
+pub(super) fn whole(page: &[u8]) -> Result<&PageBytes, FileError> {
     let short = |_| FileError::Protocol(format!("a pageserver sent a page of {} bytes", page.len()));
     page.try_into().map_err(short)
 }

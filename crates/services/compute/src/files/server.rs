@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use lakebed_control_client::ticks::next_tick;
 use lakebed_page_client::pages::PageError;
@@ -162,12 +161,10 @@ async fn converse(stream: UnixStream, files: &Arc<Files>, connected: &Notify) ->
         let question = Question::decode(header.kind, &body);
         let question = question.map_err(|error| io::Error::other(format!("malformed request: {error:?}")))?;
         let refused;
-        let mut page = Bytes::new();
         let work = async {
             match question {
                 Question::Fill(blocks) if header.kind == READ => {
-                    page = files.page(blocks).await?;
-                    Ok(Some(Answer::Done))
+                    Ok((!files.deliver(blocks, body[0]).await?).then_some(Answer::Done))
                 }
                 _ => answer(files, question).await,
             }
@@ -195,11 +192,7 @@ async fn converse(stream: UnixStream, files: &Arc<Files>, connected: &Notify) ->
                 }
             }
         };
-        match stream
-            .get_ref()
-            .send(answer.encode(header.number).bytes(), &page)
-            .await
-        {
+        match stream.get_ref().send(answer.encode(header.number).bytes()) {
             Ok(()) => {}
             Err(_) => return Ok(()), // The process died.
         }
