@@ -3,7 +3,7 @@
 //! Storing a page and evicting it again costs about as much as fetching it, and displaces another. So while the cache is full:
 //!
 //! * A read of one absent block *bypasses* the file, and leaves a stamp in the block's [word](crate::word). The page is stored
-//!   at its next miss, if the cache would have kept it until then.
+//!   at its next miss if that comes soon, and after a few misses if the cache would have kept it between them.
 //! * A write of an absent block is *skipped* if the evictor could remove the page at once.
 //!
 //! | Bits of a stamp | Hold |
@@ -79,7 +79,13 @@ impl Admission {
 
     /// Whether a read of this block alone should bypass the file.
     pub fn bypasses(&self, word: Word) -> bool {
-        self.is_full() && word.state() == State::Absent && !is_within(word, self.now(), WINDOW)
+        // Each read raises the version by two, so every fourth miss of a block has the whole window.
+        let window = if word.version() % 8 >= 6 {
+            WINDOW
+        } else {
+            WINDOW / 4
+        };
+        self.is_full() && word.state() == State::Absent && !is_within(word, self.now(), window)
     }
 
     /// Counts a bypassing read, and returns the stamp for its word. Postgres must not have the page yet.

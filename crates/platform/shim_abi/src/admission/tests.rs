@@ -26,17 +26,22 @@ fn bypass(admission: &Admission) -> Word {
 }
 
 #[test]
-fn a_page_is_stored_if_it_misses_again_within_the_window() {
+fn a_working_set_is_stored_if_it_fits() {
     assert!(!Admission::default().bypasses(Word::ABSENT));
     for start in [0, TIME_MASK - 5, u32::MAX - 5] {
-        let admission = full(1024);
-        admission.clock.store(u64::from(start) << 32, Relaxed);
-        assert!(admission.bypasses(Word::ABSENT) && !admission.bypasses(PRESENT));
-        let word = bypass(&admission);
-        let others = (0..2000)
-            .take_while(|_| !admission.bypasses(word))
-            .map(|_| bypass(&admission));
-        assert!((1024..1044).contains(&others.count()), "{start}");
+        for (pages, bypassed_laps) in [(250, 1), (1000, 3), (1100, 20)] {
+            let (admission, mut words) = (full(1024), vec![Word::ABSENT; pages]);
+            admission.clock.store(u64::from(start) << 32, Relaxed);
+            for block in (0..20).flat_map(|_| 0..pages) {
+                words[block] = match admission.bypasses(words[block]) {
+                    true => words[block]
+                        .next(State::Busy, 0)
+                        .next(State::Absent, bypass(&admission).epoch()),
+                    false => PRESENT,
+                };
+            }
+            assert_eq!(admission.bypassed(), pages as u64 * bypassed_laps, "{start}");
+        }
     }
 }
 
