@@ -49,13 +49,19 @@ pub(crate) fn read(file: File, into: &impl Transfer, offset: off_t) -> Result<bo
         mailbox.release(None);
         return Ok(false);
     }
-    // SAFETY: Postgres's buffer, which nothing else uses during the read.
-    let page = unsafe { &mut *page };
-    let fetched = blocks::fetch(file, block, 1, Some((index, mailbox)), Some(Call::Read));
-    mailbox.release(fetched.is_ok().then_some(&mut *page));
-    let stamp = fetched.map_or(0, |()| admission.stamp(page));
-    blocks::store(file, block, word.next(State::Busy, 0).next(State::Absent, stamp));
-    fetched.map(|()| true)
+    let stamp = admission.stamp(|| {
+        // SAFETY: Postgres's buffer, which nothing else uses during the read.
+        let page = unsafe { &mut *page };
+        let fetched = blocks::fetch(file, block, 1, Some((index, mailbox)), Some(Call::Read));
+        mailbox.release(fetched.is_ok().then_some(&mut *page));
+        fetched.and(Ok(&*page))
+    });
+    blocks::store(
+        file,
+        block,
+        word.next(State::Busy, 0).next(State::Absent, stamp.unwrap_or(0)),
+    );
+    stamp.map(|_| true)
 }
 
 /// False if the page must be written to the file.

@@ -1,6 +1,7 @@
 //! Scattered reads and writes stay out of a full cache, and results equal those of stock Postgres.
 
 use lakebed_pgtest::{Installation, wait_until};
+use lakebed_tests::Compute;
 use postgres::error::SqlState;
 
 use crate::differential::observe::execute;
@@ -16,6 +17,10 @@ const OPTIONS: &[&str] = &[
 ];
 const BY_INDEX: &str = "set enable_seqscan = off; set enable_bitmapscan = off";
 
+fn counter(compute: &Compute, name: &str) -> u64 {
+    compute.status()["local_cache"][name].as_u64().expect("a count")
+}
+
 /// A condition for 20 scattered rows, which differ from those of the 199 previous steps.
 fn scattered(step: u32) -> String {
     format!("k = any (array(select 1 + ({step} * 20 + n) * 1237 % {PAGES} from generate_series(0, 19) n))")
@@ -23,7 +28,7 @@ fn scattered(step: u32) -> String {
 
 fn scattered_pages_stay_out(postgres: Installation, data_checksums: bool) {
     let pair = Pair::start(postgres, data_checksums, 512 << 20, OPTIONS);
-    let count = |name: &str| metric(&pair.compute, &format!("{name}_total"));
+    let count = |name: &str| counter(&pair.compute, name);
     let (mut both, mut steps) = (pair.sessions(), (0..).map(scattered));
     let mut rows = || steps.next().unwrap();
     both.same(&format!("{WIDE}; {}; {BY_INDEX}", insert(1, PAGES)));
@@ -52,9 +57,9 @@ fn scattered_pages_stay_out(postgres: Installation, data_checksums: bool) {
     ));
 
     // Unlike a sequential scan, this reads one page at a time on every version.
-    let before = count("blocks_waited_for");
+    let before = metric(&pair.compute, "blocks_waited_for_total");
     both.same(&format!("{sum} k > 0"));
-    let misses = count("blocks_waited_for") - before;
+    let misses = metric(&pair.compute, "blocks_waited_for_total") - before;
     assert!(misses < u64::from(PAGES) / 4, "{misses} misses in a scan");
 
     // The response to a cancelled read must not be taken for a later one.
@@ -77,15 +82,15 @@ fn scattered_pages_stay_out(postgres: Installation, data_checksums: bool) {
         .compute_with("main", "replica", &[OPTIONS, &["--replica"]].concat());
     let mut session = replica.connection();
     // With checksums, a standby writes no hints.
-    let counter = if data_checksums {
-        "pages_bypassed_total"
+    let name = if data_checksums {
+        "pages_bypassed"
     } else {
-        "page_writes_skipped_total"
+        "page_writes_skipped"
     };
     wait_until("pages to stay out of the replica's cache", || {
         let query = format!("{BY_INDEX}; {sum} {}", rows());
         assert_eq!(execute(&mut session, &query), both.same(&query));
-        metric(&replica, counter) > 200
+        counter(&replica, name) > 200
     });
     for _ in 0..50 {
         both.same(&format!("update t set v = v - 1 where {}", rows()));

@@ -178,7 +178,11 @@ fn the_regression_suite_passes_while_pages_come_and_go() {
     let cache = &compute.status()["local_cache"];
     println!("{cache}");
     let least = if is_full_run() { 10_000 } else { 4_000 };
-    assert!(cache["pages_evicted"].as_u64() > Some(least), "{cache}");
+    let count = |name: &str| cache[name].as_u64().expect("a count");
+    assert!(
+        count("pages_evicted") + count("pages_bypassed") > least,
+        "{cache}"
+    );
     let (at, _) = quiet_position(&compute);
     compute.stop();
     assert_equals_recovery(&tier, &mut base, at);

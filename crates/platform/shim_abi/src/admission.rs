@@ -88,19 +88,21 @@ impl Admission {
         self.is_full() && word.state() == State::Absent && !is_within(word, self.now(), window)
     }
 
-    /// Counts a bypassing read, and returns the stamp for its word. Postgres must not have the page yet.
-    pub fn stamp(&self, page: &Page) -> u32 {
-        self.bypassed.fetch_add(1, Relaxed);
-        self.clock.fetch_add(self.step.load(Relaxed), Relaxed);
+    /// Runs and counts a bypassing read, and returns the stamp for its word.
+    pub fn stamp<'a, E>(&self, fetch: impl FnOnce() -> Result<&'a Page, E>) -> Result<u32, E> {
+        // Before the fetch, which then reads at this LSN or a later one.
         let settled = self
             .distance(self.settled.load(SeqCst))
             .min(1 << f64::MANTISSA_DIGITS);
+        let page = fetch()?;
+        self.bypassed.fetch_add(1, Relaxed);
+        self.clock.fetch_add(self.step.load(Relaxed), Relaxed);
         let settled = if is_all_visible(page) {
             (settled as f64).to_bits() >> DROPPED_BITS
         } else {
             0
         };
-        (settled as u32) << DISTANCE_SHIFT | (self.now() & TIME_MASK) << 1 | STAMPED
+        Ok((settled as u32) << DISTANCE_SHIFT | (self.now() & TIME_MASK) << 1 | STAMPED)
     }
 
     /// From the boot LSN, plus one.

@@ -17,7 +17,9 @@
 //! * **Writer**: ascending, exchange PRESENT or ABSENT for BUSY (a partial write of an ABSENT block fills first),
 //!   write, store PRESENT with the epoch read *after* the write.
 //! * **Evictor** (sidecar): from PRESENT with an epoch that is safe, exchange *exactly that word* for EVICTING, which
-//!   proves that nothing was written since it looked; punch the hole; store ABSENT.
+//!   proves that nothing was written since it looked; punch the hole; store ABSENT. It also holds the absent blocks
+//!   inside a run, and restores their words exactly.
+//! * In a [full cache](crate::admission), a reader may store ABSENT again after its fetch, and a writer may leave ABSENT alone.
 //! * **Prefetcher** (sidecar): as a reader, with its own pid, and it sets UNREAD. It wakes those who sleep on the [`futex`].
 
 use core::sync::atomic::{AtomicU32, AtomicU64};

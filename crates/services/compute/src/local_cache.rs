@@ -1,7 +1,7 @@
 //! Keeps the local files of pages within their size limit.
 //!
-//! Pages that Postgres reads and writes stay in local files. Above the bound (`local_cache_bytes`) the oldest are evicted, and
-//! fetched from the tier when they are read again. Three loops run side by side, so that none waits for another:
+//! Pages that Postgres reads and writes stay in local files. Above the bound (`local_cache_bytes`) the least used are evicted, and
+//! fewer are [admitted](lakebed_shim_abi::admission). Three loops run side by side, so that none waits for another:
 //!
 //! * the [`Evictor`] measures and evicts, and sets the [backpressure](lakebed_shim_abi::backpressure) on writes;
 //! * `rounds` makes written pages evictable. Pages that were only read need no round;
@@ -93,6 +93,8 @@ pub struct LocalCache {
     is_idle: AtomicBool,
     /// Copies of counters, as of the last measurement.
     restored: AtomicU64,
+    bypassed: AtomicU64,
+    skipped: AtomicU64,
     throttled_ms: AtomicU64,
     waits_for: Mutex<Option<(String, Instant)>>,
 }
@@ -209,6 +211,8 @@ impl LocalCache {
             "bound_bytes": self.limit(),
             "bound_is_automatic": self.is_automatic,
             "pages_evicted": files.evicted.load(Ordering::Relaxed),
+            "pages_bypassed": self.bypassed.load(Ordering::Relaxed),
+            "page_writes_skipped": self.skipped.load(Ordering::Relaxed),
             "pages_with_restored_command_ids": self.restored.load(Ordering::Relaxed),
             "throttled_ms": self.throttled_ms.load(Ordering::Relaxed),
             "waits_for": waits_for.as_ref().map(|(what, _)| what),
@@ -337,7 +341,7 @@ impl Evictor {
         let (control, names) = (self.region.control(), &self.region.files().changes);
         [
             self.region.wal_reserved(),
-            control.holes.changes(),
+            control.holes.changes().wrapping_add(control.admission.bypassed()),
             names.load(Ordering::SeqCst),
             control.backpressure.waited_ms(),
         ]
@@ -363,6 +367,8 @@ impl Evictor {
         *hand = moved;
         self.set_backpressure(&space, &pass);
         let admission = &self.region.control().admission;
+        self.cache.bypassed.store(admission.bypassed(), Ordering::Relaxed);
+        self.cache.skipped.store(admission.skipped(), Ordering::Relaxed);
         admission.set_window(space.full_bytes(admission.is_full()) / PAGE_SIZE as u64);
         Ok(pass)
     }

@@ -100,21 +100,6 @@ pub(crate) fn encode_storage(encoder: &mut DescriptorEncoder<'_>, storage: &Stor
         let counter = ConstCounter::new(value.load(Ordering::Relaxed));
         encode(encoder, name, help, &counter)?;
     }
-    let admission = &region.control().admission;
-    let help = "Pages that Postgres read without storing them in the full local cache";
-    encode(
-        encoder,
-        "pages_bypassed",
-        help,
-        &ConstCounter::new(admission.bypassed()),
-    )?;
-    let help = "Page writes that the full local cache skipped, because the pageservers had them";
-    encode(
-        encoder,
-        "page_writes_skipped",
-        help,
-        &ConstCounter::new(admission.skipped()),
-    )?;
     let (bytes, limit) = (storage.cache.bytes.load(Ordering::Relaxed), storage.cache.limit());
     let help = "Size of the local page cache in bytes; 0 if it has no limit";
     encode(encoder, "local_cache_bytes", help, &gauge(bytes))?;

@@ -21,8 +21,12 @@ fn full(window: u64) -> Admission {
     admission
 }
 
+fn stamp(admission: &Admission, page: &Page) -> u32 {
+    admission.stamp(|| Ok::<_, ()>(page)).unwrap()
+}
+
 fn bypass(admission: &Admission) -> Word {
-    Word::ABSENT.next(State::Absent, admission.stamp(&[0; PAGE_SIZE]))
+    Word::ABSENT.next(State::Absent, stamp(admission, &[0; PAGE_SIZE]))
 }
 
 #[test]
@@ -51,7 +55,7 @@ fn hints_on_an_all_visible_page_are_skipped_unless_it_changed_after_its_read() {
         let admission = full(1);
         admission.settle(BOOT + distance);
         let [old, changed] = [distance / 100 * 99, distance + 1].map(|at| page(BOOT + at, true, 8192, 0));
-        let word = Word::ABSENT.next(State::Absent, admission.stamp(&old));
+        let word = Word::ABSENT.next(State::Absent, stamp(&admission, &old));
         admission.settle(u64::MAX);
         assert!(
             admission.skips(&old, || word) && !admission.skips(&changed, || word),
@@ -109,6 +113,18 @@ fn a_round_during_the_decision_does_not_count() {
     assert!(!admission.skips(&page(BOOT + 1, false, 8192, 0), word));
 }
 
+/// `pg_prewarm` can read a block whose buffer has changed.
+#[test]
+fn a_round_during_the_fetch_does_not_count() {
+    let (admission, outdated) = (full(1), page(BOOT, true, 8192, 0));
+    let stamp = admission.stamp(|| {
+        admission.settle(BOOT + 1);
+        Ok::<_, ()>(&outdated)
+    });
+    let word = Word::ABSENT.next(State::Absent, stamp.unwrap());
+    assert!(!admission.skips(&page(BOOT + 1, true, 8192, 0), || word));
+}
+
 /// One block under updates, vacuums, rounds, prefetches and evictions. A version is the page's LSN and its all-visible flag.
 #[test]
 fn postgres_reads_the_version_that_it_last_wrote() {
@@ -125,7 +141,7 @@ fn postgres_reads_the_version_that_it_last_wrote() {
             match (pick(9), is_buffered, word.state()) {
                 (0 | 1, false, State::Absent) => {
                     assert_eq!(wal[read_at], latest, "seed {seed}");
-                    (word, is_buffered) = (word.next(State::Absent, admission.stamp(&heap(latest))), true);
+                    (word, is_buffered) = (word.next(State::Absent, stamp(&admission, &heap(latest))), true);
                 }
                 (0 | 1, false, State::Present) => {
                     assert_eq!(file, latest, "seed {seed}");

@@ -283,7 +283,11 @@ impl<'a> Sweep<'a> {
         if bits == 0 || word.state() != State::Present || word.epoch() == PINNED {
             return None;
         }
-        if let Some(reused) = self.reused.as_mut().filter(|_| word.is_reused()) {
+        if let Some(reused) = self
+            .reused
+            .as_mut()
+            .filter(|_| word.is_reused() && word.epoch() <= self.pass.horizon.ingested)
+        {
             *reused += 1;
             let _ = place.compare_exchange(
                 bits,

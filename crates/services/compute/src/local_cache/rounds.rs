@@ -110,16 +110,17 @@ impl<'a> Rounds<'a> {
                 Ok(true) => self.round(stop).await,
                 other => other.map(drop),
             };
+            // Within the limit, a failed round only makes the cache store more pages, until one is needed.
+            let done = done.or_else(|error| match self.passes.borrow().wanted {
+                0 => Ok(()),
+                _ => Err(error),
+            });
             // A timeout or an unavailable pageserver passes, so writes keep waiting. A refusal by Postgres may last.
             let is_refused = done
                 .as_ref()
                 .is_err_and(|error| error.is::<tokio_postgres::Error>());
             cache.is_blocked.store(is_refused, Ordering::Relaxed);
-            // Within the limit, a failed round only makes the cache store more pages.
-            let problem = done
-                .err()
-                .filter(|_| self.passes.borrow().wanted > 0)
-                .map(|error| format!("{error:#}"));
+            let problem = done.err().map(|error| format!("{error:#}"));
             cache.wait_for(problem.clone());
             if let Some(error) = &problem {
                 if !complained {
@@ -162,20 +163,24 @@ impl<'a> Rounds<'a> {
         if pass.horizon != *self.horizon.borrow() {
             return Ok(false);
         }
+        let since_round = |lsn: Lsn| lsn.0.saturating_sub(self.evictor.files.pages().read_lsn().0);
+        let candidates = self
+            .evictor
+            .region
+            .control()
+            .admission
+            .candidates()
+            .wrapping_sub(self.candidates);
+        let spares_writes = |written: u64| candidates >= CANDIDATES && written >= CANDIDATES_WAL_BYTES;
         let PageWriter::Sessions(postgres, pace) = &self.evictor.writer else {
             anyhow::ensure!(!pass.needs_settling(), PINNED);
-            return Ok(pass.is_short());
+            return Ok(pass.is_short() || self.replayed().map(since_round).is_some_and(spares_writes));
         };
         if !pass.needs_settling() {
             // During a load, the next round begins before the evictable pages run out.
-            let written = pace
-                .taken_in()
-                .0
-                .saturating_sub(self.evictor.files.pages().read_lsn().0);
-            let candidates = self.evictor.region.control().admission.candidates();
+            let written = since_round(pace.taken_in());
             return Ok(pass.is_short()
-                || (candidates.wrapping_sub(self.candidates) >= CANDIDATES
-                    && written >= CANDIDATES_WAL_BYTES)
+                || spares_writes(written)
                 || (pass.wanted > 0 && written > self.evictor.cache.limit() / 4));
         }
         let xid = self.open.context(PINNED)?.xid;
