@@ -82,7 +82,9 @@ fn read_ahead(file: File, first: u32, end: u32) {
         word if (first..end).contains(&block) => word,
         word => adjusted(word),
     };
-    if let Some(regions) = demand::around(first..end, words.len() as u32, word, cost) {
+    if !demand::seems_local(first..end, words.len() as u32, word)
+        && let Some(regions) = demand::around(first..end, words.len() as u32, word, cost)
+    {
         for region in regions {
             ask_ahead(file, region.start, region.len() as u32);
         }

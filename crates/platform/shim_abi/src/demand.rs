@@ -83,6 +83,16 @@ pub fn around(
     ])
 }
 
+/// Whether [`around`] would count for nothing, as in a kept file. A gap between two samples causes a miss, which applies the rule.
+pub fn seems_local(read: Range<u32>, blocks: u32, word: impl Fn(u32) -> Word) -> bool {
+    let reach = read.start.saturating_sub(MOST_AHEAD)..(read.end + MOST_AHEAD).min(blocks);
+    let samples = reach.clone().step_by(HIT_INTERVAL as usize).chain(reach.last());
+    read.start.next_multiple_of(HIT_INTERVAL) < read.end
+        && (read.start..read.end.min(blocks))
+            .chain(samples)
+            .all(|block| word(block).state() != State::Absent)
+}
+
 /// A word of zero may lie beyond the end of the file.
 #[inline]
 fn is_used(word: Word) -> bool {

@@ -23,8 +23,9 @@ fn run(starts: &[u32], length: u32, cache: u32, cost: Option<MissCost>) -> Count
     let (mut counts, mut evicted, mut hand) = (Counts::default(), 0, 0);
     for &first in starts {
         let read = first..first + length;
-        let ahead =
-            cost.and_then(|cost| around(read.clone(), BLOCKS, |block| words[block as usize], || cost));
+        let word = |block| words[block as usize];
+        let cost = cost.filter(|_| !seems_local(read.clone(), BLOCKS, word));
+        let ahead = cost.and_then(|cost| around(read.clone(), BLOCKS, word, || cost));
         let mut fetch = |range: Range<u32>| {
             let before = counts.pages;
             for word in &mut words[range.start as usize..range.end as usize] {
