@@ -129,6 +129,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute(".lakebed.v1.KeptVerdict", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.KeptVerdicts", "#[non_exhaustive]")
         .skip_debug([".lakebed.v1.FollowerSource"])
+        .type_attribute(".lakebed.v1.LoginCheck", "#[non_exhaustive]")
+        .type_attribute(".lakebed.v1.LoginQuery", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.PoolDemand", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.PoolGrant", "#[non_exhaustive]")
         .type_attribute(".lakebed.v1.LoadRequest", "#[non_exhaustive]")

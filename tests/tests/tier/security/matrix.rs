@@ -159,7 +159,8 @@ impl Victim {
             "BranchOperations" | "Branches" | "EndpointLogs" | "LakeErasure" | "UnknownTimelines" => {
                 &["c1", "c2"]
             }
-            "ComputeLogs" | "PoolSlots" | "ComputeUsage" | "SettingChecks" | "UpgradeSteps" => &["a1"],
+            "ComputeLogs" | "PoolLogins" | "PoolSlots" | "ComputeUsage" | "SettingChecks"
+            | "UpgradeSteps" => &["a1"],
             "BranchLifetimes" => &["c1", "c2"],
             "TimelineTrims" => &["p101"],
             "BranchHistories" => &["c1", "c2"],
@@ -432,7 +433,7 @@ fn nothing_opens_without_the_right_credential() {
         case(
             "a gateway",
             &cluster.credentials("gateway", "g1"),
-            &["GetMember GetTrust GetVerifier ResolveReaders ProbeReader SharePools TUNNEL"],
+            &["GetMember GetTrust GetVerifier ResolveReaders ProbeReader SharePools CheckLogin TUNNEL"],
             "RegisterGateway ReportParkedSessions ReportHealth ResolveEndpoint Attach ReportSessions",
         ),
         case(

@@ -115,7 +115,9 @@ pub fn rule(path: &str) -> Option<Rule> {
         ("FeedSteps", "RunFeedStep") => Some(rule!(CONTROLLERS)),
         ("Meters", "ReadMeter") | ("ShardInventories", "GetShardInventory") => Some(rule!(CONTROLLERS)),
         ("TimelineTrims", "TrimTimeline") => Some(rule!(CONTROLLERS)),
-        ("Agent", "Attach" | "GetVerifier") | ("PoolSlots", "SharePools") => Some(rule!(TUNNELS)),
+        ("Agent", "Attach" | "GetVerifier") | ("PoolSlots", "SharePools") | ("PoolLogins", "CheckLogin") => {
+            Some(rule!(TUNNELS))
+        }
         ("Agent", "Control" | "InspectCompute") | ("Raft", "Deliver") => Some(rule!(CONTROLLERS)),
         ("ComputeRestarts", "ReplaceCompute") | ("ComputeLogs", "ReadComputeLog") => Some(rule!(CONTROLLERS)),
         ("ComputeLimits", "InspectLimits") => Some(rule!(CONTROLLERS)),

@@ -2,6 +2,7 @@
 //!
 //! It lasts only moments, because a permanent one would block `DROP DATABASE` and `CREATE DATABASE ... TEMPLATE`.
 
+mod pooling;
 mod statistics;
 
 use std::collections::BTreeMap;
@@ -15,8 +16,8 @@ use lakebed_proto::v1;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::Type;
-use tokio_postgres::{Client, Config, NoTls};
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Config, NoTls, Row, Statement};
 
 use super::idle::{Backend, Observation};
 use super::workers::Workers;
@@ -109,10 +110,15 @@ impl Passwords {
     }
 }
 
+struct Session {
+    client: Client,
+    prepared: tokio::sync::Mutex<BTreeMap<&'static str, Statement>>,
+}
+
 pub(super) struct Monitor {
     access: Access,
     options: String,
-    session: Arc<tokio::sync::Mutex<Option<Arc<Client>>>>,
+    session: Arc<tokio::sync::Mutex<Option<Arc<Session>>>>,
     logins: AtomicI64,
 }
 
@@ -136,10 +142,10 @@ impl Monitor {
         self
     }
 
-    async fn session(&self, role: &str) -> anyhow::Result<Arc<Client>> {
+    async fn session(&self, role: &str) -> anyhow::Result<Arc<Session>> {
         let mut session = self.session.lock().await;
-        if let Some(client) = session.as_ref().filter(|client| !client.is_closed()) {
-            return Ok(client.clone());
+        if let Some(open) = session.as_ref().filter(|open| !open.client.is_closed()) {
+            return Ok(open.clone());
         }
         let client = match self.log_in(role, "postgres").await {
             Err(error) if code(&error) == Some(&SqlState::INVALID_CATALOG_NAME) => {
@@ -149,12 +155,16 @@ impl Monitor {
         };
         let client = client.with_context(|| format!("the agent cannot log in as {role}"))?;
         self.logins.fetch_add(1, Ordering::Relaxed);
-        let (client, shared) = (session.insert(Arc::new(client)).clone(), self.session.clone());
+        let prepared = Default::default();
+        let (open, shared) = (
+            session.insert(Arc::new(Session { client, prepared })).clone(),
+            self.session.clone(),
+        );
         tokio::spawn(async move {
             tokio::time::sleep(LIFETIME).await;
             shared.lock().await.take();
         });
-        Ok(client)
+        Ok(open)
     }
 
     /// A further session, which does not count as activity.
@@ -188,10 +198,31 @@ impl Monitor {
         timeout: Duration,
         request: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let answer = async { request(&*self.session(role).await?).await };
-        tokio::time::timeout(timeout, answer)
-            .await
-            .map_err(|_| anyhow!("Postgres did not answer the agent within {timeout:?}"))?
+        within(timeout, async {
+            request(&self.session(role).await?.client).await
+        })
+        .await
+    }
+
+    /// For a query that runs at each login, and takes longer to plan than to execute.
+    async fn frequent(
+        &self,
+        role: &str,
+        query: &'static str,
+        types: &[Type],
+        values: &[&(dyn ToSql + Sync)],
+    ) -> anyhow::Result<Vec<Row>> {
+        within(TIMEOUT, async {
+            let session = self.session(role).await?;
+            let mut prepared = session.prepared.lock().await;
+            if !prepared.contains_key(query) {
+                prepared.insert(query, session.client.prepare_typed(query, types).await?);
+            }
+            let statement = prepared[query].clone();
+            drop(prepared);
+            Ok(session.client.query(&statement, values).await?)
+        })
+        .await
     }
 
     pub async fn observe(&self, role: &str) -> anyhow::Result<Observation> {
@@ -199,7 +230,7 @@ impl Monitor {
             let (backends, totals) =
                 tokio::try_join!(client.query_typed(BACKENDS, &[]), client.query_typed(TOTALS, &[]))?;
             let totals = totals.first().context("no statistics")?;
-            let backend = |row: &tokio_postgres::Row| {
+            let backend = |row: &Row| {
                 anyhow::Ok(Backend {
                     pid: row.try_get::<_, i32>(0)?.try_into()?,
                     kind: row.try_get(1)?,
@@ -226,28 +257,21 @@ impl Monitor {
 
     /// The password of one role, or of all if `wanted` is empty.
     pub async fn roles(&self, role: &str, wanted: &str) -> anyhow::Result<Roles> {
-        self.request(role, TIMEOUT, async |client| {
-            let rows = client
-                .query_typed(ROLES, &[(&wanted, Type::TEXT), (&(MAX_ROLES + 1), Type::INT8)])
-                .await?;
-            ensure!(
-                rows.len() as i64 <= MAX_ROLES,
-                "more than {MAX_ROLES} roles have passwords"
-            );
-            rows.iter()
-                .map(|row| Ok((row.try_get(0)?, (row.try_get(1)?, row.try_get(2)?))))
-                .collect()
-        })
-        .await
-    }
-
-    /// Whether the compute's shim can pin pooled backends.
-    pub async fn can_pool(&self, role: &str) -> anyhow::Result<bool> {
-        self.request(role, TIMEOUT, async |client| {
-            let query = "select where pg_catalog.current_setting('lakebed.pool', true) <> ''";
-            Ok(!client.query_typed(query, &[]).await?.is_empty())
-        })
-        .await
+        let rows = self
+            .frequent(
+                role,
+                ROLES,
+                &[Type::TEXT, Type::INT8],
+                &[&wanted, &(MAX_ROLES + 1)],
+            )
+            .await?;
+        ensure!(
+            rows.len() as i64 <= MAX_ROLES,
+            "more than {MAX_ROLES} roles have passwords"
+        );
+        rows.iter()
+            .map(|row| Ok((row.try_get(0)?, (row.try_get(1)?, row.try_get(2)?))))
+            .collect()
     }
 
     pub async fn major_version(&self, role: &str) -> anyhow::Result<u32> {
@@ -417,6 +441,12 @@ impl Monitor {
     }
 }
 
+async fn within<T>(timeout: Duration, answer: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    tokio::time::timeout(timeout, answer)
+        .await
+        .map_err(|_| anyhow!("Postgres did not answer the agent within {timeout:?}"))?
+}
+
 /// The roles that were created or altered on the compute's own timeline; all, if its branch point has expired.
 async fn altered_roles(client: &Client) -> anyhow::Result<Vec<String>> {
     let rows = client
@@ -475,7 +505,7 @@ async fn names_in(
             &[(&tablespaces, Type::OID_ARRAY), (&nodes, Type::OID_ARRAY)],
         )
         .await?;
-    let name = |row: &tokio_postgres::Row| {
+    let name = |row: &Row| {
         anyhow::Ok(v1::RelationName {
             relation: Some(v1::Relation {
                 tablespace: row.try_get(0)?,

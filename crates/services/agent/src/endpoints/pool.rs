@@ -1,11 +1,12 @@
-//! Grants gateways a slot for each pooled backend, so that a pool's size holds across them.
+//! Grants gateways a slot for each pooled backend, so that sizes and the compute's budget hold across them.
 
+mod budget;
 mod ledger;
+mod logins;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use lakebed_proto::v1;
 use lakebed_proto::v1::pool_slots_server::PoolSlots;
 use lakebed_transport::stream::door::PATIENCE;
@@ -13,7 +14,8 @@ use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use self::ledger::{Demand, Grant, Ledger};
+use self::budget::Budget;
+use self::ledger::{Demand, Grant};
 use super::run::Run;
 use super::service::Service;
 use crate::lock;
@@ -49,18 +51,35 @@ struct Outbox {
 /// The pools of one compute.
 #[derive(Default)]
 pub(super) struct Pools {
-    size: u32,
-    /// By role and database.
-    ledgers: HashMap<[Bytes; 2], Ledger>,
+    budget: Budget,
+    /// Connections outside the pools, when they were last counted.
+    others: u64,
+    /// A slot was requested since then.
+    has_demand: bool,
     streams: HashMap<u64, Outbox>,
     last_stream: u64,
 }
 
 impl Pools {
-    pub fn resize(&mut self, size: u32) {
-        if std::mem::replace(&mut self.size, size) != size {
-            self.change_all(|_| {});
-        }
+    /// `connections`: those that are not reserved.
+    pub fn resize(&mut self, size: u32, connections: u64) {
+        self.budget
+            .resize(size.into(), connections.saturating_sub(self.others));
+        self.post();
+    }
+
+    pub fn notice(&self) -> Option<String> {
+        let waiting: u64 = self.budget.demands().map(|demand| demand.waiting).sum();
+        let longest = self.budget.demands().map(|demand| demand.longest_wait_ms).max()?;
+        let subject = if waiting == 1 {
+            "request waits"
+        } else {
+            "requests wait"
+        };
+        let (held, limit) = (self.budget.held(), self.budget.limit);
+        (waiting > 0).then(|| {
+            format!("{waiting} pooled {subject} for a backend, for up to {longest} ms so far; all pools have {held} of at most {limit} backends")
+        })
     }
 
     fn connect(&mut self) -> (u64, Arc<Notify>) {
@@ -73,46 +92,38 @@ impl Pools {
 
     fn disconnect(&mut self, stream: u64) {
         self.streams.remove(&stream);
-        self.change_all(|ledger| ledger.remove(|(own, _)| own == stream));
+        self.budget.remove(|(own, _)| own == stream);
+        self.post();
     }
 
     fn note(&mut self, stream: u64, message: v1::PoolDemand) {
-        let v1::PoolDemand {
-            seen,
-            returned,
-            wants,
-            starves,
-            ..
-        } = message;
         let holder = (stream, message.pool);
-        self.change([message.role, message.database], |ledger| match message.closed {
-            true => ledger.remove(|own| own == holder),
-            false => ledger.note(
-                holder,
-                Demand {
-                    seen,
-                    returned,
-                    wants,
-                    starves,
-                },
-            ),
-        });
+        let demand = Demand {
+            seen: message.seen,
+            returned: message.returned,
+            wants: message.wants,
+            starves: message.starves,
+            pinned: message.pinned,
+            has_spare: message.has_spare,
+            waiting: message.waiting,
+            longest_wait_ms: message.longest_wait_ms,
+        };
+        self.has_demand |= demand.wants;
+        match message.closed {
+            true => self.budget.remove(|own| own == holder),
+            false => self
+                .budget
+                .note(&[message.role, message.database], holder, demand),
+        }
+        self.post();
     }
 
     fn next_grant(&mut self, stream: u64) -> Option<(u64, Grant)> {
         self.streams.get_mut(&stream)?.grants.pop_first()
     }
 
-    fn change_all(&mut self, change: impl Fn(&mut Ledger)) {
-        for key in self.ledgers.keys().cloned().collect::<Vec<_>>() {
-            self.change(key, &change);
-        }
-    }
-
-    fn change(&mut self, key: [Bytes; 2], change: impl Fn(&mut Ledger)) {
-        let mut ledger = self.ledgers.remove(&key).unwrap_or_default();
-        change(&mut ledger);
-        for ((stream, pool), grant) in ledger.balance(self.size.into()) {
+    fn post(&mut self) {
+        for ((stream, pool), grant) in std::mem::take(&mut self.budget.changed) {
             let outbox = self
                 .streams
                 .get_mut(&stream)
@@ -120,9 +131,21 @@ impl Pools {
             outbox.grants.insert(pool, grant);
             outbox.filled.notify_one();
         }
-        if !ledger.is_empty() {
-            self.ledgers.insert(key, ledger);
-        }
+    }
+}
+
+/// Counts the connections outside the pools, if the budget may matter.
+pub(super) async fn count_others(run: &Run) {
+    let held = {
+        let pools = &mut *lock(&run.pools);
+        let waits = pools.budget.demands().any(|demand| demand.wants);
+        (std::mem::replace(&mut pools.has_demand, waits)).then(|| pools.budget.held())
+    };
+    if let Some(before) = held
+        && let Ok(all) = run.monitor.connections(&run.options().admin_role).await
+    {
+        let mut pools = lock(&run.pools);
+        pools.others = all.saturating_sub(before.max(pools.budget.held()));
     }
 }
 

@@ -53,8 +53,8 @@ pub(super) struct Run {
     /// Cancelled when the compute is no longer the endpoint's.
     pub over: CancellationToken,
     pub pools: Mutex<Pools>,
-    /// Whether the compute's shim is recent enough.
-    can_pool: tokio::sync::OnceCell<bool>,
+    /// `None` if the compute's shim is too old.
+    pool_capacity: tokio::sync::OnceCell<Option<u64>>,
     pub monitor: Monitor,
     pub limits: super::limits::Usage,
     pub usage: Mutex<usage::History>,
@@ -94,7 +94,7 @@ impl Run {
             policy: watch::Sender::new(policy),
             over: CancellationToken::new(),
             pools: Mutex::default(),
-            can_pool: Default::default(),
+            pool_capacity: Default::default(),
             samples: Mutex::default(),
             limits: Default::default(),
             usage: Mutex::default(),
@@ -115,6 +115,7 @@ impl Run {
             loop {
                 kept.read_lag().await;
                 tokio::time::sleep(UPKEEP).await;
+                super::pool::count_others(&kept).await;
                 kept.tend_pooler().await;
             }
         }));
@@ -184,12 +185,12 @@ impl Run {
     /// Applies the pool size, and tells gateways whether to pool. Older ones give each pooled session its own backend.
     pub async fn tend_pooler(&self) {
         let (options, port) = (self.options(), u32::from(self.process.port));
-        let check = || self.monitor.can_pool(&options.admin_role);
+        let check = || self.monitor.pool_capacity(&options.admin_role);
         let (port, error) = match options.pool_size {
             0 => (0, String::new()),
-            _ => match self.can_pool.get_or_try_init(check).await {
-                Ok(true) => (port, String::new()),
-                Ok(false) => (
+            _ => match self.pool_capacity.get_or_try_init(check).await {
+                Ok(Some(_)) => (port, String::new()),
+                Ok(None) => (
                     port,
                     "the compute's shim is too old, so each pooled session has its own backend; \
                      remove the `shim` setting or replace its file"
@@ -198,7 +199,8 @@ impl Run {
                 Err(error) => (0, format!("{error:#}")),
             },
         };
-        lock(&self.pools).resize(self.options().pool_size);
+        let capacity = self.pool_capacity.get().copied().flatten();
+        lock(&self.pools).resize(self.options().pool_size, capacity.unwrap_or(0));
         self.awake.send_if_modified(|awake| {
             let differs = (awake.pooler_port, &awake.pooler_error) != (port, &error);
             (awake.pooler_port, awake.pooler_error) = (port, error);

@@ -16,6 +16,7 @@ use lakebed_proto::v1::compute_usage_server::ComputeUsageServer;
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::endpoint_passwords_server::EndpointPasswordsServer;
 use lakebed_proto::v1::gateway_message::Message;
+use lakebed_proto::v1::pool_logins_server::PoolLoginsServer;
 use lakebed_proto::v1::pool_slots_server::PoolSlotsServer;
 use lakebed_proto::v1::setting_checks_server::SettingChecksServer;
 use lakebed_proto::v1::supervisor_server::SupervisorServer;
@@ -64,6 +65,7 @@ impl Agent {
             .add_service(ComputePlatformsServer::new(Service(self.clone())))
             .add_service(ComputeRestartsServer::new(Service(self.clone())))
             .add_service(ComputeUsageServer::new(Service(self.clone())))
+            .add_service(PoolLoginsServer::new(Service(self.clone())))
             .add_service(PoolSlotsServer::new(Service(self.clone())))
             .add_service(super::readers::service(Service(self.clone())))
             .add_service(super::load::service(self.clone()))
@@ -93,7 +95,7 @@ impl Agent {
         }
     }
 
-    async fn verifier(&self, name: &str, role: &str) -> v1::Verifier {
+    pub(super) async fn verifier(&self, name: &str, role: &str) -> v1::Verifier {
         let Some(slot) = self.known(name).filter(|_| !role.is_empty()) else {
             return v1::Verifier::default();
         };
@@ -286,6 +288,7 @@ impl v1::agent_server::Agent for Service {
         }
         let mut status = slot.status();
         current.retain(|notice| !status.notices.contains(notice));
+        current.extend(slot.run().and_then(|run| lock(&run.pools).notice()));
         status.notices.extend(current);
         status
             .notices

@@ -16,7 +16,12 @@ const TABLES: &str = "
 impl Monitor {
     /// Continues after a database or table that fails, and returns the first failure.
     pub async fn analyze_missing(&self, role: &str) -> anyhow::Result<()> {
-        let databases = self.session(role).await?.query_typed(DATABASES, &[]).await?;
+        let databases = self
+            .session(role)
+            .await?
+            .client
+            .query_typed(DATABASES, &[])
+            .await?;
         let mut result = Ok(());
         for database in databases {
             result = result.and(self.analyze_database(role, database.try_get(0)?).await);

@@ -14,6 +14,10 @@ pub struct Demand {
     pub returned: u64,
     pub wants: bool,
     pub starves: bool,
+    pub pinned: u64,
+    pub has_spare: bool,
+    pub waiting: u64,
+    pub longest_wait_ms: u64,
 }
 
 /// As in `PoolGrant`.
@@ -45,6 +49,20 @@ impl Share {
         self.demand.wants && self.is_current()
     }
 
+    fn unpinned(&self) -> u64 {
+        self.held().saturating_sub(self.demand.pinned)
+    }
+
+    /// A gateway owes one slot at a time.
+    fn can_be_recalled(&self) -> bool {
+        self.held() > 0 && self.is_current() && self.grant.recalled <= self.demand.returned
+    }
+
+    fn recall(&mut self) -> Grant {
+        self.grant.recalled = self.demand.returned + 1;
+        self.grant
+    }
+
     /// The lowest is served first.
     fn rank(&self) -> (bool, u64, u64) {
         let starves = self.demand.starves;
@@ -55,7 +73,8 @@ impl Share {
 #[derive(Default)]
 pub struct Ledger {
     shares: BTreeMap<Holder, Share>,
-    turns: u64,
+    /// Of its last slot.
+    pub turn: u64,
 }
 
 impl Ledger {
@@ -72,16 +91,52 @@ impl Ledger {
         self.shares.is_empty()
     }
 
-    /// Grants free slots, and recalls those that another gateway needs more. Returns the grants that have changed.
-    pub fn balance(&mut self, size: u64) -> BTreeMap<Holder, Grant> {
-        let mut changed = BTreeMap::new();
-        let mut total: u64 = self.shares.values().map(Share::held).sum();
-        while let Some(holder) = self.neediest().filter(|_| total < size) {
-            let share = self.shares.get_mut(&holder).expect("it was just found");
-            (total, self.turns) = (total + 1, self.turns + 1);
-            (share.grant.granted, share.turn) = (share.grant.granted + 1, self.turns);
-            changed.insert(holder, share.grant);
-        }
+    pub fn demands(&self) -> impl Iterator<Item = Demand> {
+        self.shares.values().map(|share| share.demand)
+    }
+
+    pub fn held(&self) -> u64 {
+        self.shares.values().map(Share::held).sum()
+    }
+
+    pub fn unpinned(&self) -> u64 {
+        self.shares.values().map(Share::unpinned).sum()
+    }
+
+    /// A pin can last for ever, so one backend remains for the other clients.
+    fn limit(&self, size: u64) -> u64 {
+        size.max(self.held() - self.unpinned() + 1) * size.min(1)
+    }
+
+    pub fn wants(&self, size: u64, may_exceed: bool) -> bool {
+        self.neediest().is_some() && self.held() < if may_exceed { self.limit(size) } else { size }
+    }
+
+    /// For a pool that [wants](Ledger::wants) a slot.
+    pub fn grant(&mut self, turn: u64) -> (Holder, Grant) {
+        let holder = self.neediest().expect("it wants a slot");
+        let share = self.shares.get_mut(&holder).expect("it was just found");
+        (share.grant.granted, share.turn, self.turn) = (share.grant.granted + 1, turn, turn);
+        (holder, share.grant)
+    }
+
+    /// The gateway that can best give a slot to another pool, and whether it has an unused one.
+    pub fn donor(&self) -> Option<(Holder, bool)> {
+        let able = self
+            .shares
+            .iter()
+            .filter(|(_, share)| share.can_be_recalled() && share.unpinned() > 0);
+        let (holder, share) = able.max_by_key(|(_, share)| (share.demand.has_spare, share.unpinned()))?;
+        Some((*holder, share.demand.has_spare))
+    }
+
+    pub fn recall(&mut self, holder: Holder) -> Option<(Holder, Grant)> {
+        Some((holder, self.shares.get_mut(&holder)?.recall()))
+    }
+
+    /// Recalls the slots that exceed the size, or that another gateway needs more.
+    pub fn even_out(&mut self, size: u64, changed: &mut BTreeMap<Holder, Grant>) {
+        let is_too_large = self.held() > self.limit(size);
         let needy = self.neediest().map(|holder| {
             let share = &self.shares[&holder];
             (holder, if share.demand.starves { 0 } else { share.held() + 1 })
@@ -89,17 +144,11 @@ impl Ledger {
         // Any gateway's backends may be pinned, so each one with too many is asked for a slot.
         for (holder, share) in &mut self.shares {
             let has_surplus =
-                total > size || needy.is_some_and(|(needy, fair)| needy != *holder && share.held() > fair);
-            if has_surplus
-                && share.held() > 0
-                && share.is_current()
-                && share.grant.recalled <= share.demand.returned
-            {
-                share.grant.recalled = share.demand.returned + 1;
-                changed.insert(*holder, share.grant);
+                is_too_large || needy.is_some_and(|(needy, fair)| needy != *holder && share.held() > fair);
+            if has_surplus && share.can_be_recalled() {
+                changed.insert(*holder, share.recall());
             }
         }
-        changed
     }
 
     fn neediest(&self) -> Option<Holder> {
@@ -107,72 +156,5 @@ impl Ledger {
         wanting
             .min_by_key(|(_, share)| share.rank())
             .map(|(holder, _)| *holder)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-
-    use super::*;
-
-    /// A gateway that always wants more.
-    #[derive(Clone, Copy, Default)]
-    struct Gateway {
-        in_transit: Grant,
-        known: Grant,
-        returned: u64,
-    }
-
-    impl Gateway {
-        fn held(&self) -> u64 {
-            self.known.granted - self.returned
-        }
-    }
-
-    fn run(seed: u64, ledger: &mut Ledger, gateways: &mut [Gateway; 3], size: u64) {
-        let granted = |ledger: &Ledger| ledger.shares.values().map(Share::held).sum::<u64>();
-        for step in 0..2000 {
-            let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((seed, step));
-            let (limit, gateway) = (size.max(granted(ledger)), &mut gateways[(random % 3) as usize]);
-            match random / 3 % 3 {
-                0 => gateway.known = gateway.in_transit,
-                1 => gateway.returned = gateway.known.recalled,
-                _ => ledger.note(
-                    (random % 3, 0),
-                    Demand {
-                        seen: gateway.known.granted,
-                        returned: gateway.returned,
-                        wants: true,
-                        starves: gateway.held() == 0,
-                    },
-                ),
-            }
-            for ((index, _), grant) in ledger.balance(size) {
-                gateways[index as usize].in_transit = grant;
-            }
-            let used: u64 = gateways.iter().map(Gateway::held).sum();
-            assert!(used <= granted(ledger) && granted(ledger) <= limit, "seed {seed}");
-        }
-    }
-
-    #[test]
-    fn gateways_share_the_size_evenly_or_take_turns() {
-        for seed in 0..20 {
-            let (mut ledger, mut gateways) = Default::default();
-            for size in [12, 6, 9] {
-                run(seed, &mut ledger, &mut gateways, size);
-                assert_eq!(
-                    gateways.map(|gateway| gateway.held()),
-                    [size / 3; 3],
-                    "seed {seed}"
-                );
-            }
-            let before = gateways;
-            run(seed, &mut ledger, &mut gateways, 1);
-            for (before, after) in before.iter().zip(gateways) {
-                assert!(after.known.granted > before.known.granted + 3, "seed {seed}");
-            }
-        }
     }
 }
