@@ -8,6 +8,8 @@
 //! so nothing with a destructor may be alive during a call into it.
 
 pub(crate) mod backup;
+mod builtins;
+pub(crate) mod catalogs;
 pub(crate) mod checks;
 #[cfg(test)]
 pub(crate) mod claims;
@@ -26,6 +28,7 @@ pub(crate) mod process;
 mod program;
 pub(crate) mod sequences;
 pub(crate) mod settings;
+pub(crate) mod signals;
 pub(crate) mod statements;
 pub(crate) mod table;
 pub(crate) mod transactions;
@@ -42,6 +45,8 @@ use self::table::Table;
 pub(crate) const TABLES: &[&Table] = &[
     &commits::TABLE,
     &backup::TABLE,
+    &builtins::TABLE,
+    &catalogs::TABLE,
     &errors::TABLE,
     &functions::TABLE,
     &growth::TABLE,
@@ -55,6 +60,7 @@ pub(crate) const TABLES: &[&Table] = &[
     &process::TABLE,
     &sequences::TABLE,
     &settings::TABLE,
+    &signals::TABLE,
     &statements::TABLE,
     &transactions::TABLE,
     &type_names::TABLE,

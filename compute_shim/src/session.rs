@@ -5,9 +5,11 @@
 //! Postgres calls them on its main thread, never in a signal handler, and raises errors by `longjmp`, so nothing with a
 //! destructor may be alive during a call into it.
 
+mod assignments;
 mod backslashes;
 mod cached_plans;
 mod cached_values;
+mod current_values;
 mod declarations;
 mod defaults;
 mod extensions;
@@ -25,8 +27,10 @@ mod pool;
 mod pool_protocol;
 #[path = "../../crates/services/gateway/src/statements/protocol.rs"]
 mod protocol;
+mod schema;
 mod sequences;
 mod shared;
+mod signals;
 mod startup;
 mod state;
 mod statements;
@@ -35,7 +39,7 @@ mod workers;
 
 use core::slice;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::OnceLock;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use libc::c_int;
 
@@ -54,10 +58,15 @@ static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
 static IS_NAMED: AtomicBool = AtomicBool::new(false);
 
 /// In the constructor of a server: hooks the output to clients.
-pub(crate) fn install() {
+pub(crate) fn install() -> Option<()> {
     OUTPUT.get_or_init(|| output::hook_put(put_message));
     pins::install();
     shared::install();
+    signals::install()
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn has_begun() -> bool {
@@ -76,6 +85,7 @@ fn begin() {
     pins::begin();
     modules::begin();
     sequences::begin();
+    signals::begin();
     workers::begin();
 }
 
@@ -131,6 +141,7 @@ fn on_event(event: Event) {
         Event::AdvisoryLock => pool::suspect_state(),
         Event::ReplicationSlot => pool::suspect_slot(),
         Event::SequenceSet => cached_values::note_setval(),
+        Event::Termination => signals::note_termination(),
         Event::Analyzed(analysis) => {
             IS_NAMED.store(analysis.is_named, Relaxed);
             literals::note_analysis(&analysis);
@@ -142,7 +153,7 @@ fn on_event(event: Event) {
 
 fn on_utility(name: &[u8]) {
     statements::note_utility(name);
-    if name.ends_with(b" DATABASE") {
+    if name.ends_with(b" DATABASE") || name == b"ALTER ROLE" {
         Command::Database.announce();
     }
     if pool::is_member() {

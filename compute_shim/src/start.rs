@@ -73,7 +73,8 @@ extern "C" fn start() {
     let server = crate::postgres::bind();
     if server.is_ok() {
         crate::workers::install().unwrap_or_else(|| refuse("cannot map the list of workers"));
-        crate::session::install();
+        crate::session::install()
+            .unwrap_or_else(|| refuse("cannot prepare pg_cancel_backend() for pooled clients"));
     }
     let Some(shm) = variable(ENV_SHM) else {
         return;

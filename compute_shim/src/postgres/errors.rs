@@ -44,7 +44,7 @@ pub(crate) fn raise(message: &CStr) -> ! {
 }
 
 /// Aborts the current request with SQLSTATE 0A000.
-pub(super) fn raise_unsupported(message: &CStr, hint: &CStr) -> ! {
+pub(crate) fn raise_unsupported(message: &CStr, hint: &CStr) -> ! {
     report(ERRCODE_FEATURE_NOT_SUPPORTED, message, Some(hint))
 }
 

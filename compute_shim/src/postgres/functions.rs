@@ -44,13 +44,14 @@ declare! {
     fields {
         CALLED: u32 = FmgrInfo.fn_oid [8; 4];
     }
-    facts { "FirstNormalObjectId == 16384" "Anum_pg_proc_prolang == 5" "ClanguageId == 13" "SQLlanguageId == 14" }
+    facts { "FirstNormalObjectId == 16384" "Anum_pg_proc_prolang == 5" "INTERNALlanguageId == 12" "ClanguageId == 13" "SQLlanguageId == 14" }
 }
 
 pub(super) const FIRST_USER_OID: u32 = 16384;
 /// Since Postgres 16.
 const F_PG_STAT_GET_XACT_TUPLES_NEWPAGE_UPDATED: u32 = 6218;
 const LANGUAGE_COLUMN: i16 = 5;
+const LANGUAGE_INTERNAL: u32 = 12;
 const LANGUAGE_C: u32 = 13;
 const LANGUAGE_SQL: u32 = 14;
 
@@ -150,6 +151,11 @@ pub(super) fn catalog() -> c_int {
 fn language(oid: u32) -> u32 {
     // SAFETY: it accepts any OID.
     unsafe { GetSysCacheOid(FUNCTIONS.get(), LANGUAGE_COLUMN, oid as usize, 0, 0, 0) }
+}
+
+/// Needs a transaction.
+pub(crate) fn is_native(oid: u32) -> bool {
+    matches!(language(oid), LANGUAGE_C | LANGUAGE_INTERNAL)
 }
 
 pub(crate) fn has_standard_strings() -> bool {

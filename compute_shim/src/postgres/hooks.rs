@@ -56,6 +56,8 @@ pub(crate) enum Event {
     StatementsListed,
     /// A call of `setval()`.
     SequenceSet,
+    /// A statement with `pg_terminate_backend()`, even if it finds no row.
+    Termination,
     Analyzed(Analysis),
 }
 
@@ -118,6 +120,7 @@ unsafe extern "C" fn on_access(access: c_int, class: u32, object: u32, part: c_i
             notify(Event::ReplicationSlot)
         }
         F_SETVAL_REGCLASS_INT8 | F_SETVAL_REGCLASS_INT8_BOOL => notify(Event::SequenceSet),
+        super::signals::F_PG_TERMINATE_BACKEND => notify(Event::Termination),
         F_SETSEED => notify(Event::Seed),
         F_PG_ADVISORY_LOCK_INT8
         | F_PG_ADVISORY_LOCK_SHARED_INT8

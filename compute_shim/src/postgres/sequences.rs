@@ -15,7 +15,7 @@ use super::{Opaque, errors, program};
 declare! {
     headers {
         "access/xact.h" "catalog/pg_authid.h" "catalog/pg_class.h" "commands/sequence.h" "fmgr.h" "miscadmin.h" "utils/acl.h"
-        "catalog/dependency.h" "utils/fmgroids.h" "utils/lsyscache.h"
+        "catalog/dependency.h" "storage/lmgr.h" "utils/fmgroids.h" "utils/lsyscache.h" "utils/resowner.h"
     }
     symbols {
         getExtensionOfObject: unsafe extern "C" fn(u32, u32) -> u32;
@@ -28,6 +28,10 @@ declare! {
         fmgr_info: unsafe extern "C" fn(u32, Opaque);
         nextval_internal: unsafe extern "C" fn(u32, bool) -> i64;
         ResetSequenceCaches: unsafe extern "C" fn();
+        ConditionalLockRelationOid: unsafe extern "C" fn(u32, c_int) -> bool;
+        UnlockRelationOid: unsafe extern "C" fn(u32, c_int);
+        CurrentResourceOwner: *mut Opaque;
+        TopTransactionResourceOwner: *const Opaque;
         XactReadOnly: *mut bool;
     }
     constants {
@@ -42,17 +46,11 @@ declare! {
     }
     versioned {
         RELATIONS: u32 = "RelationRelationId" [1259; 4];
+        LOCK_MODE: c_int = "RowExclusiveLock" [3; 4];
     }
     fields {
         FUNCTION: unsafe extern "C" fn(Opaque) -> usize = FmgrInfo.fn_addr [0; 4];
         ARGUMENT_COUNT: i16 = FunctionCallInfoBaseData.nargs [30; 4];
-        ARGUMENTS: NullableDatum = FunctionCallInfoBaseData.args [32; 4];
-    }
-    structs {
-        NullableDatum {
-            value: usize,
-            isnull: bool,
-        }
     }
     facts { "sizeof(FmgrInfo) <= 64" "SizeForFunctionCallInfo(1) <= 64" }
 }
@@ -98,6 +96,8 @@ pub(crate) struct Cache {
     pub last: i64,
     /// The last value that the backend has reserved.
     pub end: i64,
+    /// A function has used the sequence since this was cleared.
+    pub is_used: bool,
 }
 
 impl Cache {
@@ -106,8 +106,8 @@ impl Cache {
     }
 }
 
-/// Lets `edit` change `has_currval` and `end` of each cache, and returns their number. It sees none if a check has failed.
-/// Needs no transaction.
+/// Lets `edit` change `has_currval` and `end` of each cache or clear `is_used`, and returns their number. It sees none if a check
+/// has failed. Needs no transaction.
 pub(crate) fn edit_caches(mut edit: impl FnMut(&mut Cache)) -> usize {
     let entries = table().map_or(&[][..], HashTable::entries);
     // SAFETY: the entries are live, and have the expected size.
@@ -127,8 +127,12 @@ pub(crate) fn edit_caches(mut edit: impl FnMut(&mut Cache)) -> usize {
                 has_currval: (*entry).is_valid == 1,
                 last: (*entry).last,
                 end: (*entry).cached,
+                is_used: (*entry).locked_in != 0,
             };
             edit(&mut cache);
+            if !cache.is_used {
+                (*entry).locked_in = 0;
+            }
             ((*entry).is_valid, (*entry).cached) = (cache.has_currval.into(), cache.end);
         }
     }
@@ -229,6 +233,17 @@ pub(crate) fn may_advance(sequence: u32) -> bool {
     has_any(login_role(), sequence, ACL_UPDATE | ACL_USAGE)
 }
 
+/// Whether the client may call `nextval()`, also through `SET ROLE`.
+pub(crate) fn client_may_advance(sequence: u32) -> bool {
+    may_advance(sequence) || has_any(super::transactions::roles()[1], sequence, ACL_UPDATE | ACL_USAGE)
+}
+
+/// Takes the lock of [`restore`] if that needs no wait.
+pub(crate) fn try_lock(sequence: u32) -> bool {
+    // SAFETY: it accepts any OID.
+    unsafe { ConditionalLockRelationOid(sequence, LOCK_MODE.get()) }
+}
+
 /// Whether the login role or the current role may call `currval()`.
 pub(crate) fn may_select(sequence: u32) -> bool {
     [login_role(), super::process::current_role()]
@@ -259,7 +274,7 @@ fn call(oid: u32, sequence: Option<u32>) -> Option<i64> {
     // SAFETY: the buffers are large enough. After an error, the abort restores the role.
     unsafe {
         *ARGUMENT_COUNT.of(call) = sequence.is_some().into();
-        (*ARGUMENTS.of(call)).value = sequence.unwrap_or(0) as usize;
+        *super::builtins::first_argument(call) = sequence.unwrap_or(0) as usize;
         fmgr_info(oid, info);
         GetUserIdAndSecContext(&raw mut role, &raw mut flags);
         SetUserIdAndSecContext(BOOTSTRAP_SUPERUSERID, flags);
@@ -270,6 +285,23 @@ fn call(oid: u32, sequence: Option<u32>) -> Option<i64> {
         };
         SetUserIdAndSecContext(role, flags);
         result.map(|datum| datum as i64)
+    }
+}
+
+/// Sets `currval()` if that needs no wait, and keeps no lock. The cache must not be marked as used.
+pub(crate) fn try_restore(sequence: u32, value: i64) {
+    // SAFETY: Postgres locks a sequence under this owner. After an error, the abort resets the variable and frees the locks.
+    unsafe {
+        let owner = CurrentResourceOwner.replace(TopTransactionResourceOwner.read());
+        if try_lock(sequence) {
+            if exists(sequence) {
+                restore(sequence, value, false);
+                edit_caches(|cache| cache.is_used &= cache.sequence != sequence);
+                UnlockRelationOid(sequence, LOCK_MODE.get());
+            }
+            UnlockRelationOid(sequence, LOCK_MODE.get());
+        }
+        CurrentResourceOwner.write(owner);
     }
 }
 

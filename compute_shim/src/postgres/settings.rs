@@ -40,6 +40,7 @@ declare! {
         EstimateGUCStateSpace: unsafe extern "C" fn() -> usize;
         SerializeGUCState: unsafe extern "C" fn(usize, *mut u8);
         ReportChangedGUCOptions: unsafe extern "C" fn();
+        ResetAllOptions: unsafe extern "C" fn();
         PgReloadTime: *const i64;
     }
     constants {
@@ -63,6 +64,8 @@ declare! {
     }
     fields {
         NAME: Text = config_generic.name [0; 4];
+        CONTEXT: c_int = config_generic.context [8; 4];
+        SETTER: u32 = config_generic.srole [60; 4];
         FLAGS: c_int = config_generic.flags [32; 4];
         SOURCE: c_int = config_generic.source [44; 4];
         RESET_SOURCE: c_int = config_generic.reset_source [48; 4];
@@ -126,6 +129,17 @@ impl Setting {
                 false,
             ) != 0
         }
+    }
+
+    pub fn needs_privilege(&self) -> bool {
+        // SAFETY: the setting is live.
+        unsafe { *CONTEXT.of(self.0) != PGC_USERSET }
+    }
+
+    /// The role that has assigned the value.
+    pub fn setter(&self) -> u32 {
+        // SAFETY: the setting is live.
+        unsafe { *SETTER.of(self.0) }
     }
 
     /// Whether the value is from `ALTER ROLE` or `ALTER DATABASE`.
@@ -299,6 +313,27 @@ pub(crate) fn report_changes() {
 pub(crate) fn set_default(name: &CStr, value: &CStr) {
     // SAFETY: two C strings.
     unsafe { SetConfigOption(name.as_ptr(), value.as_ptr(), PGC_USERSET, PGC_S_CLIENT) }
+}
+
+/// `SET` or `RESET`, with the current role's privileges. Needs a transaction.
+pub(crate) fn set(name: &CStr, value: Option<&CStr>) {
+    // SAFETY: a C string, and another or null.
+    unsafe {
+        SetConfigOption(
+            name.as_ptr(),
+            value.map_or(ptr::null(), CStr::as_ptr),
+            PGC_USERSET,
+            PGC_S_SESSION,
+        )
+    }
+}
+
+/// `RESET ALL`, and the roles too. Needs a transaction.
+pub(crate) fn reset_all() {
+    set(c"session_authorization", None);
+    set(c"role", None);
+    // SAFETY: it has no arguments.
+    unsafe { ResetAllOptions() }
 }
 
 /// Gives a setting of the server a value that no reload changes in this process or its children.

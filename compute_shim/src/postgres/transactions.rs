@@ -1,6 +1,8 @@
 //! Transactions of the shim's own, and the login under which they run.
 
+use core::ffi::c_int;
 use core::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::OnceLock;
 
 use super::table::declare;
 use super::{Opaque, errors};
@@ -14,8 +16,35 @@ declare! {
         InterruptHoldoffCount: &'static AtomicU32;
         CurrentMemoryContext: *mut Opaque;
         GetAuthenticatedUserId: unsafe extern "C" fn() -> u32;
+        GetSessionUserId: unsafe extern "C" fn() -> u32;
+        GetOuterUserId: unsafe extern "C" fn() -> u32;
+        RegisterXactCallback: unsafe extern "C" fn(extern "C" fn(c_int, Opaque), Opaque);
         MyDatabaseId: *const u32;
         pgstat_report_stat: unsafe extern "C" fn(bool) -> i64;
+    }
+    constants {
+        XACT_EVENT_PRE_COMMIT: c_int = 5;
+        XACT_EVENT_PRE_PREPARE: c_int = 7;
+    }
+}
+
+/// The OIDs of the session user, and of the current role outside any function.
+pub(crate) fn roles() -> [u32; 2] {
+    // SAFETY: both read a static variable.
+    unsafe { [GetSessionUserId(), GetOuterUserId()] }
+}
+
+/// Calls `notify` before each commit, after deferred triggers. Only the first call has an effect.
+pub(crate) fn watch_commits(notify: fn()) {
+    static NOTIFY: OnceLock<fn()> = OnceLock::new();
+    extern "C" fn on_event(event: c_int, _argument: Opaque) {
+        if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) {
+            NOTIFY.get().expect("set with the callback")();
+        }
+    }
+    if NOTIFY.set(notify).is_ok() {
+        // SAFETY: it adds to a list.
+        unsafe { RegisterXactCallback(on_event, core::ptr::null_mut()) };
     }
 }
 

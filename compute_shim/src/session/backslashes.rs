@@ -4,7 +4,7 @@
 //! read a backslash with the setting off therefore serves no other client. The opposite order is an error.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use super::pool;
 use crate::postgres::statements::Analysis;
@@ -13,7 +13,7 @@ use crate::postgres::{errors, functions};
 /// The functions that were called with the setting on.
 fn standard() -> MutexGuard<'static, BTreeSet<u32>> {
     static STANDARD: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
-    STANDARD.lock().unwrap_or_else(PoisonError::into_inner)
+    super::locked(&STANDARD)
 }
 
 /// Before a call.

@@ -33,7 +33,7 @@ pub(super) fn note_analysis(analysis: &Analysis) {
     ARE_PERSONAL.fetch_or(is_personal, Relaxed);
 }
 
-pub(super) fn end_loan() {
+pub(super) fn change_hands() {
     if ARE_PERSONAL.swap(false, Relaxed) {
         functions::invalidate_plans();
     }

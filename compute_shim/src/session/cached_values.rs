@@ -4,12 +4,12 @@
 //! set aside only when a statement is about to read it before this client has taken a value.
 
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use super::shared::Command;
 use crate::postgres::sequences::{self, Cache};
 
-/// Limits the work after each transaction. A backend that has opened more sequences forgets them all.
+/// Limits the work for each client. A backend that has opened more sequences forgets them all.
 const MAX_SEQUENCES: usize = 1024;
 
 /// The transaction may call `setval()`.
@@ -18,7 +18,7 @@ static MAY_SET: AtomicBool = AtomicBool::new(false);
 /// The caches that had unused values when the loan began, ordered by sequence.
 fn inherited() -> MutexGuard<'static, Vec<Cache>> {
     static INHERITED: Mutex<Vec<Cache>> = Mutex::new(Vec::new());
-    INHERITED.lock().unwrap_or_else(PoisonError::into_inner)
+    super::locked(&INHERITED)
 }
 
 /// The inherited state of a cache from which this client has taken nothing. Rewriting a sequence empties its cache.
@@ -30,7 +30,11 @@ fn untouched(cache: &Cache) -> Option<Cache> {
     (old.last == cache.last && (old.file == cache.file || cache.is_empty())).then_some(old)
 }
 
-fn forget_all() {
+pub(super) fn is_own(cache: &Cache) -> bool {
+    cache.has_currval && untouched(cache).is_none()
+}
+
+pub(super) fn forget_all() {
     inherited().clear();
     sequences::discard_caches();
 }
@@ -49,19 +53,15 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) {
 }
 
 /// The client may have called `setval()` in another backend, or have connected since.
-pub(super) fn begin_loan() {
+pub(super) fn begin_request() {
     if Command::Setval.is_new() {
         Command::Setval.mark_seen();
-        forget_all();
+        before_setval();
+        sequences::edit_caches(|cache| cache.end = cache.last);
     }
 }
 
-/// Whether the end of this free backend would skip values.
-pub(super) fn exist() -> bool {
-    !inherited().is_empty()
-}
-
-pub(super) fn end_loan() {
+pub(super) fn change_hands() {
     let mut has_values = false;
     let count = sequences::edit_caches(|cache| {
         if let Some(old) = untouched(cache).filter(|old| !cache.has_currval && old.file == cache.file) {
@@ -95,7 +95,7 @@ pub(super) fn before_lastval() {
         return;
     }
     let mut has_taken = false;
-    sequences::edit_caches(|cache| has_taken |= cache.has_currval && untouched(cache).is_none());
+    sequences::edit_caches(|cache| has_taken |= is_own(cache));
     if !has_taken {
         forget_all();
     }

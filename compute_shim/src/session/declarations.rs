@@ -7,7 +7,7 @@ use core::ffi::CStr;
 use core::hash::Hasher;
 use std::collections::BTreeMap;
 use std::hash::DefaultHasher;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use super::pool;
 use crate::postgres::{errors, statements, type_names};
@@ -23,7 +23,7 @@ struct Compiled {
 
 fn compiled() -> MutexGuard<'static, BTreeMap<u32, Compiled>> {
     static COMPILED: Mutex<BTreeMap<u32, Compiled>> = Mutex::new(BTreeMap::new());
-    COMPILED.lock().unwrap_or_else(PoisonError::into_inner)
+    super::locked(&COMPILED)
 }
 
 /// Before a call.

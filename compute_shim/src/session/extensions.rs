@@ -6,7 +6,7 @@
 use core::hash::{BuildHasher, BuildHasherDefault};
 use core::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::hash::DefaultHasher;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use super::is_listed;
 use super::modules::library_name;
@@ -75,7 +75,7 @@ pub(crate) fn note_lookup(path: &[u8]) {
 /// A pooled backend asks after every transaction, so the search is repeated only if its inputs have changed.
 pub(super) fn stateful<'a>() -> Option<&'a [u8]> {
     static CLEAN: Mutex<Option<(usize, usize, i64)>> = Mutex::new(None);
-    let clean = || CLEAN.lock().unwrap_or_else(PoisonError::into_inner);
+    let clean = || super::locked(&CLEAN);
     let inputs = Some((
         libraries::list_bytes(),
         CALLED_COUNT.load(Relaxed),

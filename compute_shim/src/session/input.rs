@@ -6,7 +6,7 @@
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::collections::VecDeque;
 use std::io::Read;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use libc::c_int;
 
@@ -55,7 +55,7 @@ pub(crate) fn receive(socket: c_int, out: &mut [u8]) -> isize {
         is_dropping: false,
         inserted: VecDeque::new(),
     });
-    let mut input = INPUT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut input = super::locked(&INPUT);
     input
         .read(socket, out)
         .map_or_else(|stop| stop, |count| count as isize)
@@ -117,6 +117,10 @@ impl Input {
             return Ok(());
         }
         let (kind, length) = protocol::header(self.fill(socket, 5)?).expect("five bytes");
+        // A loan's preamble has only these.
+        if !matches!(kind, KIND | b'C' | b'H') {
+            super::pool::begin_request();
+        }
         let wanted = match kind {
             _ if !super::has_begun() => None,
             b'P' | KIND if length <= MAX_BYTES + 1 => Some(length),

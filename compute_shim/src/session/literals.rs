@@ -9,7 +9,7 @@ use core::mem;
 use core::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::hash::DefaultHasher;
 use std::io::Write;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use super::IS_NAMED;
 use crate::postgres::settings::{self, Context, Variable};
@@ -30,7 +30,7 @@ const TIME_BYTES: usize = 4 + 8;
 /// The hashes of a walk. They are static because an error can jump out of it.
 fn found() -> MutexGuard<'static, Vec<u64>> {
     static FOUND: Mutex<Vec<u64>> = Mutex::new(Vec::new());
-    FOUND.lock().unwrap_or_else(PoisonError::into_inner)
+    super::locked(&FOUND)
 }
 
 pub(super) fn begin() {

@@ -9,7 +9,7 @@
 
 use core::ffi::CStr;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 
 use super::markers::{LIST_PARAMETER, MAX_LIST_BYTES};
 use super::modules;
@@ -28,7 +28,7 @@ static IS_CLUTTERED: AtomicBool = AtomicBool::new(false);
 /// The list that the gateway has.
 fn known() -> MutexGuard<'static, Vec<u8>> {
     static KNOWN: Mutex<Vec<u8>> = Mutex::new(Vec::new());
-    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
+    super::locked(&KNOWN)
 }
 
 /// Whether a name did not fit in the list.

@@ -1,18 +1,18 @@
-//! Pins a pooled backend to its client while it may hold that client's state.
+//! Decides when a pooled backend may change hands, and adapts it to its next client.
 //!
-//! The gateway lends a backend to another client when ReadyForQuery has the status `I`. A pinned backend sends `P` instead.
-//! Pinning errs towards state: the gateway examines the backend, saves what it can restore, and then releases it.
+//! The gateway may lend a backend to another client when ReadyForQuery has the status `I`. If the backend may hold state that it
+//! has not reported, it is *pinned* and sends `P` instead. The gateway then examines it, and releases it if it finds nothing.
 //! A backend joins the pool with its first claim.
 
-use core::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Mutex, OnceLock};
 
 use super::markers::PINNED;
-use super::pool_protocol::{CLAIM, ISOLATED, RELEASE, SHARED};
+use super::pool_protocol::{CLAIM, CLIENT, ISOLATED, RELEASE, SEQUENCES, SETTINGS, SHARED};
 use super::shared::Command;
 use super::{
-    IS_NAMED, backslashes, cached_plans, cached_values, declarations, defaults, is_listed, placeholders,
-    startup, state, statements, statistics,
+    IS_NAMED, assignments, backslashes, cached_plans, cached_values, current_values, declarations, defaults,
+    is_listed, locked, placeholders, protocol, schema, signals, startup, state, statements, statistics,
 };
 use crate::postgres::functions::{self, Function};
 use crate::postgres::{hooks, memory, plan_settings, process, settings, transactions};
@@ -34,17 +34,29 @@ static IS_RETIRED: AtomicBool = AtomicBool::new(false);
 /// A claim has arrived, and is not applied yet.
 static IS_CLAIMED: AtomicBool = AtomicBool::new(false);
 static LAST_CLAIM: Mutex<Vec<u8>> = Mutex::new(Vec::new());
+static CLAIMED_SETTINGS: Mutex<Vec<u8>> = Mutex::new(Vec::new());
+static TAKES_REPORTS: AtomicBool = AtomicBool::new(false);
 /// There may be state that only SQL can list, such as a lock or a temporary table.
 static IS_SUSPECT: AtomicBool = AtomicBool::new(false);
 /// The backend may own a temporary replication slot, which `DISCARD ALL` keeps.
 static HAS_SLOT: AtomicBool = AtomicBool::new(false);
 /// The unnamed statement was parsed, and its Bind is still to come.
 static AWAITS_BIND: AtomicBool = AtomicBool::new(false);
-/// Code has run that may have defined a custom setting without leaving a value.
-static MAY_HAVE_NAMES: AtomicBool = AtomicBool::new(true);
 
-fn locked(bytes: &'static Mutex<Vec<u8>>) -> MutexGuard<'static, Vec<u8>> {
-    bytes.lock().unwrap_or_else(PoisonError::into_inner)
+/// False for a gateway of release 0.3.0.
+pub(super) fn takes_reports() -> bool {
+    TAKES_REPORTS.load(Relaxed)
+}
+
+/// A failed write returns, or ends the process.
+pub(super) fn report(what: u8, bytes: &[u8]) {
+    if takes_reports() {
+        super::send(protocol::KIND, &[&[what], bytes].concat());
+    }
+}
+
+fn is_isolated() -> bool {
+    MEMBER.get().is_some_and(|member| member.is_isolated)
 }
 
 pub(super) fn is_member() -> bool {
@@ -81,15 +93,44 @@ pub(super) fn obey(command: &[u8]) -> bool {
         IS_CLAIMED.store(true, Relaxed);
         return true;
     }
-    if command == RELEASE && statements::are_reported() {
-        forget_suspicions();
+    match command {
+        RELEASE if statements::are_reported() => forget_suspicions(),
+        RELEASE => {}
+        [SETTINGS, list @ ..] => {
+            list.clone_into(&mut locked(&CLAIMED_SETTINGS));
+            TAKES_REPORTS.store(true, Relaxed);
+        }
+        [SEQUENCES, report @ ..] => current_values::adopt(report),
+        &[CLIENT, a, b, c, d] => signals::set_client(u32::from_be_bytes([a, b, c, d])),
+        _ => return false,
     }
-    command == RELEASE
+    true
 }
 
-/// Whether this unused backend is worth keeping, and in nobody's way.
+/// Hides what the last client has left. It raises no error.
+pub(super) fn change_hands() {
+    if is_isolated() {
+        cached_values::change_hands();
+        current_values::adopt(&[]);
+        cached_plans::change_hands();
+        statistics::change_hands();
+    }
+}
+
+/// Before each message of a request. It raises no error.
+pub(super) fn begin_request() {
+    if is_member() && IS_FREE.swap(false, Relaxed) {
+        signals::publish();
+        if is_isolated() {
+            cached_values::begin_request();
+            statistics::flush_if_wanted();
+        }
+    }
+}
+
+/// Whether this unused backend is in nobody's way. An older gateway would not replace an outdated one.
 pub(super) fn should_linger() -> bool {
-    cached_values::exist() && !Command::Database.is_new() && process::has_spare_connections()
+    takes_reports() && !Command::Database.is_new() && process::has_spare_connections()
 }
 
 /// Notes the status of a ReadyForQuery as the gateway gets it.
@@ -116,35 +157,35 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
         b'E' if IS_CLAIMED.swap(false, Relaxed) => _ = unsafe { libc::raise(libc::SIGTERM) },
         _ => {}
     }
-    if !MEMBER.get().is_some_and(|member| member.is_isolated) {
-        return body;
-    }
     match (kind, body) {
-        (b'Z', b"I") if stays_pinned() => {
-            statistics::flush_if_wanted();
-            return &[PINNED];
-        }
-        (b'Z', b"I") => {
-            cached_values::end_loan();
-            cached_plans::end_loan();
+        (b'Z', b"I") if is_member() => {
+            schema::report();
+            if is_isolated() && stays_pinned() || !signals::withdraw() {
+                statistics::flush_if_wanted();
+                return &[PINNED];
+            }
+            super::literals::forget_syntaxes();
             IS_FREE.store(true, Relaxed);
         }
-        (b'C', b"DISCARD ALL\0") if !HAS_SLOT.load(Relaxed) => forget_suspicions(),
+        _ if !is_isolated() => {}
+        (b'C', b"DISCARD ALL\0") => {
+            current_values::discard();
+            if !HAS_SLOT.load(Relaxed) {
+                forget_suspicions();
+            }
+        }
         (b'1', _) if !IS_NAMED.load(Relaxed) => AWAITS_BIND.store(true, Relaxed),
         (b'1', _) if !statements::are_reported() => suspect_state(),
         (b'2', _) => AWAITS_BIND.store(false, Relaxed),
-        (b'3', _) if IS_FREE.swap(false, Relaxed) => {
-            cached_values::begin_loan();
-            statistics::begin_loan();
-        }
         _ => {}
     }
     body
 }
 
-/// The gateway closes a backend that is still pinned after its release, which is how an outdated one leaves the pool.
+/// The gateway closes a backend that is still pinned after its release, which is how a retired one leaves the pool.
 fn stays_pinned() -> bool {
-    has_settings()
+    current_values::report();
+    !assignments::report()
         || IS_SUSPECT.load(Relaxed)
         || AWAITS_BIND.load(Relaxed)
         || state::held().is_some()
@@ -153,36 +194,30 @@ fn stays_pinned() -> bool {
         || placeholders::is_cluttered()
 }
 
-/// Whether the client has changed a setting. Also reports the names that it has defined.
-fn has_settings() -> bool {
-    /// The summary at the last time that no setting was changed.
-    static CLEAN: Mutex<Vec<u8>> = Mutex::new(Vec::new());
-    static COUNT: AtomicUsize = AtomicUsize::new(0);
-    let summary = settings::summary();
-    if !MAY_HAVE_NAMES.load(Relaxed) && summary.is_some_and(|summary| *locked(&CLEAN) == summary) {
-        return false;
-    }
-    let all = settings::all();
-    if COUNT.swap(all.len(), Relaxed) != all.len() || MAY_HAVE_NAMES.load(Relaxed) {
-        placeholders::report(all);
-    }
-    let is_changed = settings::set_by_session(all).any(state::is_needed);
-    summary.unwrap_or_default().clone_into(&mut locked(&CLEAN));
-    MAY_HAVE_NAMES.store(is_changed, Relaxed);
-    is_changed
+/// A copy that may be used during calls that raise errors.
+fn copy<'a>(bytes: &Mutex<Vec<u8>>) -> &'a [u8] {
+    let length = locked(bytes).len();
+    let copy = memory::allocate(length);
+    copy.copy_from_slice(&locked(bytes));
+    copy
 }
 
 fn apply_claim() {
-    let length = locked(&LAST_CLAIM).len();
-    let claim = memory::allocate(length);
-    claim.copy_from_slice(&locked(&LAST_CLAIM));
+    let (claim, assigned) = (copy(&LAST_CLAIM), copy(&CLAIMED_SETTINGS));
     let shared = claim.strip_prefix(SHARED);
     if !is_member() {
         join(shared.is_none());
     }
-    let names = startup::adopt(shared.or(claim.strip_prefix(ISOLATED)).unwrap_or_default());
+    schema::report();
+    schema::drop_old_plans();
+    assignments::reset();
+    let names = startup::adopt(
+        shared.or(claim.strip_prefix(ISOLATED)).unwrap_or_default(),
+        assigned,
+    );
     if shared.is_none() {
         placeholders::adopt(names);
+        assignments::adopt(assigned);
     }
     settings::report_changes();
     IS_CLAIMED.store(false, Relaxed);
@@ -191,28 +226,34 @@ fn apply_claim() {
 fn join(is_isolated: bool) {
     settings::check_renaming();
     // Listing can raise an error, which must not jump out of `get_or_init`.
-    let has_login_state =
-        hooks::has_login_triggers() || settings::set_by_session(settings::all()).any(state::is_needed);
+    let has_login_state = hooks::has_login_triggers() || assignments::exist();
     MEMBER.get_or_init(|| Member {
         has_login_state,
         is_isolated,
     });
+    signals::join_pool();
+    schema::watch();
     if is_isolated {
         functions::watch(on_function);
         plan_settings::watch();
+        transactions::watch_commits(current_values::update);
+    } else {
+        // Its calls are not watched.
+        schema::note_function(false);
     }
 }
 
 fn on_function(function: Function) {
     match function {
-        Function::Currval => cached_values::before_currval(),
-        Function::Lastval => cached_values::before_lastval(),
+        Function::Currval => current_values::before_currval(),
+        Function::Lastval => current_values::before_lastval(),
         Function::Setval => cached_values::before_setval(),
-        Function::SetConfig => MAY_HAVE_NAMES.store(true, Relaxed),
+        Function::SetConfig => assignments::expect_names(),
         Function::TransactionStatistics => statistics::before_read(),
         Function::Compiled(oid) => backslashes::check(oid),
         Function::UserDefined(oid) => {
-            MAY_HAVE_NAMES.store(true, Relaxed);
+            assignments::expect_names();
+            schema::note_function(functions::is_native(oid));
             cached_plans::note_function(oid);
             declarations::check(oid);
         }
@@ -224,7 +265,10 @@ pub(super) fn on_utility(name: &[u8]) {
     if matches!(verb, b"BEGIN" | b"START" | b"COMMIT" | b"ROLLBACK") {
         return;
     }
-    MAY_HAVE_NAMES.store(true, Relaxed);
+    assignments::expect_names();
+    if name == b"DISCARD SEQUENCES" {
+        current_values::discard();
+    }
     // The validator compiles it under this client's search path.
     if matches!(name, b"CREATE FUNCTION" | b"CREATE PROCEDURE") {
         retire();

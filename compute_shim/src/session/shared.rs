@@ -6,15 +6,18 @@ use std::sync::OnceLock;
 
 #[derive(Clone, Copy)]
 pub(super) enum Command {
-    /// It may wait for all other backends to leave a database.
+    /// It may wait for all other backends to leave a database, or set a connection limit.
     Database,
     Setval,
     /// A read of `pg_stat_xact_*`. It is never marked as seen.
     Statistics,
+    Termination,
+    /// A backend has joined a pool. It is never marked as seen.
+    Pooling,
 }
 
-static COUNTS: OnceLock<Option<&[AtomicU64; 3]>> = OnceLock::new();
-static SEEN: [AtomicU64; 3] = [const { AtomicU64::new(0) }; 3];
+static COUNTS: OnceLock<Option<&[AtomicU64; 5]>> = OnceLock::new();
+static SEEN: [AtomicU64; 5] = [const { AtomicU64::new(0) }; 5];
 
 /// Maps memory that this process shares with its future children.
 ///
@@ -55,7 +58,11 @@ impl Command {
             .is_none_or(|count| count.load(SeqCst) != SEEN[self as usize].load(SeqCst))
     }
 
+    pub fn total(self) -> u64 {
+        self.count().map_or(0, |count| count.load(SeqCst))
+    }
+
     pub fn mark_seen(self) {
-        SEEN[self as usize].store(self.count().map_or(0, |count| count.load(SeqCst)), SeqCst);
+        SEEN[self as usize].store(self.total(), SeqCst);
     }
 }

@@ -15,6 +15,7 @@ use std::sync::OnceLock;
 
 use super::markers::DIRECT;
 use super::placeholders::{decode, encode};
+use super::pool_protocol::pairs;
 use super::{is_listed, send_parameter};
 use crate::postgres::settings::{self, Context, Setting, Variable};
 use crate::postgres::{Text, errors, hooks, transactions};
@@ -107,17 +108,12 @@ fn words(text: &[u8]) -> [&[u8]; 5] {
 }
 
 /// Applies the description of a client's login, and returns the word that follows it. Needs a transaction.
-pub(super) fn adopt(text: &[u8]) -> &[u8] {
+/// `assigned` is what the client has set since.
+pub(super) fn adopt<'a>(text: &'a [u8], assigned: &[u8]) -> &'a [u8] {
     let [fixed, configured, reload_time, carried, rest] = words(text);
     let [own_fixed, own_configured, own_reload_time, ..] = words(profile());
     let has_reloaded = reload_time != own_reload_time;
-    // A newer default of the role or database hides the configured value from this backend.
-    let lacks_value = has_reloaded
-        && own_configured
-            .iter()
-            .zip(configured)
-            .any(|(own, other)| own < other);
-    if fixed != own_fixed || lacks_value {
+    if fixed != own_fixed {
         errors::raise(c"a default of the database or role has changed");
     }
     let mut parts = carried.split(|&byte| byte == b',').map(decode);
@@ -125,7 +121,10 @@ pub(super) fn adopt(text: &[u8]) -> &[u8] {
         match COMMON.iter().position(|own| *own == name) {
             Some(index) if [configured, own_configured].map(|flags| flags.get(index)) == [Some(&b'1'); 2] => {
                 // Another client's request may have received the report of the new value.
-                if has_reloaded && name != FLOAT_DIGITS {
+                if has_reloaded
+                    && name != FLOAT_DIGITS
+                    && pairs(assigned).all(|[own, _]| own != name.to_bytes())
+                {
                     send_parameter(name.to_bytes(), settings::value(name));
                 }
             }

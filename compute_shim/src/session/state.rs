@@ -85,11 +85,32 @@ pub(super) fn held<'a>() -> Option<[&'a [u8]; 2]> {
     }
 }
 
+pub(super) fn is_of_initial_role(setting: &Setting) -> bool {
+    setting.setter() == INITIAL_ROLE.load(Relaxed)
+}
+
+/// Whether a new session had the rights to assign it. This does not check the value.
+pub(super) fn needs_no_other_rights(setting: &Setting) -> bool {
+    match setting.is_placeholder() {
+        true => !is_listed(modules::library_name(setting.name()), WITH_PRIVILEGED_SETTINGS),
+        false => !setting.needs_privilege() || is_of_initial_role(setting),
+    }
+}
+
+/// The order of restoring. These two drop privileges that other settings may need, and the first resets the second.
+pub(super) fn rank(name: &[u8]) -> u8 {
+    match name {
+        b"session_authorization" => 1,
+        b"role" => 2,
+        _ => 0,
+    }
+}
+
 /// A setting that was made with other rights than a new session has, as in a `SECURITY DEFINER` function, or whose value is
 /// no longer valid.
 fn unrepeatable_setting<'a>() -> Option<[&'a [u8]; 2]> {
     let is_repeatable = |setting: &Setting| match setting.is_placeholder() {
-        true => !is_listed(modules::library_name(setting.name()), WITH_PRIVILEGED_SETTINGS),
+        true => needs_no_other_rights(setting),
         false => process::as_role(INITIAL_ROLE.load(Relaxed), || setting.can_be_set_again()),
     };
     // Postgres 15 shows this for `pg_settings` too, also where no setting may be checked.
@@ -113,12 +134,6 @@ extern "C" fn show_settings() -> Text {
         .iter()
         .filter(|setting| is_needed(setting))
         .map(|setting| setting.name());
-    // These two drop privileges that other settings may need, and the first resets the second.
-    let rank = |name: &[u8]| match name {
-        b"session_authorization" => 1,
-        b"role" => 2,
-        _ => 0,
-    };
     let ordered = (0..3).flat_map(|turn| names.clone().filter(move |name| rank(name) == turn));
     // First, so that the libraries check the values of their settings.
     let libraries =

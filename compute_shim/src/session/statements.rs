@@ -10,7 +10,7 @@ use core::ffi::CStr;
 use core::mem;
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::ffi::CString;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use self::registry::{Presence, Registry};
 use super::pool_protocol::UNUSED;
@@ -75,7 +75,7 @@ fn state() -> MutexGuard<'static, State> {
         has_deallocated: false,
         has_bound_unnamed: false,
     });
-    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+    super::locked(&STATE)
 }
 
 pub(super) fn are_reported() -> bool {
@@ -84,6 +84,13 @@ pub(super) fn are_reported() -> bool {
 
 pub(super) fn exceed_limits() -> bool {
     state().registry.has_oversized()
+}
+
+/// Between two clients.
+pub(super) fn drop_shared() {
+    let registry = &mut state().registry;
+    registry.attach(0);
+    registry.drop_foreign();
 }
 
 fn message(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
@@ -165,7 +172,7 @@ impl State {
             _ if pool::obey(command) => {}
             [ATTACH, size @ ..] if pool::can_be_lent() => {
                 ARE_REPORTED.store(true, Relaxed);
-                literals::forget_syntaxes();
+                pool::change_hands();
                 self.registry
                     .attach(size.try_into().map_or(0, usize::from_be_bytes));
             }

@@ -10,9 +10,8 @@ use crate::postgres::{errors, transactions};
 
 static MAY_BE_FOREIGN: AtomicBool = AtomicBool::new(false);
 
-pub(super) fn begin_loan() {
+pub(super) fn change_hands() {
     MAY_BE_FOREIGN.store(true, Relaxed);
-    flush_if_wanted();
 }
 
 pub(super) fn flush_if_wanted() {

@@ -8,6 +8,7 @@ mod differential;
 mod handover;
 mod idle;
 mod logins;
+mod pool_events;
 mod pool_sharing;
 pub mod pooling;
 mod recovery;

@@ -2,7 +2,7 @@
 //!
 //! Nothing here raises an error of Postgres.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
 
 use crate::postgres::statements;
@@ -24,7 +24,7 @@ pub(super) enum Presence {
 }
 
 pub(super) struct Entry {
-    /// Empty if it exceeds a limit.
+    /// Empty if it is too long.
     pub definition: Vec<u8>,
     pub presence: Presence,
     /// In the server's encoding. Valid unless it is absent.
@@ -49,8 +49,8 @@ pub(super) struct Registry {
     session_bytes: usize,
     /// At least the size of all definitions here.
     stored_bytes: usize,
-    /// The session's statements without a definition.
-    oversized: usize,
+    /// The session's statements that exceed a limit, and are not reported.
+    oversized: BTreeSet<Vec<u8>>,
     /// The gateway may not know yet that all statements were removed in this loan.
     is_cleared: bool,
     /// Bodies of messages for the gateway.
@@ -64,7 +64,7 @@ impl Registry {
             loan: 0,
             session_bytes: 0,
             stored_bytes: 0,
-            oversized: 0,
+            oversized: BTreeSet::new(),
             is_cleared: false,
             reports: Vec::new(),
         }
@@ -79,13 +79,13 @@ impl Registry {
     }
 
     pub fn has_oversized(&self) -> bool {
-        self.oversized > 0
+        !self.oversized.is_empty()
     }
 
     pub fn attach(&mut self, session_bytes: usize) {
         self.loan += 1;
         (self.session_bytes, self.oversized, self.is_cleared) =
-            (session_bytes.min(MAX_SESSION_BYTES), 0, false);
+            (session_bytes.min(MAX_SESSION_BYTES), BTreeSet::new(), false);
         if self.entries.len() > MAX_SHARED || self.stored_bytes > MAX_SHARED_BYTES {
             let mut all = Vec::from_iter(core::mem::take(&mut self.entries));
             all.sort_by_key(|(_, entry)| core::cmp::Reverse(entry.loan));
@@ -147,16 +147,27 @@ impl Registry {
             return;
         }
         self.forget(key);
-        if (1..=MAX_BYTES).contains(&definition.len())
-            && self.session_bytes + definition.len() <= MAX_SESSION_BYTES
-        {
-            self.session_bytes += definition.len();
-            self.report(DEFINED, &definition);
-        } else {
-            self.oversized += 1;
+        if definition.len() > MAX_BYTES {
             definition = Vec::new();
         }
         self.insert(key, definition, Presence::Parsed, name);
+        self.oversized.insert(key.to_vec());
+        self.report_what_fits();
+    }
+
+    /// It stops at the first that does not fit, which keeps the session here anyway.
+    fn report_what_fits(&mut self) {
+        while let Some(Entry { definition, .. }) =
+            self.oversized.first().and_then(|key| self.entries.get(key))
+            && !definition.is_empty()
+            && self.session_bytes + definition.len() <= MAX_SESSION_BYTES
+        {
+            self.session_bytes += definition.len();
+            self.oversized.pop_first();
+            if self.is_pooled() {
+                self.reports.push([&[DEFINED], &definition[..]].concat());
+            }
+        }
     }
 
     fn insert(&mut self, key: &[u8], definition: Vec<u8>, presence: Presence, name: CString) {
@@ -175,9 +186,11 @@ impl Registry {
     /// Notes that Postgres has dropped the statement, if it had it.
     pub fn forget(&mut self, key: &[u8]) {
         if let Some(entry) = self.entries.remove(key).filter(|entry| entry.loan == self.loan) {
-            self.oversized -= usize::from(entry.definition.is_empty());
-            self.session_bytes = self.session_bytes.saturating_sub(entry.definition.len());
+            if !self.oversized.remove(key) {
+                self.session_bytes = self.session_bytes.saturating_sub(entry.definition.len());
+            }
             self.report(REMOVED, key);
+            self.report_what_fits();
         }
     }
 
@@ -223,10 +236,13 @@ impl Registry {
     }
 
     pub fn export(&mut self) {
-        let defined = self.entries.values().filter(|entry| !entry.definition.is_empty());
+        let defined = self
+            .entries
+            .iter()
+            .filter(|(key, _)| !self.oversized.contains(*key));
         self.reports = vec![vec![CLEARED]];
         self.reports
-            .extend(defined.map(|entry| [&[DEFINED], &entry.definition[..]].concat()));
+            .extend(defined.map(|(_, entry)| [&[DEFINED], &entry.definition[..]].concat()));
     }
 
     fn report(&mut self, what: u8, bytes: &[u8]) {

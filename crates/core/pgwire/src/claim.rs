@@ -36,7 +36,7 @@ impl Placeholders {
 }
 
 /// What a direct login gave a pooled session.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Defaults {
     /// Startup settings, with their values as the contents of escape strings.
     settings: Vec<(&'static str, String)>,

@@ -184,6 +184,11 @@ impl Startup {
         found.map(|(_, value)| &value[..])
     }
 
+    /// Adds a setting, which overrides any earlier value and the defaults of the role and database.
+    pub fn add_setting(&mut self, name: &[u8], value: &[u8]) {
+        self.parameters.push((name.to_vec(), value.to_vec()));
+    }
+
     /// The role that logs in.
     pub fn user(&self) -> &[u8] {
         self.get("user").unwrap_or_default()

@@ -20,6 +20,8 @@ use crate::server::Shared;
 
 /// Longer than the agent's own limit on reading a verifier.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Postgres truncates longer names.
+const MAX_NAME_BYTES: usize = 63;
 
 /// Who a session is; enough to log in again after parking.
 #[derive(Clone)]
@@ -49,7 +51,7 @@ impl Account {
             |what: &str| Reason::Limit.because(format!("too many {what} from {address}; try again later"));
         if shared
             .failures
-            .is_exhausted(&(source(address), route.endpoint.clone()))
+            .is_exhausted(address, &route.endpoint, startup.user())
         {
             return Err(limited("failed logins").into());
         }
@@ -77,6 +79,16 @@ impl Account {
             was_relayed: false,
             is_routed_by_user: false,
         })
+    }
+
+    /// As Postgres understands it.
+    pub fn database(&self) -> &[u8] {
+        let name = self
+            .startup
+            .get("database")
+            .filter(|name| !name.is_empty())
+            .unwrap_or(self.startup.user());
+        &name[..name.len().min(MAX_NAME_BYTES)]
     }
 
     pub fn group(&self) -> Option<&v1::ReaderGroup> {

@@ -23,19 +23,20 @@ use crate::endpoints::Environment;
 use crate::limit::{Limits, SECOND, source};
 use crate::link::Link;
 use crate::listing::Description;
+use crate::pool::FIRST_CLIENT_ID;
 use crate::siblings::{Request, Siblings};
 use crate::wire::{BackendWire, Wire};
 use crate::{backend, lock};
 
-/// For sessions without a backend of their own. Linux's process IDs end at 2^22.
-const UNUSED_PROCESS_IDS: std::ops::Range<u32> = 1 << 30..1 << 31;
+/// For sessions without a backend of their own.
+const UNUSED_PROCESS_IDS: std::ops::Range<u32> = FIRST_CLIENT_ID..2 * FIRST_CLIENT_ID;
 /// Follows the secret in a request from another gateway, which is not forwarded again.
 const FORWARDED: &[u8] = b"lakebed forwarded";
 /// The response to such a request from the gateway that has the session.
 const FOUND: u8 = b'Y';
 /// Other gateways that are asked at a time.
 const MAX_FORWARDS: usize = 16;
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
+pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The backend that a session has now.
 #[derive(Clone)]
@@ -55,6 +56,15 @@ impl Target {
             key,
             is_hit: false,
         }
+    }
+
+    /// The caller limits the time.
+    pub async fn cancel(&self, environment: &Environment) -> io::Result<bool> {
+        deliver(
+            backend::connect(environment, &self.link, self.pooler).await?,
+            &self.key,
+        )
+        .await
     }
 }
 
@@ -117,8 +127,12 @@ impl Cancels {
         secret_bytes: usize,
         description: Description,
     ) -> (CancelKey, Registration) {
-        let process = process.unwrap_or_else(|| rand::random_range(UNUSED_PROCESS_IDS));
         let mut state = lock(&self.state);
+        // A compute finds a pooled session by this alone.
+        let mut drawn = std::iter::repeat_with(|| rand::random_range(UNUSED_PROCESS_IDS));
+        let process = process
+            .or_else(|| drawn.find(|id| !state.issued.contains_key(id)))
+            .expect("the draws never end");
         loop {
             let secret = rand::random::<[u8; 32]>()[..secret_bytes].to_vec();
             let key = CancelKey {
@@ -202,14 +216,7 @@ impl Cancels {
         let Some(target) = target else {
             return Some("parked");
         };
-        let delivery = async {
-            deliver(
-                backend::connect(environment, &target.link, target.pooler).await?,
-                &target.key,
-            )
-            .await
-        };
-        Some(delivery.await.map_or("failed", |_| "delivered"))
+        Some(target.cancel(environment).await.map_or("failed", |_| "delivered"))
     }
 
     /// Asks old processes and other gateways at the same time, because any of them may be frozen.
@@ -289,6 +296,10 @@ pub struct Registration {
 }
 
 impl Registration {
+    pub fn process(&self) -> u32 {
+        self.key.process
+    }
+
     /// Forgets the cancel requests so far, which were for earlier statements.
     pub fn clear(&self) {
         self.is_requested.send_replace(false);

@@ -57,7 +57,8 @@ pub struct GatewayConfig {
     pub unverified_wakes_per_minute: u32,
     /// Limit, for each client address, on cancel requests.
     pub cancels_per_second: u32,
-    /// Limit, for each client address, on failed logins to one endpoint, and on unknown endpoint names.
+    /// Limit, for each client address, on unknown endpoint names, and on failed logins as one role of an endpoint.
+    /// All roles together get ten times as many.
     pub auth_failures_per_minute: u32,
 }
 

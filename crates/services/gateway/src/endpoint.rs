@@ -242,6 +242,29 @@ impl Endpoint {
         self.guard(route, deadline, asking).await
     }
 
+    /// As [`Endpoint::verifier`], for a pooled client. `None` if the agent is of release 0.3.0 or earlier.
+    pub async fn check_login(
+        &self,
+        route: &v1::EndpointInfo,
+        [role, database]: [&[u8]; 2],
+        deadline: Instant,
+    ) -> Result<Option<v1::LoginCheck>, Failure> {
+        let (mut query, text) = (v1::LoginQuery::default(), |name| {
+            str::from_utf8(name).unwrap_or_default().to_owned()
+        });
+        (query.endpoint, query.role, query.database) = (self.name.clone(), text(role), text(database));
+        let mut agent =
+            v1::pool_logins_client::PoolLoginsClient::new(self.environment.agent(&route.agent_address)?);
+        let asking = async {
+            match agent.check_login(query).await {
+                Ok(response) => Ok(Some(response.into_inner())),
+                Err(status) if status.code() == Code::Unimplemented => Ok(None),
+                Err(status) => Err(self.agent_failure(route, &status)),
+            }
+        };
+        self.guard(route, deadline, asking).await
+    }
+
     /// Charges the wake, if one is needed, of a client that is not authenticated.
     pub fn admit_unverified(&self) -> Result<(), Refusal> {
         let is_awake = self.link().is_some();

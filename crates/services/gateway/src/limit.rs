@@ -91,6 +91,44 @@ impl<K: Eq + Hash> Limits<K> {
     }
 }
 
+/// Failed logins from an address to an endpoint.
+pub struct Failures {
+    by_role: Limits<(IpAddr, String, Vec<u8>)>,
+    /// Against a client that tries many roles.
+    all: Limits<(IpAddr, String)>,
+}
+
+impl Failures {
+    /// How many roles can use up their allowance before the others are refused too.
+    const ROLES: u32 = 10;
+
+    pub fn new(per_minute: u32) -> Failures {
+        Failures {
+            by_role: Limits::new(per_minute, MINUTE),
+            all: Limits::new(per_minute.saturating_mul(Self::ROLES), MINUTE),
+        }
+    }
+
+    pub fn is_exhausted(&self, address: IpAddr, endpoint: &str, role: &[u8]) -> bool {
+        let key = (source(address), endpoint.to_owned());
+        self.all.is_exhausted(&key) || self.by_role.is_exhausted(&(key.0, key.1, role.to_vec()))
+    }
+
+    pub fn count(&self, address: IpAddr, endpoint: &str, role: &[u8]) {
+        if self
+            .by_role
+            .take((source(address), endpoint.to_owned(), role.to_vec()))
+        {
+            self.all.take((source(address), endpoint.to_owned()));
+        }
+    }
+
+    pub fn sweep(&self) {
+        self.by_role.sweep();
+        self.all.sweep();
+    }
+}
+
 /// The key for a client's limits. An IPv6 host usually has a whole /64.
 pub fn source(address: IpAddr) -> IpAddr {
     match address {
@@ -102,6 +140,20 @@ pub fn source(address: IpAddr) -> IpAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failed_logins_lock_out_their_own_role_until_many_were_tried() {
+        let (failures, address) = (Failures::new(1), Ipv6Addr::LOCALHOST.into());
+        (0..100).for_each(|_| failures.count(address, "dev", b"worker"));
+        assert!(
+            failures.is_exhausted(address, "dev", b"worker")
+                && !failures.is_exhausted(address, "dev", b"app")
+        );
+        (0..100).for_each(|role| failures.count(address, "dev", &[role]));
+        assert!(
+            failures.is_exhausted(address, "dev", b"app") && !failures.is_exhausted(address, "other", b"app")
+        );
+    }
 
     #[test]
     fn a_bucket_allows_a_burst_and_then_its_rate() {

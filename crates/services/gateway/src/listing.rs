@@ -16,8 +16,6 @@ use crate::link::Link;
 
 /// Keeps a list below the limit on messages.
 const MAX_LISTED: usize = 5000;
-/// Postgres truncates longer names.
-const MAX_NAME_BYTES: usize = 63;
 
 /// What is fixed about a session.
 pub struct Description {
@@ -27,13 +25,11 @@ pub struct Description {
 
 impl Description {
     pub fn new(link: &Link, account: &Account, client: &Client, gateway: &str) -> Description {
-        let name =
-            |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_NAME_BYTES)]).into_owned();
-        let (startup, address) = (&account.startup, client.origin.address);
-        let database = startup.get("database").filter(|name| !name.is_empty());
+        let name = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let address = client.origin.address;
         let mut session = v1::ClientSession::default();
         (session.client_address, session.client_port) = (address.ip().to_string(), address.port().into());
-        (session.role, session.database) = (name(startup.user()), name(database.unwrap_or(startup.user())));
+        (session.role, session.database) = (name(account.startup.user()), name(account.database()));
         (session.pooled, session.tls) = (account.pooler, client.tls.is_some());
         session.start_unix_micros = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as i64);
         session.gateway = gateway.to_owned();

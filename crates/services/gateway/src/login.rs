@@ -7,6 +7,8 @@
 //! * the backend is known to challenge this role and database;
 //! * the client is on the compute's own loopback interface, and `trust_loopback` is set.
 
+mod pooling;
+
 use std::io;
 use std::sync::Arc;
 
@@ -16,18 +18,18 @@ use lakebed_pgwire::message::Authentication;
 use lakebed_pgwire::raw::RawMessage;
 use lakebed_pgwire::scram::{self, Challenge, ClientKey, ScramError, Verifier};
 use lakebed_pgwire::startup::{CancelKey, Startup};
-use lakebed_pgwire::{Backend as Message, frontend, pooled, reply};
+use lakebed_pgwire::{Backend as Message, pooled, reply};
 use lakebed_proto::v1;
 use lakebed_proto::v1::verifier::Source;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
+use self::pooling::Admission;
 use crate::account::Account;
 use crate::backend::{self, Scram};
 use crate::endpoint::Retry;
 use crate::handshake::Client;
-use crate::limit::source;
 use crate::link::{Link, Member};
-use crate::pool::{self, Profile};
+use crate::pool;
 use crate::readers::Selection;
 use crate::refusal::{Failure, Reason, Refusal};
 use crate::server::Shared;
@@ -79,6 +81,8 @@ pub struct Login<'a> {
     /// For PgBouncer, once the database is known to have no login trigger that PgBouncer's own login would fire.
     withheld_key: Option<ClientKey>,
     pooling: Pooling,
+    /// What came with a pooled client's verifier.
+    check: Option<v1::LoginCheck>,
 }
 
 impl Login<'_> {
@@ -98,6 +102,7 @@ impl Login<'_> {
             confirmed: None,
             withheld_key: None,
             pooling: Pooling::None,
+            check: None,
         };
         let (mut selection, mut is_admitted) = (Selection::new(shared, endpoint.clone()), false);
         let (wire, member) = loop {
@@ -161,14 +166,20 @@ impl Login<'_> {
         proved
     }
 
-    async fn password(&self, route: &v1::EndpointInfo) -> Result<Password, Failure> {
+    async fn password(&mut self, route: &v1::EndpointInfo) -> Result<Password, Failure> {
         let Ok(role) = str::from_utf8(self.account.startup.user()) else {
             return Ok(Password {
                 source: Source::Unspecified,
                 scram: None,
             });
         };
-        let verifier = self.account.endpoint.verifier(route, role, self.deadline).await?;
+        if self.account.pooler {
+            self.check = self.check_login(route).await?;
+        }
+        let verifier = match self.check.as_mut().and_then(|check| check.verifier.take()) {
+            Some(verifier) => verifier,
+            None => self.account.endpoint.verifier(route, role, self.deadline).await?,
+        };
         let source = verifier.source();
         Ok(Password {
             source,
@@ -246,6 +257,16 @@ impl Login<'_> {
             }
         }
         if self.pooling == Pooling::Gateway {
+            if self
+                .check
+                .as_ref()
+                .is_some_and(|check| check.ticket != link.awake().ticket)
+            {
+                self.confirmed = None;
+                return Err(Failure::Transient(
+                    "its agent cannot read the catalogs, which the pool needs".to_owned(),
+                ));
+            }
             return Ok(BackendWire::vacant());
         }
         let (wire, request) = self.dial(link, Startup::encode).await?;
@@ -298,9 +319,10 @@ impl Login<'_> {
 
     fn count_failure(&self) {
         if !self.is_resuming {
+            let account = &self.account;
             self.shared
                 .failures
-                .take((source(self.account.address), self.account.name().to_owned()));
+                .count(account.address, account.name(), account.startup.user());
         }
     }
 
@@ -563,59 +585,6 @@ impl Login<'_> {
         Ok(backend)
     }
 
-    /// Logs an authenticated client of the pool in to Postgres itself, which checks its privileges and yields its defaults.
-    async fn admit(&mut self, link: &Arc<Link>) -> Result<Admission, Failure> {
-        let _permit = timeout_at(self.deadline, link.admissions.acquire())
-            .await
-            .map_err(|_| {
-                Reason::Limit.because("too many pooled connections are starting; try again later")
-            })?;
-        let (wire, request) = self.dial_at(link, false, Startup::encode).await?;
-        let mut wire = self.answer(link, wire, request).await?;
-        if !self.is_resuming {
-            reply::authentication_ok(&mut self.client.wire.output);
-        }
-        let mut defaults = Defaults::default();
-        let mut note = |message: &RawMessage| {
-            defaults.read(message);
-            true
-        };
-        let key = self.until_ready(link, &mut wire, &mut note).await?;
-        let query = match self.pooling {
-            Pooling::Gateway => "SHOW lakebed.session_defaults",
-            _ => Defaults::QUERY,
-        };
-        frontend::query(&mut wire.output, query);
-        self.until_ready(link, &mut wire, &mut note).await?;
-        if defaults.has_login_trigger() {
-            return Ok(Admission::Direct(Box::new(wire), key));
-        }
-        let pooled = match self.pooling {
-            Pooling::Gateway => Some(self.join_pool(link, &mut wire).await?),
-            _ => None,
-        };
-        frontend::terminate(&mut wire.output);
-        // The backend counts towards connection limits until it has exited.
-        wire.close().await;
-        Ok(Admission::Pooled(defaults, pooled))
-    }
-
-    async fn join_pool(&mut self, link: &Arc<Link>, wire: &mut BackendWire) -> Result<pool::Client, Failure> {
-        frontend::query(&mut wire.output, Profile::QUERY);
-        let mut profile = None;
-        let note = |message: &RawMessage| {
-            profile = profile.take().or(Profile::read(message));
-            true
-        };
-        self.until_ready(link, wire, note).await?;
-        let profile = profile
-            .filter(|_| self.account.key.is_some())
-            .ok_or_else(unexpected)?;
-        Ok(link
-            .pools(&self.shared.environment)
-            .join(self.account.clone(), profile))
-    }
-
     /// `note` sees each message, and says whether the client gets it if it is a parameter or notice.
     async fn until_ready(
         &mut self,
@@ -642,12 +611,6 @@ impl Login<'_> {
         }
         Err(unexpected())
     }
-}
-
-enum Admission {
-    Pooled(Defaults, Option<pool::Client>),
-    /// The session keeps the backend in which its login trigger ran.
-    Direct(Box<BackendWire>, Option<CancelKey>),
 }
 
 /// An authentication message of the backend.

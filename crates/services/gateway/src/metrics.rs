@@ -45,6 +45,10 @@ pub struct Metrics {
     pub probes: Counter,
     pub resumes: Outcomes,
     pub cancels: Outcomes,
+    pub pool_backends: Gauge,
+    pub pool_backend_starts: Counter,
+    pub pool_waiting: Gauge,
+    pub pool_wait_seconds: Histogram,
 }
 
 impl Metrics {
@@ -65,6 +69,8 @@ impl Metrics {
             "attached_endpoints",
             "Running endpoints that this gateway is attached to",
         );
+        let pool_backends = gauge("pool_backends", "Pooled backends");
+        let pool_waiting = gauge("pool_waiting_requests", "Requests that wait for a pooled backend");
         let mut outcomes = |name, help| {
             let outcomes = Outcomes::default();
             registry.register(name, help, outcomes.0.clone());
@@ -85,7 +91,21 @@ impl Metrics {
             probes: Counter::default(),
             resumes: outcomes("resumes", "Parked sessions that were resumed"),
             cancels: outcomes("cancels", "Cancel requests"),
+            pool_backends,
+            pool_backend_starts: Counter::default(),
+            pool_waiting,
+            pool_wait_seconds: Histogram::new(exponential_buckets(0.0005, 4.0, 10)),
         };
+        registry.register(
+            "pool_backend_starts",
+            "Backends started for pools",
+            metrics.pool_backend_starts.clone(),
+        );
+        registry.register(
+            "pool_wait_duration_seconds",
+            "Waits for a pooled backend",
+            metrics.pool_wait_seconds.clone(),
+        );
         registry.register(
             "wake_seconds",
             "Duration of successful wakes",

@@ -40,6 +40,11 @@ impl Pinning {
         self.due.get_or_insert_with(|| Instant::now() + delay);
     }
 
+    /// Notes that a request has left the backend clean.
+    pub fn note_unpinned(&mut self) {
+        (self.due, self.is_stuck) = (None, false);
+    }
+
     /// Waits until [`Pinning::release`] is to be called.
     pub fn due(&self, pooled: Option<&pool::Client>) -> impl Future<Output = ()> + use<> {
         let due = self.due;
@@ -57,8 +62,8 @@ impl Pinning {
     }
 
     /// Whether the client's next request must wait for [`Pinning::restore`].
-    pub fn has_saved(&self) -> bool {
-        self.saved.is_some()
+    pub fn has_saved(&self, relay: &Relay) -> bool {
+        self.saved.is_some() || relay.has_unclaimable_settings()
     }
 
     /// Returns the idle, pinned backend to the pool if all its state can be saved. Otherwise the result says why not.
@@ -69,7 +74,8 @@ impl Pinning {
         user: &[u8],
     ) -> io::Result<Vec<String>> {
         let reasons = self.try_release(relay, wire, user).await?;
-        if let Some(reason) = reasons.first().filter(|_| relay.pooled.is_some()) {
+        if let Some((reason, pooled)) = reasons.first().zip(relay.pooled.as_mut()) {
+            pooled.note_pin();
             let mut note = Vec::new();
             protocol::put(
                 &mut note,
@@ -93,6 +99,11 @@ impl Pinning {
         if !relay.tracker.is_at_boundary() {
             return Ok(vec![LONG_UNNAMED.to_owned()]);
         }
+        // Such a pool pins only a backend that a signal may still reach.
+        if relay.pooled.is_some() && !relay.tracks_state() {
+            relay.end_loan(wire, false);
+            return Ok(Vec::new());
+        }
         self.is_stuck = true;
         let examined = relay
             .run(wire, Script::examine_for_move(true, relay.pooled.is_none()))
@@ -105,7 +116,7 @@ impl Pinning {
                 error.message
             )]);
         }
-        let state = examined.state(user);
+        let mut state = examined.state(user);
         if !state.held.is_empty() {
             return Ok(state.held);
         }
@@ -113,9 +124,14 @@ impl Pinning {
             Ok(statements) => statements,
             Err(obstacle) => return Ok(vec![obstacle.reason()]),
         };
-        if relay.pooled.is_some() {
-            let is_clean = pool::Client::reset(wire).await?;
+        let has_reports = relay.pooled.as_ref().is_some_and(pool::Client::has_reports);
+        if has_reports && pool::Client::release(wire, &mut relay.statements, false).await? {
+            state = SessionState::default();
+            relay.end_loan(wire, true);
+        } else if relay.pooled.is_some() {
+            let is_clean = pool::Client::release(wire, &mut relay.statements, true).await?;
             relay.end_loan(wire, is_clean);
+            relay.statements.reported.settings.clear();
         } else {
             relay.run(wire, Script::release()).await?;
         }
@@ -128,19 +144,23 @@ impl Pinning {
         Ok(Vec::new())
     }
 
-    /// Claims a backend, and gives it any saved state. After an error the session must end.
+    /// Claims a backend, and gives it any saved state. After an error that backend is unusable.
     pub async fn restore(&mut self, relay: &mut Relay, wire: &mut BackendWire) -> io::Result<()> {
         let had_claims = relay.defaults.is_some();
         if relay.pooled.is_none() {
             claim(relay, wire).await?;
         }
-        if had_claims && !relay.tracks_state() && (self.has_saved() || !relay.statements.is_empty()) {
+        if had_claims && !relay.tracks_state() && (self.has_saved(relay) || !relay.statements.is_empty()) {
             return Err(io::Error::other("the pool no longer keeps session state"));
         }
         // The backend must be released even if the request is cancelled.
         relay.has_forwarded = true;
-        let saved = self.saved.take();
-        if let Some((state, statements)) = saved.as_deref().filter(|(state, _)| !state.is_empty()) {
+        if relay.has_unclaimable_settings() {
+            let script = relay.statements.reported.script();
+            statements::require(relay, wire, script).await?;
+            relay.statements.reported.settings.clear();
+        }
+        if let Some((state, statements)) = self.saved.as_deref().filter(|(state, _)| !state.is_empty()) {
             statements.restore(relay, wire, state).await?;
         }
         // A handover has moved the session to an older agent.
@@ -148,10 +168,11 @@ impl Pinning {
             let cache = std::mem::take(&mut relay.statements);
             statements::import(relay, wire, &cache).await?;
         }
-        match saved {
+        match &self.saved {
             Some(saved) => saved.1.restore_unnamed(relay, wire).await?,
             None => relay.tracker.forget_unnamed(),
         }
+        self.saved = None;
         Ok(())
     }
 }

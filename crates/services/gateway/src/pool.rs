@@ -6,22 +6,33 @@
 mod backend;
 mod client;
 mod driver;
+mod freshness;
+mod initial_values;
+mod logins;
 mod protocol;
 mod queue;
+mod reported;
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use lakebed_pgwire::scram::ClientKey;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use self::backend::Backend;
 pub use self::backend::Profile;
-pub use self::client::Client;
+pub use self::client::{Claim, Client};
 pub use self::driver::Pools;
+pub use self::initial_values::InitialValues;
+pub use self::logins::Admitted;
+pub use self::protocol::FIRST_CLIENT_ID;
 use self::queue::{Class, Demand, Queue};
+pub use self::reported::Reported;
 use crate::account::Account;
+use crate::endpoints::Environment;
 use crate::lock;
+use crate::metrics::Counted;
 
 /// A backend, or why the session gets none.
 type Outcome = Result<Box<Backend>, String>;
@@ -29,7 +40,10 @@ type Outcome = Result<Box<Backend>, String>;
 /// What it takes to start a backend for a session.
 struct Origin {
     account: Account,
-    profile: Profile,
+    admitted: Arc<Admitted>,
+    /// The compute's count before the password was read. `None` for a compute of release 0.3.0, which takes no reports back.
+    terminations: Option<u64>,
+    environment: Arc<Environment>,
     /// The session's thread, so that the backends' sockets are spread as the sessions are.
     thread: Handle,
 }
@@ -56,7 +70,11 @@ struct Pool {
 struct State {
     queue: Queue<Box<Backend>, Waiter>,
     reported: Demand,
+    /// When the agent was told of waiters, unless it knows that there are none.
+    reported_waits: Option<Instant>,
     shares_state: bool,
+    /// Of the latest login, because the password of an earlier one may have changed.
+    password: ClientKey,
 }
 
 impl State {
@@ -71,10 +89,12 @@ impl State {
 
 impl Pool {
     /// Cancel-safe.
-    async fn borrow(&self, origin: &Arc<Origin>) -> Outcome {
+    async fn borrow(&self, origin: &Arc<Origin>, last_loan: u64) -> Outcome {
         let mut place = {
             let mut state = lock(&self.state);
-            while let Some(mut backend) = state.queue.take(origin.profile.class) {
+            while let Some(mut backend) = state.queue.take(origin.admitted.profile.class, |backend| {
+                backend.occupant.loan == last_loan
+            }) {
                 if backend.is_silent() {
                     return Ok(backend);
                 }
@@ -86,7 +106,8 @@ impl Pool {
                 origin: origin.clone(),
                 outcome,
             };
-            state.queue.wait(origin.profile.class, waiter, Instant::now());
+            let since = Instant::now();
+            state.queue.wait(origin.admitted.profile.class, waiter, since);
             if !state.reported.wants {
                 self.changed.notify_one();
             }
@@ -94,6 +115,8 @@ impl Pool {
                 pool: self,
                 origin,
                 receiver,
+                since,
+                _counted: Counted::new(&origin.environment.metrics.pool_waiting),
             }
         };
         (&mut place.receiver)
@@ -102,8 +125,14 @@ impl Pool {
     }
 
     fn put(&self, class: Class, backend: Box<Backend>) {
-        let mut state = lock(&self.state);
-        let next = state.queue.put(class, backend, Instant::now());
+        let (mut state, now) = (lock(&self.state), Instant::now());
+        let next = match backend.freshness.has_expired(now) {
+            true => {
+                state.queue.discard(backend);
+                None
+            }
+            false => state.queue.put(class, backend, now),
+        };
         state.lend(next);
         if state.queue.has_discarded() {
             self.changed.notify_one();
@@ -121,10 +150,17 @@ struct Place<'a> {
     pool: &'a Pool,
     origin: &'a Arc<Origin>,
     receiver: oneshot::Receiver<Outcome>,
+    since: Instant,
+    _counted: Counted,
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
+        self.origin
+            .environment
+            .metrics
+            .pool_wait_seconds
+            .observe(self.since.elapsed().as_secs_f64());
         if self.receiver.is_terminated() {
             return;
         }
@@ -132,7 +168,7 @@ impl Drop for Place<'_> {
             .queue
             .withdraw(|waiter| Arc::ptr_eq(&waiter.origin, self.origin));
         if let Ok(Ok(backend)) = self.receiver.try_recv() {
-            self.pool.put(self.origin.profile.class, backend);
+            self.pool.put(self.origin.admitted.profile.class, backend);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Copies bytes between a client and its backend.
 //!
 //! A message costs one read and one write. Bytes are buffered only if the receiver does not take them at once, and then
-//! nothing more is read from the sender.
+//! nothing more is read from the sender. A pooled client is read ahead, so that nothing of it runs after it has left.
 
 use std::future::poll_fn;
 use std::io;
@@ -21,7 +21,7 @@ use crate::handshake::Client;
 use crate::pool;
 use crate::refusal::Reason;
 use crate::statements::{Cache, protocol};
-use crate::wire::{BackendWire, Stream, Wire};
+use crate::wire::{BackendWire, READ_AHEAD_BYTES, Stream, Wire};
 
 /// Why [`Relay::pump`] returned.
 pub enum Event {
@@ -126,6 +126,12 @@ impl Relay {
         self.defaults.is_some() && !self.pooled.as_ref().is_some_and(pool::Client::shares_state)
     }
 
+    /// Whether a handover has led to a pool whose claims do not apply the session's settings.
+    pub fn has_unclaimable_settings(&self) -> bool {
+        !self.statements.reported.settings.is_empty()
+            && !self.pooled.as_ref().is_some_and(pool::Client::carries_state)
+    }
+
     pub fn lacks_backend(&self) -> bool {
         self.pooled.as_ref().is_some_and(|pooled| !pooled.has_backend())
     }
@@ -147,13 +153,20 @@ impl Relay {
             self.client.wire.flush().await?;
         }
         let pooled = self.pooled.as_mut().expect("the session lacks a backend");
-        let target = tokio::select! {
-            biased;
-            target = pooled.borrow(wire, self.tracker.reported_names(), &mut self.preamble) => target?,
-            () = self.cancel.requested() => return self.cancel_held().await,
+        let claim = pool::Claim {
+            process: self.cancel.process(),
+            names: self.tracker.reported_names(),
+            statements: &mut self.statements,
         };
-        self.cancel.point_at(Some(target));
-        self.preamble.extend_from_slice(&self.statements.attach());
+        let loan = tokio::select! {
+            biased;
+            loan = pooled.borrow(wire, claim) => loan?,
+            () = self.cancel.requested() => return self.cancel_held().await,
+            error = poll_fn(|cx| self.client.wire.poll_departure(cx)) => return Err(error),
+        };
+        self.cancel.point_at(Some(loan.target));
+        self.client.wire.output.unsplit(loan.parameters);
+        self.preamble = loan.preamble;
         self.is_loan_unused = true;
         Ok(())
     }
@@ -161,8 +174,11 @@ impl Relay {
     /// Sends the held request to the backend that was just borrowed, as far as that needs no wait. [`Relay::pump`] does the rest,
     /// and notices any error.
     pub fn forward_now(&mut self, wire: &mut BackendWire) {
-        if self.is_loan_unused && !self.cancel.is_requested() {
-            let cx = &mut Context::from_waker(Waker::noop());
+        let cx = &mut Context::from_waker(Waker::noop());
+        if self.is_loan_unused
+            && !self.cancel.is_requested()
+            && self.client.wire.poll_departure(cx).is_pending()
+        {
             let _ = (self.poll_request(cx, wire), wire.poll_flush(cx));
         }
     }
@@ -173,7 +189,9 @@ impl Relay {
         // A cancel request can take effect at any later time.
         let is_hit = self.cancel.point_at(None).is_none_or(|target| target.is_hit);
         let is_clean = is_clean && !is_hit && !self.is_half_closed && !self.tracker.has_ended();
-        pooled.give_back(wire, self.tracker.reported_names(), is_clean);
+        // An older shim takes no further claim before a request.
+        let is_clean = is_clean && (pooled.has_reports() || !self.is_loan_unused);
+        pooled.give_back(wire, &self.tracker, &mut self.statements.reported, is_clean);
         (self.preamble, self.is_loan_unused) = (BytesMut::new(), false);
         self.tracker.unpin();
     }
@@ -301,6 +319,16 @@ impl Relay {
             return Poll::Ready(Some(Event::ClientGone));
         }
         let client = &mut self.client.wire;
+        if self.pooled.is_some() {
+            let was_empty = client.input.is_empty();
+            if client.poll_departure(cx).is_ready() {
+                return Poll::Ready(Some(Event::ClientGone));
+            } else if hold && client.input.is_empty() {
+                return Poll::Pending;
+            } else if hold && was_empty {
+                return Poll::Ready(Some(Event::Held));
+            }
+        }
         if self.is_half_closed || hold && !client.input.is_empty() {
             return Poll::Pending;
         }
@@ -329,17 +357,20 @@ impl Relay {
     fn poll_request(&mut self, cx: &mut Context<'_>, backend: &mut BackendWire) -> Poll<io::Result<()>> {
         ready!(backend.poll_flush(cx))?;
         let client = &mut self.client.wire;
-        if client.input.is_empty() {
+        if client.input.is_empty() && self.pooled.is_none() {
             ready!(client.poll_fill(cx))?;
         }
-        if self.tracker.awaits_response() {
+        if client.input.is_empty() || self.tracker.awaits_response() {
             return Poll::Pending;
         }
         if self.pooled.is_some() {
             backend.output = std::mem::take(&mut self.preamble);
             backend.output.reserve(client.input.len());
-            while !client.input.is_empty() && !self.tracker.awaits_response() {
-                let piece = &client.input[..self.statements.message_bytes(&client.input)];
+            // The end of the stream may follow unseen, so the last message must stay incomplete.
+            let withheld = usize::from(client.input.len() >= READ_AHEAD_BYTES);
+            while client.input.len() > withheld && !self.tracker.awaits_response() {
+                let piece = &client.input[..client.input.len() - withheld];
+                let piece = &piece[..self.statements.message_bytes(piece)];
                 self.tracker.client_sent(piece);
                 self.statements
                     .complete(piece, |bytes| backend.output.extend_from_slice(bytes));

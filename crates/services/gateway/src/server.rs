@@ -30,7 +30,7 @@ use crate::departure::Departure;
 use crate::directory::{Directory, cause};
 use crate::endpoints::{Endpoints, Environment};
 use crate::handshake::{self, Client, Opening};
-use crate::limit::{Limits, MINUTE, SECOND};
+use crate::limit::{Failures, Limits, MINUTE, SECOND};
 use crate::login::{Backend, Login};
 use crate::metrics::Counted;
 use crate::proxy::Origin;
@@ -54,8 +54,7 @@ pub(crate) struct Shared {
     pub environment: Arc<Environment>,
     pub endpoints: Endpoints,
     pub cancels: Arc<Cancels>,
-    /// By client address and endpoint.
-    pub failures: Limits<(IpAddr, String)>,
+    pub failures: Failures,
     pub unknown_names: Limits<IpAddr>,
     tls: Option<Tls>,
     sessions: Arc<Semaphore>,
@@ -180,7 +179,7 @@ impl Gateway {
             let shared = Arc::new(Shared {
                 endpoints: Endpoints::new(environment.clone()),
                 cancels: environment.cancels.clone(),
-                failures: Limits::new(config.auth_failures_per_minute, MINUTE),
+                failures: Failures::new(config.auth_failures_per_minute),
                 unknown_names: Limits::new(config.auth_failures_per_minute, MINUTE),
                 tls,
                 sessions: Arc::new(Semaphore::new(config.max_connections as usize)),

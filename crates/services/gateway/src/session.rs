@@ -23,6 +23,7 @@ use crate::listing::Description;
 use crate::login::{Backend, Login};
 use crate::metrics::Counted;
 use crate::pin::{LONG_UNNAMED, Pinning};
+use crate::pool::Admitted;
 use crate::refusal::{Failure, Reason, Refusal};
 use crate::relay::{Event, Relay};
 use crate::server::Shared;
@@ -56,6 +57,8 @@ pub struct Session {
     relay: Relay,
     probe: Option<Box<Probe>>,
     pinning: Pinning,
+    /// The login of a pooled session before its last handover.
+    admitted: Option<Arc<Admitted>>,
     /// As of the last survey, so that the check does not prolong the hold.
     has_stale_password: bool,
     /// Likewise, the blocker for a default that has changed since the login.
@@ -96,6 +99,7 @@ impl Session {
             account,
             probe: None,
             pinning: Pinning::default(),
+            admitted: None,
             has_stale_password: false,
             changed_default: None,
             _place,
@@ -115,7 +119,7 @@ impl Session {
                     .poll_flush(&mut std::task::Context::from_waker(std::task::Waker::noop()));
             }
             self.relay.end_loan(&mut backend.wire, false);
-            self.relay.pooled = None;
+            self.admitted = self.relay.pooled.take().map(|pooled| pooled.admitted());
             drop(backend);
             let probe = match parting {
                 Parting::Close(error) => break error,
@@ -162,6 +166,7 @@ impl Session {
             self.relay.stops = is_closing || drain.as_ref().is_some_and(|drain| drain.has_turn());
             if self.relay.has_finished(hold) {
                 self.relay.end_loan(wire, true);
+                self.pinning.note_unpinned();
             }
             if is_closing && self.relay.activity(wire) == Activity::Idle {
                 return Parting::Close(Some(Refusal::drained()));
@@ -194,7 +199,7 @@ impl Session {
                 self.probe = None;
                 self.pinning.schedule();
             }
-            let has_saved = self.pinning.has_saved();
+            let has_saved = self.pinning.has_saved(&self.relay);
             if (has_saved || self.relay.needs_claim()) && !hold && holds_request && !self.relay.is_stopping()
             {
                 if self.relay.wants_to_leave() {
@@ -388,7 +393,7 @@ impl Session {
                 begun = self.relay.begin_loan(wire) => begun.map_err(|error| not_restored("pooled", &error.to_string()))?,
                 why = member.stopping() => return Err(why),
             }
-            if !self.pinning.has_saved() {
+            if !self.pinning.has_saved(&self.relay) {
                 self.relay.tracker.forget_unnamed();
                 self.relay.forward_now(wire);
             }
@@ -398,11 +403,25 @@ impl Session {
         let target = self.relay.cancel.point_at(None);
         let restored = tokio::select! {
             biased;
-            restored = self.pinning.restore(&mut self.relay, wire) => restored.map_err(|error| not_restored("pooled", &error.to_string())),
-            why = member.stopping() => Err(why),
+            restored = self.pinning.restore(&mut self.relay, wire) => restored,
+            why = member.stopping() => return Err(why),
         };
         self.relay.cancel.point_at(target);
-        restored
+        // Only an error that the backend has returned leaves the client's connection as it was.
+        let is_unfit = restored
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::Other)
+            && self.relay.tracker.can_report_error();
+        if self
+            .relay
+            .pooled
+            .as_mut()
+            .is_some_and(|pooled| pooled.note_restore(is_unfit))
+        {
+            self.relay.end_loan(wire, false);
+            return Ok(());
+        }
+        restored.map_err(|error| not_restored("pooled", &error.to_string()))
     }
 
     fn lost(&self) -> Parting {
@@ -538,8 +557,33 @@ impl Session {
             .unwrap_or_else(|| Err(Some(Refusal::stopping())))
     }
 
+    /// A pooled session gets the defaults of its first login.
+    async fn log_in_again(&mut self) -> Result<Backend, Failure> {
+        let (account, client) = (&mut self.account, &mut self.relay.client);
+        client.wire.flush().await.map_err(|_| Failure::ClientGone)?;
+        let mut backend = Login::run(&self.shared, account, client, true).await?;
+        if let (Some(old), Some(new)) = (
+            &self.admitted,
+            backend.pooled.as_ref().map(|pooled| pooled.admitted()),
+        ) && !old.defaults.are_like(&new.defaults)
+        {
+            old.values
+                .keep(&new.values, &mut account.startup)
+                .map_err(Failure::Transient)?;
+            drop(backend);
+            client.wire.output.clear();
+            backend = Login::run(&self.shared, account, client, true).await?;
+            self.relay.defaults.clone_from(&backend.defaults);
+        }
+        self.relay
+            .statements
+            .reported
+            .hide_overridden(&mut client.wire.output);
+        Ok(backend)
+    }
+
     async fn resume(&mut self, old: &Link, probe: Option<&Probe>) -> Result<Backend, Failure> {
-        let mut backend = Login::run(&self.shared, &mut self.account, &mut self.relay.client, true).await?;
+        let mut backend = self.log_in_again().await?;
         let (route, parked_on) = (backend.member.link.route(), old.route());
         if (route.id, &route.timeline) != (parked_on.id, &parked_on.timeline) {
             return Err(Failure::Transient(

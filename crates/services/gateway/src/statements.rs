@@ -71,6 +71,13 @@ impl Statements {
                 return Ok(Err(Obstacle::Literal));
             }
         }
+        // Drivers parse it again for each execution, and a rehearsal would wait for the locks of a finished query.
+        if relay.pooled.is_some()
+            && relay.tracker.unnamed_statement().is_some()
+            && transfer::has_run_unnamed(relay, wire).await?
+        {
+            relay.tracker.forget_unnamed();
+        }
         let unnamed = match relay.tracker.unnamed_statement().map(Script::rehearse_unnamed) {
             None => None,
             Some(script) => {
@@ -146,7 +153,7 @@ fn has_invalid_literal(rehearsed: &Script) -> bool {
         .is_some_and(|error| error.code.starts_with("22"))
 }
 
-async fn require(relay: &mut Relay, wire: &mut BackendWire, script: Script) -> io::Result<Script> {
+pub async fn require(relay: &mut Relay, wire: &mut BackendWire, script: Script) -> io::Result<Script> {
     let script = relay.run(wire, script).await?;
     match script.error() {
         Some(error) => Err(io::Error::other(error.message.clone())),

@@ -8,13 +8,17 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use futures::FutureExt;
 use lakebed_pgwire::raw::RawMessage;
 use lakebed_transport::Socket;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Join, ReadBuf, Sink};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest, Join, ReadBuf, Sink};
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-/// The most that is read at once, and so the most that a relay buffers in each direction.
+/// The most that is read at once.
 const READ_BYTES: usize = 64 << 10;
+pub const READ_AHEAD_BYTES: usize = 2 * READ_BYTES;
 /// How long a peer may take to read its last message.
 const LINGER: Duration = Duration::from_secs(2);
 
@@ -27,7 +31,23 @@ thread_local! {
 pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for S {}
 
-pub type ClientWire = Wire<Box<dyn Stream>>;
+pub trait ClientStream: Stream {
+    fn socket(&self) -> &TcpStream;
+}
+
+impl ClientStream for TcpStream {
+    fn socket(&self) -> &TcpStream {
+        self
+    }
+}
+
+impl ClientStream for TlsStream<TcpStream> {
+    fn socket(&self) -> &TcpStream {
+        self.get_ref().0
+    }
+}
+
+pub type ClientWire = Wire<Box<dyn ClientStream>>;
 /// The right side stands in for a pooled session's backend between two loans.
 pub type BackendWire = Wire<Either<Socket, Join<Silence, Sink>>>;
 
@@ -37,6 +57,21 @@ pub struct Silence;
 impl AsyncRead for Silence {
     fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Poll::Pending
+    }
+}
+
+impl ClientWire {
+    /// Reads up to [`READ_AHEAD_BYTES`], and is ready if the client has closed. An end beyond them causes no wake-up.
+    pub fn poll_departure(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
+        while self.input.len() < READ_AHEAD_BYTES {
+            if let Err(error) = ready!(self.poll_fill(cx)) {
+                return Poll::Ready(error);
+            }
+        }
+        match self.stream.socket().ready(Interest::READABLE).now_or_never() {
+            Some(Ok(ready)) if ready.is_read_closed() => Poll::Ready(io::ErrorKind::UnexpectedEof.into()),
+            _ => Poll::Pending,
+        }
     }
 }
 
@@ -173,12 +208,14 @@ impl<S: Stream> Wire<S> {
     /// Sends what is queued, and waits for the peer to close. Closing with unread bytes would reset the connection, and
     /// the peer might never see its error.
     pub async fn close(&mut self) {
-        let closing = async {
-            self.flush().await?;
-            self.stream.shutdown().await?;
-            while poll_fn(|cx| self.poll_read(cx, |_, _| ())).await.is_ok() {}
-            io::Result::Ok(())
-        };
-        let _ = tokio::time::timeout(LINGER, closing).await;
+        let _ = tokio::time::timeout(LINGER, self.finish()).await;
+    }
+
+    /// As [`Wire::close`], for however long it takes.
+    pub async fn finish(&mut self) -> io::Result<()> {
+        self.flush().await?;
+        self.stream.shutdown().await?;
+        while poll_fn(|cx| self.poll_read(cx, |_, _| ())).await.is_ok() {}
+        Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! Random client programs on stock Postgres and through the gateway, pooled and parked, with suspensions in between.
-//! `LAKEBED_DIFFERENTIAL_SEED` chooses the programs.
+//! Random client programs on stock Postgres and through the gateway, pooled and parked, with suspensions, migrations, changes of
+//! roles and disconnects in between. `LAKEBED_DIFFERENTIAL_SEED` chooses the programs.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
+use super::pool_events::wait_for_queue;
 use super::pooling::{DIRECT, POOLED, ROLE, hosted, log_in, port};
 use super::rig::{Raw, assert_has};
 use crate::endpoints::Hosted;
@@ -22,6 +23,8 @@ const SCHEMA: &str = "
     create procedure enter(name text, value text) language sql as $$ select set_config('app.' || name, value, false) $$;
     create view prepared as select name from pg_prepared_statements where from_sql;
     grant select on prepared to public;
+    create table prices (price numeric(9, 0));
+    create function rounded() returns numeric language plpgsql as $$ declare v public.prices.price%type = 1.2345; begin return v; end $$;
     create role web;
     create user java noinherit password 'secret' in role web;
     create schema api authorization web create table orders (id int);
@@ -298,6 +301,77 @@ fn check_sharing(port: u16) {
         }
         bob.query("select generic_plans from pg_prepared_statements") == "T (2) C Z"
     });
+}
+
+#[test]
+fn a_full_pool_follows_migrations_roles_and_disconnects() {
+    let (stock, cluster, ports) = servers(&Installation::default_15());
+    let mut random = StdRng::seed_from_u64(seed());
+    let mut admins = ports.map(|port| log_in(port, "postgres"));
+    let mut administer = |sql: &str| {
+        admins
+            .iter_mut()
+            .for_each(|admin| assert_eq!(admin.query(sql), "C Z", "{sql}"))
+    };
+    (0..4).for_each(|n| administer(&format!("create sequence q{n}")));
+    // This leaves one backend for all programs.
+    let mut busy = log_in(ports[1], &format!("postgres@{POOLED}"));
+    busy.query("begin");
+    let mut programs = [0, 1, 2].map(|offset| Program::start(ports, POOLED, false, offset));
+    for _ in 0..if is_full_run() { 1000 } else { 150 } {
+        let (program, digit) = (
+            &mut programs[random.random_range(0..3)],
+            random.random_range(0..4).to_string(),
+        );
+        let mut one_of = |all: &[&str]| all.choose(&mut random).unwrap().replace('#', &digit);
+        let role_change = one_of(&[
+            "password 'secret'",
+            "set work_mem = '2#MB'",
+            "set timezone = #",
+            "set statement_timeout = '1#h'",
+            "reset all",
+        ]);
+        let sequence_use = one_of(&[
+            "nextval('public.q#')",
+            "nextval('public.q#'), nextval('public.q0')",
+            "currval('public.q#')",
+            "lastval()",
+        ]);
+        match random.random_range(0..16) {
+            0 => administer(&format!("alter role app {role_change}")),
+            1 => {
+                // What an older session has compiled stays outdated on stock too.
+                for scale in [&digit[..], "4"] {
+                    administer(&format!(
+                        "alter table prices alter price type numeric(9, {scale})"
+                    ));
+                    program.restart();
+                    program.compare("rounded", |session| session.query("select rounded()"));
+                }
+            }
+            2 => {
+                // One client leaves in the queue, and the program within its transaction.
+                let mut leaving = log_in(ports[1], &format!("postgres@{POOLED}"));
+                program.compare("begin", |session| session.query("begin"));
+                leaving.begin("insert into prices values (1)");
+                wait_for_queue(&cluster, 1);
+                drop(leaving);
+                wait_for_queue(&cluster, 0);
+                program.compare("insert", |session| {
+                    session.query("insert into public.prices values (2)")
+                });
+                program.restart();
+            }
+            3..8 => {
+                _ = program.compare(&sequence_use, |session| {
+                    session.query(&format!("select {sequence_use}"))
+                })
+            }
+            _ => program.step(&mut random),
+        }
+    }
+    let count = "select count(*) from prices";
+    assert_eq!(cluster.sql(DIRECT, count), stock.sql(count));
 }
 
 #[test]

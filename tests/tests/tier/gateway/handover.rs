@@ -273,12 +273,15 @@ fn blockers_are_named_and_force_ends_only_them() {
         assert_has(&session.query("select 1"), "another role now has the name");
     }
     cluster.sql(DIRECT, "alter role app set timezone = 'Asia/Tokyo'");
-    for session in &mut healthy {
-        assert_has(
-            &session.query("show timezone"),
-            "a default of the database or role",
-        );
-    }
+    let [direct, pooled] = &mut healthy;
+    assert_has(
+        &direct.query("show timezone"),
+        "a default of the database or role",
+    );
+    assert_eq!(
+        pooled.query("select current_setting('timezone') = 'Asia/Tokyo', current_setting('work_mem')"),
+        "T (f,7MB) C Z"
+    );
 }
 
 #[test]

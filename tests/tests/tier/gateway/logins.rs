@@ -66,7 +66,8 @@ fn challenges_of_postgres_are_answered_or_relayed() {
     let gateway = rig.gateway(json!({"auth_failures_per_minute": 2}));
     assert_has(&gateway.refusal("dbname=template1@dev"), "Use scram-sha-256");
     assert_has(&gateway.refusal("password=wrong"), "28P01");
-    assert_has(&gateway.refusal("user=old password=wrong"), "28P01");
+    assert_has(&gateway.refusal("password=wrong"), "28P01");
+    gateway.connect("user=old").unwrap();
     assert_has(
         &gateway.refusal(""),
         "53300 too many failed logins from 127.0.0.1",

@@ -79,9 +79,12 @@ fn sequence_caches_survive(pair: &mut [Raw; 2]) {
             "(2,)",
         ),
         ("select nextval('s')", "(5)"),
-        ("select lastval()", "[55000"),
+        ("select lastval()", "(2)"),
         ("select nextval('s') = currval('s')", "(t)"),
-        ("select setval('plain', 7); select lastval()", "[55000"),
+        (
+            "discard sequences; select setval('plain', 7); select lastval()",
+            "[55000",
+        ),
         ("select setval('s', 1, false); select nextval('s')", "(1) C Z"),
         (
             "alter sequence s restart; select nextval('s'); select currval('s')",
@@ -263,12 +266,11 @@ fn startup_settings_apply(port: u16) {
         "statement timeout",
     );
 
-    // The loaded library rejects the second value, so that request must not run with the first.
+    // The loaded library rejects the second value, so that client needs a new backend.
     let [mut valid, mut invalid] =
         ["off", "never"].map(|value| connect(port, POOLED, &format!("-c plpgsql.check_asserts={value}")));
     valid.query("select counted()");
-    assert_has(&invalid.query("create table unwanted ()"), "requires a Boolean");
-    assert_eq!(valid.query("select to_regclass('unwanted')"), "T () C Z");
+    assert_eq!(invalid.query("show plpgsql.check_asserts"), "T (never) C Z");
 }
 
 #[test]
@@ -289,10 +291,6 @@ fn an_unused_backend_keeps_its_sequence_values_and_obstructs_nothing() {
     other.query("begin");
     assert_has(&client.query(next), "(1)");
     other.query("commit");
-    let count = "select count(*) from pg_stat_activity where usename = 'app'";
-    wait_until("the end of the backend without values", || {
-        cluster.sql(DIRECT, count) != "2"
-    });
     assert_has(&client.query(next), "(2)");
     cluster.sql(DIRECT, "select setval('s', 5000)");
     assert_has(&client.query(next), "(5001)");
@@ -358,14 +356,19 @@ fn the_size_holds_across_gateways() {
 }
 
 #[test]
-#[ignore = "compiles the third release: run ./test --full"]
+#[ignore = "compiles two releases: run ./test --full"]
 fn pooled_sessions_work_in_a_rolling_upgrade() {
-    let released = released_build("4170961");
     let mut cluster = hosted(&Installation::default_15());
     cluster.update(DIRECT, &["--pool-size=1"]);
-    for (node, is_old, backends) in [("a1", true, 1), ("a1", false, 1), ("g1", true, 2)] {
+    for (node, release, backends) in [
+        ("a1", Some("4170961"), 1),
+        ("a1", Some("eb0d878d"), 1),
+        ("a1", None, 1),
+        ("g1", Some("eb0d878d"), 1),
+        ("g1", Some("4170961"), 2),
+    ] {
         assert!(cluster.0.take(node).stop().success());
-        cluster.0.settings.released = is_old.then(|| released.clone());
+        cluster.0.settings.released = release.map(released_build);
         cluster.0.up(node);
         wait_until("the pool", || cluster.try_client(POOLED).is_ok());
         let mut clients = ["a", "b"].map(|name| (name, connect(port(&cluster), POOLED, "")));
@@ -378,6 +381,6 @@ fn pooled_sessions_work_in_a_rolling_upgrade() {
             assert_eq!(client.execute("s"), format!("2 ({name},{name}) C Z"));
             seen.insert(client.query(BACKEND));
         }
-        assert_eq!(seen.len(), backends, "{node}, {is_old}");
+        assert_eq!(seen.len(), backends, "{node}, {release:?}");
     }
 }

@@ -89,10 +89,8 @@ fn clients_of_one_backend_keep_their_own_state() {
         ) == "1"
     };
     wait_until("the statement to run", sleeps);
-    assert_eq!(
-        cluster.sql(DIRECT, &format!("select pg_cancel_backend({})", alice.process())),
-        "f"
-    );
+    let cancel = format!("select pg_cancel_backend({})", alice.process());
+    assert_has(&log_in(port(&cluster), "postgres").query(&cancel), "[0A000");
     alice.cancel(port(&cluster));
     assert!(sleeps());
     bob.cancel(port(&cluster));
@@ -363,10 +361,7 @@ fn a_new_client_gets_current_defaults_and_privileges() {
             assert_eq!(new.query(request), direct.query(request), "{change}");
         }
     }
-    assert_has(
-        &old.query(observe),
-        "a default of the database or role has changed",
-    );
+    assert_eq!(old.query(observe), before);
     for (change, code) in [
         ("alter role app connection limit 0", "53300"),
         (

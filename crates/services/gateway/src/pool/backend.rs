@@ -1,25 +1,33 @@
-//! Starts a backend for a pool.
+//! Starts and ends the backends of a pool.
 
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lakebed_pgwire::message::Authentication;
 use lakebed_pgwire::raw::RawMessage;
 use lakebed_pgwire::scram::ClientKey;
-use lakebed_pgwire::startup::CancelKey;
+use lakebed_pgwire::startup::{CancelKey, Startup};
 use lakebed_pgwire::{Backend as Message, frontend};
+use tokio::time::timeout;
 
+use super::freshness::Freshness;
 use super::protocol::UNUSED;
 use super::queue::{Class, REVIEW_INTERVAL};
-use crate::account::Account;
+use super::{InitialValues, Origin};
 use crate::backend::Scram;
+use crate::cancel::Target;
 use crate::endpoints::Environment;
 use crate::link::PoolMember;
 use crate::login::MAX_GREETING_BYTES;
+use crate::metrics::Counted;
 use crate::statements::protocol::{KIND, put};
 use crate::wire::BackendWire;
+
+/// The pauses between cancel requests for a departed client double from this, and add up to 82 seconds.
+const CANCEL_PAUSE: Duration = Duration::from_millis(20);
+const MAX_CANCELS: u32 = 12;
 
 /// The settings of a login, as the shim describes them.
 #[derive(Clone)]
@@ -29,7 +37,7 @@ pub struct Profile {
     /// When the server's configuration was last read.
     pub(super) reload_time: u64,
     /// Two logins with one startup packet differ in this only if a default has changed that no claim can set.
-    fixed: u64,
+    pub(super) fixed: u64,
 }
 
 impl Profile {
@@ -38,8 +46,7 @@ impl Profile {
 
     /// Reads the row of [`Profile::QUERY`]. `None` if the database has a login trigger.
     pub fn read(message: &RawMessage) -> Option<Profile> {
-        let value = message.body().get(6..).filter(|_| message.kind() == b'D')?;
-        let text = str::from_utf8(value).ok()?;
+        let text = value(message)?;
         let mut numbers = text.split(' ').map(|word| u64::from_str_radix(word, 16).ok());
         let (fixed, configured, reload_time) = (numbers.next()??, numbers.next()??, numbers.next()??);
         Some(Profile {
@@ -49,6 +56,11 @@ impl Profile {
             fixed,
         })
     }
+}
+
+/// Of a row with one column.
+fn value(message: &RawMessage) -> Option<&str> {
+    str::from_utf8(message.body().get(6..).filter(|_| message.kind() == b'D')?).ok()
 }
 
 pub enum OpenError {
@@ -63,65 +75,138 @@ impl From<io::Error> for OpenError {
     }
 }
 
+/// What a backend has of its last client.
+#[derive(Default)]
+pub struct Occupant {
+    /// Identifies the client and its loan.
+    pub loan: u64,
+    pub profile: Arc<str>,
+    pub names: String,
+    pub settings: Vec<u8>,
+}
+
 pub struct Backend {
     /// Vacant during a loan.
     pub wire: BackendWire,
-    pub key: CancelKey,
-    pub reload_time: u64,
-    /// The profile and the custom settings of its last client.
-    pub profile: Arc<str>,
-    pub names: String,
+    key: CancelKey,
+    /// Of its own login.
+    pub profile: Profile,
+    /// The compute's count when it was already visible in `pg_stat_activity`.
+    pub terminations: Option<u64>,
+    pub freshness: Freshness,
+    pub occupant: Occupant,
     pub is_clean: bool,
+    /// Its client has left during a request.
+    pub is_abandoned: bool,
     pub member: PoolMember,
+    may_linger: bool,
     last_asked: Instant,
+    _counted: Counted,
 }
 
 impl Backend {
-    /// Repeats the login that yielded `wanted`. The caller limits the time.
-    pub async fn open(
-        environment: &Environment,
-        mut member: PoolMember,
-        account: &Account,
-        wanted: &Profile,
+    /// Repeats a session's login, with the defaults of that time. The caller limits the time.
+    pub(super) async fn open(
+        origin: &Origin,
+        password: &ClientKey,
+        member: PoolMember,
     ) -> Result<Box<Backend>, OpenError> {
-        // Postgres usually trusts the gateway's address.
-        if account.has_stale_password(&member.link.route()).await == Some(true) {
+        let (link, mut startup) = (member.link.clone(), origin.account.startup.clone());
+        // Postgres usually trusts the gateway's address, and an older compute does not tell whether a role's sessions were ended.
+        if origin.terminations.is_none()
+            && origin.account.has_stale_password(&link.route()).await == Some(true)
+        {
             return Err(OpenError::Other("its password is no longer valid".to_owned()));
         }
-        let password = account.key.as_ref().ok_or_else(unexpected)?;
+        let mut backend = Backend::log_in(origin, &startup, password, member).await?;
+        if backend.profile.fixed != origin.admitted.profile.fixed {
+            let found = InitialValues::read(&mut backend.wire).await?;
+            backend.close(&origin.environment).await;
+            origin
+                .admitted
+                .values
+                .keep(&found, &mut startup)
+                .map_err(OpenError::Other)?;
+            backend = Backend::log_in(origin, &startup, password, PoolMember::new(link)).await?;
+            backend.freshness.is_substitute = true;
+        }
+        Ok(backend)
+    }
+
+    async fn log_in(
+        origin: &Origin,
+        startup: &Startup,
+        password: &ClientKey,
+        mut member: PoolMember,
+    ) -> Result<Box<Backend>, OpenError> {
+        let (environment, started) = (&origin.environment, Instant::now());
+        environment.metrics.pool_backend_starts.inc();
         let mut wire = crate::backend::connect(environment, &member.link, false).await?;
         crate::backend::confirm(environment, &member.link).await?;
-        account.startup.encode(&mut wire.output);
+        startup.encode(&mut wire.output);
         authenticate(&mut wire, password).await?;
-        frontend::query(&mut wire.output, Profile::QUERY);
-        let (mut key, mut profile, mut due) = (None, None, 2);
+        let more = origin.terminations.map_or("", |_| "; SHOW lakebed.terminations");
+        frontend::query(&mut wire.output, &[Profile::QUERY, more].concat());
+        let (mut key, mut profile, mut terminations, mut due) = (None, None, None, 2);
         while due > 0 {
             let message = receive(&mut wire).await?;
             match message.kind() {
                 b'K' => key = CancelKey::parse(message.body()),
-                b'D' => profile = Profile::read(&message),
+                b'D' if profile.is_none() => profile = Profile::read(&message),
+                b'D' => {
+                    terminations = Some(
+                        value(&message)
+                            .and_then(|count| count.parse().ok())
+                            .ok_or_else(unexpected)?,
+                    )
+                }
                 b'Z' => due -= 1,
                 _ => {}
             }
         }
-        let Some(profile) = profile.filter(|profile| profile.fixed == wanted.fixed) else {
+        let Some(profile) = profile else {
             wire.close().await;
-            return Err(OpenError::Other(
-                "a default of the database or role has changed, or a login trigger was added".to_owned(),
-            ));
+            return Err(OpenError::Other("a login trigger was added".to_owned()));
         };
         let key = key.ok_or_else(unexpected)?;
         member.establish(key.process);
         Ok(Box::new(Backend {
             wire,
             key,
-            reload_time: profile.reload_time,
-            profile: Arc::default(),
-            names: String::new(),
+            profile,
+            terminations,
+            freshness: Freshness::new(started, rand::random_range(0.5..1.0)),
+            occupant: Occupant::default(),
             is_clean: true,
+            is_abandoned: false,
             member,
+            may_linger: !origin.admitted.values.has_connection_limit,
             last_asked: Instant::now(),
+            _counted: Counted::new(&environment.metrics.pool_backends),
         }))
+    }
+
+    pub fn target(&self) -> Target {
+        Target::new(self.member.link.clone(), false, self.key.clone())
+    }
+
+    /// Postgres closes the connection only when the process exits.
+    pub async fn close(&mut self, environment: &Environment) {
+        self.wire.output.clear();
+        if std::mem::take(&mut self.is_clean) {
+            frontend::terminate(&mut self.wire.output);
+        }
+        if !self.is_abandoned {
+            return self.wire.close().await;
+        }
+        // Postgres ignores a cancel request that overtakes its statement.
+        for attempt in 0..MAX_CANCELS {
+            let pause = CANCEL_PAUSE * (1 << attempt);
+            let _ = timeout(crate::cancel::DELIVERY_TIMEOUT, self.target().cancel(environment)).await;
+            if timeout(pause, self.wire.finish()).await.is_ok() {
+                return;
+            }
+        }
     }
 
     /// Whether this unused backend wants to stay, so far. Asks it again if that is due.
@@ -134,7 +219,7 @@ impl Backend {
                 return false;
             }
         }
-        self.is_silent()
+        self.may_linger && self.is_silent()
     }
 
     /// A free backend sends something only when it ends, or wants to.

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use lakebed_pgwire::frontend;
 use lakebed_proto::v1;
 use lakebed_proto::v1::pool_slots_client::PoolSlotsClient;
 use tokio::runtime::Handle;
@@ -16,8 +15,9 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::backend::{Backend, OpenError};
+use super::logins::Logins;
 use super::queue::{Demand, Queue, REPLACE_AFTER, Step, WAIT_TIMEOUT};
-use super::{Client, Origin, Pool, Profile, State};
+use super::{Admitted, Client, Origin, Pool, State};
 use crate::account::Account;
 use crate::directory::cause;
 use crate::endpoints::Environment;
@@ -31,8 +31,8 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 const LINK_GRACE: Duration = Duration::from_secs(1);
 /// Messages that wait for the agent. Further changes are reported later.
 const MAX_UNSENT: usize = 256;
-/// Postgres truncates a longer database name.
-const MAX_NAME_BYTES: usize = 63;
+/// How often the agent is told of waiters. Each time, it may recall a slot from another pool.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A role and a database.
 type Key = [Vec<u8>; 2];
@@ -41,6 +41,7 @@ type Key = [Vec<u8>; 2];
 #[derive(Default)]
 pub struct Pools {
     all: Mutex<HashMap<Key, Arc<Pool>>>,
+    pub logins: Logins,
     next_id: AtomicU64,
     changed: Arc<Notify>,
 }
@@ -59,17 +60,25 @@ impl Pools {
         pools
     }
 
-    /// Adds a session that Postgres has admitted.
-    pub fn join(&self, account: Account, profile: Profile) -> Client {
-        let startup = &account.startup;
-        let database = startup.get("database").filter(|name| !name.is_empty());
-        let key = [startup.user(), database.unwrap_or(startup.user())]
-            .map(|name| name[..name.len().min(MAX_NAME_BYTES)].to_vec());
+    /// Adds a session that Postgres has admitted. `None` unless it has logged in with SCRAM.
+    pub fn join(
+        &self,
+        environment: Arc<Environment>,
+        account: Account,
+        admitted: Arc<Admitted>,
+        terminations: Option<u64>,
+    ) -> Option<Client> {
+        let (key, password) = (
+            [account.startup.user(), account.database()].map(<[u8]>::to_vec),
+            account.key.clone()?,
+        );
         let create = || {
             let state = State {
                 queue: Queue::new(Instant::now()),
                 reported: Demand::default(),
+                reported_waits: None,
                 shares_state: false,
+                password: password.clone(),
             };
             Arc::new(Pool {
                 id: self.next_id.fetch_add(1, Ordering::Relaxed),
@@ -78,14 +87,18 @@ impl Pools {
             })
         };
         let pool = lock(&self.all).entry(key).or_insert_with(create).clone();
-        Client::new(
+        lock(&pool.state).password = password;
+        let thread = Handle::current();
+        Some(Client::new(
             pool,
             Origin {
                 account,
-                profile,
-                thread: Handle::current(),
+                admitted,
+                terminations,
+                environment,
+                thread,
             },
-        )
+        ))
     }
 }
 
@@ -132,7 +145,7 @@ impl Driver {
             tokio::select! {
                 grant = grants.message() => self.apply(&grant?.ok_or_else(|| Status::unavailable("the compute has stopped"))?),
                 () = self.pools.changed.notified() => {}
-                () = sleep(interval) => {}
+                () = sleep(interval) => self.pools.logins.sweep(Instant::now()),
             }
         }
     }
@@ -156,12 +169,13 @@ impl Driver {
             match step {
                 Step::Open(waiter) => {
                     let (origin, member) = (waiter.origin.clone(), PoolMember::new(self.link.clone()));
-                    waiter
-                        .origin
-                        .thread
-                        .spawn(open(self.environment.clone(), pool.clone(), origin, member));
+                    waiter.origin.thread.spawn(open(pool.clone(), origin, member));
                 }
-                Step::Close(backend) => drop(tokio::spawn(close(pool.clone(), backend))),
+                Step::Close(backend) => drop(tokio::spawn(close(
+                    self.environment.clone(),
+                    pool.clone(),
+                    backend,
+                ))),
                 Step::TimeOut(waiter) => waiter.fail(format!(
                     "no backend of the pool became free within {WAIT_TIMEOUT:?}"
                 )),
@@ -177,25 +191,31 @@ fn report(
     state: &mut State,
     demands: &mpsc::Sender<v1::PoolDemand>,
 ) -> bool {
-    let demand = state.queue.demand(Instant::now());
+    let now = Instant::now();
+    let (demand, (waiting, longest)) = (state.queue.demand(now), state.queue.waits(now));
+    let is_due = state
+        .reported_waits
+        .map_or(waiting > 0, |last| now - last >= REPEAT_INTERVAL);
     let is_unused = Arc::strong_count(pool) == 1 && !state.queue.has_slots();
-    if demand == state.reported && !is_unused {
+    if demand == state.reported && !is_unused && !is_due {
         return true;
     }
     let mut message = v1::PoolDemand::default();
     (message.role, message.database) = (role.clone().into(), database.clone().into());
     (message.pool, message.seen, message.returned) = (pool.id, demand.seen, demand.returned);
     (message.wants, message.starves, message.closed) = (demand.wants, demand.starves, is_unused);
+    (message.pinned, message.has_spare) = (demand.pinned, demand.has_spare);
+    (message.waiting, message.longest_wait_ms) = (waiting as u64, longest.as_millis() as u64);
     if demands.try_send(message).is_err() {
         return true;
     }
-    state.reported = demand;
+    (state.reported, state.reported_waits) = (demand, (waiting > 0).then_some(now));
     !is_unused
 }
 
-async fn open(environment: Arc<Environment>, pool: Arc<Pool>, origin: Arc<Origin>, member: PoolMember) {
-    let class = origin.profile.class;
-    let opening = Backend::open(&environment, member, &origin.account, &origin.profile);
+async fn open(pool: Arc<Pool>, origin: Arc<Origin>, member: PoolMember) {
+    let (class, password) = (origin.admitted.profile.class, lock(&pool.state).password.clone());
+    let opening = Backend::open(&origin, &password, member);
     let opened = timeout(WAIT_TIMEOUT, opening).await;
     let mut state = lock(&pool.state);
     match opened {
@@ -221,12 +241,8 @@ async fn open(environment: Arc<Environment>, pool: Arc<Pool>, origin: Arc<Origin
     pool.changed.notify_one();
 }
 
-/// Postgres closes the connection only when the process exits.
-async fn close(pool: Arc<Pool>, mut backend: Box<Backend>) {
-    if backend.is_clean {
-        frontend::terminate(&mut backend.wire.output);
-    }
-    backend.wire.close().await;
+async fn close(environment: Arc<Environment>, pool: Arc<Pool>, mut backend: Box<Backend>) {
+    backend.close(&environment).await;
     drop(backend);
     lock(&pool.state).queue.closed();
     pool.changed.notify_one();

@@ -3,7 +3,7 @@
 //! Each backend occupies one of the agent's slots from before its login until after its exit. A backend serves only sessions
 //! of its [`Class`], so a full pool replaces backends to follow the demand.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 /// `DROP DATABASE` and `CREATE DATABASE ... TEMPLATE` wait 5 seconds for other backends to leave the database.
@@ -15,6 +15,8 @@ pub const REPLACE_AFTER: Duration = Duration::from_millis(10);
 const STARVATION: Duration = Duration::from_millis(100);
 /// The pause after Postgres has refused a backend because of a connection limit.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// From this age a pin counts as lasting, and may make the pool exceed its size.
+const LASTING_PIN: Duration = Duration::from_secs(2);
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Identifies the settings that a backend cannot change after its login.
@@ -33,6 +35,8 @@ pub struct Demand {
     pub returned: u64,
     pub wants: bool,
     pub starves: bool,
+    pub pinned: u64,
+    pub has_spare: bool,
 }
 
 pub enum Step<'a, B, W> {
@@ -48,6 +52,8 @@ pub struct Queue<B, W> {
     idle: Vec<Entry<B>>,
     waiting: VecDeque<Entry<W>>,
     opening: Vec<Class>,
+    /// Since when each of the loans has had state that cannot move.
+    pub pins: BTreeMap<u64, Instant>,
     discarded: Vec<B>,
     /// Includes `discarded`.
     closing: u64,
@@ -66,6 +72,7 @@ impl<B, W> Queue<B, W> {
             idle: Vec::new(),
             waiting: VecDeque::new(),
             opening: Vec::new(),
+            pins: BTreeMap::new(),
             discarded: Vec::new(),
             closing: 0,
             free: 0,
@@ -82,8 +89,14 @@ impl<B, W> Queue<B, W> {
         (self.granted, self.recalled) = (granted.max(self.granted), recalled);
     }
 
-    pub fn take(&mut self, class: Class) -> Option<B> {
-        let index = self.idle.iter().rposition(|idle| idle.class == class)?;
+    /// Prefers the session's last backend, and then the one that was used last.
+    pub fn take(&mut self, class: Class, is_own: impl Fn(&B) -> bool) -> Option<B> {
+        let find = |is_any: bool| {
+            self.idle
+                .iter()
+                .rposition(|idle| idle.class == class && (is_any || is_own(&idle.item)))
+        };
+        let index = find(false).or_else(|| find(true))?;
         Some(self.idle.remove(index).item)
     }
 
@@ -150,6 +163,16 @@ impl<B, W> Queue<B, W> {
         !self.waiting.is_empty()
     }
 
+    /// The number of waiters, and the longest wait.
+    pub fn waits(&self, now: Instant) -> (usize, Duration) {
+        (
+            self.waiting.len(),
+            self.waiting
+                .front()
+                .map_or(Duration::ZERO, |first| now - first.since),
+        )
+    }
+
     pub fn has_slots(&self) -> bool {
         self.granted > self.returned
     }
@@ -199,6 +222,15 @@ impl<B, W> Queue<B, W> {
             returned: self.returned,
             wants: first.is_some(),
             starves: self.opening.is_empty() && stalled >= Some(STARVATION),
+            pinned: self
+                .pins
+                .values()
+                .filter(|since| now - **since >= LASTING_PIN)
+                .count() as u64,
+            has_spare: self
+                .idle
+                .first()
+                .is_some_and(|oldest| now - oldest.since >= STARVATION),
         }
     }
 
@@ -264,7 +296,7 @@ mod tests {
         for round in 0..6000 {
             now += Duration::from_millis(1);
             for class in thinking.extract_if(.., |_| round < 3000 && random.random_bool(0.7)) {
-                match queue.take(class) {
+                match queue.take(class, |_| false) {
                     Some(backend) => lent.push((class, backend)),
                     None => queue.wait(class, (class, now), now),
                 }
@@ -333,6 +365,19 @@ mod tests {
         assert_eq!(simulate(0, 4, 1, false).0, 4);
         let (started, _) = simulate(0, 4, 2, false);
         assert!(started < 12, "{started}");
+    }
+
+    #[test]
+    fn a_session_gets_its_last_backend_again() {
+        let now = Instant::now();
+        let mut queue = Queue::<_, ()>::new(now);
+        for backend in 1..=3 {
+            queue.put(0, backend, now);
+        }
+        assert_eq!(
+            [(); 2].map(|()| queue.take(0, |backend| *backend == 1)),
+            [Some(1), Some(3)]
+        );
     }
 
     #[test]

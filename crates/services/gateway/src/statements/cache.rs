@@ -13,6 +13,7 @@ use super::protocol::{
     self, ATTACH, CLEARED, DEFINED, Definition, KIND, MAX_BYTES, MAX_SESSION_BYTES, Mention, PREFIX_BYTES,
     REMOVED,
 };
+use crate::pool::Reported;
 
 struct Entry {
     definition: Box<[u8]>,
@@ -31,6 +32,8 @@ struct Position {
 
 #[derive(Default)]
 pub struct Cache {
+    /// The reports that are not about statements.
+    pub reported: Reported,
     entries: BTreeMap<Box<[u8]>, Entry>,
     bytes: usize,
     loan: u64,
@@ -207,7 +210,7 @@ impl Cache {
                     },
                 )
             }
-            _ => return Err(invalid_report()),
+            _ => return self.reported.read(report).ok_or_else(invalid_report),
         };
         self.bytes -= old.map_or(0, |old| old.definition.len());
         (self.bytes <= MAX_SESSION_BYTES)
