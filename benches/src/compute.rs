@@ -156,7 +156,9 @@ impl Compute {
     fn still_starting(&mut self) -> anyhow::Result<()> {
         if let Some(status) = self.child.try_wait()? {
             let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-            let last = log.lines().last().unwrap_or_default().to_owned();
+            // The last line is only advice, and the log is deleted with the tier.
+            let lines = Vec::from_iter(log.lines());
+            let last = lines[lines.len().saturating_sub(12)..].join("\n");
             bail!("the compute failed to start ({status}): {last}");
         }
         if self.began.elapsed() > PATIENCE {
