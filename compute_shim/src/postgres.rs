@@ -14,6 +14,7 @@ pub(crate) mod checks;
 #[cfg(test)]
 pub(crate) mod claims;
 pub(crate) mod commits;
+pub(crate) mod compiled;
 pub(crate) mod errors;
 pub(crate) mod functions;
 pub(crate) mod growth;
@@ -32,7 +33,6 @@ pub(crate) mod signals;
 pub(crate) mod statements;
 pub(crate) mod table;
 pub(crate) mod transactions;
-pub(crate) mod type_names;
 pub(crate) mod workers;
 pub(crate) mod xlog;
 
@@ -47,6 +47,7 @@ pub(crate) const TABLES: &[&Table] = &[
     &backup::TABLE,
     &builtins::TABLE,
     &catalogs::TABLE,
+    &compiled::TABLE,
     &errors::TABLE,
     &functions::TABLE,
     &growth::TABLE,
@@ -63,7 +64,6 @@ pub(crate) const TABLES: &[&Table] = &[
     &signals::TABLE,
     &statements::TABLE,
     &transactions::TABLE,
-    &type_names::TABLE,
     &workers::TABLE,
     &xlog::TABLE,
 ];
@@ -112,6 +112,7 @@ pub(crate) fn bind() -> Result<(), Unsupported> {
     }
     process::check_undeclared().map_err(Unsupported::Symbol)?;
     sequences::check_table_name();
+    compiled::check_table_name(major);
     MAJOR.store(major, Relaxed);
     Ok(())
 }

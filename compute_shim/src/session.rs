@@ -6,11 +6,9 @@
 //! destructor may be alive during a call into it.
 
 mod assignments;
-mod backslashes;
 mod cached_plans;
 mod cached_values;
 mod current_values;
-mod declarations;
 mod defaults;
 mod extensions;
 mod input;

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use super::hooks::{F_CURRVAL, F_LASTVAL, F_SETVAL_REGCLASS_INT8, F_SETVAL_REGCLASS_INT8_BOOL};
 use super::table::declare;
-use super::{Opaque, major, type_names};
+use super::{Opaque, Text, bytes};
 
 type AccessHook = unsafe extern "C" fn(c_int, u32, u32, c_int, Opaque);
 type LookupHook = unsafe extern "C" fn(u32) -> bool;
@@ -21,6 +21,10 @@ declare! {
         needs_fmgr_hook: *mut Option<LookupHook>;
         fmgr_hook: *mut Option<CallHook>;
         GetSysCacheOid: unsafe extern "C" fn(c_int, i16, usize, usize, usize, usize) -> u32;
+        SearchSysCache1: unsafe extern "C" fn(c_int, usize) -> Opaque;
+        SysCacheGetAttr: unsafe extern "C" fn(c_int, Opaque, i16, *mut bool) -> usize;
+        ReleaseSysCache: unsafe extern "C" fn(Opaque);
+        OidOutputFunctionCall: unsafe extern "C" fn(u32, usize) -> Text;
         func_volatile: unsafe extern "C" fn(u32) -> u8;
         getTypeInputInfo: unsafe extern "C" fn(u32, *mut u32, *mut u32);
         CallSyscacheCallbacks: unsafe extern "C" fn(c_int, u32);
@@ -30,8 +34,9 @@ declare! {
     constants {
         OAT_FUNCTION_EXECUTE: c_int = 4;
         CONSTROID: c_int = 19;
+        F_ARRAY_OUT: u32 = 751;
+        F_TEXTOUT: u32 = 47;
         F_ENUM_IN: u32 = 3506;
-        FHET_START: c_int = 0;
         F_PG_STAT_GET_XACT_NUMSCANS: u32 = 3037;
         F_PG_STAT_GET_XACT_FUNCTION_SELF_TIME: u32 = 3048;
         F_REGCLASSIN: u32 = 2218;
@@ -41,17 +46,18 @@ declare! {
     versioned {
         FUNCTIONS: c_int = "PROCOID" [45, 45, 45, 47];
     }
-    fields {
-        CALLED: u32 = FmgrInfo.fn_oid [8; 4];
+    facts {
+        "Anum_pg_proc_prosrc == 26" "Anum_pg_proc_proconfig == 29"
+        "FirstNormalObjectId == 16384" "Anum_pg_proc_prolang == 5" "ClanguageId == 13" "SQLlanguageId == 14"
     }
-    facts { "FirstNormalObjectId == 16384" "Anum_pg_proc_prolang == 5" "INTERNALlanguageId == 12" "ClanguageId == 13" "SQLlanguageId == 14" }
 }
 
-pub(super) const FIRST_USER_OID: u32 = 16384;
+const FIRST_USER_OID: u32 = 16384;
 /// Since Postgres 16.
 const F_PG_STAT_GET_XACT_TUPLES_NEWPAGE_UPDATED: u32 = 6218;
 const LANGUAGE_COLUMN: i16 = 5;
-const LANGUAGE_INTERNAL: u32 = 12;
+const SOURCE_COLUMN: i16 = 26;
+const SETTINGS_COLUMN: i16 = 29;
 const LANGUAGE_C: u32 = 13;
 const LANGUAGE_SQL: u32 = 14;
 
@@ -59,11 +65,10 @@ pub(crate) enum Function {
     Currval,
     Lastval,
     Setval,
-    /// `set_config()`, or a function that may have a `SET` clause.
     SetConfig,
+    /// One that may have a `SET` clause.
+    Wrapped,
     UserDefined(u32),
-    /// It is about to run, and may be compiled first. This covers at least those for which [`keeps_backslash`] holds.
-    Compiled(u32),
     /// One of `pg_stat_get_xact_*()`.
     TransactionStatistics,
 }
@@ -120,22 +125,12 @@ unsafe extern "C" fn on_access(access: c_int, class: u32, object: u32, part: c_i
 /// Sees triggers, support functions and inlined functions, which the access hook does not.
 unsafe extern "C" fn on_lookup(oid: u32) -> bool {
     report(oid);
-    let mut wants_calls = oid >= FIRST_USER_OID && keeps_backslash(oid);
-    // The call hook would prevent inlining. Postgres uses it anyway for a function with a SET clause.
-    if wants_calls && language(oid) == LANGUAGE_SQL && type_names::source(oid)[1].is_empty() {
-        (hooks().notify)(Function::Compiled(oid));
-        wants_calls = false;
-    }
     // SAFETY: the caller's argument.
-    hooks().next_lookup.is_some_and(|next| unsafe { next(oid) }) || wants_calls
+    hooks().next_lookup.is_some_and(|next| unsafe { next(oid) })
 }
 
 unsafe extern "C" fn on_call(event: c_int, function: Opaque, private: Opaque) {
-    (hooks().notify)(Function::SetConfig);
-    if event == FHET_START {
-        // SAFETY: Postgres passes the function's `FmgrInfo`.
-        (hooks().notify)(Function::Compiled(unsafe { *CALLED.of(function) }));
-    }
+    (hooks().notify)(Function::Wrapped);
     if let Some(next) = hooks().next_call {
         // SAFETY: the caller's arguments.
         unsafe { next(event, function, private) }
@@ -153,28 +148,32 @@ fn language(oid: u32) -> u32 {
     unsafe { GetSysCacheOid(FUNCTIONS.get(), LANGUAGE_COLUMN, oid as usize, 0, 0, 0) }
 }
 
-/// Needs a transaction.
-pub(crate) fn is_native(oid: u32) -> bool {
-    matches!(language(oid), LANGUAGE_C | LANGUAGE_INTERNAL)
-}
-
 pub(crate) fn has_standard_strings() -> bool {
     // SAFETY: a static variable.
     unsafe { standard_conforming_strings.read() }
 }
 
-/// Whether the function's text has a backslash, and is parsed only once in a backend. Needs a transaction.
-pub(crate) fn keeps_backslash(oid: u32) -> bool {
-    match language(oid) {
-        LANGUAGE_C => false,
-        LANGUAGE_SQL if major() < 18 => false,
-        _ => type_names::source(oid)[0].contains(&b'\\'),
+/// Whether it may have variables whose types depend on the caller's search path. Needs a transaction.
+pub(crate) fn may_declare_by_path(oid: u32) -> bool {
+    // SAFETY: each column is copied by its type's output function before the row is released.
+    unsafe {
+        let row = SearchSysCache1(catalog(), oid as usize);
+        if row.is_null() {
+            return true;
+        }
+        let has = |column, output, word: &[u8]| {
+            let mut is_null = false;
+            let value = SysCacheGetAttr(catalog(), row, column, &raw mut is_null);
+            !is_null
+                && bytes(OidOutputFunctionCall(output, value))
+                    .windows(word.len())
+                    .any(|part| part.eq_ignore_ascii_case(word))
+        };
+        let result =
+            has(SOURCE_COLUMN, F_TEXTOUT, b"declare") && !has(SETTINGS_COLUMN, F_ARRAY_OUT, b"search_path=");
+        ReleaseSysCache(row);
+        result
     }
-}
-
-/// Whether this is the function's whole text. Needs a transaction.
-pub(crate) fn has_text(oid: u32, text: &[u8]) -> bool {
-    type_names::source(oid)[0] == text
 }
 
 /// Whether a plan can contain the function's body, or a result that depends on the session. Needs a transaction.

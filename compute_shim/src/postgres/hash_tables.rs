@@ -1,4 +1,4 @@
-//! Finds hash tables that Postgres does not export. Their keys are OIDs.
+//! Finds hash tables that Postgres does not export.
 //!
 //! No header declares `HTAB`, so the search must first find a table that the shim has created itself.
 
@@ -46,8 +46,8 @@ pub(super) struct Mismatch;
 pub(super) struct HashTable(Opaque);
 
 impl HashTable {
-    /// The table with this name, whose entries must have this size.
-    pub fn named(name: &CStr, entry_bytes: usize) -> Result<Option<HashTable>, Mismatch> {
+    /// The table with this name, whose keys and entries must have these sizes.
+    pub fn named(name: &CStr, sizes: [usize; 2]) -> Result<Option<HashTable>, Mismatch> {
         static IS_CHECKED: AtomicBool = AtomicBool::new(false);
         if !IS_CHECKED.load(Relaxed) && !HashTable::finds_own() {
             return Err(Mismatch);
@@ -55,7 +55,7 @@ impl HashTable {
         IS_CHECKED.store(true, Relaxed);
         match HashTable::locate(name) {
             // SAFETY: the search has found our own table.
-            Some((table, context)) if unsafe { table.matches(context, entry_bytes) } => Ok(Some(table)),
+            Some((table, context)) if unsafe { table.matches(context, sizes) } => Ok(Some(table)),
             Some(_) => Err(Mismatch),
             None => Ok(None),
         }
@@ -70,7 +70,7 @@ impl HashTable {
 
     /// # Safety
     /// It points to a table that is [`TABLE_WORDS`] long.
-    unsafe fn matches(self, context: Opaque, entry_bytes: usize) -> bool {
+    unsafe fn matches(self, context: Opaque, sizes: [usize; 2]) -> bool {
         let words = self.0.cast::<*mut usize>();
         // SAFETY: the header is read only if it is in the context's first block of 8 KiB, just after the name.
         unsafe {
@@ -78,19 +78,19 @@ impl HashTable {
             (*words.add(CONTEXT_WORD)).addr() == context.addr()
                 && (*words.add(NAME_WORD)).addr() == name
                 && (name..name + 1024).contains(&header.addr())
-                && *header.add(SIZES_WORD).cast::<[usize; 2]>() == [size_of::<u32>(), entry_bytes]
+                && *header.add(SIZES_WORD).cast::<[usize; 2]>() == sizes
         }
     }
 
     fn finds_own() -> bool {
-        let (name, entry_bytes, mut options) = (c"lakebed check", 56, [0usize; 16]);
+        let (name, sizes, mut options) = (c"lakebed check", [4, 56], [0usize; 16]);
         let options = options.as_mut_ptr().cast();
         // SAFETY: the buffer is larger than `HASHCTL`, and only the table that was just created is read.
         unsafe {
-            (*KEY_BYTES.of(options), *ENTRY_BYTES.of(options)) = (size_of::<u32>(), entry_bytes);
+            (*KEY_BYTES.of(options), *ENTRY_BYTES.of(options)) = sizes.into();
             let own = hash_create(name.as_ptr(), 1, options, HASH_ELEM | HASH_BLOBS);
             let is_found = HashTable::locate(name)
-                .is_some_and(|(table, context)| table.0 == own && table.matches(context, entry_bytes));
+                .is_some_and(|(table, context)| table.0 == own && table.matches(context, sizes));
             hash_destroy(own);
             is_found
         }
@@ -110,6 +110,7 @@ impl HashTable {
         }
     }
 
+    /// For a table whose keys are OIDs.
     pub fn get(self, key: u32) -> Option<Opaque> {
         // SAFETY: the key is an OID.
         let entry = unsafe { hash_search(self.0, &raw const key, HASH_FIND, ptr::null_mut()) };

@@ -3,6 +3,7 @@
 //! The parser reads `transform_null_equals` and `standard_conforming_strings`. Built-in functions that are marked immutable read the others.
 
 use core::ffi::c_int;
+use std::sync::OnceLock;
 
 use super::checks::check;
 use super::table::{Field, declare};
@@ -26,8 +27,12 @@ declare! {
     }
 }
 
+static ON_SYNTAX: OnceLock<fn()> = OnceLock::new();
+
 /// Invalidates all plans whenever one of them changes, also by `set_config()`, a function's `SET` clause or a rollback.
-pub(crate) fn watch() {
+/// `on_syntax` is called for `standard_conforming_strings`.
+pub(crate) fn watch(on_syntax: fn()) {
+    ON_SYNTAX.get_or_init(|| on_syntax);
     hook(b"transform_null_equals", &BOOL_HOOK, on_null_equals);
     hook(b"quote_all_identifiers", &BOOL_HOOK, on_quoting);
     hook(b"standard_conforming_strings", &BOOL_HOOK, on_standard_strings);
@@ -56,7 +61,10 @@ extern "C" fn on_null_equals(new: bool, _extra: Opaque) {
 }
 
 extern "C" fn on_standard_strings(new: bool, _extra: Opaque) {
-    compare(new, functions::has_standard_strings());
+    if new != functions::has_standard_strings() {
+        functions::invalidate_plans();
+        ON_SYNTAX.get().expect("set with the hook")();
+    }
 }
 
 extern "C" fn on_quoting(new: bool, _extra: Opaque) {

@@ -81,7 +81,7 @@ pub(super) fn check_table_name() {
 }
 
 fn table() -> Option<HashTable> {
-    let found = HashTable::named(TABLE_NAME, size_of::<Entry>());
+    let found = HashTable::named(TABLE_NAME, [size_of::<u32>(), size_of::<Entry>()]);
     check(found.is_ok(), SUBJECT);
     found.ok()?
 }
@@ -290,18 +290,19 @@ fn call(oid: u32, sequence: Option<u32>) -> Option<i64> {
 
 /// Sets `currval()` if that needs no wait, and keeps no lock. The cache must not be marked as used.
 pub(crate) fn try_restore(sequence: u32, value: i64) {
-    // SAFETY: Postgres locks a sequence under this owner. After an error, the abort resets the variable and frees the locks.
+    if !try_lock(sequence) {
+        return;
+    }
+    // SAFETY: each lock is released under its owner, which for Postgres's own is the top transaction.
     unsafe {
-        let owner = CurrentResourceOwner.replace(TopTransactionResourceOwner.read());
-        if try_lock(sequence) {
-            if exists(sequence) {
-                restore(sequence, value, false);
-                edit_caches(|cache| cache.is_used &= cache.sequence != sequence);
-                UnlockRelationOid(sequence, LOCK_MODE.get());
-            }
+        if exists(sequence) {
+            restore(sequence, value, false);
+            edit_caches(|cache| cache.is_used &= cache.sequence != sequence);
+            let owner = CurrentResourceOwner.replace(TopTransactionResourceOwner.read());
             UnlockRelationOid(sequence, LOCK_MODE.get());
+            CurrentResourceOwner.write(owner);
         }
-        CurrentResourceOwner.write(owner);
+        UnlockRelationOid(sequence, LOCK_MODE.get());
     }
 }
 

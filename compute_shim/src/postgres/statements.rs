@@ -136,7 +136,6 @@ pub(crate) struct Analysis {
     pub is_top_level: bool,
     /// It has a name, if it came in a Parse.
     pub is_named: bool,
-    text: Text,
 }
 
 impl Analysis {
@@ -144,10 +143,9 @@ impl Analysis {
     /// The pointers are the arguments of `post_parse_analyze_hook`.
     pub(super) unsafe fn new(parser: Opaque, query: Opaque) -> Analysis {
         // SAFETY: the caller's promise.
-        let (tag, text, is_top_level) = unsafe {
+        let (tag, is_top_level) = unsafe {
             (
                 *TAG.of(query),
-                *SOURCE_TEXT.of(parser),
                 *SOURCE_TEXT.of(parser) == debug_query_string.read(),
             )
         };
@@ -163,13 +161,7 @@ impl Analysis {
             tree: Tree(if is_query { query } else { ptr::null_mut() }),
             is_top_level,
             is_named,
-            text,
         }
-    }
-
-    pub fn text(&self) -> &[u8] {
-        // SAFETY: null or a C string, which lives as long as the tree.
-        unsafe { bytes(self.text) }
     }
 }
 

@@ -5,7 +5,7 @@
 
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use super::{backslashes, pool};
+use super::pool;
 use crate::postgres::functions;
 use crate::postgres::statements::Analysis;
 
@@ -19,11 +19,7 @@ pub(super) fn note_function(oid: u32) {
 
 /// Examines the statements of functions. A driver's own are compared when they are restored.
 pub(super) fn note_analysis(analysis: &Analysis) {
-    if analysis.is_top_level || !pool::is_member() {
-        return;
-    }
-    backslashes::note_analysis(analysis);
-    if ARE_PERSONAL.load(Relaxed) {
+    if analysis.is_top_level || !pool::is_member() || ARE_PERSONAL.load(Relaxed) {
         return;
     }
     let mut is_personal = false;

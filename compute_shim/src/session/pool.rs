@@ -11,8 +11,8 @@ use super::markers::PINNED;
 use super::pool_protocol::{CLAIM, CLIENT, ISOLATED, RELEASE, SEQUENCES, SETTINGS, SHARED};
 use super::shared::Command;
 use super::{
-    IS_NAMED, assignments, backslashes, cached_plans, cached_values, current_values, declarations, defaults,
-    is_listed, locked, placeholders, protocol, schema, signals, startup, state, statements, statistics,
+    IS_NAMED, assignments, cached_plans, cached_values, current_values, defaults, is_listed, locked,
+    placeholders, protocol, schema, signals, startup, state, statements, statistics,
 };
 use crate::postgres::functions::{self, Function};
 use crate::postgres::{hooks, memory, plan_settings, process, settings, transactions};
@@ -30,7 +30,6 @@ static MEMBER: OnceLock<Member> = OnceLock::new();
 /// No client has used the backend since the last `I`.
 static IS_FREE: AtomicBool = AtomicBool::new(true);
 static WAS_CLEAN: AtomicBool = AtomicBool::new(true);
-static IS_RETIRED: AtomicBool = AtomicBool::new(false);
 /// A claim has arrived, and is not applied yet.
 static IS_CLAIMED: AtomicBool = AtomicBool::new(false);
 static LAST_CLAIM: Mutex<Vec<u8>> = Mutex::new(Vec::new());
@@ -72,11 +71,6 @@ pub(super) fn suspect_state() {
     IS_SUSPECT.store(true, Relaxed);
 }
 
-/// Makes the current client the last one.
-pub(super) fn retire() {
-    IS_RETIRED.store(true, Relaxed);
-}
-
 pub(super) fn await_bind() {
     AWAITS_BIND.store(true, Relaxed);
 }
@@ -113,6 +107,7 @@ pub(super) fn change_hands() {
         cached_values::change_hands();
         current_values::adopt(&[]);
         cached_plans::change_hands();
+        schema::change_hands();
         statistics::change_hands();
     }
 }
@@ -152,6 +147,7 @@ fn forget_suspicions() {
 pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
     match kind {
         b'3' if IS_CLAIMED.load(Relaxed) => transactions::run_between_requests(apply_claim),
+        b'C' | b'Z' => schema::MAY_SET_PATH.store(false, Relaxed),
         // The client's request follows, and must not run with another's settings.
         // SAFETY: Postgres's handler only sets flags, which it checks before it handles another message.
         b'E' if IS_CLAIMED.swap(false, Relaxed) => _ = unsafe { libc::raise(libc::SIGTERM) },
@@ -182,7 +178,7 @@ pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
     body
 }
 
-/// The gateway closes a backend that is still pinned after its release, which is how a retired one leaves the pool.
+/// The gateway closes a backend that is still pinned after its release, which is how one leaves the pool after a reload.
 fn stays_pinned() -> bool {
     current_values::report();
     !assignments::report()
@@ -190,7 +186,6 @@ fn stays_pinned() -> bool {
         || AWAITS_BIND.load(Relaxed)
         || state::held().is_some()
         || defaults::has_reloaded()
-        || IS_RETIRED.load(Relaxed)
         || placeholders::is_cluttered()
 }
 
@@ -209,7 +204,7 @@ fn apply_claim() {
         join(shared.is_none());
     }
     schema::report();
-    schema::drop_old_plans();
+    schema::discard_old();
     assignments::reset();
     let names = startup::adopt(
         shared.or(claim.strip_prefix(ISOLATED)).unwrap_or_default(),
@@ -232,14 +227,11 @@ fn join(is_isolated: bool) {
         is_isolated,
     });
     signals::join_pool();
-    schema::watch();
+    schema::watch(is_isolated);
     if is_isolated {
         functions::watch(on_function);
-        plan_settings::watch();
+        plan_settings::watch(schema::note_syntax);
         transactions::watch_commits(current_values::update);
-    } else {
-        // Its calls are not watched.
-        schema::note_function(false);
     }
 }
 
@@ -248,14 +240,16 @@ fn on_function(function: Function) {
         Function::Currval => current_values::before_currval(),
         Function::Lastval => current_values::before_lastval(),
         Function::Setval => cached_values::before_setval(),
-        Function::SetConfig => assignments::expect_names(),
+        Function::SetConfig => {
+            assignments::expect_names();
+            schema::MAY_SET_PATH.store(true, Relaxed);
+        }
+        Function::Wrapped => assignments::expect_names(),
         Function::TransactionStatistics => statistics::before_read(),
-        Function::Compiled(oid) => backslashes::check(oid),
         Function::UserDefined(oid) => {
             assignments::expect_names();
-            schema::note_function(functions::is_native(oid));
+            schema::before_call(oid);
             cached_plans::note_function(oid);
-            declarations::check(oid);
         }
     }
 }
@@ -268,10 +262,6 @@ pub(super) fn on_utility(name: &[u8]) {
     assignments::expect_names();
     if name == b"DISCARD SEQUENCES" {
         current_values::discard();
-    }
-    // The validator compiles it under this client's search path.
-    if matches!(name, b"CREATE FUNCTION" | b"CREATE PROCEDURE") {
-        retire();
     }
     if !is_listed(verb, HARMLESS) {
         suspect_state();

@@ -159,10 +159,19 @@ fn logins_start_no_backend_and_sessions_outlast_a_new_password_but_not_a_leak() 
     assert_eq!(old.query("show work_mem"), "T (4MB) C Z");
     assert_ne!(old.query(BACKEND), backend);
 
-    let mut new = connect(&cluster);
-    new.query("select");
+    // A new function replaces a backend that has called one, but a temporary table does not.
+    let (mut new, mut admin) = (connect(&cluster), cluster.client(DIRECT));
+    let mut administer = |sql| admin.batch_execute(sql).unwrap();
+    let define =
+        "create or replace function f() returns int language plpgsql as 'begin return pg_backend_pid(); end'";
+    let scratch = "create temp table scratch () on commit drop";
+    [scratch, define].into_iter().for_each(&mut administer);
+    let backend = new.query("select f()");
+    administer(define);
+    assert_ne!(connect(&cluster).query("select f()"), backend);
     let before = metric(&cluster, STARTS);
     for _ in 0..5 {
+        administer(scratch);
         assert_eq!(
             connect(&cluster).query("show work_mem; set work_mem = '8MB'"),
             "T (7MB) C C Z"

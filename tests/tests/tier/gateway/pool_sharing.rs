@@ -7,6 +7,7 @@ use lakebed_pgtest::{Installation, wait_until};
 use lakebed_pgwire::frontend;
 use lakebed_tests::released_build;
 
+use super::handover::{PATIENT, handover};
 use super::pooling::{DIRECT, POOLED, hosted, port, port_of};
 use super::rig::{Raw, assert_has};
 
@@ -167,11 +168,27 @@ fn variables_have_the_callers_types([first, second]: &mut [Raw; 2]) {
              as $$ declare /* begin */ r Z%rowtype; begin select * into r from z; return r.v; end $$",
     );
     let call = |schema| format!("set local search_path = {schema}; select public.g()");
-    assert_has(&second.query(&call("s1")), "(1)");
-    assert_has(&first.query(&call("s2")), "(2.5)");
-    assert_has(&second.query(&call("public")), "(true)");
-    assert_has(&first.query(&call("s2")), "another search_path");
-    assert_has(&second.query(&call("s2")), "(2.5)");
+    for _ in 0..2 {
+        assert_has(&second.query(&call("s1")), "(1)");
+        assert_has(&first.query(&call("s2")), "(2.5)");
+        assert_has(&second.query(&call("public")), "(true)");
+        assert_has(&first.query(&call("s2")), "(2.5)");
+    }
+
+    let call = |schema| format!("select set_config('search_path', '{schema}', true), public.g()");
+    assert_has(&second.query(&call("s1")), "(s1,1)");
+    assert_has(&first.query(&call("s2")), "(s2,2.5)");
+
+    // A client's first call sees its own migration, and nothing of one that was rolled back.
+    first.query("create function h() returns numeric language plpgsql as $$ declare n s2.z.v%type = 1.2345; begin return n; end $$");
+    let migrate = |scale| format!("alter table s2.z alter v type numeric(9, {scale}); select h()");
+    assert_has(&second.query(&migrate(1)), "(1.2)");
+    assert_has(&first.query(&migrate(3)), "(1.235)");
+    assert_has(
+        &second.query(&format!("begin; {}; rollback", migrate(2))),
+        "(1.23)",
+    );
+    assert_has(&first.query("select h()"), "(1.235)");
 }
 
 fn backslashes_follow_the_caller([first, second]: &mut [Raw; 2]) {
@@ -179,9 +196,6 @@ fn backslashes_follow_the_caller([first, second]: &mut [Raw; 2]) {
     let off = "select set_config('standard_conforming_strings', 'off', true), raises()";
     assert_has(&second.query(off), "<A>");
     assert_has(&first.query("select raises()"), r"<\x41>");
-    assert_has(&second.query(off), "standard_conforming_strings on");
-    // This waits for the end of the retired backend.
-    first.query("select");
     assert_has(&second.query(off), "<A>");
 
     first.query(
@@ -189,17 +203,22 @@ fn backslashes_follow_the_caller([first, second]: &mut [Raw; 2]) {
     );
     assert_eq!(second.query("call commits(null)"), "T (A) C Z");
 
+    // A cursor outlasts a failed compilation of its function.
+    first.query(
+        r"create function slash() returns int language plpgsql as $$ begin return length('\'); end $$",
+    );
+    second
+        .query("begin; declare c cursor for select slash() from generate_series(1, 2); fetch c; savepoint s");
+    assert_has(
+        &second.query("set standard_conforming_strings = off; select slash()"),
+        "[42601",
+    );
+    assert_eq!(second.query("rollback to s; fetch c; commit"), "C T (1) C C Z");
+
     // Two statements prevent inlining. Postgres 18 keeps their parse trees.
     first.query(r"create function lexed() returns text language sql as $$ select; select '<\x41>' $$");
-    // Creating a function retires the backend. This waits for the next one.
-    second.query("select");
     assert_has(&first.query("select lexed()"), "x41");
-    let result = second.query(&off.replace("raises", "lexed"));
-    assert!(
-        result.contains("<A>") || result.contains("standard_conforming_strings on"),
-        "{result}"
-    );
-    first.query("select");
+    assert_has(&second.query(&off.replace("raises", "lexed")), "<A>");
 }
 
 fn statistics_are_the_clients_own([first, second]: &mut [Raw; 2]) {
@@ -382,5 +401,29 @@ fn pooled_sessions_work_in_a_rolling_upgrade() {
             seen.insert(client.query(BACKEND));
         }
         assert_eq!(seen.len(), backends, "{node}, {release:?}");
+    }
+}
+
+#[test]
+#[ignore = "compiles the fourth release: run ./test --full"]
+fn pooled_sessions_move_to_an_agent_without_reports_and_back() {
+    let mut cluster = hosted(&Installation::default_15());
+    cluster.update(DIRECT, &["--pool-size=1"]);
+    cluster.0.settings.released = Some(released_build("eb0d878d"));
+    cluster.0.add(&["a2"]);
+    wait_until("the agent", || cluster.process("a2").health().0 == 200);
+    let mut clients = ["a", "it's"].map(|name| (name, connect(port(&cluster), POOLED, "")));
+    for (name, client) in &mut clients {
+        client.query(&format!(
+            "create sequence if not exists s; set app.tenant = $${name}$$; select nextval('s')"
+        ));
+    }
+    for agent in ["--to-agent=a2", "--to-agent=a1"] {
+        cluster.run(&handover(&[PATIENT, &[agent]]));
+        for (name, client) in &mut clients {
+            assert_has(&client.query("select lastval()"), "[55000");
+            let sql = format!("select current_setting('app.tenant') = $${name}$$ from nextval('s')");
+            assert_eq!(client.query(&sql), "T (t) C Z", "{agent}");
+        }
     }
 }

@@ -1,11 +1,11 @@
 //! Decides which sessions a backend is too old for. It performs no I/O.
 //!
-//! No session may meet a function that was compiled for a schema older than its login. That rests only on the order of events
+//! No session may meet what a library has kept of a schema older than its login. That rests only on the order of events
 //! in this process. The durations merely decide how soon older sessions get new backends too.
 
 use std::time::{Duration, Instant};
 
-/// An outdated backend serves older sessions up to this age, because each temporary table is a change of the schema.
+/// An outdated backend serves older sessions up to this age, so that a long migration does not replace it at each step.
 const MIN_AGE: Duration = Duration::from_secs(30);
 /// Frees the memory of caches. Each backend gets a share of it between a half and one, so that they do not end together.
 const MAX_AGE: Duration = Duration::from_secs(3600);

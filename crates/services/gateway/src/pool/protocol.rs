@@ -37,5 +37,5 @@ pub const CLIENT: u8 = b'k';
 /// Where such IDs begin. Those of Linux end at 2^22.
 pub const FIRST_CLIENT_ID: u32 = 1 << 30;
 
-/// To the gateway: the catalogs have changed since the backend compiled a function. A claim finds all committed changes.
+/// To the gateway: the catalogs have changed since the backend called a function. A claim finds all committed changes.
 pub const OUTDATED: u8 = b'o';
