@@ -96,8 +96,12 @@ fn the_log_follows_its_endpoint() {
     let files = "select string_agg(pg_read_file('log/' || name), '') from pg_ls_logdir()";
     assert_eq!(numbers(&cluster.sql(&namesake, files)), "5");
 
-    let complete = cluster.command(&["logs", "acme/live"]).output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&complete.stderr), "");
+    // Without `--connect`, there would be a remark on a machine that has run `lakebed up`.
+    let warnings = |cluster: &Hosted| {
+        let mut logs = cluster.command(&["logs", "acme/live", "--connect", &cluster.connect("")]);
+        String::from_utf8(logs.output().unwrap().stderr).unwrap()
+    };
+    assert_eq!(warnings(&cluster), "");
     cluster.0.take(&first).stop();
     let partial = cluster
         .command(&["logs", "acme/live", "--tail=1000"])
@@ -112,12 +116,5 @@ fn the_log_follows_its_endpoint() {
     cluster.0.take(second).stop();
     cluster.0.up(second);
     wait_until("a compute", || cluster.try_client("acme-main").is_ok());
-    wait_until("a log without warnings", || {
-        cluster
-            .command(&["logs", "acme/live"])
-            .output()
-            .unwrap()
-            .stderr
-            .is_empty()
-    });
+    wait_until("a log without warnings", || warnings(&cluster).is_empty());
 }
