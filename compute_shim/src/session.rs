@@ -12,6 +12,7 @@ mod current_values;
 mod defaults;
 mod extensions;
 mod input;
+mod late_defaults;
 mod literals;
 #[path = "../../crates/core/pgwire/src/markers.rs"]
 #[allow(dead_code, reason = "some are only for the PgBouncer of older agents")]
@@ -75,6 +76,7 @@ fn begin() {
     hooks::watch_session(on_event);
     hooks::watch_utility(on_utility);
     Command::Database.mark_seen();
+    late_defaults::remove();
     startup::begin();
     defaults::begin();
     literals::begin();
@@ -89,6 +91,9 @@ fn begin() {
 
 unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int {
     crate::watchdog::check_acknowledgement(kind);
+    if kind == b'R' {
+        late_defaults::save_inherited();
+    }
     if kind == b'Z' && !HAS_BEGUN.swap(true, Relaxed) {
         begin();
     }

@@ -65,9 +65,8 @@ pub(crate) enum Function {
     Currval,
     Lastval,
     Setval,
+    /// Also one that may have a `SET` clause.
     SetConfig,
-    /// One that may have a `SET` clause.
-    Wrapped,
     UserDefined(u32),
     /// One of `pg_stat_get_xact_*()`.
     TransactionStatistics,
@@ -130,7 +129,7 @@ unsafe extern "C" fn on_lookup(oid: u32) -> bool {
 }
 
 unsafe extern "C" fn on_call(event: c_int, function: Opaque, private: Opaque) {
-    (hooks().notify)(Function::Wrapped);
+    (hooks().notify)(Function::SetConfig);
     if let Some(next) = hooks().next_call {
         // SAFETY: the caller's arguments.
         unsafe { next(event, function, private) }

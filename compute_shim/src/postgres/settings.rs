@@ -168,15 +168,50 @@ impl Setting {
 
     /// Whether it is a custom setting that neither a library nor the server's configuration defines.
     pub fn is_placeholder(&self) -> bool {
+        self.is_custom() && !matches!(self.source(), PGC_S_FILE | PGC_S_ARGV)
+    }
+
+    fn is_custom(&self) -> bool {
         // SAFETY: the setting is live.
-        let flags = unsafe { *FLAGS.of(self.0) };
-        flags & PLACEHOLDER.get() != 0 && !matches!(self.source(), PGC_S_FILE | PGC_S_ARGV)
+        unsafe { *FLAGS.of(self.0) & PLACEHOLDER.get() != 0 }
+    }
+
+    /// Gives a placeholder its saved value or none, also for `RESET`. No transaction may be open.
+    pub fn replace_default(&self, saved: Option<&Saved>) {
+        let name = self.c_name();
+        let (value, source) = saved.map_or((ptr::null(), PGC_S_DEFAULT), |saved| {
+            (super::memory::c_string(&saved.value).as_ptr(), saved.source)
+        });
+        // SAFETY: the setting is live. The reset lowers its source, so that any other can replace the value.
+        unsafe {
+            *RESET_SOURCE.of(self.0) = PGC_S_DEFAULT;
+            set(name, None);
+            SetConfigOption(name.as_ptr(), value, PGC_SIGHUP, source);
+        }
     }
 
     /// The order of `guc_name_compare`.
     fn order(&self, other: &Setting) -> core::cmp::Ordering {
         let key = |byte: &u8| byte.to_ascii_lowercase() as c_char;
         self.name().iter().map(key).cmp(other.name().iter().map(key))
+    }
+}
+
+/// The value of a custom setting that no library defines.
+pub(crate) struct Saved {
+    pub name: Vec<u8>,
+    value: Vec<u8>,
+    source: c_int,
+}
+
+impl Saved {
+    /// It raises no error.
+    pub fn of_custom(setting: &Setting) -> Option<Saved> {
+        setting.is_custom().then(|| Saved {
+            name: setting.name().to_vec(),
+            value: setting.value().to_vec(),
+            source: setting.source(),
+        })
     }
 }
 

@@ -1,9 +1,12 @@
-//! Translates the process ID in calls of `pg_cancel_backend()` and `pg_terminate_backend()`, which still check privileges.
+//! Changes how a backend is cancelled or terminated.
 
 use std::sync::OnceLock;
 
+use libc::c_int;
+
 use super::Opaque;
 use super::builtins::{self, Function};
+use super::checks::check;
 use super::table::declare;
 
 declare! {
@@ -20,6 +23,7 @@ declare! {
 
 static TRANSLATE: OnceLock<fn(u32) -> u32> = OnceLock::new();
 
+/// Translates the process ID in calls of `pg_cancel_backend()` and `pg_terminate_backend()`, which still check privileges.
 /// For the constructor. `None` if the functions cannot be replaced.
 pub(crate) fn redirect(translate: fn(u32) -> u32) -> Option<()> {
     unsafe extern "C" fn cancel(call: Opaque) -> usize {
@@ -44,5 +48,33 @@ unsafe fn signal(function: Function, call: Opaque) -> usize {
         let result = function(call);
         *argument = given;
         result
+    }
+}
+
+/// From now on, a cancel ends this backend if `must_exit`, which runs in a signal handler.
+pub(crate) fn exit_at_cancel(must_exit: fn() -> bool) {
+    type Handler = unsafe extern "C" fn(c_int);
+    static NEXT: OnceLock<Handler> = OnceLock::new();
+    static MUST_EXIT: OnceLock<fn() -> bool> = OnceLock::new();
+    extern "C" fn on_cancel(signal: c_int) {
+        // SAFETY: a signal handler may call both.
+        unsafe {
+            if MUST_EXIT.get().expect("set before the handler")() {
+                libc::raise(libc::SIGTERM);
+            }
+            NEXT.get().expect("set before the handler")(signal);
+        }
+    }
+    MUST_EXIT.get_or_init(|| must_exit);
+    // SAFETY: zeros are a valid action, and without `SA_SIGINFO` a handler has one argument.
+    unsafe {
+        let mut action: libc::sigaction = core::mem::zeroed();
+        libc::sigaction(libc::SIGINT, core::ptr::null(), &raw mut action);
+        let is_plain = action.sa_sigaction > libc::SIG_IGN && action.sa_flags & libc::SA_SIGINFO == 0;
+        if check(is_plain, "the cancel handler") {
+            NEXT.get_or_init(|| core::mem::transmute::<usize, Handler>(action.sa_sigaction));
+            action.sa_sigaction = on_cancel as Handler as usize;
+            libc::sigaction(libc::SIGINT, &raw const action, core::ptr::null_mut());
+        }
     }
 }

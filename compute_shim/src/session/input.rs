@@ -72,9 +72,13 @@ fn read_socket(socket: c_int, out: &mut [u8], flags: c_int) -> Result<usize, Sto
 impl Input {
     fn read(&mut self, socket: c_int, out: &mut [u8]) -> Result<usize, Stop> {
         if self.is_framed.is_none() {
-            let mut first = [0; 6];
+            let mut first = [0; 12];
             read_socket(socket, &mut first, libc::MSG_PEEK)?;
-            self.is_framed = Some(matches!(first, [0, 0, _, _, 0, 3]));
+            if let Some(&[a, b, c, d]) = first.strip_prefix(super::pool_protocol::ABANDON) {
+                super::signals::abandon(u32::from_be_bytes([a, b, c, d]));
+                return Err(0);
+            }
+            self.is_framed = Some(matches!(first, [0, 0, _, _, 0, 3, ..]));
             self.remaining = u16::from_be_bytes([first[2], first[3]]).into();
         }
         if self.is_framed == Some(false) {

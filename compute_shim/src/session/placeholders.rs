@@ -90,14 +90,10 @@ pub(super) fn adopt(list: &[u8]) {
     }
     // If an error interrupts this, no claim may match.
     *known() = vec![b','];
-    settings::rename_placeholders(|setting| {
-        let is_foreign = is_visible(setting)
-            && !setting.is_set_by_session()
+    hide(|setting| {
+        !setting.is_set_by_session()
             && !contains(list, setting.name())
-            && !contains(inherited, setting.name());
-        position(setting.name(), b'.')
-            .filter(|_| is_foreign)
-            .map(|dot| (dot, b' '))
+            && !contains(inherited, setting.name())
     });
     for entry in list.split(|&byte| byte == b',').filter(|entry| !entry.is_empty()) {
         let name = decode(entry);
@@ -111,6 +107,13 @@ pub(super) fn adopt(list: &[u8]) {
         .filter(|setting| setting.name().contains(&b' '));
     IS_CLUTTERED.store(hidden.count() >= MAX_HIDDEN, Relaxed);
     *known() = list.to_vec();
+}
+
+pub(super) fn hide(matches: impl Fn(&Setting) -> bool) {
+    settings::rename_placeholders(|setting| {
+        let dot = position(setting.name(), b'.')?;
+        (is_visible(setting) && matches(setting)).then_some((dot, b' '))
+    });
 }
 
 fn define(name: &CStr) {

@@ -15,7 +15,7 @@ use super::{
     placeholders, protocol, schema, signals, startup, state, statements, statistics,
 };
 use crate::postgres::functions::{self, Function};
-use crate::postgres::{hooks, memory, plan_settings, process, settings, transactions};
+use crate::postgres::{hooks, memory, plan_settings, process, search_path, settings, transactions};
 
 /// First words of the utility commands that leave at most settings. Commands that they run are seen separately.
 const HARMLESS: &[u8] =
@@ -147,7 +147,6 @@ fn forget_suspicions() {
 pub(super) fn outgoing(kind: u8, body: &[u8]) -> &[u8] {
     match kind {
         b'3' if IS_CLAIMED.load(Relaxed) => transactions::run_between_requests(apply_claim),
-        b'C' | b'Z' => schema::MAY_SET_PATH.store(false, Relaxed),
         // The client's request follows, and must not run with another's settings.
         // SAFETY: Postgres's handler only sets flags, which it checks before it handles another message.
         b'E' if IS_CLAIMED.swap(false, Relaxed) => _ = unsafe { libc::raise(libc::SIGTERM) },
@@ -231,7 +230,11 @@ fn join(is_isolated: bool) {
     if is_isolated {
         functions::watch(on_function);
         plan_settings::watch(schema::note_syntax);
-        transactions::watch_commits(current_values::update);
+        search_path::watch(schema::note_path);
+        transactions::watch_commits(|| {
+            current_values::update();
+            schema::end_transaction();
+        });
     }
 }
 
@@ -240,11 +243,7 @@ fn on_function(function: Function) {
         Function::Currval => current_values::before_currval(),
         Function::Lastval => current_values::before_lastval(),
         Function::Setval => cached_values::before_setval(),
-        Function::SetConfig => {
-            assignments::expect_names();
-            schema::MAY_SET_PATH.store(true, Relaxed);
-        }
-        Function::Wrapped => assignments::expect_names(),
+        Function::SetConfig => assignments::expect_names(),
         Function::TransactionStatistics => statistics::before_read(),
         Function::UserDefined(oid) => {
             assignments::expect_names();

@@ -5,13 +5,12 @@
 //! rarer changes also make the gateway replace the backend.
 
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
 use super::pool_protocol::OUTDATED;
 use super::{locked, pool, statements};
-use crate::postgres::statements::search_path;
-use crate::postgres::{catalogs, compiled, functions};
+use crate::postgres::{catalogs, compiled, functions, search_path};
 
 #[derive(Clone, Copy, Default)]
 struct Calls {
@@ -25,7 +24,7 @@ struct Calls {
 struct Context {
     changes: u64,
     /// `None` if it has no effect.
-    path: Option<[u32; 32]>,
+    path: Option<u64>,
 }
 
 static CALLS: Mutex<BTreeMap<u32, Calls>> = Mutex::new(BTreeMap::new());
@@ -35,8 +34,8 @@ static CHANGES: AtomicU64 = AtomicU64::new(0);
 static HAS_CALLED: AtomicBool = AtomicBool::new(false);
 static MAY_HAVE_COMPILED: AtomicBool = AtomicBool::new(false);
 static HAS_OTHER_SYNTAX: AtomicBool = AtomicBool::new(false);
-/// The statement may change the search path between the lookup of a function and its call.
-pub(super) static MAY_SET_PATH: AtomicBool = AtomicBool::new(false);
+/// The functions that depend on the path, and that this transaction can call without a further lookup.
+static LOOKED_UP: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 static OWES_REPORT: AtomicBool = AtomicBool::new(false);
 
 pub(super) fn watch(sees_calls: bool) {
@@ -55,6 +54,7 @@ pub(super) fn watch(sees_calls: bool) {
 
 pub(super) fn change_hands() {
     CLIENT.fetch_add(1, Relaxed);
+    end_transaction();
     if HAS_OTHER_SYNTAX.swap(false, Relaxed) {
         compiled::discard(|_| true);
     }
@@ -76,14 +76,34 @@ pub(super) fn before_call(function: u32) {
         Some(old) if old.changes == changes => old.path.is_some(),
         _ => functions::may_declare_by_path(function),
     };
-    let path = needs_path.then(search_path);
-    let context = (!needs_path || !MAY_SET_PATH.load(Relaxed)).then_some(Context { changes, path });
-    if context.is_some() && context == old.context {
-        return;
+    let path = needs_path.then(search_path::fingerprint);
+    locked(&LOOKED_UP).extend(needs_path.then_some(function));
+    let context = Some(Context { changes, path });
+    if context != old.context {
+        renew(function, context);
     }
-    let context = context.filter(|_| old.client != client);
+}
+
+/// The path changes, perhaps between the lookup of a function and its call.
+pub(super) fn note_path() {
+    let next = || locked(&LOOKED_UP).pop_first();
+    while let Some(function) = next() {
+        renew(function, None);
+    }
+}
+
+pub(super) fn end_transaction() {
+    locked(&LOOKED_UP).clear();
+}
+
+fn renew(function: u32, context: Option<Context>) {
+    let client = CLIENT.load(Relaxed);
+    let is_first = locked(&CALLS)
+        .get(&function)
+        .is_none_or(|old| old.client != client);
+    let context = context.filter(|_| is_first);
     locked(&CALLS).insert(function, Calls { client, context });
-    if old.client != client {
+    if is_first {
         compiled::discard(|oid| oid == function);
         MAY_HAVE_COMPILED.store(true, Relaxed);
     }

@@ -17,6 +17,8 @@ const MAX_BACKENDS: usize = 16_384;
 /// An entry has the backend's process ID in its upper half, then this bit, and then the client's ID.
 const SIGNALLED: u64 = 1 << 31;
 const BACKEND: u64 = u64::MAX << 32;
+/// No process ID has this bit.
+const ABANDONED: u64 = 1 << 63;
 
 static ENTRIES: OnceLock<&[AtomicU64; MAX_BACKENDS]> = OnceLock::new();
 static OWN: AtomicUsize = AtomicUsize::new(MAX_BACKENDS);
@@ -65,7 +67,16 @@ pub(super) fn join_pool() {
     if let Some(index) = entries().iter().position(takes) {
         OWN.store(index, SeqCst);
         process::before_exit(on_exit, index);
+        signals::exit_at_cancel(|| entries()[OWN.load(SeqCst)].load(SeqCst) & ABANDONED != 0);
     }
+}
+
+/// In any process: makes the next cancel of a pooled backend end it.
+pub(super) fn abandon(backend: u32) {
+    let marked = |entry| (entry != 0 && entry >> 32 == u64::from(backend)).then_some(entry | ABANDONED);
+    let _ = entries()
+        .iter()
+        .find(|entry| entry.fetch_update(SeqCst, SeqCst, marked).is_ok());
 }
 
 pub(super) fn set_client(id: u32) {
@@ -93,7 +104,7 @@ fn backend_of(id: u32) -> u32 {
     }
     let marked = |entry| (entry & (SIGNALLED - 1) == u64::from(id)).then_some(entry | SIGNALLED);
     match entries().iter().find_map(|entry| entry.fetch_update(SeqCst, SeqCst, marked).ok()) {
-        Some(entry) => (entry >> 32) as u32,
+        Some(entry) => ((entry & !ABANDONED) >> 32) as u32,
         None if !Command::Pooling.is_new() => id,
         None => errors::raise_unsupported(
             c"no backend works for the pooled connection with this process ID",

@@ -163,6 +163,11 @@ impl Tracker {
         self.ends_request && self.client.is_between_messages()
     }
 
+    /// Whether the server awaits the rest of a `COPY FROM STDIN`.
+    pub fn is_in_copy(&self) -> bool {
+        self.copy == CopyIn::Running
+    }
+
     fn client_piece(&mut self, piece: &Piece<'_>) {
         if piece.is_first {
             self.client_message(piece);

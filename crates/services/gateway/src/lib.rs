@@ -31,6 +31,7 @@ mod parked;
 mod pin;
 mod pool;
 mod proxy;
+mod read_ahead;
 mod readers;
 mod refusal;
 mod relay;

@@ -24,7 +24,7 @@ use self::backend::Backend;
 pub use self::backend::Profile;
 pub use self::client::{Claim, Client};
 pub use self::driver::Pools;
-pub use self::initial_values::InitialValues;
+pub use self::initial_values::{InitialValues, Overrides};
 pub use self::logins::Admitted;
 pub use self::protocol::FIRST_CLIENT_ID;
 use self::queue::{Class, Demand, Queue};

@@ -19,9 +19,10 @@ use tokio::io::AsyncWrite;
 use crate::cancel::Registration;
 use crate::handshake::Client;
 use crate::pool;
+use crate::read_ahead::{READ_AHEAD_BYTES, ReadAhead};
 use crate::refusal::Reason;
 use crate::statements::{Cache, protocol};
-use crate::wire::{BackendWire, READ_AHEAD_BYTES, Stream, Wire};
+use crate::wire::{BackendWire, Stream, Wire};
 
 /// Why [`Relay::pump`] returned.
 pub enum Event {
@@ -66,6 +67,7 @@ pub struct Relay {
     /// Nothing more goes to the backend, but its responses are still delivered.
     is_half_closed: bool,
     is_pooled: bool,
+    read_ahead: ReadAhead,
 }
 
 impl Relay {
@@ -83,6 +85,7 @@ impl Relay {
             stops: false,
             is_half_closed: false,
             is_pooled,
+            read_ahead: ReadAhead::default(),
         }
     }
 
@@ -162,7 +165,7 @@ impl Relay {
             biased;
             loan = pooled.borrow(wire, claim) => loan?,
             () = self.cancel.requested() => return self.cancel_held().await,
-            error = poll_fn(|cx| self.client.wire.poll_departure(cx)) => return Err(error),
+            error = poll_fn(|cx| self.read_ahead.poll_departure(cx, &mut self.client.wire, &self.tracker)) => return Err(error),
         };
         self.cancel.point_at(Some(loan.target));
         self.client.wire.output.unsplit(loan.parameters);
@@ -177,7 +180,10 @@ impl Relay {
         let cx = &mut Context::from_waker(Waker::noop());
         if self.is_loan_unused
             && !self.cancel.is_requested()
-            && self.client.wire.poll_departure(cx).is_pending()
+            && self
+                .read_ahead
+                .poll_departure(cx, &mut self.client.wire, &self.tracker)
+                .is_pending()
         {
             let _ = (self.poll_request(cx, wire), wire.poll_flush(cx));
         }
@@ -321,7 +327,11 @@ impl Relay {
         let client = &mut self.client.wire;
         if self.pooled.is_some() {
             let was_empty = client.input.is_empty();
-            if client.poll_departure(cx).is_ready() {
+            if self
+                .read_ahead
+                .poll_departure(cx, client, &self.tracker)
+                .is_ready()
+            {
                 return Poll::Ready(Some(Event::ClientGone));
             } else if hold && client.input.is_empty() {
                 return Poll::Pending;

@@ -567,8 +567,13 @@ impl Session {
             backend.pooled.as_ref().map(|pooled| pooled.admitted()),
         ) && !old.defaults.are_like(&new.defaults)
         {
-            old.values
-                .keep(&new.values, &mut account.startup)
+            let (mut overrides, can_remove) = (
+                crate::pool::Overrides::default(),
+                backend.pooled.as_ref().is_some_and(|it| it.has_reports()),
+            );
+            let kept = old.values.keep(&new.values, &mut overrides);
+            account.startup = kept
+                .and_then(|_| overrides.added_to(&account.startup, can_remove))
                 .map_err(Failure::Transient)?;
             drop(backend);
             client.wire.output.clear();

@@ -8,17 +8,15 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use futures::FutureExt;
 use lakebed_pgwire::raw::RawMessage;
 use lakebed_transport::Socket;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest, Join, ReadBuf, Sink};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Join, ReadBuf, Sink};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 /// The most that is read at once.
 const READ_BYTES: usize = 64 << 10;
-pub const READ_AHEAD_BYTES: usize = 2 * READ_BYTES;
 /// How long a peer may take to read its last message.
 const LINGER: Duration = Duration::from_secs(2);
 
@@ -57,21 +55,6 @@ pub struct Silence;
 impl AsyncRead for Silence {
     fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Poll::Pending
-    }
-}
-
-impl ClientWire {
-    /// Reads up to [`READ_AHEAD_BYTES`], and is ready if the client has closed. An end beyond them causes no wake-up.
-    pub fn poll_departure(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
-        while self.input.len() < READ_AHEAD_BYTES {
-            if let Err(error) = ready!(self.poll_fill(cx)) {
-                return Poll::Ready(error);
-            }
-        }
-        match self.stream.socket().ready(Interest::READABLE).now_or_never() {
-            Some(Ok(ready)) if ready.is_read_closed() => Poll::Ready(io::ErrorKind::UnexpectedEof.into()),
-            _ => Poll::Pending,
-        }
     }
 }
 

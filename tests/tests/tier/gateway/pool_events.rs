@@ -120,9 +120,16 @@ fn a_client_that_has_left_or_cancelled_runs_nothing_more() {
     assert_eq!(admin.query(&cancel), "T (t) C Z");
     assert_has(&client.responses(), "[57014");
 
-    for says_goodbye in [false, true] {
+    let stubborn =
+        "do 'begin perform pg_sleep(600); exception when query_canceled then insert into t select; end'";
+    let endings: [(_, fn(&mut Raw)); 3] = [
+        (stubborn, |_| {}),
+        (slow, |client| client.send(b'X', &[])),
+        (slow, |client| client.repeat_until_full("insert into t select")),
+    ];
+    for (sql, last_words) in endings {
         let [mut running, mut waiting] = [(); 2].map(|()| connect(&cluster));
-        running.begin(slow);
+        running.begin(sql);
         wait_for_sleepers(&cluster, "1");
         waiting.begin("insert into t select");
         wait_for_queue(&cluster, 1);
@@ -136,9 +143,7 @@ fn a_client_that_has_left_or_cancelled_runs_nothing_more() {
                 .contains("1 pooled request waits")
         });
         for mut leaving in [waiting, running] {
-            if says_goodbye {
-                leaving.send(b'X', &[]);
-            }
+            last_words(&mut leaving);
             drop(leaving);
             wait_for_queue(&cluster, 0);
         }
@@ -146,6 +151,12 @@ fn a_client_that_has_left_or_cancelled_runs_nothing_more() {
         assert_eq!(client.query("select count(*) from t"), "T (0) C Z");
     }
     assert!(metric(&cluster, "wait_duration_seconds_count") >= 2);
+
+    // Postgres 15, on which defaults have their own test, stores settings differently.
+    admin.query("alter role app set app.late = 1");
+    let late = "select current_setting('app.late', true) is null; set local debug_parallel_query = on; select count(*) from t";
+    assert_eq!(connect(&cluster).query(late), "T (f) C C T (0) C Z");
+    assert_eq!(client.query(late), "T (t) C C T (0) C Z");
 }
 
 #[test]

@@ -175,9 +175,31 @@ fn variables_have_the_callers_types([first, second]: &mut [Raw; 2]) {
         assert_has(&first.query(&call("s2")), "(2.5)");
     }
 
-    let call = |schema| format!("select set_config('search_path', '{schema}', true), public.g()");
-    assert_has(&second.query(&call("s1")), "(s1,1)");
-    assert_has(&first.query(&call("s2")), "(s2,2.5)");
+    // The path changes between the lookup of `g` and its call.
+    first.query(
+        "create function enter(s text) returns void language plpgsql as $$ begin execute 'set local search_path = ' || s; end $$;
+         create role s1 superuser; create role s2 superuser",
+    );
+    for change in [
+        "set_config('search_path', '?', true)",
+        "enter('?')",
+        "set_config('role', '?', true)",
+    ] {
+        let call = |schema| format!("select {}, public.g()", change.replace('?', schema));
+        assert_has(&second.query(&call("s1")), ",1)");
+        assert_has(&first.query(&call("s2")), ",2.5)");
+    }
+
+    // Only the function's owner can see the schemas.
+    first.query("create role visitor; alter function g security definer");
+    assert_has(
+        &second.query(&format!("set local role visitor; {}", call("s1"))),
+        "(1)",
+    );
+    assert_has(
+        &first.query(&format!("set local role visitor; {}", call("s2"))),
+        "(2.5)",
+    );
 
     // A client's first call sees its own migration, and nothing of one that was rolled back.
     first.query("create function h() returns numeric language plpgsql as $$ declare n s2.z.v%type = 1.2345; begin return n; end $$");

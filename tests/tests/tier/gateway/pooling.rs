@@ -343,9 +343,13 @@ fn a_new_client_gets_current_defaults_and_privileges() {
         DIRECT,
         "alter role app nosuperuser; alter role app set app.tenant = 1",
     );
-    cluster.update(DIRECT, &["--pool-size=1"]);
+    cluster.update(DIRECT, &["--pool-size=1", "--set=app.region=east"]);
+    wait_until("the reload", || {
+        cluster.sql(DIRECT, "select concat(current_setting('app.region', true))") == "east"
+    });
     let (port, database) = (port(&cluster), format!("postgres@{POOLED}"));
-    let observe = "select current_setting('app.tenant'), to_timestamp(0), interval '1 day', current_setting('application_name')";
+    let observe = "select current_setting('app.region'), quote_nullable(current_setting('app.late', true)),
+        current_setting('app.tenant'), to_timestamp(0), interval '1 day', current_setting('application_name')";
     let mut old = log_in(port, &database);
     let before = old.query(observe);
     for change in [
@@ -353,6 +357,9 @@ fn a_new_client_gets_current_defaults_and_privileges() {
         "intervalstyle = iso_8601",
         r"application_name = 'a\''b'",
         "app.tenant = 2",
+        "app.late = 3",
+        "app.region = west",
+        "log_min_duration_statement = '1min'",
     ] {
         assert_eq!(old.query(observe), before);
         cluster.sql(DIRECT, &format!("alter role app set {change}"));
@@ -362,6 +369,21 @@ fn a_new_client_gets_current_defaults_and_privileges() {
         }
     }
     assert_eq!(old.query(observe), before);
+    let reset = "set app.late = 4; set app.region = north; reset all; set local force_parallel_mode = on;
+        select quote_nullable(current_setting('app.late')) = quote_literal(''), current_setting('app.region')";
+    assert_has(&old.query(reset), "(t,east)");
+    for (name, value) in [
+        ("session_replication_role", "replica"),
+        ("dynamic_library_path", "'$libdir:/none'"),
+    ] {
+        let mut old = log_in(port, &database);
+        cluster.sql(DIRECT, &format!("alter role app set {name} = {value}"));
+        log_in(port, &database).query("select");
+        assert_has(
+            &old.query("select"),
+            &format!("the default of {name} has changed"),
+        );
+    }
     for (change, code) in [
         ("alter role app connection limit 0", "53300"),
         (

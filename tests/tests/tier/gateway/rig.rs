@@ -227,6 +227,14 @@ impl Raw {
         self.send(b'Q', format!("{sql}\0").as_bytes());
     }
 
+    /// Pipelines `sql` until the socket takes no more.
+    pub fn repeat_until_full(&mut self, sql: &str) {
+        let mut requests = BytesMut::new();
+        (0..1000).for_each(|_| frontend::query(&mut requests, sql));
+        self.stream.set_nonblocking(true).unwrap();
+        while self.stream.write_all(&requests).is_ok() {}
+    }
+
     pub fn query(&mut self, sql: &str) -> String {
         self.begin(sql);
         self.responses()

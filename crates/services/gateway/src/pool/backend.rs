@@ -13,7 +13,8 @@ use lakebed_pgwire::{Backend as Message, frontend};
 use tokio::time::timeout;
 
 use super::freshness::Freshness;
-use super::protocol::UNUSED;
+use super::initial_values::Overrides;
+use super::protocol::{ABANDON, UNUSED};
 use super::queue::{Class, REVIEW_INTERVAL};
 use super::{InitialValues, Origin};
 use crate::backend::Scram;
@@ -111,24 +112,30 @@ impl Backend {
         password: &ClientKey,
         member: PoolMember,
     ) -> Result<Box<Backend>, OpenError> {
-        let (link, mut startup) = (member.link.clone(), origin.account.startup.clone());
+        let (link, startup) = (member.link.clone(), &origin.account.startup);
         // Postgres usually trusts the gateway's address, and an older compute does not tell whether a role's sessions were ended.
         if origin.terminations.is_none()
             && origin.account.has_stale_password(&link.route()).await == Some(true)
         {
             return Err(OpenError::Other("its password is no longer valid".to_owned()));
         }
-        let mut backend = Backend::log_in(origin, &startup, password, member).await?;
-        if backend.profile.fixed != origin.admitted.profile.fixed {
-            let found = InitialValues::read(&mut backend.wire).await?;
-            backend.close(&origin.environment).await;
-            origin
-                .admitted
-                .values
-                .keep(&found, &mut startup)
-                .map_err(OpenError::Other)?;
-            backend = Backend::log_in(origin, &startup, password, PoolMember::new(link)).await?;
+        let mut backend = Backend::log_in(origin, startup, password, member).await?;
+        let mut overrides = Overrides::default();
+        // A migration may change a further default between two attempts.
+        while backend.profile.fixed != origin.admitted.profile.fixed {
             backend.freshness.is_substitute = true;
+            let found = InitialValues::read(&mut backend.wire).await?;
+            let differs = origin.admitted.values.keep(&found, &mut overrides);
+            if differs == Ok(false) {
+                break;
+            }
+            backend.close(&origin.environment).await;
+            differs.map_err(OpenError::Other)?;
+            let startup = overrides
+                .added_to(startup, origin.terminations.is_some())
+                .map_err(OpenError::Other)?;
+            let member = PoolMember::new(link.clone());
+            backend = Backend::log_in(origin, &startup, password, member).await?;
         }
         Ok(backend)
     }
@@ -202,11 +209,22 @@ impl Backend {
         // Postgres ignores a cancel request that overtakes its statement.
         for attempt in 0..MAX_CANCELS {
             let pause = CANCEL_PAUSE * (1 << attempt);
-            let _ = timeout(crate::cancel::DELIVERY_TIMEOUT, self.target().cancel(environment)).await;
+            let _ = timeout(crate::cancel::DELIVERY_TIMEOUT, self.abort(environment)).await;
             if timeout(pause, self.wire.finish()).await.is_ok() {
                 return;
             }
         }
+    }
+
+    async fn abort(&self, environment: &Environment) {
+        if self.terminations.is_some()
+            && let Ok(mut wire) = crate::backend::connect(environment, &self.member.link, false).await
+        {
+            wire.output
+                .extend([ABANDON, &self.key.process.to_be_bytes()].concat());
+            wire.close().await;
+        }
+        let _ = self.target().cancel(environment).await;
     }
 
     /// Whether this unused backend wants to stay, so far. Asks it again if that is due.

@@ -39,3 +39,10 @@ pub const FIRST_CLIENT_ID: u32 = 1 << 30;
 
 /// To the gateway: the catalogs have changed since the backend called a function. A claim finds all committed changes.
 pub const OUTDATED: u8 = b'o';
+
+/// A startup setting: the custom settings whose default from `ALTER ROLE` or `ALTER DATABASE` must not apply, separated by commas.
+pub const LATE_DEFAULTS: &core::ffi::CStr = c"lakebed.late_defaults";
+
+/// In place of a startup packet, followed by a process ID in four bytes: the next cancel of that backend ends it, because a
+/// statement can catch a mere cancel. The backend's own connection may be blocked by its client's pipeline.
+pub const ABANDON: &[u8] = b"\0\0\0\x0cgone";
