@@ -7,6 +7,7 @@
 //! Unless a function says otherwise, it is for the main thread of a [server](is_server). Postgres raises errors by `longjmp`,
 //! so nothing with a destructor may be alive during a call into it.
 
+pub(crate) mod authentication;
 pub(crate) mod backup;
 mod builtins;
 pub(crate) mod catalogs;
@@ -45,6 +46,7 @@ use self::table::Table;
 
 pub(crate) const TABLES: &[&Table] = &[
     &commits::TABLE,
+    &authentication::TABLE,
     &backup::TABLE,
     &builtins::TABLE,
     &catalogs::TABLE,

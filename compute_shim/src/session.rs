@@ -5,6 +5,7 @@
 //! Postgres calls them on its main thread, never in a signal handler, and raises errors by `longjmp`, so nothing with a
 //! destructor may be alive during a call into it.
 
+mod access;
 mod assignments;
 mod cached_plans;
 mod cached_values;
@@ -106,6 +107,13 @@ unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int
             &[]
         } else {
             slice::from_raw_parts(body, len)
+        };
+        let Some(body) = (if has_begun() {
+            Some(body)
+        } else {
+            access::outgoing(kind, body)
+        }) else {
+            return 0;
         };
         literals::outgoing(kind, body);
         cached_values::outgoing(kind, body);

@@ -23,6 +23,8 @@ type Stop = isize;
 struct Input {
     /// `None` until the first bytes arrive.
     is_framed: Option<bool>,
+    /// The startup packet, until it is complete.
+    startup: Option<Vec<u8>>,
     /// `buffer[start..end]` was received and not yet passed on.
     buffer: Vec<u8>,
     start: usize,
@@ -48,6 +50,7 @@ pub(super) fn outgoing(kind: u8) {
 pub(crate) fn receive(socket: c_int, out: &mut [u8]) -> isize {
     static INPUT: Mutex<Input> = Mutex::new(Input {
         is_framed: None,
+        startup: Some(Vec::new()),
         buffer: Vec::new(),
         start: 0,
         end: 0,
@@ -88,6 +91,12 @@ impl Input {
             if self.remaining > 0 {
                 let count = self.pass(socket, out)?;
                 self.remaining -= count;
+                if let Some(packet) = &mut self.startup {
+                    packet.extend_from_slice(&out[..count]);
+                }
+                if let Some(packet) = self.startup.take_if(|_| self.remaining == 0) {
+                    super::access::note_startup(socket, &packet);
+                }
                 if !self.is_dropping {
                     return Ok(count);
                 }

@@ -7,6 +7,7 @@
 //! File contents are bytes: Postgres does not require UTF-8, and an edit must preserve the other lines exactly.
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod includes;
 pub mod managed;
 pub mod syntax;

@@ -25,3 +25,6 @@ pub(crate) const DIRECT: &CStr = c"direct";
 pub(crate) const STAND_IN: &[u8] = br#"SELECT pg_catalog.int4div(1, 0) AS "lakebed: outdated statement""#;
 /// The name of a statement that exists only while the gateway runs a script.
 pub(crate) const SCRIPT_STATEMENT: &CStr = c"lakebed gateway";
+
+/// A startup parameter: the client's address, a space, and `tls` or `plain`. No gateway passes on a client's protocol options.
+pub(crate) const ORIGIN_OPTION: &[u8] = b"_pq_.lakebed_origin";

@@ -132,6 +132,7 @@ pub struct Startup {
     pub(crate) parameters: Vec<(Vec<u8>, Vec<u8>)>,
     /// The user name as it was sent, if it has an `@`. Truncation could turn its suffix into another endpoint's name.
     pub(crate) qualified_user: Option<Vec<u8>>,
+    origin: Option<(std::net::IpAddr, bool)>,
 }
 
 fn is_protocol_option(name: &[u8]) -> bool {
@@ -171,6 +172,7 @@ impl Startup {
             minor,
             parameters,
             qualified_user,
+            origin: None,
         };
         match startup.user().len() {
             1..=MAX_NAME_BYTES => Ok(startup),
@@ -186,7 +188,13 @@ impl Startup {
 
     /// Adds a setting, which overrides any earlier value and the defaults of the role and database.
     pub fn add_setting(&mut self, name: &[u8], value: &[u8]) {
+        self.parameters.retain(|(own, _)| own != name);
         self.parameters.push((name.to_vec(), value.to_vec()));
+    }
+
+    /// Tells a compute the client's address, and whether it uses TLS. Postgres may respond with NegotiateProtocolVersion.
+    pub fn set_origin(&mut self, origin: Option<(std::net::IpAddr, bool)>) {
+        self.origin = origin;
     }
 
     /// The role that logs in.
@@ -233,6 +241,11 @@ impl Startup {
     fn encode_only(&self, out: &mut BytesMut, keep: fn(&[u8]) -> bool) {
         message(out, None, |out| {
             out.put_u32(PROTOCOL);
+            if let Some((address, has_tls)) = self.origin {
+                let transport = if has_tls { "tls" } else { "plain" };
+                text(out, crate::markers::ORIGIN_OPTION);
+                text(out, format!("{} {transport}", address.to_canonical()).as_bytes());
+            }
             for (name, value) in self.parameters.iter().filter(|(name, _)| keep(name)) {
                 text(out, name);
                 text(out, value);

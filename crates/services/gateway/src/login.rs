@@ -1,6 +1,6 @@
 //! Authenticates a client and opens its backend session.
 //!
-//! Postgres sees every connection of a gateway as coming from loopback, which it usually trusts. So a backend gets a
+//! By default Postgres sees every connection of a gateway as coming from loopback, which it usually trusts. So a backend gets a
 //! client's startup packet only if one of these holds:
 //!
 //! * the gateway has verified the client's SCRAM proof against the role's current verifier;
@@ -217,6 +217,9 @@ impl Login<'_> {
                     .hint("Upgrade the endpoint's agent, or connect without the pool.")
             })?;
         }
+        let is_for_postgres = !self.account.pooler || awake.pooler_port == awake.port;
+        let origin = (self.account.address, self.client.tls.is_some());
+        self.account.startup.set_origin(is_for_postgres.then_some(origin));
         let is_trusted = self.may_be_local() && link.is_local(&self.shared.environment);
         let wire = match is_trusted && self.pooling != Pooling::Gateway {
             true => self.follow_backend(link).await?,
@@ -375,7 +378,7 @@ impl Login<'_> {
         );
         Err(Reason::Forbidden
             .because(message)
-            .hint("Use scram-sha-256 for 127.0.0.1 in pg_hba.conf, and connect again."))
+            .hint("Use scram-sha-256 in pg_hba.conf, and connect again."))
     }
 
     /// SCRAM with the client.
@@ -452,6 +455,8 @@ impl Login<'_> {
             match message.decode() {
                 Ok(Message::Authentication(kind)) => return Ok(Request { kind, message }),
                 Ok(Message::Notice(_)) => {}
+                // The compute ignores the client's origin.
+                _ if message.kind() == b'v' => {}
                 // Postgres is starting or stopping.
                 Ok(Message::Error(error)) if error.code == "57P03" => {
                     return Err(Failure::Transient(error.message));

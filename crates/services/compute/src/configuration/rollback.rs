@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use lakebed_pgconf::access::SEES_CLIENTS;
 use lakebed_pgconf::includes::resolve;
 use lakebed_pgconf::syntax::{assignment, comment_out};
 use lakebed_pgconf::{AUTO_FILE, Configuration, MAIN_FILE};
@@ -148,6 +149,9 @@ fn revert(
         // Such as a new file in an included directory.
         let included = Configuration::of_data_directory(&files).files;
         files.retain(|path, _| previous.contains_key(path) || !included.contains(Path::new(path)));
+        // It decides what the access rules mean.
+        let reverted = Configuration::of_data_directory(&files);
+        restore_setting(&mut files, &reverted, SEES_CLIENTS, value(&after, SEES_CLIENTS));
     }
     (files != smaller).then_some(files)
 }
@@ -202,16 +206,19 @@ mod tests {
                 AUTO_FILE,
                 "ssl = on\nmax_connections = 1\nshared_buffers = 9TB\nwork_mem = 9MB",
             ),
-            ("more/new.conf", "ssl = true\njit = off"),
+            (
+                "more/new.conf",
+                "ssl = true\njit = off\nlakebed.hba_sees_clients = on",
+            ),
             ("pg_hba.conf", "strict"),
         ]);
         let suspects = ["ssl", "max_connections", "shared_buffers"]
             .map(str::to_owned)
             .into();
         for (scope, kept) in [
-            (Scope::Suspects, &["jit", "work_mem"][..]),
-            (Scope::Certificates, &["jit", "work_mem"]),
-            (Scope::Settings, &[]),
+            (Scope::Suspects, &["jit", SEES_CLIENTS, "work_mem"][..]),
+            (Scope::Certificates, &["jit", SEES_CLIENTS, "work_mem"]),
+            (Scope::Settings, &[SEES_CLIENTS]),
         ] {
             let files = revert(&previous, &now, &suspects, scope).unwrap();
             let [before, after] = [&previous, &files].map(Configuration::of_data_directory);

@@ -41,11 +41,13 @@ pub async fn check_endpoint_settings(
 ) -> Result<()> {
     let mut changed = options.settings.clone();
     changed.retain(|name, value| before.get(name) != Some(value));
-    if changed
-        .get("lakebed.pool_reset")
-        .is_some_and(|value| value != "on" && value != "off")
-    {
-        return Err(Status::invalid_argument("lakebed.pool_reset must be on or off"));
+    for name in ["lakebed.pool_reset", "lakebed.hba_sees_clients"] {
+        if changed
+            .get(name)
+            .is_some_and(|value| value != "on" && value != "off")
+        {
+            return Err(Status::invalid_argument(format!("{name} must be on or off")));
+        }
     }
     let needs_context =
         |name: &String| CONTEXT.contains(&name.as_str()) || name.ends_with("_preload_libraries");

@@ -56,7 +56,7 @@ impl Login<'_> {
         let admitted = link
             .pools(&self.shared.environment)
             .logins
-            .get(&self.account.startup, &check.version)?;
+            .get(&self.account.startup, check)?;
         if !self.is_resuming {
             reply::authentication_ok(&mut self.client.wire.output);
         }
@@ -109,7 +109,7 @@ impl Login<'_> {
         {
             link.pools(&self.shared.environment).logins.insert(
                 &self.account.startup,
-                after.version,
+                &after,
                 admitted.clone(),
             );
         }

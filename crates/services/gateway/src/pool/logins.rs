@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use lakebed_pgwire::claim::Defaults;
 use lakebed_pgwire::startup::Startup;
+use lakebed_proto::v1::LoginCheck;
 
 use super::{InitialValues, Profile};
 use crate::lock;
@@ -35,21 +36,26 @@ struct Entry {
 #[derive(Default)]
 pub struct Logins(Mutex<HashMap<BytesMut, Entry>>);
 
-fn packet(startup: &Startup) -> BytesMut {
-    let mut packet = BytesMut::new();
+fn packet(startup: &Startup, check: &LoginCheck) -> BytesMut {
+    let (mut packet, mut startup) = (BytesMut::new(), startup.clone());
+    if check.ignores_origin {
+        startup.set_origin(None);
+    }
     startup.encode(&mut packet);
     packet
 }
 
 impl Logins {
-    pub fn get(&self, startup: &Startup, version: &str) -> Option<Arc<Admitted>> {
+    pub fn get(&self, startup: &Startup, check: &LoginCheck) -> Option<Arc<Admitted>> {
         let entries = lock(&self.0);
-        let entry = entries.get(&packet(startup))?;
-        (entry.version == version).then(|| entry.admitted.clone())
+        let entry = entries.get(&packet(startup, check))?;
+        (entry.version == check.version).then(|| entry.admitted.clone())
     }
 
-    pub fn insert(&self, startup: &Startup, version: String, admitted: Arc<Admitted>) {
-        if version.is_empty() || admitted.greeting.len() + admitted.profile.text.len() > MAX_GREETING_BYTES {
+    pub fn insert(&self, startup: &Startup, check: &LoginCheck, admitted: Arc<Admitted>) {
+        if check.version.is_empty()
+            || admitted.greeting.len() + admitted.profile.text.len() > MAX_GREETING_BYTES
+        {
             return;
         }
         let (mut entries, since) = (lock(&self.0), Instant::now());
@@ -58,9 +64,9 @@ impl Logins {
             entries.retain(|_, entry| Some(entry.since) != oldest);
         }
         entries.insert(
-            packet(startup),
+            packet(startup, check),
             Entry {
-                version,
+                version: check.version.clone(),
                 since,
                 admitted,
             },

@@ -19,7 +19,8 @@ const LOGIN_VERSION: &str = "
             (with recursive reached (role, version) as (
                 select r.oid, r.xmin union select roleid, m.xmin from reached join pg_auth_members m on member = role
             ) select sum(hashtextextended(concat(role, ' ', version), 0)) from reached))
-        from pg_authid r, pg_database d where rolname = $1::name and datname = $2::name)";
+        from pg_authid r, pg_database d where rolname = $1::name and datname = $2::name),
+    coalesce(current_setting('lakebed.hba_sees_clients', true), '') in ('', 'off')";
 
 impl Monitor {
     /// The connections that any role may use. `None` if the compute's shim cannot pin pooled backends.
@@ -41,13 +42,13 @@ impl Monitor {
         .await
     }
 
-    /// `version` and `terminations` of a `LoginCheck`.
+    /// `version`, `terminations` and `ignores_origin` of a `LoginCheck`.
     pub async fn login_version(
         &self,
         role: &str,
         of: &str,
         database: &str,
-    ) -> anyhow::Result<(String, Option<u64>)> {
+    ) -> anyhow::Result<(String, Option<u64>, bool)> {
         let rows = self
             .frequent(role, LOGIN_VERSION, &[Type::TEXT, Type::TEXT], &[&of, &database])
             .await?;
@@ -56,6 +57,7 @@ impl Monitor {
         Ok((
             row.try_get::<_, Option<String>>(1)?.unwrap_or_default(),
             terminations,
+            row.try_get(2)?,
         ))
     }
 }

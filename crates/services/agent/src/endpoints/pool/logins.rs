@@ -25,7 +25,7 @@ impl PoolLogins for Service {
                 found = run.monitor.login_version(&admin, &query.role, "").await;
             }
             if let Ok(found) = found {
-                (check.version, check.terminations) = found;
+                (check.version, check.terminations, check.ignores_origin) = found;
                 check.ticket = run.awake.borrow().ticket;
             }
         }

@@ -29,7 +29,7 @@ const MISTAKES: &str = "
            where type = 'local'
              and exists (select from unnest(database) d where d in ('all', current_database()) or admits and d ~ '^(same|/)')
              and exists (select from unnest(user_name) u where u in ('all', $1) or admits and u ~ '^[+/]')
-           limit 1) is not true";
+           limit 1) is not true and coalesce(current_setting('lakebed.hba_sees_clients', true), '') !~* '^(on|t|y|1)'";
 /// Any other valid setting could have been reloaded without harm.
 const SUSPECTS: &str = "
     select lower(name) from pg_settings
