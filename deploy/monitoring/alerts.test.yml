@@ -539,6 +539,8 @@ tests:
     interval: 1m
     input_series:
       - {series: 'lakebed_follower_source_wrote_again{job="lakebed",tenant="t",branch="b"}', values: '0+0x60'}
+      - {series: 'lakebed_follower_source_wrote_again{job="lakebed",tenant="t",branch="stopped"}', values: '1+0x60'}
+      - {series: 'lakebed_follower_problems{job="lakebed",tenant="t",branch="stopped"}', values: '0+0x60'}
     alert_rule_test:
       - eval_time: 30m
         alertname: LakebedOldSourceWrites

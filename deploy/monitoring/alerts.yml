@@ -191,7 +191,7 @@ groups:
           summary: "Follower {{ $labels.tenant }}/{{ $labels.branch }} is not current"
           runbook_url: file:///usr/share/doc/lakebed/docs/runbook.md#lakebedfollowerproblem
       - alert: LakebedOldSourceWrites
-        expr: lakebed_follower_source_wrote_again == 1
+        expr: lakebed_follower_source_wrote_again == 1 unless lakebed_follower_problems == 0
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -156,7 +156,15 @@ fn a_managed_service_is_branched_refreshed_and_left_with_a_way_back() {
     assert_eq!(tier.status()["tenants"], json!([]));
 
     // A schedule needs no replica identity and no slot.
-    tier.run(&[&create("nightly")[..], &["--every", "24h"]].concat());
+    source.sql("create schema provider create table unreadable ()");
+    tier.run(
+        &[
+            &create("nightly")[..],
+            &["--every", "24h", "--omit-schema=provider"],
+        ]
+        .concat(),
+    );
+    source.sql("drop schema provider cascade");
     assert_eq!(
         value(
             &mut child(&tier, "nightly"),
@@ -209,6 +217,9 @@ fn a_managed_service_is_branched_refreshed_and_left_with_a_way_back() {
             .contains("table public.orders")
     });
     tier.refuses(&["follow", "promote", "shop"], "table public.orders");
+    tier.run(&["follow", "pause", "shop"]);
+    assert_eq!(source.sql(LEFTOVERS), "0|0");
+    tier.run(&["config", "set", "shop/main", "app.region=eu"]);
     tier.run(&["follow", "refresh", "shop"]);
     write(&source, &tier);
     assert_eq!(
@@ -238,6 +249,7 @@ fn a_managed_service_is_branched_refreshed_and_left_with_a_way_back() {
     );
     assert_eq!(source.sql(LEFTOVERS), "0|0");
 
+    assert_eq!(value(&mut main, "show app.region"), "eu");
     let way_back = "PUBLICATION lakebed_way_back_0 WITH (create_slot = false, copy_data = false); COMMIT;";
     assert!(promoted.contains(way_back), "{promoted}");
     source.sql(&format!(

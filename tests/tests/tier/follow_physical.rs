@@ -244,6 +244,7 @@ fn follows(tls: Option<&'static str>) {
         "{broken}"
     );
     assert_eq!(a.server.sql(SLOTS), "0");
+    cluster.run(&["config", "set", "test/main", "timezone=Europe/Berlin"]);
     cluster.run(&["follow", "refresh", "test"]);
     assert_eq!(catch_up(&cluster, &a)["copies"], 2);
 
@@ -282,6 +283,7 @@ fn follows(tls: Option<&'static str>) {
         value(&mut writer, "select slot_name from pg_replication_slots"),
         "lakebed_way_back"
     );
+    assert_eq!(value(&mut writer, "show timezone"), "Europe/Berlin");
     // This process has no credentials.
     if tls.is_none() {
         let (controller, source) = (
@@ -308,8 +310,15 @@ fn follows(tls: Option<&'static str>) {
     assert_eq!(promoted["source_wrote_again"], false);
     a.start();
     a.end();
-    follower(&cluster, "the alert", |shown| shown["source_wrote_again"] == true);
+    follower(&cluster, "the alert", |shown| {
+        shown["problems"][0]["check"] == "two-primaries"
+    });
     wait_until("the slot to be dropped", || a.server.sql(SLOTS) == "0");
+    a.server.stop(Stop::Clean);
+    let quiet = follower(&cluster, "the alert's end", |shown| {
+        shown["problems"][0].is_null()
+    });
+    assert_eq!(quiet["source_wrote_again"], true);
     writer
         .batch_execute("insert into recorded values (7, 1)")
         .unwrap();

@@ -1,6 +1,7 @@
 //! The gateway in front of stock Postgres. Controller and agent are scripted, so that each race happens on demand.
 //! `pooling`, `differential`, `handover` and `suites` use a whole cluster instead.
 
+mod access_rules;
 mod agent;
 mod builds;
 mod connecting;

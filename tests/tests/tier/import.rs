@@ -115,7 +115,7 @@ fn a_promoted_patroni_primary_runs_and_its_files_are_untouched() {
     let (changes, text) = succeeds(&mut import_command(&tier, &source.data_dir()));
     assert_eq!(
         listed(&changes, "name"),
-        "archive_command archive_mode data_directory external_pid_file hba_file include listen_addresses log_directory \
+        "archive_command archive_mode data_directory external_pid_file hba_file include lakebed.hba_sees_clients listen_addresses log_directory \
          max_prepared_transactions primary_conninfo synchronous_standby_names wal_level work_mem"
     );
     assert_eq!(

@@ -36,6 +36,7 @@ mod faults;
 mod fencing;
 mod follow_lifecycle;
 mod follow_logical;
+mod follow_move;
 mod follow_physical;
 mod follow_regions;
 mod followers;

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 pub use cluster_upload::{ClusterUpload, FileUpload};
-pub use configuration::{Configuration, FileContents, Layout};
+pub use configuration::{Configuration, FileContents, Layout, Reported};
 pub use error::BootstrapError;
 pub use files::DataDirectory;
 pub use report::ImportNote;

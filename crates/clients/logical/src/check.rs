@@ -4,25 +4,19 @@ use std::path::{Path, PathBuf};
 
 use lakebed_types::PgVersion;
 
+use crate::configuration::Configuration;
 use crate::finding::Severity::{self, Error, Note, Warning};
 use crate::finding::{Finding, list, statements};
+use crate::scope::{
+    HAS_PROVIDED_POWERS, IS_OMITTED, IS_PROVIDERS, IS_USERS, Scope, has_published_tables, is_published,
+    unpublished,
+};
 use crate::session::{Session, array};
 use crate::source::Source;
 use crate::{installed, slots};
 
 /// Each database needs a slot, a walsender and an apply worker.
 pub(crate) const MAX_DATABASES: usize = 64;
-
-/// On `pg_extension`: those that exist only at a provider, or that act on the server and hold no application data.
-pub(crate) const IS_OMITTED: &str = "extname ~ '^(rds_|aws_|apg_|aurora_|google_|alloydb_|azure|aiven_)|^(pgaadauth|pg_cron|pgaudit|pg_repack|pglogical)$'";
-/// On `pg_class c`: the user's relations, without those of extensions. Users' objects have OIDs from 16384.
-pub(crate) const IS_USERS: &str = "c.oid >= 16384 and c.relpersistence <> 't'
-    and not exists (select from pg_depend where (classid, objid, deptype) = (c.tableoid, c.oid, 'e'))";
-
-/// On `pg_class c`: the tables that are published.
-pub(crate) fn is_published() -> String {
-    format!("c.relkind = 'r' and c.relpersistence = 'p' and {IS_USERS}")
-}
 
 /// The tables whose updates would fail once they are published, with a remedy for each.
 pub(crate) fn without_identity() -> String {
@@ -62,9 +56,20 @@ pub struct Survey {
     pub bytes: u64,
     databases: usize,
     has_origin_limit: bool,
+    server: Configuration,
 }
 
 impl Survey {
+    /// Lines for the destination's `postgresql.conf` that give it the source's results.
+    pub fn settings(&self) -> String {
+        self.server.lines()
+    }
+
+    /// The destination's `pg_hba.conf`, if the source's can be read.
+    pub fn rules(&self) -> Option<String> {
+        self.server.rules_file()
+    }
+
     /// Lines for the destination's `postgresql.conf`. Its branches and replicas need them to start too.
     pub fn configuration(&self) -> String {
         [
@@ -81,14 +86,19 @@ impl Survey {
 }
 
 /// A query that returns the name and the remedy of each object with a problem.
-struct Rule {
+pub(crate) struct Rule {
     severity: Severity,
     check: &'static str,
     problem: &'static str,
     query: String,
 }
 
-fn rule(severity: Severity, check: &'static str, problem: &'static str, query: impl Into<String>) -> Rule {
+pub(crate) fn rule(
+    severity: Severity,
+    check: &'static str,
+    problem: &'static str,
+    query: impl Into<String>,
+) -> Rule {
     Rule {
         severity,
         check,
@@ -97,7 +107,11 @@ fn rule(severity: Severity, check: &'static str, problem: &'static str, query: i
     }
 }
 
-async fn apply(rules: Vec<Rule>, session: &Session, database: Option<&str>) -> anyhow::Result<Vec<Finding>> {
+pub(crate) async fn apply(
+    rules: Vec<Rule>,
+    session: &Session,
+    database: Option<&str>,
+) -> anyhow::Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for Rule {
         severity,
@@ -171,29 +185,67 @@ async fn examine(
         return Ok(());
     }
     let databases = source.databases(&server).await?;
-    let mut published = Vec::new();
+    let managed =
+        format!("select exists (select from pg_roles where {HAS_PROVIDED_POWERS} or rolname ~ '^supabase_')");
+    let is_managed = server.is_true(&managed).await?;
+    let (mut published, mut unknown) = (Vec::new(), source.scope.clone());
     for name in &databases {
         let session = source.open(name).await?;
         survey.bytes += session
             .number("select pg_database_size(current_database())")
             .await?;
+        survey.server.read(source.open_plain(name).await?).await?;
+        for (chosen, query) in [
+            (
+                &mut unknown.omitted_schemas,
+                "select nspname from pg_namespace where nspname !~ '^pg_'",
+            ),
+            (
+                &mut unknown.omitted_extensions,
+                "select extname from pg_extension",
+            ),
+        ] {
+            let found = session.texts(query).await?;
+            chosen.retain(|name| !found.contains(name));
+        }
         findings.extend(software(&session, name, &bin, major).await?);
         findings.extend(apply(for_copying(), &session, Some(name)).await?);
         if !plan.only_copies {
-            findings.extend(apply(for_publishing(), &session, Some(name)).await?);
-            if session
-                .is_true(&format!(
-                    "select exists (select from pg_class c where {})",
-                    is_published()
-                ))
-                .await?
-            {
+            findings.extend(apply(for_publishing(&source.scope), &session, Some(name)).await?);
+            if has_published_tables(&session).await? {
                 published.push(name);
             }
         }
     }
+    let unknown = list([unknown.omitted_schemas, unknown.omitted_extensions].concat());
+    if !unknown.is_empty() {
+        let message = format!("no followed database has these schemas or extensions to omit: {unknown}");
+        findings.push(Error.finding("omitted", message, "correct --omit-schema or --omit-extension"));
+    }
+    let role = server.text("select quote_ident(session_user)").await?;
+    let grant =
+        |function: &str| (!is_managed).then(|| format!("GRANT EXECUTE ON FUNCTION {function}() TO {role};"));
+    findings.extend(survey.server.findings(grant).await);
     if !plan.only_copies {
-        findings.extend(apply(for_streaming(plan, published.len()), &server, None).await?);
+        for mut finding in apply(for_streaming(plan, published.len()), &server, None).await? {
+            if is_managed {
+                finding.fix = finding
+                    .fix
+                    .replace("ALTER SYSTEM SET", "in the provider's settings:")
+                    .replace(" SELECT pg_reload_conf();", "");
+            }
+            findings.push(finding);
+        }
+        if !published.is_empty() {
+            findings.push(Warning.finding(
+                "migrations",
+                "while it is followed, a migration fails on the source if it drops a table's primary key and then updates or deletes its rows",
+                match source.scope.publication {
+                    None => "run `lakebed follow pause` before such a migration, and `lakebed follow refresh` after it",
+                    Some(_) => "give the table REPLICA IDENTITY FULL first",
+                },
+            ));
+        }
     }
     // Providers grant this right in ways that the catalog does not show.
     if let Some(name) = published.first()
@@ -204,7 +256,7 @@ async fn examine(
             else 'GRANT rds_replication TO %I;' end, session_user)";
         findings.push(Error.finding("replication", format!("{error:#}"), server.text(fix).await?));
     }
-    findings.extend(not_carried_over(source, plan).await?);
+    findings.extend(crate::not_carried_over(source, plan).await?);
     (survey.pg_bin, survey.databases, survey.has_origin_limit) =
         (bin, databases.len(), version >= PgVersion::V18);
     Ok(())
@@ -212,16 +264,16 @@ async fn examine(
 
 async fn software(session: &Session, database: &str, bin: &Path, major: u32) -> anyhow::Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    for [name, quoted] in session
-        .rows(&format!(
-            "select extname, quote_ident(extname) from pg_extension where not {IS_OMITTED}"
+    for name in session
+        .texts(&format!(
+            "select extname from pg_extension where not {IS_OMITTED}"
         ))
         .await?
     {
         if !installed::has_extension(bin, major, &name).await {
             let message = format!("database {database} has the extension {name}, which the agent lacks");
             let fix =
-                format!("install it for Postgres {major} on the agents, or run DROP EXTENSION {quoted};");
+                format!("install it for Postgres {major} on the agents, or use --omit-extension {name}");
             findings.push(Error.finding("extension", message, fix));
         }
     }
@@ -231,11 +283,7 @@ async fn software(session: &Session, database: &str, bin: &Path, major: u32) -> 
     for name in session.texts(locales).await? {
         if !installed::has_locale(&name).await {
             let message = format!("database {database} uses the locale {name}, which the agent lacks");
-            findings.push(Error.finding(
-                "locale",
-                message,
-                "install it on the agents; on Debian: apt install locales-all",
-            ));
+            findings.push(Error.finding("locale", message, installed::LOCALE_ADVICE));
         }
     }
     Ok(findings)
@@ -293,29 +341,44 @@ fn for_copying() -> Vec<Rule> {
     ]
 }
 
-fn for_publishing() -> Vec<Rule> {
+fn for_publishing(scope: &Scope) -> Vec<Rule> {
     let published = is_published();
-    vec![
-        rule(Error, "replica_identity", "publishing would make updates and deletes fail on tables without a usable primary key or replica identity", without_identity()),
+    let mut rules = match &scope.publication {
+        Some(name) => vec![
+            rule(Warning, "replica_identity", "while the publication exists, updates and deletes fail on tables without a usable primary key or replica identity", without_identity()),
+            rule(Error, "publication", "the publication is missing, has a filter or column list, or lacks changes of",
+                format!("select *, 'use one FOR ALL TABLES without options, or omit their schemas' from ({}) tables order by 1", unpublished(name))),
+        ],
+        None => vec![
+            rule(Error, "replica_identity", "publishing would make updates and deletes fail on tables without a usable primary key or replica identity", without_identity()),
+            rule(Error, "ownership", "only the owner can publish",
+                format!("select c.oid::regclass, case when {IS_PROVIDERS} then 'name a publication of all tables with --publication, or use --omit-schema, --database or --every;'
+                        else format('GRANT %s TO %I;', relowner::regrole, current_user) end from pg_class c join pg_roles r on r.oid = relowner
+                    where {published} and not pg_has_role(relowner, 'usage')")),
+            rule(Error, "publication", "this role cannot create a publication",
+                format!("select current_user, format('GRANT CREATE ON DATABASE %I TO %I;', current_database(), current_user)
+                    where not has_database_privilege(current_database(), 'create') and exists (select from pg_class c where {published})")),
+        ],
+    };
+    rules.extend([
         rule(Error, "replica_identity", "updates cannot be applied to tables that have no key and a column without equality",
             format!("select c.oid::regclass, format('ALTER TABLE %s ADD PRIMARY KEY (<columns>);', c.oid::regclass) from pg_class c
                 where {published} and relreplident = 'f' and not exists (select from pg_index where indrelid = c.oid and indisprimary)
                     and exists (select from pg_attribute join pg_type t on t.oid = atttypid where attrelid = c.oid
                         and array[t.oid, typelem, typbasetype]::regtype[] && '{{json,jsonpath,xml,point,line,lseg,box,path,polygon,circle}}')")),
-        rule(Error, "ownership", "only the owner can publish",
-            format!("select c.oid::regclass, format('GRANT %s TO %I;', relowner::regrole, current_user) from pg_class c
-                where {published} and not pg_has_role(relowner, 'usage')")),
-        rule(Error, "publication", "this role cannot create a publication",
-            format!("select current_user, format('GRANT CREATE ON DATABASE %I TO %I;', current_database(), current_user)
-                where not has_database_privilege(current_database(), 'create') and exists (select from pg_class c where {published})")),
         rule(Error, "trigger", "these triggers would fire on the follower and change its rows",
             format!("select format('%I on %s', tgname, c.oid::regclass), format('ALTER TABLE %s %s TRIGGER %I;', c.oid::regclass,
                     case tgenabled when 'A' then 'ENABLE' else 'DISABLE' end, tgname)
                 from pg_trigger join pg_class c on c.oid = tgrelid where tgenabled in ('A', 'R') and {published}")),
+        rule(Error, "settings", "a subscription would misread rows under this default",
+            "select pair, 'make it a default of the application''s role instead' from pg_db_role_setting, unnest(setconfig) pair
+            where pair ~* '^(array_nulls=(of|f|n|0)|xmloption=document)' and setrole in (0, to_regrole('postgres'))
+                and setdatabase in (0, (select oid from pg_database where datname = current_database()))"),
         rule(Error, "large_objects", "large objects do not replicate, and their changes cannot be detected",
             "select count(*) || ' found', 'take copies on a schedule with --every, or move the objects to bytea columns'
             from pg_largeobject_metadata having count(*) > 0"),
-    ]
+    ]);
+    rules
 }
 
 fn for_streaming(plan: &Plan, needed: usize) -> Vec<Rule> {
@@ -336,55 +399,11 @@ fn for_streaming(plan: &Plan, needed: usize) -> Vec<Rule> {
                     ('max_wal_senders', (select count(*) from pg_stat_replication where not exists
                         (select from pg_replication_slots where active_pid = pid and starts_with(slot_name, '{own}'))))) v(name, used)
                 where used + {needed} > current_setting(name)::int")),
+        rule(Warning, "patroni", "Patroni drops the slots that it does not know, and seems to manage this cluster",
+            "select setting, 'patronictl edit-config -s ''ignore_slots=[{type: logical, plugin: pgoutput}]'''
+            from pg_settings where name = 'cluster_name' and source = 'command line'"),
         rule(Error, "synchronous_standby", "the follower would count as a synchronous standby, because synchronous_standby_names is",
             "select names, 'ALTER SYSTEM SET synchronous_standby_names = ''<the names of the standbys>''; SELECT pg_reload_conf();'
             from current_setting('synchronous_standby_names') names where strpos(names, '*') > 0"),
     ]
-}
-
-/// Lists what the source has and its copy lacks.
-///
-/// # Errors
-/// The source cannot be queried.
-pub async fn not_carried_over(source: &Source, plan: &Plan) -> anyhow::Result<Vec<Finding>> {
-    let (server, filter) = (source.open_any().await?, source.filter());
-    let rules = vec![
-        rule(Warning, "passwords", "the passwords of these roles are not copied",
-            "select rolname, 'set them with `lakebed endpoint password` on each branch, and after a promotion' from pg_roles
-            where rolcanlogin and (rolname = session_user or not has_table_privilege('pg_authid', 'select')) order by 1"),
-        rule(Warning, "superuser", "this role is a superuser in the copy, though not in the source",
-            "select rolname, '' from pg_roles where rolname = 'postgres' and not rolsuper"),
-        rule(Note, "databases", "these databases are not copied",
-            format!("select datname, '' from pg_database where not {filter} and datname not in ('template0', 'template1') order by 1")),
-        rule(Note, "configuration", "the server's configuration, including its time zone and date style, is not copied, and it sets",
-            "select name, 'use ALTER SYSTEM on a branch, or after a promotion' from pg_settings
-            where source = 'configuration file' and setting <> boot_val order by 1"),
-        rule(Note, "slots", "these replication slots are not copied",
-            "select slot_name, '' from pg_replication_slots where not starts_with(slot_name, 'lakebed_follow_') order by 1"),
-    ];
-    let mut findings = apply(rules, &server, None).await?;
-    for name in source.databases(&server).await? {
-        let mut rules = vec![
-            rule(Warning, "extension", "these extensions are omitted, with their data and the objects that depend on them",
-                format!("select extname, '' from pg_extension where {IS_OMITTED} order by 1")),
-            rule(Note, "omitted", "these objects are omitted",
-                "select 'publication ' || pubname, '' from pg_publication where not starts_with(pubname, 'lakebed_follow_')
-                union select 'subscription ' || subname, '' from pg_subscription join pg_database d on d.oid = subdbid where datname = current_database()
-                union select 'security labels of ' || provider, '' from pg_seclabel
-                union select 'options of user mappings for ' || srvname, '' from pg_user_mappings where umoptions is null
-                union select 'tablespace ' || spcname, '' from pg_tablespace where oid >= 16384 and oid in (select reltablespace from pg_class)
-                order by 1"),
-        ];
-        if !plan.only_copies {
-            rules.extend([
-                rule(Warning, "unlogged", "unlogged tables do not replicate, and are empty in the copy",
-                    format!("select c.oid::regclass, format('ALTER TABLE %s SET LOGGED;', c.oid::regclass) from pg_class c
-                        where relkind = 'r' and relpersistence = 'u' and {IS_USERS}")),
-                rule(Note, "materialized_views", "materialized views do not replicate; the follower recomputes them after the source does",
-                    format!("select c.oid::regclass, '' from pg_class c where relkind = 'm' and {IS_USERS}")),
-            ]);
-        }
-        findings.extend(apply(rules, &source.open(&name).await?, Some(&name)).await?);
-    }
-    Ok(findings)
 }

@@ -4,11 +4,8 @@ use anyhow::Context as _;
 use lakebed_pgcopy::cluster as shared;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
-use crate::destination::Destination;
-use crate::session::{Session, plain};
+use crate::session::{Session, array, plain};
 use crate::source::Source;
-
-pub(crate) const READS_PASSWORDS: &str = "select has_table_privilege('pg_authid', 'select')";
 
 /// A FROM clause with a `pair` for each setting of a role or a followed database.
 pub(crate) fn settings_of(source: &Source) -> String {
@@ -19,16 +16,12 @@ pub(crate) fn settings_of(source: &Source) -> String {
     )
 }
 
-/// Creates the roles and the empty databases, and returns the databases' names.
-pub(crate) async fn create(
+/// Creates the empty databases, and returns the name and the options of each.
+pub(crate) async fn create_databases(
     source: &Source,
     reader: &Session,
-    destination: &Destination,
-) -> anyhow::Result<Vec<String>> {
-    let writer = destination.open("template1").await?;
-    roles(reader, &writer, &destination.role)
-        .await
-        .context("cannot copy the roles")?;
+    writer: &Session,
+) -> anyhow::Result<Vec<[String; 2]>> {
     let initial = writer
         .rows::<3>(&shared::databases("datname = 'postgres'"))
         .await?;
@@ -45,19 +38,25 @@ pub(crate) async fn create(
                 .await;
             created.with_context(|| format!("cannot create database {name} with {options}"))?;
         }
-        names.push(name.clone());
+        names.push([name.clone(), options.clone()]);
     }
     Ok(names)
 }
 
-async fn roles(reader: &Session, writer: &Session, superuser: &str) -> anyhow::Result<()> {
+/// Returns the memberships that were omitted, each with the reason.
+pub(crate) async fn create_roles(
+    source: &Source,
+    reader: &Session,
+    writer: &Session,
+    superuser: &str,
+) -> anyhow::Result<Vec<[String; 2]>> {
     let mut statements = Vec::new();
     for [name, _, options] in reader.rows(shared::ROLES).await? {
         if name != superuser {
             statements.push(format!("create role {} {options}", escape_identifier(&name)));
         }
     }
-    if reader.is_true(READS_PASSWORDS).await? {
+    if source.reads_passwords(reader).await? {
         // An MD5 hash of the follower's own password would be enough to log in to the source.
         let passwords = "select format('alter role %I password %L', rolname, rolpassword) from pg_authid
             where rolpassword is not null and rolname <> session_user";
@@ -67,12 +66,23 @@ async fn roles(reader: &Session, writer: &Session, superuser: &str) -> anyhow::R
         .execute("set log_min_error_statement = panic; set log_statement = none")
         .await?;
     writer.execute(&statements.join(";")).await?;
-    shared::grant(&writer.client, reader.texts(shared::MEMBERSHIPS).await?)
-        .await
-        .map_err(plain)
+    // A provider can have further predefined roles.
+    let existing = array(writer.texts("select rolname from pg_roles").await?);
+    let both_exist = format!(
+        "pg_get_userbyid(roleid)::text = any({existing}) and pg_get_userbyid(member)::text = any({existing})"
+    );
+    let grants = reader
+        .texts(&format!("{} and {both_exist}", shared::MEMBERSHIPS))
+        .await?;
+    shared::grant(&writer.client, grants).await.map_err(plain)?;
+    let omitted = format!(
+        "select distinct format('membership of %s in %s', member::regrole, roleid::regrole), 'stock Postgres lacks the role'
+        from pg_auth_members where not ({both_exist})"
+    );
+    reader.rows(&omitted).await
 }
 
-/// Owners, privileges and settings. They are read with the roles and applied last, because they could hinder the copy.
+/// Owners, privileges and settings. They precede the rows, whose constraints and text can depend on the settings.
 pub(crate) struct Properties {
     statements: Vec<String>,
     /// The scope, name and value of each.

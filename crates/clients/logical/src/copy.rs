@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, ensure};
 use futures::future::BoxFuture;
-use postgres_protocol::escape::escape_literal;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::check::{Plan, is_published};
+use crate::check::Plan;
 use crate::cluster::{self, Properties};
 use crate::definitions::Definitions;
 use crate::destination::Destination;
@@ -17,9 +17,11 @@ use crate::dump::Dump;
 use crate::finding::{Finding, Severity, list};
 use crate::ledger::Ledger;
 use crate::relay::Relay;
+use crate::scope::{has_published_tables, is_published, unpublished};
+use crate::session::Session;
 use crate::source::Source;
 use crate::state::{Kind, SERVER, State};
-use crate::{relay, slots, views};
+use crate::{relay, slots, stand_ins, views};
 
 const BEGIN: &str = "begin isolation level repeatable read read only";
 
@@ -43,13 +45,14 @@ struct Copied {
     start: String,
     definitions: Vec<[String; 2]>,
     views: Vec<[String; 2]>,
+    stand_ins: Vec<[String; 2]>,
+    omitted: Vec<[String; 2]>,
 }
 
 pub(crate) fn omitted_settings(rows: &[[String; 2]]) -> Option<Finding> {
     let names = list(rows.iter().map(|[name, reason]| format!("{name} ({reason})")));
-    (!rows.is_empty()).then(|| {
-        Severity::Warning.finding("settings", format!("these settings were not copied: {names}"), "")
-    })
+    (!rows.is_empty())
+        .then(|| Severity::Warning.finding("settings", format!("these were not copied: {names}"), ""))
 }
 
 impl Feed {
@@ -88,17 +91,40 @@ impl Feed {
         slots::release(&self.source, self.plan.id, epoch).await?;
         let reader = self.source.open_any().await?;
         reader.execute(BEGIN).await?;
-        let definitions = Definitions::of_server(&self.source, &reader)
-            .await?
-            .read(&reader)
-            .await?;
-        let properties = Properties::read(&self.source, &reader).await?;
-        let names = cluster::create(&self.source, &reader, &self.destination).await?;
+        let (source, mut definitions, mut access) = (&self.source, Vec::new(), Vec::new());
+        if !self.plan.only_copies {
+            definitions = Definitions::of_server(source, &reader)
+                .await?
+                .read(&reader)
+                .await?;
+            access = Definitions::access(source, &reader).await?;
+        }
+        let (properties, server) = (
+            Properties::read(source, &reader).await?,
+            self.destination.open("template1").await?,
+        );
+        let roles = cluster::create_roles(source, &reader, &server, &self.destination.role).await;
+        let mut omitted = roles.context("cannot copy the roles")?;
+        let names = cluster::create_databases(source, &reader, &server).await?;
         reader.execute("commit").await?;
         drop(reader);
+        omitted.extend(properties.apply(&server).await?);
+        for [name, options] in &names {
+            let reader = source.open(name).await?;
+            let snapshot = reader
+                .text(&format!("{BEGIN}; select pg_export_snapshot()"))
+                .await?;
+            let dump = Dump {
+                target: "lakebed_schema_trial",
+                ..self.dump(name, &reader, &snapshot, pg_bin, copied_bytes)
+            };
+            let tried = dump.try_schema(&server, options).await;
+            tried.with_context(|| format!("cannot copy the schema of database {name}"))?;
+            reader.execute("commit").await?;
+        }
 
         let mut databases = Vec::new();
-        for (number, name) in names.into_iter().enumerate() {
+        for (number, [name, _]) in names.into_iter().enumerate() {
             let copied = self
                 .copy_database(
                     &name,
@@ -109,10 +135,15 @@ impl Feed {
                 )
                 .await;
             let copied = copied.with_context(|| format!("cannot copy database {name}"))?;
+            omitted.extend_from_slice(&copied.omitted);
             databases.push((name, copied));
         }
         let state = State::open(&self.destination).await?;
-        let omitted = properties.apply(&state.0).await?;
+        // A commit that waits for all earlier WAL.
+        state
+            .0
+            .execute("select pg_logical_emit_message(true, 'lakebed', 'copied')")
+            .await?;
         if !self.plan.only_copies {
             state.0.execute("begin").await?;
             state.create().await?;
@@ -120,6 +151,7 @@ impl Feed {
             for (name, copied) in databases {
                 state.set(Kind::Definition, &name, &copied.definitions).await?;
                 state.set(Kind::View, &name, &copied.views).await?;
+                state.set(Kind::StandIn, &name, &copied.stand_ins).await?;
                 if !copied.slot.is_empty() {
                     let values = [&copied.slot, &name, &copied.start]
                         .map(|text| escape_literal(text))
@@ -133,6 +165,7 @@ impl Feed {
             }
             state.set(Kind::Slot, SERVER, &slots).await?;
             state.set(Kind::Definition, SERVER, &definitions).await?;
+            state.set(Kind::Access, SERVER, &access).await?;
             state.set(Kind::Setting, SERVER, &omitted).await?;
             state
                 .set(
@@ -144,7 +177,8 @@ impl Feed {
             state.0.execute("commit").await?;
             for [database, slot] in &slots {
                 if !slot.is_empty() {
-                    self.subscribe(database, slot).await?;
+                    self.subscribe(database, slot, &state.get(Kind::StandIn, database).await?)
+                        .await?;
                 }
             }
         }
@@ -167,7 +201,11 @@ impl Feed {
                 session.execute(&format!("set application_name = {name}")).await?;
             }
             check_epoch().await?;
-            walsender = slots::publish(&reader, &name).await?.then_some(opened);
+            let has_tables = match self.source.scope.publication {
+                Some(_) => has_published_tables(&reader).await?,
+                None => slots::publish(&reader, &name, "commit").await?,
+            };
+            walsender = has_tables.then_some(opened);
         }
         if let Some(walsender) = walsender {
             // It waits for the running transactions, and blocks none.
@@ -189,14 +227,14 @@ impl Feed {
         } else {
             reader.execute(BEGIN).await?;
         }
-        let (snapshot, slot) = (reader.text("select pg_export_snapshot()").await?, &copied.slot);
+        let snapshot = reader.text("select pg_export_snapshot()").await?;
+        let publication = self.source.scope.publication(&copied.slot);
         if !self.plan.only_copies {
             let missed = format!(
-                "select c.oid::regclass::text from pg_class c where {} and not exists
-                    (select from pg_publication_rel join pg_publication p on p.oid = prpubid where prrelid = c.oid and pubname = '{slot}')
+                "({})
                 union all select 'large objects' where exists (select from pg_largeobject_metadata)
-                union all select 'trigger ' || tgname from pg_trigger join pg_class c on c.oid = tgrelid where tgenabled in ('A', 'R') and {0}",
-                is_published()
+                union all select 'trigger ' || tgname from pg_trigger join pg_class c on c.oid = tgrelid where tgenabled in ('A', 'R') and {}",
+                unpublished(if copied.slot.is_empty() { "" } else { publication }), is_published()
             );
             let missed = reader.texts(&missed).await?;
             ensure!(
@@ -204,26 +242,49 @@ impl Feed {
                 "these objects were created while the copy began: {}",
                 list(missed)
             );
-            copied.definitions = Definitions::of_database(slot).read(&reader).await?;
-            copied.views = views::versions(&reader).await?;
+            copied.definitions = Definitions::of_database(publication).read(&reader).await?;
         }
-        let dump = Dump {
+        copied.views = views::versions(&reader).await?;
+        copied.omitted = self
+            .dump(database, &reader, &snapshot, pg_bin, copied_bytes)
+            .run(&copied.views)
+            .await?;
+        if self.source.scope.publication.is_some() {
+            let (reader, writer) = (
+                self.source.open(database).await?,
+                self.destination.open(database).await?,
+            );
+            copied.stand_ins = stand_ins::find(&reader, &writer, publication).await?;
+        }
+        Ok(copied)
+    }
+
+    fn dump<'a>(
+        &'a self,
+        database: &'a str,
+        reader: &'a Session,
+        snapshot: &'a str,
+        pg_bin: &'a Path,
+        copied_bytes: &'a AtomicU64,
+    ) -> Dump<'a> {
+        Dump {
             source: &self.source,
             destination: &self.destination,
             pg_bin,
             database,
-            reader: &reader,
-            snapshot: &snapshot,
+            target: database,
+            reader,
+            snapshot,
             with_unlogged_rows: self.plan.only_copies,
             copied_bytes,
             process: &self.relay.dump,
-        };
-        dump.run().await?;
-        Ok(copied)
+        }
     }
 
-    async fn subscribe(&self, database: &str, slot: &str) -> anyhow::Result<()> {
+    async fn subscribe(&self, database: &str, slot: &str, stand_ins: &[[String; 2]]) -> anyhow::Result<()> {
         let writer = self.destination.open(database).await?;
+        writer.execute("begin").await?;
+        stand_ins::create(&writer, stand_ins).await?;
         // A table's owner may be subject to row security, which stops an apply worker.
         let as_superuser = if writer.number("show server_version_num").await? >= 160_000 {
             ", run_as_owner"
@@ -231,13 +292,16 @@ impl Feed {
             ""
         };
         let statement = format!(
-            "create subscription {slot} connection {} publication {slot}
+            "create subscription {slot} connection {} publication {}
                 with (create_slot = false, copy_data = false, streaming = off {as_superuser})",
-            escape_literal(&relay::connection(database))
+            escape_literal(&relay::connection(database)),
+            escape_identifier(self.source.scope.publication(slot))
         );
         self.relay.is_subscribing.store(true, Ordering::SeqCst);
         let created = writer.execute(&statement).await;
         self.relay.is_subscribing.store(false, Ordering::SeqCst);
-        created
+        created?;
+        stand_ins::create(&writer, stand_ins).await?;
+        writer.execute("commit").await
     }
 }

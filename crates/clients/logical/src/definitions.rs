@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use postgres_protocol::escape::escape_literal;
 
-use crate::check::IS_OMITTED;
+use crate::scope::{IS_EXCLUDED, IS_OMITTED, OMITTED_SCHEMAS};
 use crate::session::Session;
 use crate::source::Source;
 
@@ -57,8 +57,8 @@ impl Definitions {
     pub(crate) fn of_database(publication: &str) -> Definitions {
         let publication = escape_literal(publication);
         let mut query = format!(
-            "with temporary as (select oid from pg_namespace where nspname ~ '^pg_(temp_|toast)'),
-            relations as (select oid from pg_class where oid >= 16384 and relkind not in ('i', 'I') and relnamespace not in (table temporary))
+            "with temporary as (select oid from pg_namespace where nspname ~ '^pg_(temp_|toast)' union {OMITTED_SCHEMAS}),
+            relations as (select oid from pg_class c where oid >= 16384 and relkind not in ('i', 'I') and not {IS_EXCLUDED} and relnamespace not in (table temporary))
             select pg_describe_object(tableoid, oid, 0), (oid, relname, relnamespace, reloftype, relowner, relam, relpersistence, relkind,
                     relrowsecurity, relforcerowsecurity, relreplident, relacl, reloptions, relpartbound)::text
                 from pg_class where oid in (table relations)
@@ -86,6 +86,13 @@ impl Definitions {
             union all select 'large objects', '' where exists (select from pg_largeobject_metadata)
             union all select 'the follower''s publication', (p.oid, p.xmin, r.oid, r.xmin)::text
                 from pg_publication p left join pg_publication_rel r on prpubid = p.oid where pubname = {publication}
+            union all select 'the follower''s publication', (n.oid, n.xmin)::text
+                from pg_publication p join pg_publication_namespace n on pnpubid = p.oid where pubname = {publication}
+            -- A table that a publication does not list by name can be unlogged for a while, which shows only in its file.
+            union all select pg_describe_object(1259, c.oid, 0), (attnames, case when c.oid in (table relations)
+                    and c.oid not in (select prrelid from pg_publication_rel join pg_publication p on p.oid = prpubid where p.pubname = {publication}) then relfilenode end)::text
+                from pg_publication_tables join pg_namespace n on nspname = schemaname join pg_class c on (relnamespace, relname) = (n.oid, tablename)
+                where pubname = {publication} and {publication} !~ '^(lakebed_follow_|$)'
             union all select 'rows of extension table ' || c.oid::regclass, query_to_xml(format(
                     'select sum(hashtextextended(x::text, 0)) from (select * from %s %s) x', c.oid::regclass, condition), true, true, '')::text
                 from pg_extension, unnest(extconfig, extcondition) u(relation, condition) join pg_class c on c.oid = relation
@@ -113,17 +120,47 @@ impl Definitions {
     /// Of roles and databases, without the setting that stops writes for a promotion. The timeline counts too, because a slot that
     /// survives a failover does not show whether commits were lost or skipped.
     pub(crate) async fn of_server(source: &Source, session: &Session) -> anyhow::Result<Definitions> {
+        Definitions::of_roles(source, session, true).await
+    }
+
+    /// The rows of [`Kind::Access`](crate::state::Kind::Access).
+    pub(crate) async fn access(source: &Source, session: &Session) -> anyhow::Result<Vec<[String; 2]>> {
+        let digest = Definitions::of_roles(source, session, false)
+            .await?
+            .digest(session)
+            .await?;
+        let statements = crate::lockouts::access(session, &source.filter())
+            .await?
+            .into_iter();
+        Ok(statements
+            .map(|statement| [statement, digest.to_string()])
+            .collect())
+    }
+
+    async fn of_roles(
+        source: &Source,
+        session: &Session,
+        with_lockouts: bool,
+    ) -> anyhow::Result<Definitions> {
         let filter = source.filter();
+        let [role, database, setting] = match with_lockouts {
+            true => ["", ", datconnlimit, datacl", ""],
+            false => [
+                "- 'rolcanlogin' - 'rolconnlimit'",
+                "",
+                "and not starts_with(pair, 'default_transaction_read_only=')",
+            ],
+        };
         let mut query = format!(
-            "select 'role ' || rolname, (to_jsonb(x) - 'rolconfig')::text from pg_roles x
+            "select 'role ' || rolname, (to_jsonb(x) - 'rolconfig' {role})::text from pg_roles x
             union all select 'members of role ' || pg_get_userbyid(roleid), (to_jsonb(x) - 'oid')::text from pg_auth_members x
-            union all select 'database ' || datname, (oid, datname, datdba, datconnlimit, datacl)::text from pg_database where {filter}
+            union all select 'database ' || datname, (oid, datname, datdba{database})::text from pg_database where {filter}
             union all select 'a failover or recovery', left(pg_walfile_name(pg_current_wal_lsn()), 8)
             union all select 'privileges on ' || parname, x::text from pg_parameter_acl x
-            union all select 'setting ' || split_part(pair, '=', 1), (setdatabase, setrole, pair)::text from {}",
+            union all select 'setting ' || split_part(pair, '=', 1), (setdatabase, setrole, pair)::text from {} {setting}",
             crate::cluster::settings_of(source)
         );
-        if session.is_true(crate::cluster::READS_PASSWORDS).await? {
+        if source.reads_passwords(session).await? {
             query += " union all select 'password of role ' || rolname, (oid, rolpassword)::text from pg_authid where rolname <> session_user";
         }
         Ok(Definitions(query))

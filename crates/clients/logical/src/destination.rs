@@ -10,7 +10,7 @@ use lakebed_fs::owner::Owner;
 use tokio::net::UnixStream;
 use tokio_postgres::Config;
 
-use crate::session::{OPTIONS, Session};
+use crate::session::{NEUTRAL, OPTIONS, Session};
 
 /// Opens a connection on which the superuser needs no password.
 pub type Connect = Arc<dyn Fn() -> BoxFuture<'static, io::Result<UnixStream>> + Send + Sync>;
@@ -28,7 +28,8 @@ pub struct Destination {
 /// The source's event triggers must not fire for these sessions.
 pub(crate) fn options() -> String {
     format!(
-        "{OPTIONS} -c session_replication_role=replica -c role=none -c statement_timeout=0 -c lock_timeout=0 -c synchronous_commit=local"
+        "{OPTIONS} -c session_replication_role=replica -c role=none -c statement_timeout=0 -c lock_timeout=0 -c synchronous_commit=local \
+         -c array_nulls=on -c xmloption=content"
     )
 }
 
@@ -45,12 +46,17 @@ impl Destination {
     }
 
     pub(crate) async fn open(&self, database: &str) -> anyhow::Result<Session> {
+        self.open_with(database, &format!("{} {NEUTRAL}", options()))
+            .await
+    }
+
+    pub(crate) async fn open_with(&self, database: &str, options: &str) -> anyhow::Result<Session> {
         let mut config = Config::new();
         config
             .user(&self.role)
             .dbname(database)
             .application_name("lakebed")
-            .options(options());
+            .options(options);
         let session = async { Session::start(&config, (self.connect)().await?).await };
         session
             .await

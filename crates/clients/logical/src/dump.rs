@@ -10,15 +10,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, ensure};
 use lakebed_pgcopy::toc;
+use postgres_protocol::escape::escape_literal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::check::{IS_OMITTED, IS_USERS};
 use crate::destination::{self, Destination};
 use crate::finding::list;
-use crate::relay;
-use crate::session::Session;
+use crate::scope::{IS_EXCLUDED, IS_OMITTED, IS_USERS, OMITTED_SCHEMAS};
+use crate::session::{Session, array};
 use crate::source::Source;
+use crate::{Broken, relay, views};
 
 const MAX_SCHEMA_BYTES: u64 = 512 << 20;
 const MAX_ERROR_BYTES: u64 = 16 << 10;
@@ -29,6 +30,8 @@ pub(crate) struct Dump<'a> {
     pub(crate) destination: &'a Destination,
     pub(crate) pg_bin: &'a Path,
     pub(crate) database: &'a str,
+    /// The database of the destination.
+    pub(crate) target: &'a str,
     /// In a transaction that has exported `snapshot`, and that ends after the last row.
     pub(crate) reader: &'a Session,
     pub(crate) snapshot: &'a str,
@@ -37,58 +40,198 @@ pub(crate) struct Dump<'a> {
     pub(crate) process: &'a relay::DumpProcess,
 }
 
+struct Schema {
+    archive: Vec<u8>,
+    /// Those to restore.
+    entries: Vec<toc::Entry>,
+    /// The user's objects that go with an omitted extension.
+    lost: Vec<String>,
+    /// Providers let them own what stock Postgres gives only to a superuser.
+    privileged_owners: Vec<String>,
+}
+
 impl Dump<'_> {
-    pub(crate) async fn run(&self) -> anyhow::Result<()> {
-        let excluded = format!(
-            "select format('--exclude-table=\"%s\".\"%s\"', replace(nspname, '\"', '\"\"'), replace(relname, '\"', '\"\"'))
-            from pg_extension e join pg_depend on (refclassid, refobjid, classid, deptype) = (e.tableoid, e.oid, 1259, 'e')
-                join pg_class c on c.oid = objid join pg_namespace n on n.oid = relnamespace where {IS_OMITTED}"
+    /// Restores the whole schema into a new database with these options, and drops that.
+    pub(crate) async fn try_schema(&self, server: &Session, options: &str) -> anyhow::Result<()> {
+        let schema = self.schema(&self.exclusions().await?).await?;
+        if !schema.entries.is_empty() {
+            server
+                .execute(&format!(
+                    "create database {} template template0 {options}",
+                    self.target
+                ))
+                .await?;
+            self.create_tables(&schema).await?;
+            self.create(&schema, "post-data", |_| true).await?;
+            server
+                .execute(&format!("drop database {} with (force)", self.target))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Options of `pg_dump`.
+    async fn exclusions(&self) -> anyhow::Result<Vec<String>> {
+        let query = format!(
+            r#"select format('--exclude-schema="%s"', replace(nspname, '"', '""')) from pg_namespace where oid in {OMITTED_SCHEMAS}
+            union all select format('--exclude-table="%s"."%s"', replace(nspname, '"', '""'), replace(relname, '"', '""'))
+            from pg_class c join pg_namespace n on n.oid = relnamespace left join (pg_depend join pg_extension e on e.oid = refobjid)
+                on (classid, objid, deptype) = (c.tableoid, c.oid, 'e')
+            where c.oid >= 16384 and relkind in ('r', 'p', 'S', 'v', 'm', 'f') and n.oid not in {OMITTED_SCHEMAS}
+                and case when e.oid is null then {IS_EXCLUDED} else {IS_OMITTED} end"#
         );
-        let excluded = self.reader.texts(&excluded).await?;
+        self.reader.texts(&query).await
+    }
+
+    async fn schema(&self, excluded: &[String]) -> anyhow::Result<Schema> {
         let dump = self.spawn_dump(
-            self.dump(&excluded)
+            self.dump(excluded)
                 .args(["--section=pre-data", "--section=post-data"]),
         )?;
-        let schema = collect(dump, &[]).await?;
+        let archive = collect(dump, &[]).await?;
         self.forget_dump();
-        let chosen = self.choose(&schema).await?;
+        let owners = "select oid::regrole from pg_roles where not rolsuper
+            and oid in (select evtowner from pg_event_trigger union select fdwowner from pg_foreign_data_wrapper)";
+        let (entries, lost) = self.choose(&archive).await?;
+        Ok(Schema {
+            entries,
+            lost,
+            privileged_owners: self.reader.texts(owners).await?,
+            archive,
+        })
+    }
+
+    async fn create(
+        &self,
+        schema: &Schema,
+        section: &str,
+        is_wanted: fn(&toc::Entry) -> bool,
+    ) -> anyhow::Result<()> {
+        let wanted = schema.entries.iter().filter(|entry| is_wanted(entry));
+        let list = String::from_iter(wanted.map(|entry| format!("{};\n", entry.dump_id)));
+        if list.is_empty() {
+            return Ok(());
+        }
         self.destination.create(LIST_FILE, |path| {
-            File::create_new(path)?.write_all(chosen.as_bytes())
+            File::create_new(path)?.write_all(list.as_bytes())
         })?;
+        let writer = self.destination.open(self.target).await?;
+        let [grant, revoke] = ["superuser", "nosuperuser"].map(|option| {
+            let owners = schema
+                .privileged_owners
+                .iter()
+                .filter(|role| **role != self.destination.role);
+            String::from_iter(owners.map(|role| format!("alter role {role} {option};")))
+        });
+        writer.execute(&grant).await?;
         output(
             self.restore()
-                .args(["--section=pre-data", "--use-list", LIST_FILE]),
-            &schema,
+                .args(["--section", section, "--use-list", LIST_FILE]),
+            &schema.archive,
         )
         .await?;
+        writer.execute(&revoke).await
+    }
+
+    /// `pg_dump` would install the default version of each extension. Returns those that lack the source's, each with the reason.
+    async fn create_tables(&self, schema: &Schema) -> anyhow::Result<Vec<[String; 2]>> {
+        self.create(schema, "pre-data", |entry| {
+            entry.description.starts_with("SCHEMA ")
+        })
+        .await?;
+        let extensions = schema
+            .entries
+            .iter()
+            .filter(|entry| entry.description.starts_with("EXTENSION "));
+        let query = format!(
+            "select extname, extversion, format('create extension if not exists %I schema %s', extname, extnamespace::regnamespace)
+            from unnest({}::oid[]) with ordinality u(oid, place) join pg_extension using (oid) order by place",
+            array(extensions.map(|entry| entry.object.1.to_string()))
+        );
+        let (writer, mut changed) = (self.destination.open(self.target).await?, Vec::new());
+        for [name, version, create] in self.reader.rows(&query).await? {
+            if let Err(error) = writer
+                .execute(&format!("{create} version {}", escape_literal(&version)))
+                .await
+            {
+                changed.push([
+                    format!(
+                        "version {version} of extension {name} in database {}",
+                        self.database
+                    ),
+                    error.to_string(),
+                ]);
+                // If this fails, so does the restore.
+                let _ = writer.execute(&create).await;
+            }
+        }
+        self.create(schema, "pre-data", |entry| {
+            !entry.description.starts_with("SCHEMA ")
+        })
+        .await?;
+        Ok(changed)
+    }
+
+    /// Returns what differs from the source, each with the reason.
+    pub(crate) async fn run(&self, views: &[[String; 2]]) -> anyhow::Result<Vec<[String; 2]>> {
+        let excluded = self.exclusions().await?;
+        let schema = self.schema(&excluded).await?;
+        let (mut differences, mut uncopied) = (self.create_tables(&schema).await?, Vec::new());
         self.rows(&excluded).await?;
         self.forget_dump();
+        self.reader.execute("savepoint unlocked").await?;
+        for view in views {
+            // A refresh on the source may hold its lock for long.
+            let copied = views::copy(self.reader, &self.destination.open(self.target).await?, view).await;
+            self.reader.execute("rollback to unlocked").await?;
+            uncopied.extend((!matches!(copied, Ok(true))).then_some(view));
+        }
         // The snapshot holds back the source's vacuum.
         self.reader.execute("commit").await?;
-        output(
-            self.restore()
-                .args(["--section=post-data", "--use-list", LIST_FILE]),
-            &schema,
-        )
-        .await?;
+        self.create(&schema, "post-data", |_| true).await?;
+        // A view that depends on a primary key exists only now.
+        for view in uncopied {
+            let (reader, writer) = (
+                self.source.open(self.database).await?,
+                self.destination.open(self.target).await?,
+            );
+            match views::copy(&reader, &writer, view).await {
+                Ok(true) => continue,
+                Ok(false) => {}
+                Err(error) => differences.push([
+                    format!("the rows of {}, which were recomputed", view[0]),
+                    error.root_cause().to_string(),
+                ]),
+            }
+            drop(writer);
+            views::refresh(self.destination, self.target, view).await?;
+        }
+        differences.extend(
+            schema
+                .lost
+                .into_iter()
+                .map(|object| [object, "it depends on an omitted extension".to_owned()]),
+        );
         let analyze = format!(
             "select 'analyze ' || c.oid::regclass from pg_class c where relkind in ('r', 'p', 'm') and not relispartition and {IS_USERS}"
         );
         self.destination
-            .open(self.database)
+            .open(self.target)
             .await?
             .execute_each(&analyze)
-            .await
+            .await?;
+        Ok(differences)
     }
 
     /// The archive's entries without those of omitted extensions and the privileges on the provider's system catalog.
-    async fn choose(&self, schema: &[u8]) -> anyhow::Result<String> {
+    async fn choose(&self, schema: &[u8]) -> anyhow::Result<(Vec<toc::Entry>, Vec<String>)> {
         let listing = output(self.program("pg_restore").args(["--list", "--verbose"]), schema).await?;
         let entries = toc::parse(&String::from_utf8_lossy(&listing))?;
         // The archive does not link privileges and policies on an extension's members to the extension.
         let prefixes = format!(
             "select format('EXTENSION - %s ', extname) from pg_extension where {IS_OMITTED}
-            union select 'ACL pg_catalog '
+            union values ('ACL pg_catalog '), ('MATERIALIZED VIEW DATA '), ('ENCODING '), ('STDSTRINGS '), ('SEARCHPATH '), ('DATABASE ')
+            union select format('EVENT TRIGGER - %s ', evtname) from pg_event_trigger join pg_proc p on p.oid = evtfoid where pronamespace in {OMITTED_SCHEMAS}
             union select format(pattern, object_names[1], object_names[2])
             from pg_extension e join pg_depend on (refclassid, refobjid, deptype) = (e.tableoid, e.oid, 'e'),
                 pg_identify_object_as_address(classid, objid, 0), unnest(case type
@@ -97,12 +240,14 @@ impl Dump<'_> {
             where {IS_OMITTED}"
         );
         let prefixes = self.reader.texts(&prefixes).await?;
-        let omitted = toc::with_dependents(&entries, |entry| {
+        let is_listed = |entry: &toc::Entry| {
             let description = format!("{} ", entry.description);
             prefixes.iter().any(|prefix| description.starts_with(prefix))
-        });
-        let (omitted, kept): (Vec<_>, Vec<_>) =
-            entries.iter().partition(|entry| omitted.contains(&entry.dump_id));
+        };
+        let omitted = toc::with_dependents(&entries, is_listed);
+        let (omitted, kept): (Vec<_>, Vec<_>) = entries
+            .into_iter()
+            .partition(|entry| omitted.contains(&entry.dump_id));
         let tables = list(
             omitted
                 .iter()
@@ -110,9 +255,15 @@ impl Dump<'_> {
         );
         ensure!(
             tables.is_empty(),
-            "these tables depend on an extension that a copy omits: {tables}"
+            Broken(format!(
+                "these tables depend on an extension that a copy omits: {tables}"
+            ))
         );
-        Ok(kept.iter().map(|entry| format!("{};\n", entry.dump_id)).collect())
+        // Comments and privileges are no objects.
+        let lost = omitted
+            .into_iter()
+            .filter(|entry| entry.object.1 != 0 && !is_listed(entry));
+        Ok((kept, lost.map(|entry| entry.description).collect()))
     }
 
     async fn rows(&self, excluded: &[String]) -> anyhow::Result<()> {
@@ -165,7 +316,7 @@ impl Dump<'_> {
     }
 
     fn dump(&self, excluded: &[String]) -> Command {
-        let mut command = self.client("pg_dump", relay::PORT);
+        let mut command = self.client("pg_dump", relay::PORT, self.database);
         command.args([
             "--format=custom",
             "--compress=0",
@@ -191,20 +342,20 @@ impl Dump<'_> {
     }
 
     fn restore(&self) -> Command {
-        let mut command = self.client("pg_restore", self.destination.port);
+        let mut command = self.client("pg_restore", self.destination.port, self.target);
         // The feed's own commits follow, and wait for all earlier WAL.
         command.env("PGOPTIONS", destination::options() + " -c synchronous_commit=off");
         command.args(["--exit-on-error", "--no-tablespaces"]);
         command
     }
 
-    fn client(&self, name: &str, port: u16) -> Command {
+    fn client(&self, name: &str, port: u16, database: &str) -> Command {
         let (mut command, [user, database]) = (
             self.program(name),
-            [&self.destination.role, self.database].map(relay::quote),
+            [&self.destination.role, database].map(relay::quote),
         );
         command.arg("--no-password").arg(format!(
-            "--dbname=host=/proc/self/cwd port={port} user={user} dbname={database}"
+            "--dbname=host=/proc/self/cwd port={port} user={user} dbname={database} application_name=lakebed"
         ));
         command
     }
@@ -252,6 +403,14 @@ async fn finish(mut child: Child) -> anyhow::Result<()> {
         .filter(|line| line.contains(": error: ") || line.contains("ERROR: "))
         .take(2)
         .collect();
+    // The same statement or row would fail again.
+    let is_refused = lines
+        .iter()
+        .any(|line| line.starts_with("pg_restore") && line.contains("ERROR: "));
+    ensure!(
+        status.success() || !is_refused,
+        Broken(format!("{}; correct or omit that object", lines.join("; ")))
+    );
     ensure!(status.success(), "{} ({status})", lines.join("; "));
     Ok(())
 }

@@ -12,7 +12,7 @@ use crate::finding::{Finding, Severity, list};
 use crate::quiescence::{self, IS_READ_ONLY};
 use crate::session::{Session, array};
 use crate::state::{Kind, SERVER, State};
-use crate::{sequences, slots, views, way_back};
+use crate::{lockouts, sequences, slots, views, way_back};
 
 /// The shortest interval between comparisons of the definitions.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(5);
@@ -92,6 +92,8 @@ pub struct Follower<'a> {
     state: State,
     scopes: BTreeMap<String, Scope>,
     omitted: Option<Finding>,
+    /// The source has locked clients out, and changed nothing else of its roles and databases.
+    lockout: Option<Finding>,
     next_comparison: Instant,
     /// The source's transactions at the last comparison.
     compared_at: String,
@@ -131,6 +133,25 @@ impl<'a> Follower<'a> {
                 },
             );
         }
+        // A copy of release 0.3.0 lacks these rows.
+        if state.get(Kind::Access, SERVER).await?.is_empty() {
+            server.execute("begin isolation level repeatable read").await?;
+            if Definitions::of_server(&feed.source, &server)
+                .await?
+                .digest(&server)
+                .await?
+                == scopes[SERVER].digest
+            {
+                state
+                    .set(
+                        Kind::Access,
+                        SERVER,
+                        &Definitions::access(&feed.source, &server).await?,
+                    )
+                    .await?;
+            }
+            server.execute("commit").await?;
+        }
         let omitted = omitted_settings(&state.get(Kind::Setting, SERVER).await?);
         Ok(Follower {
             feed,
@@ -138,6 +159,7 @@ impl<'a> Follower<'a> {
             state,
             scopes,
             omitted,
+            lockout: None,
             next_comparison: Instant::now(),
             compared_at: String::new(),
             awaited: None,
@@ -186,7 +208,9 @@ impl<'a> Follower<'a> {
             self.current_as_of = Some(at);
         }
         status.current_as_of = self.current_as_of;
-        status.findings.extend(self.omitted.clone());
+        status
+            .findings
+            .extend(self.omitted.iter().chain(&self.lockout).cloned());
         Ok(status)
     }
 
@@ -295,15 +319,27 @@ impl<'a> Follower<'a> {
                 (&self.server, Definitions::of_server(source, &self.server).await?)
             } else if existing.contains(name) {
                 opened = source.open(name).await?;
-                (&opened, Definitions::of_database(&scope.slot))
+                (
+                    &opened,
+                    Definitions::of_database(source.scope.publication(&scope.slot)),
+                )
             } else {
                 continue;
             };
+            if transactions != self.compared_at && !scope.slot.is_empty() {
+                slots::withdraw_unsafe_tables(reader, &scope.slot).await?;
+            }
             if transactions != self.compared_at && definitions.digest(reader).await? != scope.digest {
                 let now = definitions.read(reader).await?;
-                slots::withdraw_unsafe_tables(reader, &scope.slot).await?;
                 scope.changed = definitions::changed(&self.state.get(Kind::Definition, name).await?, &now);
                 scope.digest = definitions::digest(&now)?;
+                if name == SERVER {
+                    let (before, now) = (
+                        self.state.get(Kind::Access, SERVER).await?,
+                        Definitions::access(source, reader).await?,
+                    );
+                    self.lockout = lockouts::alone(&before, &now, &mut scope.changed);
+                }
             }
             if name == SERVER {
                 continue;
@@ -366,6 +402,8 @@ impl<'a> Follower<'a> {
                     anyhow::Ok(self.last_restart() <= applied)
                 };
                 if let Some(lsn) = ledger.with_sequences(copy).await? {
+                    // It records the restarts that this comparison was the first to see.
+                    self.positions().await?;
                     return Ok(Some(lsn));
                 }
             }
@@ -401,10 +439,9 @@ impl<'a> Follower<'a> {
     pub async fn refresh_views(&mut self, applied_lsn: u64) -> anyhow::Result<()> {
         for (name, scope) in &mut self.scopes {
             if let Some((due, _)) = scope.due_views.clone().filter(|(_, lsn)| *lsn <= applied_lsn) {
-                let writer = self.feed.destination.open(name).await?;
                 for view in &due {
                     if !scope.views.contains(view) {
-                        views::refresh(&writer, view).await?;
+                        views::refresh(&self.feed.destination, name, view).await?;
                     }
                 }
                 self.state.set(Kind::View, name, &due).await?;
@@ -412,6 +449,68 @@ impl<'a> Follower<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Takes the stopped source's rows, and leaves only the views that it cannot read to be recomputed.
+    async fn copy_views(&mut self) -> anyhow::Result<()> {
+        for (name, scope) in self
+            .scopes
+            .iter_mut()
+            .filter(|(_, scope)| !scope.views.is_empty())
+        {
+            let (reader, writer) = (
+                self.feed.source.open(name).await?,
+                self.feed.destination.open(name).await?,
+            );
+            for view in views::versions(&reader).await? {
+                if views::copy(&reader, &writer, &view).await? && !scope.views.contains(&view) {
+                    scope.views.push(view);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the steps of [`Follower::try_end`] that a running source allows.
+    ///
+    /// # Errors
+    /// The source is unavailable.
+    pub async fn rehearse(&self, with_way_back: bool) -> anyhow::Result<Vec<Finding>> {
+        let (mut findings, databases) = (Vec::from_iter(self.lockout.clone()), self.published());
+        if let Err(error) = self.write_marker("rehearsal").await {
+            let message =
+                format!("the follower cannot write the marker that proves the source's end: {error:#}");
+            findings.push(Severity::Error.finding(
+                "marker",
+                message,
+                "let its role execute pg_logical_emit_message()",
+            ));
+        }
+        if with_way_back {
+            findings.extend(
+                way_back::rehearse(self.feed, &databases)
+                    .await
+                    .unwrap_or_else(|error| {
+                        let message = format!("the way back cannot be prepared: {error:#}");
+                        Some(Severity::Error.finding(
+                            "way_back",
+                            message,
+                            "correct that, or use --no-way-back",
+                        ))
+                    }),
+            );
+        }
+        for (name, _) in self.scopes.iter().filter(|(_, scope)| !scope.views.is_empty()) {
+            let size = "select pg_size_pretty(sum(pg_table_size(oid))) from pg_class where relkind = 'm'";
+            let size = self.feed.source.open(name).await?.text(size).await?;
+            let message = format!(
+                "in database {name}, the outage includes comparing {size} of materialized views, and copying those that differ"
+            );
+            findings.push(Severity::Note.finding("materialized_views", message, ""));
+        }
+        findings.extend(quiescence::ignored(&self.server, &databases).await?);
+        findings.extend(lockouts::of_follower(&self.server, &databases).await?);
+        Ok(findings)
     }
 
     /// What could still write to the source, and how to stop it.
@@ -461,6 +560,7 @@ impl<'a> Follower<'a> {
             let writer = self.feed.destination.open(name).await?;
             sequences::write(&writer, &scope.sequences, &sequences::read(&writer).await?).await?;
         }
+        self.copy_views().await?;
         self.refresh_views(u64::MAX).await?;
         match with_way_back {
             true => way_back::prepare(&self.feed.destination, &self.published()).await?,

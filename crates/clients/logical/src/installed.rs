@@ -4,6 +4,8 @@ use std::path::Path;
 
 use tokio::process::Command;
 
+pub(crate) const LOCALE_ADVICE: &str = "install it on the agents; on Debian: apt install locales-all";
+
 /// Whether the installation has an extension's control file.
 pub(crate) async fn has_extension(bin: &Path, major: u32, name: &str) -> bool {
     let server = bin.join("postgres").canonicalize().unwrap_or_default();

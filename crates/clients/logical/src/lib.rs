@@ -10,7 +10,9 @@
 
 mod check;
 mod cluster;
+mod configuration;
 mod copy;
+pub mod cut_over;
 mod definitions;
 mod destination;
 mod detach;
@@ -19,12 +21,16 @@ mod finding;
 mod follower;
 mod installed;
 mod ledger;
+mod lockouts;
+mod omissions;
 mod quiescence;
 mod relay;
+mod scope;
 mod sequences;
 mod session;
 mod slots;
 mod source;
+mod stand_ins;
 mod state;
 mod subscription;
 #[cfg(test)]
@@ -32,12 +38,14 @@ mod tests;
 mod views;
 pub mod way_back;
 
-pub use check::{Plan, Survey, check, not_carried_over};
+pub use check::{Plan, Survey, check};
 pub use copy::{EpochCheck, Feed};
 pub use destination::{Connect, Destination};
 pub use detach::{detach, followed};
 pub use finding::{Finding, Severity};
 pub use follower::{Broken, End, Follower, Status};
+pub use omissions::not_carried_over;
 pub use quiescence::Watch;
+pub use scope::Scope;
 pub use slots::{changes_after, release};
 pub use source::Source;

@@ -4,29 +4,32 @@ use std::collections::BTreeMap;
 
 use lakebed_types::Lsn;
 
-use crate::check::IS_USERS;
 use crate::finding::{Finding, Severity, list, statements};
+use crate::scope::{IS_PROVIDERS, IS_USERS};
 use crate::session::{Session, array};
 use crate::source::{APPLICATION, Source};
 
 /// On `pg_database d`.
 pub(crate) const IS_READ_ONLY: &str = "exists (select from pg_db_role_setting, unnest(setconfig) pair
-    where (setdatabase, setrole) = (d.oid, 0) and pair ~* '^default_transaction_read_only=(on|true|yes|1)$')";
+    where (setdatabase, setrole) = (d.oid, 0) and pair ~* '^default_transaction_read_only=(on|t|y|1)')";
 
 /// What could still write to these databases.
 ///
 /// A session can override the read-only default, and some drivers always do, so there must be none. The exception is a provider's
-/// superuser, which the user cannot disconnect, unless it is writing.
+/// role, which the user cannot disconnect, unless it is writing.
 pub(crate) async fn writers(server: &Session, databases: &[String]) -> anyhow::Result<Vec<Finding>> {
     let within = format!("datname = any({})", array(databases));
     let rules = [
         ("these databases accept writes",
             format!("select datname, format('ALTER DATABASE %I SET default_transaction_read_only = on;', datname) from pg_database d where {within} and not {IS_READ_ONLY}")),
+        ("these databases refuse the follower, which must read them once more",
+            format!("select datname, format('ALTER DATABASE %I ALLOW_CONNECTIONS true CONNECTION LIMIT -1; GRANT CONNECT ON DATABASE %1$I TO %2$I;', datname, session_user)
+                from pg_database where {within} and not (datallowconn and has_database_privilege(oid, 'connect') and (datconnlimit <> 0 or current_setting('is_superuser')::bool))")),
         ("these sessions are open; stop their applications",
             format!("select format('%s of %s', pid, usename), format('SELECT pg_terminate_backend(%s);', pid)
                 from pg_stat_activity a join pg_roles r on r.oid = usesysid
                 where {within} and (usename, application_name) <> (session_user, '{APPLICATION}') and pid not in (select pid from pg_stat_replication)
-                    and (not rolsuper or backend_xid is not null or current_setting('is_superuser')::bool and backend_type = 'client backend')")),
+                    and (not {IS_PROVIDERS} or backend_xid is not null or current_setting('is_superuser')::bool and backend_type = 'client backend')")),
         ("these transactions are prepared",
             format!("select gid, format('COMMIT PREPARED %L;', gid) from pg_prepared_xacts join pg_database on datname = database where {within}")),
         ("these subscriptions are enabled",
@@ -48,6 +51,26 @@ pub(crate) async fn writers(server: &Session, databases: &[String]) -> anyhow::R
         }
     }
     Ok(findings)
+}
+
+/// The sessions for which [`writers`] waits only while they write.
+pub(crate) async fn ignored(server: &Session, databases: &[String]) -> anyhow::Result<Option<Finding>> {
+    let query = format!(
+        "select distinct rolname from pg_stat_activity join pg_roles r on r.oid = usesysid
+        where datname = any({}) and {IS_PROVIDERS} and not current_setting('is_superuser')::bool",
+        array(databases)
+    );
+    let roles = list(server.texts(&query).await?);
+    let message = format!(
+        "the promotion does not wait for the idle sessions of these roles, and lacks what they write later: {roles}"
+    );
+    Ok((!roles.is_empty()).then(|| {
+        Severity::Warning.finding(
+            "writes",
+            message,
+            "stop any of their services that write to followed tables",
+        )
+    }))
 }
 
 /// Calls before the slots are first read, which would disturb a promotion that is still dropping them.
@@ -85,6 +108,23 @@ impl Watch {
             || due == Some(0) && !crate::changes_after(source, self.id, self.end).await?.is_empty();
         self.calls_until_slot_check = due.and_then(|calls| calls.checked_sub(1));
         Ok(has_written)
+    }
+
+    /// Whether each database that has had changes is read-only now.
+    ///
+    /// # Errors
+    /// The source cannot be queried.
+    pub async fn is_read_only(&self, source: &Source) -> anyhow::Result<bool> {
+        let used = array(
+            self.changed_rows
+                .iter()
+                .filter(|(_, rows)| **rows > 0)
+                .map(|(name, _)| name),
+        );
+        let query = format!(
+            "select every({IS_READ_ONLY}) is not false from pg_database d where datname = any({used})"
+        );
+        source.open_any().await?.is_true(&query).await
     }
 
     async fn statistics_rose(&mut self, source: &Source) -> anyhow::Result<bool> {

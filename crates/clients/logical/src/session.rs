@@ -5,10 +5,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Settings of roles and databases must change neither what the statements do nor how values are printed.
-pub(crate) const OPTIONS: &str = "-c search_path=pg_catalog -c default_transaction_read_only=off \
-    -c default_transaction_isolation=read\\ committed -c idle_session_timeout=0 -c idle_in_transaction_session_timeout=0 \
-    -c timezone=UTC -c datestyle=ISO -c standard_conforming_strings=on -c jit=off";
+/// Settings of roles and databases must not hinder the statements.
+pub(crate) const OPTIONS: &str = "-c default_transaction_read_only=off -c default_transaction_isolation=read\\ committed \
+    -c idle_session_timeout=0 -c idle_in_transaction_session_timeout=0 -c jit=off";
+/// Nor may they change what the follower's own statements mean, or how values are printed.
+pub(crate) const NEUTRAL: &str =
+    "-c search_path=pg_catalog -c timezone=UTC -c datestyle=ISO -c standard_conforming_strings=on";
 
 /// Dropping it closes the connection, even during a statement.
 pub(crate) struct Session {
@@ -83,6 +85,13 @@ impl Session {
 
     pub(crate) async fn text(&self, query: &str) -> anyhow::Result<String> {
         self.row(query).await.map(|[text]| text)
+    }
+
+    pub(crate) async fn get<T: serde::de::DeserializeOwned>(
+        &self,
+        query: lakebed_catalog::Query<T>,
+    ) -> anyhow::Result<T> {
+        Ok(query.parse(&self.text(query.sql()).await?)?)
     }
 
     pub(crate) async fn number(&self, query: &str) -> anyhow::Result<u64> {

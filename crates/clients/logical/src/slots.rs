@@ -8,10 +8,11 @@
 
 use anyhow::{Context as _, ensure};
 use lakebed_types::Lsn;
-use postgres_protocol::escape::escape_literal;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 
-use crate::check::{is_published, without_identity};
+use crate::check::without_identity;
 use crate::finding::{Finding, Severity, list};
+use crate::scope::is_published;
 use crate::session::Session;
 use crate::source::Source;
 
@@ -26,7 +27,8 @@ pub(crate) fn name(id: u64, epoch: u64, database: usize) -> String {
 /// Publishes the tables that exist now, and returns false if there are none.
 ///
 /// `FOR ALL TABLES` would need a superuser, and would break updates of a later table without a key.
-pub(crate) async fn publish(session: &Session, name: &str) -> anyhow::Result<bool> {
+/// `end` is `commit`, or `rollback` for a trial.
+pub(crate) async fn publish(session: &Session, name: &str, end: &str) -> anyhow::Result<bool> {
     let tables = session
         .texts(&format!(
             "select 'only ' || c.oid::regclass from pg_class c where {}
@@ -46,11 +48,7 @@ pub(crate) async fn publish(session: &Session, name: &str) -> anyhow::Result<boo
     // The transaction now holds a lock on each table.
     let unsafe_tables = session.texts(&without_identity()).await?;
     session
-        .execute(if unsafe_tables.is_empty() {
-            "commit"
-        } else {
-            "rollback"
-        })
+        .execute(if unsafe_tables.is_empty() { end } else { "rollback" })
         .await?;
     ensure!(
         unsafe_tables.is_empty(),
@@ -61,11 +59,18 @@ pub(crate) async fn publish(session: &Session, name: &str) -> anyhow::Result<boo
 }
 
 /// Stops publishing the tables that have lost their replica identity, so that their updates work again.
+/// A key whose removal was rolled back counts as lost: the publication has probably failed that migration.
 pub(crate) async fn withdraw_unsafe_tables(session: &Session, name: &str) -> anyhow::Result<()> {
     let query = format!(
-        "select format('alter publication %I drop table only %s', pubname, relation)
-        from ({}) t(relation) join pg_publication_rel on prrelid = relation join pg_publication p on p.oid = prpubid
-        where pubname = {}",
+        "select format('alter publication %I drop table only %s', pubname, prrelid::regclass)
+        from pg_publication_rel r join pg_publication p on p.oid = prpubid
+        where (prrelid in (select relation from ({}) t(relation)) or r.oid in (
+                select q.oid from pg_index i join pg_class t on t.oid = indrelid join pg_publication_rel q on q.prrelid = indrelid,
+                    cast(pg_snapshot_xmax(pg_current_snapshot())::text as int8) latest, cast((latest - i.xmax::text::int8) & 4294967295 as int8) ago
+                where (indisprimary and relreplident = 'd' or indisreplident) and case
+                    when i.xmax <> 0 and ago between 1 and least(latest - 3, 2147483647, (latest - q.xmin::text::int8) & 4294967295)
+                    then pg_xact_status((latest - ago)::text::xid8) = 'aborted' end))
+            and pubname = {}",
         without_identity(),
         escape_literal(name)
     );
@@ -149,8 +154,8 @@ pub async fn changes_after(source: &Source, id: u64, lsn: Lsn) -> anyhow::Result
     {
         let query = format!(
             "select coalesce(max(lsn) > '{lsn}' or count(*) >= 1000, false)
-            from pg_logical_slot_peek_binary_changes({0}, null, 1000, 'proto_version', '1', 'publication_names', {0})",
-            escape_literal(&slot)
+            from pg_logical_slot_peek_binary_changes({0}, null, 1000, 'proto_version', '1', 'publication_names', {1})",
+            escape_literal(&slot), escape_literal(&escape_identifier(source.scope.publication(&slot)))
         );
         if source.open(&database).await?.is_true(&query).await? {
             let message = format!(

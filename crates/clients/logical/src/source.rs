@@ -15,7 +15,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_postgres::Config;
 
 use crate::relay;
-use crate::session::{OPTIONS, Session, array};
+use crate::scope::Scope;
+use crate::session::{NEUTRAL, OPTIONS, Session, array};
 
 /// The `application_name` of every connection to the source.
 pub(crate) const APPLICATION: &str = "lakebed-follow";
@@ -37,6 +38,9 @@ pub struct Source {
     targets: Arc<[Target]>,
     options: String,
     pub(crate) chosen: Vec<String>,
+    pub(crate) scope: Scope,
+    may_be_standby: bool,
+    reads_passwords: Arc<tokio::sync::OnceCell<bool>>,
 }
 
 impl Source {
@@ -46,7 +50,44 @@ impl Source {
             targets: targets.into(),
             options: options.to_owned(),
             chosen: databases,
+            scope: Scope::default(),
+            may_be_standby: false,
+            reads_passwords: Arc::default(),
         }
+    }
+
+    /// Narrows what is followed. With `only_copies`, a single host may be a standby.
+    #[must_use]
+    pub fn limited_to(self, scope: Scope, only_copies: bool) -> Source {
+        Source {
+            scope,
+            may_be_standby: only_copies && self.targets.len() == 1,
+            ..self
+        }
+    }
+
+    /// A provider can deny them to a role that has the privilege.
+    pub(crate) async fn reads_passwords(&self, session: &Session) -> anyhow::Result<bool> {
+        let attempt = || async {
+            match self
+                .open_any()
+                .await?
+                .client
+                .batch_execute("select rolpassword from pg_authid limit 0")
+                .await
+            {
+                Err(error)
+                    if error.code() == Some(&tokio_postgres::error::SqlState::INSUFFICIENT_PRIVILEGE) =>
+                {
+                    anyhow::Ok(false)
+                }
+                result => Ok(result.map(|()| true)?),
+            }
+        };
+        Ok(session
+            .is_true("select has_table_privilege('pg_authid', 'select')")
+            .await?
+            && *self.reads_passwords.get_or_try_init(attempt).await?)
     }
 
     /// The condition on `pg_database` for the followed databases. A limit of -2 marks an interrupted drop.
@@ -69,33 +110,50 @@ impl Source {
             .await
     }
 
-    /// A session for what concerns the whole server.
-    pub(crate) async fn open_any(&self) -> anyhow::Result<Session> {
+    pub(crate) fn first_database(&self) -> &str {
         let named = self
             .targets
             .first()
             .and_then(|target| target.options.database.as_ref());
-        self.open(named.or(self.chosen.first()).map_or("postgres", String::as_str))
-            .await
+        named.or(self.chosen.first()).map_or("postgres", String::as_str)
+    }
+
+    /// A session for what concerns the whole server.
+    pub(crate) async fn open_any(&self) -> anyhow::Result<Session> {
+        self.open(self.first_database()).await
     }
 
     pub(crate) async fn open(&self, database: &str) -> anyhow::Result<Session> {
-        self.session(database, false).await
+        let session = self
+            .session(database, false, &[OPTIONS, NEUTRAL, TIMEOUTS])
+            .await?;
+        self.scope.apply(&session).await?;
+        Ok(session)
+    }
+
+    /// A session with the source's own settings.
+    pub(crate) async fn open_plain(&self, database: &str) -> anyhow::Result<Session> {
+        self.session(database, false, &[]).await
     }
 
     /// A session that also accepts replication commands.
     pub(crate) async fn open_replication(&self, database: &str) -> anyhow::Result<Session> {
-        self.session(database, true).await
+        self.session(database, true, &[OPTIONS, NEUTRAL, TIMEOUTS]).await
     }
 
-    async fn session(&self, database: &str, is_replication: bool) -> anyhow::Result<Session> {
+    async fn session(
+        &self,
+        database: &str,
+        is_replication: bool,
+        options: &[&str],
+    ) -> anyhow::Result<Session> {
         let (near, far) = tokio::io::duplex(16 << 10);
         tokio::spawn(relay::carry(self.clone(), far, is_replication));
         let mut config = Config::new();
         config
             .user(APPLICATION)
             .dbname(database)
-            .options(format!("{OPTIONS} {TIMEOUTS}"));
+            .options(options.join(" "));
         Session::start(&config, near).await
     }
 
@@ -113,7 +171,11 @@ impl Source {
                 ("options", options.trim()),
             ];
             let timeout = target.options.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
-            let attempt = tokio::time::timeout(timeout, log_in(target, &[parameters, &own].concat())).await;
+            let attempt = tokio::time::timeout(
+                timeout,
+                log_in(target, &[parameters, &own].concat(), self.may_be_standby),
+            )
+            .await;
             match attempt.unwrap_or_else(|_| Err(anyhow!("timed out"))) {
                 Ok(connection) => return Ok(connection),
                 Err(error) => failures.push(format!("{target}: {error:#}")),
@@ -123,7 +185,11 @@ impl Source {
     }
 }
 
-async fn log_in(target: &Target, parameters: &[(&str, &str)]) -> anyhow::Result<(Box<dyn Socket>, BytesMut)> {
+async fn log_in(
+    target: &Target,
+    parameters: &[(&str, &str)],
+    may_be_standby: bool,
+) -> anyhow::Result<(Box<dyn Socket>, BytesMut)> {
     let (mut socket, end_point) = connect(target).await?;
     let mut login = Login::new(
         &target.user,
@@ -154,7 +220,9 @@ async fn log_in(target: &Target, parameters: &[(&str, &str)]) -> anyhow::Result<
             }
             Backend::Notice(_) => {}
             _ if greeting.is_empty() => bail!("unexpected message during authentication"),
-            Backend::Parameter { name, value } if name == "in_hot_standby" && value == "on" => {
+            Backend::Parameter { name, value }
+                if name == "in_hot_standby" && value == "on" && !may_be_standby =>
+            {
                 bail!("it is a standby")
             }
             other => {

@@ -19,12 +19,16 @@ pub(crate) enum Kind {
     Definition,
     /// A materialized view, and the version on the source for which it was computed.
     View,
-    /// A setting that could not be copied, and why.
+    /// A setting or membership that could not be copied, and why.
     Setting,
     /// `digest`, and that of the source's sequences once all their restarts were applied.
     Restarts,
     /// `marker`, and the source's LSN at which the copy was last proved complete.
     Proof,
+    /// A row of [`crate::lockouts::access`], and the digest of the server's other definitions.
+    Access,
+    /// A row of [`crate::stand_ins::find`].
+    StandIn,
 }
 
 fn key(kind: Kind, database: &str) -> String {
@@ -36,6 +40,8 @@ fn key(kind: Kind, database: &str) -> String {
         Kind::Setting => "setting",
         Kind::Restarts => "restarts",
         Kind::Proof => "proof",
+        Kind::Access => "access",
+        Kind::StandIn => "stand-in",
     };
     format!("'{kind}', {}", escape_literal(database))
 }

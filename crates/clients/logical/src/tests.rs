@@ -1,5 +1,7 @@
 //! Between two stock servers. The source imitates a managed service: no superuser, no physical replication, hidden passwords.
 
+mod providers;
+
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

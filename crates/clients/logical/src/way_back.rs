@@ -21,12 +21,55 @@ pub(crate) async fn prepare(destination: &Destination, databases: &[String]) -> 
         );
         // Postgres does not start with a logical slot and a lower level.
         writer.execute("alter system set wal_level = logical").await?;
-        slots::publish(&writer, &name).await?;
+        slots::publish(&writer, &name, "commit").await?;
         writer
             .execute(&format!(
                 "select pg_create_logical_replication_slot('{name}', 'pgoutput')"
             ))
             .await?;
+    }
+    Ok(())
+}
+
+/// Takes the steps of [`prepare`] without leaving anything, and then tries the source's own.
+pub(crate) async fn rehearse(feed: &crate::Feed, databases: &[String]) -> anyhow::Result<Option<Finding>> {
+    for (number, database) in databases.iter().enumerate() {
+        let (writer, name) = (
+            feed.destination.open(database).await?,
+            format!("lakebed_trial_{number}"),
+        );
+        slots::publish(&writer, &name, "rollback").await?;
+        let slot = format!(
+            "select pg_drop_replication_slot(slot_name) from pg_create_logical_replication_slot('{name}', 'pgoutput', true)"
+        );
+        writer.execute(&slot).await?;
+    }
+    let Some(database) = databases.first() else {
+        return Ok(None);
+    };
+    let subscribe = "begin; create subscription lakebed_trial connection 'password=unused' publication unused with (connect = false); rollback";
+    let refusal = feed.source.open(database).await?.execute(subscribe).await.err();
+    Ok(refusal.map(|error| {
+        let message = format!("the way back needs a subscription on the source, which the follower's role cannot create: {error:#}");
+        Severity::Warning.finding("way_back", message, "make sure that another role can, or use --no-way-back")
+    }))
+}
+
+/// Drops the slots and publications that a promotion has created for the old source, physical or logical.
+///
+/// # Errors
+/// The old source still uses one, or the branch cannot be queried.
+pub async fn close(primary: &Destination) -> anyhow::Result<()> {
+    let server = primary.open("postgres").await?;
+    let drop = format!(
+        "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name = 'lakebed_way_back' or {IS_OWN} order by not active"
+    );
+    server.execute(&drop).await?;
+    for database in server
+        .texts("select datname from pg_database where datallowconn and datconnlimit <> -2")
+        .await?
+    {
+        drop_unused_publication(&primary.open(&database).await?).await?;
     }
     Ok(())
 }
@@ -84,8 +127,8 @@ pub async fn instructions(destination: &Destination, url: &str) -> anyhow::Resul
             format!("{server} dbname={} password=<password>", relay::quote(&database))
         };
         let message = format!(
-            "for a way back, subscribe in database {database} of the old source; otherwise run SELECT pg_drop_replication_slot('{slot}') \
-             on the branch, because the slot retains WAL"
+            "for a way back, subscribe in database {database} of the old source; otherwise run `lakebed follow delete --drop-way-back`, \
+             because the slot {slot} retains WAL"
         );
         let statement = format!(
             "CREATE SUBSCRIPTION {slot} CONNECTION {} PUBLICATION {slot} WITH (create_slot = false, copy_data = false)",

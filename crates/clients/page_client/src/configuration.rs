@@ -68,16 +68,17 @@ impl Stored {
     /// # Errors
     /// The branch does not exist, or its pageserver does not respond.
     pub async fn read(mut controller: Client, tenant: &str, name: &str) -> Result<Stored, Status> {
-        let names = v1::GetSafekeepersRequest {
-            tenant: tenant.to_owned(),
-            branch: name.to_owned(),
-        };
         let request = v1::ResolveBranchRequest {
             tenant: tenant.to_owned(),
             branch: name.to_owned(),
             read_only: true,
         };
         let resolved = controller.resolve_branch(request).await?;
+        // `name` may be the ID of a timeline.
+        let names = v1::GetSafekeepersRequest {
+            tenant: tenant.to_owned(),
+            branch: resolved.get_ref().name.clone(),
+        };
         let branch = Branch::from_wire(resolved.get_ref())
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let (sender, shards) = watch::channel(branch.shards.clone());
@@ -162,12 +163,42 @@ impl Stored {
         unset: &[String],
         isolated: Option<bool>,
     ) -> Result<Vec<String>, Status> {
+        let edit = |files: &mut Files| {
+            unset.iter().try_for_each(|name| edit::unset(files, name))?;
+            set.iter().try_for_each(|setting| edit::set(files, setting))
+        };
+        self.edit(edit, !set.is_empty() || !unset.is_empty(), isolated)
+            .await
+    }
+
+    /// Replaces `pg_hba.conf`, and returns the files that changed.
+    ///
+    /// # Errors
+    /// As for [`change`](Self::change).
+    pub async fn set_rules(&self, rules: &[u8]) -> Result<Vec<String>, Status> {
+        self.edit(|files| edit::set_rules(files, rules), true, None).await
+    }
+
+    /// Repeats the changes that were made in another copy of the same source. Idempotent.
+    ///
+    /// # Errors
+    /// As for [`change`](Self::change).
+    pub async fn inherit(&self, old: &Stored) -> Result<(), Status> {
+        self.edit(|files| edit::inherit(files, &old.files()), false, None)
+            .await
+            .map(drop)
+    }
+
+    async fn edit(
+        &self,
+        edit: impl FnOnce(&mut Files) -> anyhow::Result<()>,
+        must_be_stopped: bool,
+        isolated: Option<bool>,
+    ) -> Result<Vec<String>, Status> {
         let (before, mut after) = (self.files(), self.files());
-        let edited = unset.iter().try_for_each(|name| edit::unset(&mut after, name));
-        let edited = edited.and_then(|()| set.iter().try_for_each(|setting| edit::set(&mut after, setting)));
-        edited.map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
+        edit(&mut after).map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
         after.retain(|path, content| before.get(path) != Some(content));
-        if !set.is_empty() || !unset.is_empty() {
+        if must_be_stopped || !after.is_empty() {
             self.check_stopped().await?;
         }
         let edits = after.iter().map(|(path, content)| v1::ConfigurationEdit {

@@ -35,6 +35,7 @@ impl Stamped {
                 BRANCH_VERSION_FORMAT,
                 RECORD_FORMAT,
                 TABLE_FORMAT,
+                crate::followers::SCOPE_FORMAT,
             ]
             .into_iter()
             .find(|format| state.starts_with(&format!("[{format},")))

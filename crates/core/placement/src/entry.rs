@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::apply::upgrade::UpgradeStep;
 use crate::records::{RECORD_FORMAT, RecordChange};
-use crate::replicated::{TABLE_FORMAT, TableChange, refuse_unknown_fields};
+use crate::replicated::{TableChange, refuse_unknown_fields};
 use crate::state::{DecodeError, decode_versioned, stored_format};
 use crate::versions::BRANCH_VERSION_FORMAT;
 use crate::{Change, Command, Outcome, Rejection, Retention, Stamped, State};
@@ -124,7 +124,7 @@ impl LogEntry {
             LogEntry::UpdateTenant { .. } => serde_json::to_vec(&(TENANT_UPDATE_FORMAT, self)),
             LogEntry::Upgrade { .. } => serde_json::to_vec(&(BRANCH_VERSION_FORMAT, self)),
             LogEntry::Records { .. } => serde_json::to_vec(&(RECORD_FORMAT, self)),
-            LogEntry::Tables { .. } => serde_json::to_vec(&(TABLE_FORMAT, self)),
+            LogEntry::Tables { change, .. } => serde_json::to_vec(&(change.format(), self)),
         }
     }
 

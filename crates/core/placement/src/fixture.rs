@@ -168,6 +168,9 @@ pub fn golden(name: &str, lines: impl Iterator<Item = Vec<u8>>) -> String {
     let written: String = lines
         .map(|line| String::from_utf8(line).unwrap() + "\n")
         .collect();
+    if std::env::var_os("LAKEBED_UPDATE_GOLDEN").is_some() && !fs::exists(&path).unwrap() {
+        fs::write(&path, &written).unwrap();
+    }
     let stored = fs::read_to_string(path).unwrap();
     assert!(stored == written, "{name} changed: add a format version");
     stored

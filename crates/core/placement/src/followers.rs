@@ -57,6 +57,24 @@ pub struct FeedOptions {
     pub databases: Vec<String>,
     /// Of a physical copy, per second; 0 for no limit.
     pub max_rate_kib: u32,
+    /// Of a logical follower. It needs [`SCOPE_FORMAT`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<Scope>,
+}
+
+/// The format of the entry that creates a follower with a [`Scope`], and of the state from then on.
+pub const SCOPE_FORMAT: u32 = 10;
+
+/// What a logical follower takes of each database.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Scope {
+    /// With all their objects.
+    pub omitted_schemas: Vec<String>,
+    /// With the objects that depend on them.
+    pub omitted_extensions: Vec<String>,
+    /// Empty if the follower creates its own.
+    pub publication: String,
 }
 
 impl FeedOptions {

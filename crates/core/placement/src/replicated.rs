@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::ancestry::{Ancestry, AncestryChange};
 use crate::entry::LogEntry;
 use crate::expiry::{Expiries, ExpiryChange};
-use crate::followers::{Edit, FollowerChange, Followers};
+use crate::followers::{Edit, FollowerChange, Followers, SCOPE_FORMAT};
 use crate::history::{Events, History, Pending};
 use crate::limits::{LimitChange, TenantLimits};
 use crate::operation::{Effect, OperationChange, Operations};
@@ -53,6 +53,17 @@ pub enum TableChange {
     Renewal(Box<RenewalChange>),
     /// Records what a timeline needs of its hosts.
     Platform(TenantId, TimelineId, Needs),
+}
+
+impl TableChange {
+    pub(crate) fn format(&self) -> u32 {
+        match self {
+            TableChange::Follower(FollowerChange::Create(row, _)) if row.options.scope.is_some() => {
+                SCOPE_FORMAT
+            }
+            _ => TABLE_FORMAT,
+        }
+    }
 }
 
 /// One field for each table.
@@ -158,7 +169,8 @@ impl Rows {
 /// The replicated records that are not in [`State`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tables {
-    is_enabled: bool,
+    /// 0 until there are tables. It never falls.
+    format: u32,
     rows: Rows,
 }
 
@@ -172,7 +184,7 @@ struct Stored<S, T> {
 impl Tables {
     /// Whether the state has format 9, which implies format 8. Until then the tables are empty.
     pub fn is_enabled(&self) -> bool {
-        self.is_enabled
+        self.format >= TABLE_FORMAT
     }
 
     /// The running and recent operations.
@@ -236,8 +248,8 @@ impl Tables {
 
     /// [`Replicated::format`], for a caller that keeps the state separately.
     pub fn format(&self, state: &State) -> u32 {
-        if self.is_enabled {
-            TABLE_FORMAT
+        if self.is_enabled() {
+            self.format
         } else {
             state.format()
         }
@@ -263,7 +275,7 @@ impl Tables {
     }
 
     fn apply_with_ancestors(&mut self, state: &mut State, entry: &LogEntry) -> Result<Outcome, Rejection> {
-        let command = command_of(entry).filter(|_| self.is_enabled);
+        let command = command_of(entry).filter(|_| self.is_enabled());
         let Some((tenant, parent)) =
             command.and_then(|command| self.rows.ancestry.deleted_parent(state, command))
         else {
@@ -299,7 +311,7 @@ impl Tables {
             }
         };
         if outcome == Outcome::Applied {
-            if let Some(pending) = pending.filter(|_| self.is_enabled) {
+            if let Some(pending) = pending.filter(|_| self.is_enabled()) {
                 self.rows.history.record(state, pending);
             }
             self.rows.settle(state);
@@ -315,7 +327,7 @@ impl Tables {
     ) -> Result<Outcome, Rejection> {
         // This comes first, so that the change's effect on the state maintains the records of format 8.
         let enabled = state.transition(at_unix_micros, true, |state| match state.cluster {
-            Some(_) => Ok(self.enable(state)),
+            Some(_) => Ok(self.enable(state, change.format())),
             None => Err(Rejection::UpgradeIncomplete),
         })?;
         match change {
@@ -372,12 +384,13 @@ impl Tables {
         }
     }
 
-    fn enable(&mut self, state: &mut State) -> Outcome {
-        if !self.is_enabled {
+    fn enable(&mut self, state: &mut State, format: u32) -> Outcome {
+        if !self.is_enabled() {
             self.rows.history = Events::inferred(state);
         }
         let outcome = state.begin_records();
-        match std::mem::replace(&mut self.is_enabled, true) {
+        let format = format.max(self.format);
+        match std::mem::replace(&mut self.format, format) == format {
             true => outcome,
             false => Outcome::Applied,
         }
@@ -385,7 +398,7 @@ impl Tables {
 
     /// What a recovery installs of these backed-up tables, along with the tenants of `part`.
     pub(crate) fn recovered_with(mut self, part: &State) -> Tables {
-        if self.is_enabled {
+        if self.is_enabled() {
             self.rows.settle(part);
             self.rows.recovered();
         } else {
@@ -396,16 +409,16 @@ impl Tables {
 
     /// Replaces all rows by recovered ones. The format never falls.
     pub(crate) fn replace(&mut self, state: &mut State, recovered: Tables) {
-        if self.is_enabled || recovered.is_enabled {
-            self.enable(state);
+        if self.is_enabled() || recovered.is_enabled() {
+            self.enable(state, recovered.format);
             self.rows = recovered.rows;
         }
     }
 
     /// Adds the rows of tenants that an earlier recovery left out.
     pub(crate) fn absorb(&mut self, state: &mut State, recovered: Tables) {
-        if self.is_enabled || recovered.is_enabled {
-            self.enable(state);
+        if self.is_enabled() || recovered.is_enabled() {
+            self.enable(state, recovered.format);
             self.rows.absorb(recovered.rows);
         }
     }
@@ -417,8 +430,8 @@ impl Tables {
         state: &impl Serialize,
     ) -> Result<String, serde_json::Error> {
         let tables = &self.rows;
-        match self.is_enabled {
-            true => serde_json::to_string(&(TABLE_FORMAT, Stored { state, tables })),
+        match self.is_enabled() {
+            true => serde_json::to_string(&(self.format, Stored { state, tables })),
             false => serde_json::to_string(&(format, state)),
         }
     }
@@ -431,16 +444,10 @@ impl Tables {
             let (_, state): (u32, S) = serde_json::from_slice(bytes)?;
             return Ok((state, Tables::default()));
         }
-        let (_, Stored { state, tables: rows }): (u32, Stored<S, Rows>) = serde_json::from_slice(bytes)?;
+        let (format, Stored { state, tables: rows }): (u32, Stored<S, Rows>) = serde_json::from_slice(bytes)?;
         let (_, untyped): (u32, Stored<IgnoredAny, Value>) = serde_json::from_slice(bytes)?;
         refuse_unknown_fields(&untyped.tables, &serde_json::to_vec(&rows)?)?;
-        Ok((
-            state,
-            Tables {
-                is_enabled: true,
-                rows,
-            },
-        ))
+        Ok((state, Tables { format, rows }))
     }
 }
 

@@ -28,7 +28,8 @@ use crate::retention::{Horizon, Retention};
 /// 7: [branches of another Postgres version](crate::versions). A state has it only while one exists.
 /// 8: [records](crate::records) and permanent drains. A state keeps it from their first use.
 /// 9: [tables](crate::replicated) beside the state, also kept from their first use.
-pub const FORMAT: u32 = 9;
+/// 10: a follower's [scope](crate::followers::Scope), likewise.
+pub const FORMAT: u32 = 10;
 /// The format of a recovered cluster.
 pub(crate) const RECOVERY_FORMAT: u32 = 5;
 /// The format of an initialized cluster until it is recovered.

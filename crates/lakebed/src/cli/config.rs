@@ -33,6 +33,14 @@ pub enum ConfigCommand {
         #[arg(required = true, value_name = "NAME=VALUE")]
         settings: Vec<String>,
     },
+    /// Print a branch's pg_hba.conf, or replace that of a stopped branch or physical follower.
+    #[command(after_help = examples(&["config hba main", "config hba shop/main pg_hba.conf"]))]
+    Hba {
+        #[command(flatten)]
+        target: BranchTarget,
+        /// The new rules. They apply at the next start.
+        file: Option<std::path::PathBuf>,
+    },
     /// Comment out settings in all configuration files of a stopped branch.
     #[command(after_help = examples(&["config unset main shared_preload_libraries", "config unset main pg_hba.conf:98"]))]
     Unset {

@@ -61,10 +61,15 @@ pub enum FollowCommand {
         #[arg(long)]
         no_wait: bool,
     },
+    /// Remove a logical follower's publications and slots, for a migration of the source. `follow refresh` resumes.
+    Pause(FollowerTarget),
     /// Stop following, and drop the slot on the source. The branch remains.
     Delete {
         #[command(flatten)]
         target: FollowerTarget,
+        /// Also drop the slots and publications that a promotion has created for the old source.
+        #[arg(long)]
+        drop_way_back: bool,
         /// Even if the slot cannot be dropped.
         #[arg(long)]
         force: bool,
@@ -99,6 +104,15 @@ pub struct NewFollowerArgs {
     /// A database to follow with --logical; repeatable. Default: all.
     #[arg(long = "database", value_name = "NAME", requires = "logical")]
     pub databases: Vec<String>,
+    /// A schema to leave out of each database with --logical; repeatable.
+    #[arg(long, value_name = "NAME", requires = "logical")]
+    pub omit_schema: Vec<String>,
+    /// An extension to leave out of each database with --logical; repeatable.
+    #[arg(long, value_name = "NAME", requires = "logical")]
+    pub omit_extension: Vec<String>,
+    /// An existing publication of all followed tables, for a role that does not own them all.
+    #[arg(long, value_name = "NAME", requires = "logical", conflicts_with = "every", value_parser = NonEmptyStringValueParser::new())]
+    pub publication: Option<String>,
     /// Take a new copy this often. With --logical, nothing is replicated in between, and no slot is needed.
     #[arg(long, value_name = "DURATION", value_parser = input::positive_seconds)]
     pub every: Option<u32>,
@@ -132,7 +146,7 @@ pub struct NewFollowerArgs {
 
 #[derive(Debug, Args)]
 pub struct PromoteArgs {
-    /// Only list what does not carry over.
+    /// Only rehearse, and list what does not carry over.
     #[arg(long)]
     pub check: bool,
     /// Do not wait for the source. Its commits that have not arrived are not on the new primary.

@@ -1,12 +1,16 @@
 //! `lakebed config` and `lakebed branch activate|isolate`: a branch's stored configuration, without a compute.
 
+use std::io::Write as _;
+use std::path::Path;
+
+use anyhow::Context as _;
 use lakebed_compute::isolation::Isolation;
 use lakebed_controller::http::shapes;
 use lakebed_page_client::configuration::Stored;
 use lakebed_proto::v1;
 use serde_json::json;
 
-use super::{controller, qualify, table, told};
+use super::{controller, follow, qualify, table, told};
 use crate::cli::{BranchTarget, ClientArgs, ConfigCommand};
 use crate::output;
 
@@ -16,7 +20,40 @@ pub async fn run(command: ConfigCommand, as_json: bool) -> anyhow::Result<()> {
         ConfigCommand::Show(target) => read(target).await.map(|stored| show(stored, as_json)),
         ConfigCommand::Set { target, settings } => edit(target, &settings, &[], as_json).await,
         ConfigCommand::Unset { target, settings } => edit(target, &[], &settings, as_json).await,
+        ConfigCommand::Hba { target, file } => rules(target, file.as_deref(), as_json).await,
     }
+}
+
+async fn rules(target: BranchTarget, file: Option<&Path>, as_json: bool) -> anyhow::Result<()> {
+    if let Some(file) = file {
+        let mut request = v1::AccessRulesRequest::default();
+        request.rules = std::fs::read(file)
+            .with_context(|| format!("cannot read {}", file.display()))?
+            .into();
+        (request.tenant, request.branch) = qualify(&target.client, &target.branch).await?;
+        let changed = follow::tasks(&target.client)
+            .await?
+            .set_access_rules(request)
+            .await;
+        let name = changed.map_err(follow::explain)?.into_inner().branch;
+        eprintln!("replaced pg_hba.conf of branch {name}; the rules apply at its next start");
+    }
+    let stored = read(target).await?;
+    let rules = stored
+        .configuration
+        .files
+        .iter()
+        .find(|file| file.path == "pg_hba.conf");
+    let rules = &rules.context("the branch has no pg_hba.conf")?.content;
+    if as_json {
+        println!(
+            "{}",
+            json!({ "branch": stored.branch.name, "rules": String::from_utf8_lossy(rules) })
+        );
+    } else if file.is_none() {
+        std::io::stdout().write_all(rules)?;
+    }
+    Ok(())
 }
 
 /// Isolates or activates a branch.

@@ -3,11 +3,12 @@
 pub mod show;
 mod wait;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use lakebed_control_client::endpoint::{Login, connection_string};
 use lakebed_controller::http::{Follower, FollowerResult};
 use lakebed_proto::v1;
 use lakebed_proto::v1::follower_finding::Severity;
+use lakebed_proto::v1::follower_tasks_client::FollowerTasksClient;
 use lakebed_proto::v1::followers_client::FollowersClient;
 use lakebed_types::Lsn;
 use serde_json::json;
@@ -78,10 +79,51 @@ pub async fn run(command: FollowCommand, as_json: bool) -> anyhow::Result<()> {
             }
             response
         }
-        FollowCommand::Delete { target, force, yes } => {
+        FollowCommand::Pause(target) => {
+            let response = accepted(
+                tasks(&target.client)
+                    .await?
+                    .pause_follower(reference(&target)?)
+                    .await,
+                as_json,
+            )?;
+            eprintln!(
+                "{0} is paused; migrate the source, and then run `lakebed follow refresh {0}`",
+                target.follower
+            );
+            if !as_json {
+                return Ok(());
+            }
+            response
+        }
+        FollowCommand::Delete {
+            target,
+            drop_way_back,
+            force,
+            yes,
+        } => {
             let v1::FollowerRef { tenant, branch } = reference(&target)?;
+            let before = connect(&target.client)
+                .await?
+                .get_follower(reference(&target)?)
+                .await;
+            if !drop_way_back && before.is_ok_and(|it| it.get_ref().promoted_lsn != 0) {
+                eprintln!(
+                    "note: without --drop-way-back, slots and publications named lakebed_way_back... stay on the branch and retain WAL, \
+                     until you run pg_drop_replication_slot() and DROP PUBLICATION"
+                );
+            }
             if !yes {
                 confirm::ask(&format!("Disconnect {tenant}/{branch} from its source?"))?;
+            }
+            if drop_way_back {
+                accepted(
+                    tasks(&target.client)
+                        .await?
+                        .drop_way_back(reference(&target)?)
+                        .await,
+                    as_json,
+                )?;
             }
             let request = v1::DeleteFollowerRequest {
                 tenant,
@@ -125,6 +167,10 @@ async fn connect(args: &ClientArgs) -> anyhow::Result<FollowersClient<Channel>> 
     channel(args).await.map(FollowersClient::new)
 }
 
+pub(super) async fn tasks(args: &ClientArgs) -> anyhow::Result<FollowerTasksClient<Channel>> {
+    channel(args).await.map(FollowerTasksClient::new)
+}
+
 fn reference(target: &FollowerTarget) -> anyhow::Result<v1::FollowerRef> {
     let (tenant, branch) = match super::split(&target.follower)? {
         (Some(tenant), branch) => (tenant, branch),
@@ -142,10 +188,10 @@ fn source(text: &str) -> anyhow::Result<v1::FollowerSource> {
     lakebed_walclient::source_from_environment(text).map_err(invalid)
 }
 
-fn explain(status: Status) -> anyhow::Error {
+pub(super) fn explain(status: Status) -> anyhow::Error {
     told(match status.code() {
         Code::Unimplemented => {
-            Status::failed_precondition("the controllers are too old for followers; upgrade them")
+            Status::failed_precondition("the controllers are too old for this command; upgrade them")
         }
         _ => status,
     })
@@ -201,14 +247,39 @@ async fn create(args: NewFollowerArgs, as_json: bool) -> anyhow::Result<v1::Foll
         }),
         check: args.check,
     };
-    let mut response = accepted(
-        during("checking the source", client.create_follower(request)).await,
-        as_json,
-    )?;
+    let (mut scope, mut tasks) = (v1::FollowerScope::default(), tasks(&target.client).await?);
+    (scope.omitted_schemas, scope.omitted_extensions) = (args.omit_schema, args.omit_extension);
+    scope.publication = args.publication.unwrap_or_default();
+    let created = async {
+        if scope == Default::default() {
+            return client.create_follower(request).await;
+        }
+        let mut scoped = v1::ScopedFollowerRequest::default();
+        (scoped.follower, scoped.scope) = (Some(request), Some(scope));
+        tasks.create_scoped_follower(scoped).await
+    };
+    let mut response = accepted(during("checking the source", created).await, as_json)?;
     if args.check {
         eprintln!("the source can be followed; nothing was changed");
     } else if !args.no_wait {
         response.follower = Some(wait::for_copy(target, 1).await?);
+        match during(
+            "starting a trial branch",
+            self::tasks(&target.client)
+                .await?
+                .try_follower(reference(target)?),
+        )
+        .await
+        {
+            Err(status) if status.code() == Code::Unimplemented => {
+                eprintln!("warning: the controllers are too old to try a branch")
+            }
+            tried => {
+                drop(tried.map_err(told).context(
+                    "the follower exists, but is not shown to work; repeat the command to try again",
+                )?)
+            }
+        }
     }
     Ok(response)
 }

@@ -35,7 +35,7 @@ pub async fn run(
     from: &Path,
     args: &ImportArgs,
 ) -> anyhow::Result<(Bootstrapped, Vec<ImportNote>)> {
-    let source = DataDirectory::open(from, args.source_config.as_deref())?;
+    let source = DataDirectory::open(from, args.source_config.as_deref())?.judging_clients();
     let made = tokio::select! {
         biased;
         made = create(controller, tenant, key, &source) => made?,

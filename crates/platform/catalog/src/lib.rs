@@ -8,6 +8,7 @@ mod affected;
 mod dependencies;
 mod pending;
 mod query;
+pub mod server;
 
 pub use affected::{Affected, Change, Kind, affected, affected_indexes, affects_stored_data};
 pub use dependencies::{

@@ -3,7 +3,7 @@
 pub mod info;
 pub mod rehearsal;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lakebed_placement::followers::{Edit, Follower, FollowerChange, Followers, Stage};
@@ -37,6 +37,8 @@ pub struct Feeds {
     checked_by: BTreeMap<u64, (Duration, Name)>,
     /// The last agent that was given each feed, also after its epoch has ended.
     fed_by: BTreeMap<u64, Name>,
+    /// The agents of release 0.3.0, which cannot run a feed that has a scope.
+    pub without_scopes: BTreeSet<Name>,
     /// By follower, during a promotion.
     pub rehearsals: BTreeMap<u64, rehearsal::Rehearsal>,
 }
@@ -49,6 +51,7 @@ impl Feeds {
             failures: BTreeMap::new(),
             checked_by: BTreeMap::new(),
             fed_by: BTreeMap::new(),
+            without_scopes: BTreeSet::new(),
             rehearsals: BTreeMap::new(),
         }
     }
@@ -185,7 +188,13 @@ fn candidates<'a>(core: &'a Leader, loads: &BTreeMap<Name, usize>) -> Vec<(&'a N
         .filter(|(agent, ())| peers.is_fresh(agent) && core.agents.address(agent).is_some())
         .map(|(agent, ())| (agent, loads.get(agent).copied().unwrap_or(0)))
         .collect();
-    all.sort_by_cached_key(|(agent, load)| (is_unwanted(core, agent), *load));
+    all.sort_by_cached_key(|(agent, load)| {
+        (
+            is_unwanted(core, agent),
+            core.feeds.without_scopes.contains(*agent),
+            *load,
+        )
+    });
     all
 }
 
@@ -216,9 +225,10 @@ fn is_unsuited(core: &Leader, state: &State, row: &Follower, agent: &Name) -> bo
 fn successor(core: &Leader, state: &State, loads: &BTreeMap<Name, usize>, row: &Follower) -> Option<Name> {
     let is_unsuited = |agent: &Name| is_unsuited(core, state, row, agent);
     let best = || {
-        let free = candidates(core, loads)
-            .into_iter()
-            .filter(|(_, load)| *load < MAX_FEEDS_PER_AGENT);
+        let free = candidates(core, loads).into_iter().filter(|(agent, load)| {
+            *load < MAX_FEEDS_PER_AGENT
+                && (row.options.scope.is_none() || !core.feeds.without_scopes.contains(*agent))
+        });
         free.map(|(agent, _)| agent)
             .min_by_key(|agent| is_unsuited(agent))
             .cloned()

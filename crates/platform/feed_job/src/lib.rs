@@ -94,3 +94,20 @@ pub async fn receive<M: Message + Default>(pipe: &mut (impl AsyncRead + Unpin)) 
     pipe.read_exact(&mut bytes).await?;
     Ok(M::decode(&bytes[..])?)
 }
+
+/// The finding by which a feed ends the alarm about two primaries.
+pub fn old_source(has_stopped: bool) -> Vec<v1::FollowerFinding> {
+    Vec::from_iter(has_stopped.then(|| v1::FollowerFinding {
+        severity: v1::follower_finding::Severity::Note.into(),
+        check: "source-stopped".to_owned(),
+        message: "the old source accepts no writes now".to_owned(),
+        fix: String::new(),
+    }))
+}
+
+/// Whether an error shows that no server listens. A silent one may still serve others.
+pub fn is_refused(error: &str) -> bool {
+    error
+        .split("; ")
+        .all(|of_host| of_host.contains("Connection refused"))
+}

@@ -3,6 +3,7 @@
 pub(crate) mod freshness;
 pub(crate) mod sources;
 pub(crate) mod steps;
+pub(crate) mod trial;
 
 use lakebed_controller_core::Leader;
 use lakebed_controller_core::followers::{info, task};

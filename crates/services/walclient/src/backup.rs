@@ -85,6 +85,12 @@ impl RunningServer {
     async fn back_up(&self, target: &ImportTarget) -> anyhow::Result<ImportResponse> {
         let (mut connection, server, address) = self.source.primary(&self.name).await?;
         let locations = file_locations(&mut connection).await?;
+        let reported = match &self.guard {
+            _ if is_lakebed(&mut connection).await? => None,
+            Some(_) => Some(crate::checks::configuration(&address).await?),
+            // A wal-client needs no SQL connection, and has `--source-config` instead.
+            None => Some(Default::default()),
+        };
         let created = match &self.guard {
             Some(guard) => guard.create(&address, &self.slot).await?,
             None => slot::create(&mut connection, &self.slot).await?,
@@ -135,7 +141,7 @@ impl RunningServer {
         self.progress.enter(Phase::Storing);
         self.progress.consistent.store(end.0, Ordering::Relaxed);
         files
-            .finish(locations, self.config.as_deref(), &control, running)
+            .finish(locations, self.config.as_deref(), reported, &control, running)
             .await
     }
 

@@ -2,6 +2,7 @@
 
 mod admission;
 mod host;
+mod outside;
 mod promotion;
 mod settings;
 #[cfg(test)]
@@ -13,6 +14,7 @@ pub use host::Host;
 use lakebed_catalog::Query;
 use lakebed_proto::v1::FollowerFinding;
 use lakebed_proto::v1::follower_finding::Severity;
+pub use outside::configuration;
 pub use promotion::promotion;
 use serde::de::DeserializeOwned;
 pub use settings::drift;

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use lakebed_control_client::bootstrap::{
     CONTROL_FILE, ClusterUpload, Configuration, FileContents, FileUpload, ImportNote, ImportTarget, Layout,
-    Selection, select,
+    Reported, Selection, select,
 };
 use lakebed_pgwire::tar::{MemberKind, TarItem};
 use lakebed_proto::v1::{ImportResponse, ImportRunning};
@@ -137,7 +137,7 @@ impl Files {
     }
 
     /// Adapts the configuration, logs the changes and waits until every shard has stored its part. `locations` and `config`
-    /// are as in [`Layout::of_backup`].
+    /// are as in [`Layout::of_backup`]. `reported` is `None` for a Lakebed source.
     ///
     /// # Errors
     /// The configuration is unreadable or invalid, or a shard failed.
@@ -145,12 +145,18 @@ impl Files {
         self,
         locations: Vec<(String, String)>,
         config: Option<&Path>,
+        reported: Option<Reported>,
         control: &ControlFile,
         running: ImportRunning,
     ) -> anyhow::Result<ImportResponse> {
+        let is_stock = reported.is_some();
         let mut configuration = Layout::of_backup(&self.held, locations, config)
-            .and_then(|layout| Configuration::adapt(&layout, control))
+            .and_then(|mut layout| {
+                layout.reported = reported.unwrap_or_default();
+                Configuration::adapt(&layout, control)
+            })
             .map_err(|error| WrongServer(error.to_string()))?;
+        configuration.judge_clients(is_stock);
         for (path, content) in self.held {
             match configuration.select(&path) {
                 Selection::Ignored => {}

@@ -31,7 +31,7 @@ const TENANT_READS: &str = "GetBranchHistory ResolveTime ListBranchTree ListSnap
 const TENANT_CHANGES: &str = "SetRetention CreateBranch RestoreBranch ResetBranch DetachBranch DeleteBranch UndeleteBranch \
     UpdateBranch CreateSnapshot DeleteSnapshot RestoreSnapshot SetSnapshotSchedule ReplaceBranch UpgradeAndSwitch CancelOperation DeleteBranchKeepingChildren \
     ProtectBranch ChangeSettings CreateEndpoint UpdateEndpoint DeleteEndpoint ControlEndpoint ControlLakeJob DeleteLakeJob EraseLakeJob \
-    CreateEndpointWithPolicy UpdateEndpointWithPolicy \
+    SetAccessRules CreateEndpointWithPolicy UpdateEndpointWithPolicy \
     AdoptPlatform GetPlatformAdoption UpdateTenant HandOverEndpoint UpgradeBranch GetBranchUpgrade AbortBranchUpgrade ReadEndpointLog ListSessions";
 const BRANCH_READS: &str = "GetMember ResolveBranch ResolveTime GetTimelineStatus ReadWal FollowWal FindBoundary GetRelation ListRelations \
     GetLsnByTime LeaseHistory GetConfiguration GetKeyCondition ReportXmin PAGES";
@@ -164,8 +164,8 @@ impl Victim {
             "BranchLifetimes" => &["c1", "c2"],
             "TimelineTrims" => &["p101"],
             "BranchHistories" => &["c1", "c2"],
-            "Feeds" | "Followers" | "Platforms" => &["c1", "c2"],
-            "ComputePlatforms" | "FeedSteps" => &["a1"],
+            "Feeds" | "FollowerTasks" | "Followers" | "Platforms" => &["c1", "c2"],
+            "ComputePlatforms" | "FeedSteps" | "FeedTasks" => &["a1"],
             "TenantLimits" => &["c1", "c2"],
             "ComputeLimits" => &["a1"],
             "AgentDepartures" | "EndpointSessions" | "KeptFiles" => &["c1", "c2"],

@@ -16,19 +16,19 @@ mod tests;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use lakebed_pgconf::access::{EDITED, HBA_FILE, SEES_CLIENTS};
 use lakebed_pgconf::includes::resolve;
 use lakebed_pgconf::{AUTO_FILE, Include, MAIN_FILE, Setting, syntax};
 use lakebed_wal::control::ControlFile;
 
-pub use layout::Layout;
 pub(super) use layout::data_directory_of;
+pub use layout::{Layout, Reported};
 
 use super::{BootstrapError, ImportNote, Selection, select};
 
 /// File contents by path, relative to a data directory.
 pub type FileContents = BTreeMap<String, Vec<u8>>;
 
-const HBA_FILE: &str = "pg_hba.conf";
 const IDENT_FILE: &str = "pg_ident.conf";
 /// Postgres's limit on nested includes.
 const MAX_DEPTH: usize = 10;
@@ -66,6 +66,34 @@ impl Configuration {
         Ok(adapter.result)
     }
 
+    /// Makes `pg_hba.conf` judge the clients of gateways, or the gateways. A source that has this setting keeps its value.
+    pub fn judge_clients(&mut self, sees_clients: bool) {
+        // A Lakebed source's own edits must not pass for this branch's.
+        for content in self.files.values_mut() {
+            if let Some(text) = str::from_utf8(content).ok().filter(|text| text.contains(EDITED)) {
+                *content = text.replace(EDITED, "on the source").into();
+            }
+        }
+        if lakebed_pgconf::Configuration::of_data_directory(&self.files)
+            .get(SEES_CLIENTS)
+            .is_some()
+        {
+            return;
+        }
+        let (main, value) = (
+            self.files.entry(MAIN_FILE.to_owned()).or_default(),
+            if sees_clients { "on" } else { "off" },
+        );
+        *main = syntax::set(main, SEES_CLIENTS, value);
+        self.notes.push(ImportNote::Setting {
+            name: SEES_CLIENTS.to_owned(),
+            from: None,
+            to: Some(value.to_owned()),
+            file: MAIN_FILE.to_owned(),
+            reason: "behind a gateway, pg_hba.conf admits the same addresses as on the source".to_owned(),
+        });
+    }
+
     /// As [`select`], but leaves out server logs and the files that this configuration replaces.
     pub fn select(&self, path: &str) -> Selection {
         let is_log = self
@@ -99,9 +127,11 @@ impl Adapter<'_> {
                 MAIN_FILE,
                 "# The imported cluster's configuration was not found.\n",
             );
-            self.warn(format!(
-                "the server's {MAIN_FILE} was not found, so the branch has default settings. {REMEDY}"
-            ));
+            if self.layout.reported.settings.is_empty() {
+                self.warn(format!(
+                    "the server's {MAIN_FILE} was not found, so the branch has default settings. {REMEDY}"
+                ));
+            }
         }
         self.copy_settings(Path::new(AUTO_FILE), AUTO_FILE, 0)?;
         match self.parsed().problems.first() {

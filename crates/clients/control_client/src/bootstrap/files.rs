@@ -117,6 +117,13 @@ impl DataDirectory {
         Ok(directory)
     }
 
+    /// Makes its `pg_hba.conf` apply to the clients of gateways.
+    #[must_use]
+    pub fn judging_clients(mut self) -> DataDirectory {
+        self.configuration.judge_clients(true);
+        self
+    }
+
     /// How the branch will differ from the source.
     pub fn notes(&self) -> &[ImportNote] {
         &self.configuration.notes

@@ -24,6 +24,10 @@ struct Cluster {
 impl Cluster {
     /// A logical follower whose first copy, timeline 2, has yet to be reported as ready.
     fn copying() -> Cluster {
+        Cluster::with_scope(None)
+    }
+
+    fn with_scope(scope: Option<Scope>) -> Cluster {
         let mut this = Cluster {
             whole: initialized(with_nodes(1, 1)).into(),
             log: Vec::new(),
@@ -51,6 +55,7 @@ impl Cluster {
         );
         row.source.password = Some((PasswordKey::Plain(MaskKey([0; 32])), "c2VhbGVk".to_owned()));
         (row.options.logical, row.options.admin_role) = (true, "owner".to_owned());
+        row.options.scope = scope;
         this.change(TableChange::Follower(FollowerChange::Create(
             row.into(),
             create.into(),
@@ -301,4 +306,21 @@ fn a_recovery_skips_epochs_and_distrusts_subscriptions() {
         0,
         "a tenant that is left out keeps its slot"
     );
+}
+
+#[test]
+fn only_a_scope_raises_the_format_and_for_good() {
+    assert_eq!(Cluster::copying().whole.format(), 9);
+    let mut scoped = Cluster::with_scope(Some(Scope {
+        omitted_schemas: vec!["auth".to_owned()],
+        omitted_extensions: vec!["vault".to_owned()],
+        publication: "everything".to_owned(),
+    }));
+    golden(
+        "controller-followers-10.jsonl",
+        [scoped.log[0].clone(), scoped.whole.encode().unwrap()].into_iter(),
+    );
+    scoped.edit(Edit::Delete).unwrap();
+    scoped.edit(Edit::CleanedUp).unwrap();
+    assert_eq!((scoped.followers().all().count(), scoped.whole.format()), (0, 10));
 }

@@ -96,6 +96,11 @@ pub fn details(follower: &Follower) {
         ("endpoint", it.endpoint),
         ("demoted at", it.demoted_lsn),
         ("promoted at", it.promoted_lsn),
+        (
+            "old source",
+            it.source_wrote_again
+                .then(|| "has run as a primary since the promotion".to_owned()),
+        ),
         ("previous state", it.backup),
         ("operation", it.operation),
     ];

@@ -168,7 +168,9 @@ pub async fn for_promotion(
         if now.awaits_source && std::mem::take(&mut must_stop) {
             progress = None;
             match is_logical {
-                true => eprintln!("ready: stop all writes on the source now"),
+                true => eprintln!(
+                    "ready: stop all writes on the source now: end the applications' sessions, and make each database read-only"
+                ),
                 false => {
                     eprintln!("ready: stop the source now, with `pg_ctl stop -m fast` or its service manager")
                 }

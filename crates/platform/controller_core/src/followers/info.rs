@@ -50,6 +50,14 @@ pub fn options(options: &FeedOptions) -> v1::FollowerOptions {
     }
 }
 
+/// The scope as the schema has it.
+pub fn scope(options: &FeedOptions) -> Option<v1::FollowerScope> {
+    let (own, mut wire) = (options.scope.clone()?, v1::FollowerScope::default());
+    (wire.omitted_schemas, wire.omitted_extensions) = (own.omitted_schemas, own.omitted_extensions);
+    wire.publication = own.publication;
+    Some(wire)
+}
+
 /// All that the leader knows without asking a node.
 pub fn describe(feeds: &Feeds, state: &State, tables: &Tables, row: &Follower) -> v1::FollowerInfo {
     let (branch, operation) = (&row.branch, tables.operations().of_follower(row.id));
@@ -71,7 +79,9 @@ pub fn describe(feeds: &Feeds, state: &State, tables: &Tables, row: &Follower) -
                             .followers()
                             .all()
                             .filter(|row| row.agent.as_ref() == Some(agent));
-                        !feeds.peers.is_fresh(agent) || load.count() >= super::MAX_FEEDS_PER_AGENT
+                        !feeds.peers.is_fresh(agent)
+                            || row.options.scope.is_some() && feeds.without_scopes.contains(agent)
+                            || load.count() >= super::MAX_FEEDS_PER_AGENT
                     })
             }
         };

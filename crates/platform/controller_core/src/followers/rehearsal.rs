@@ -8,6 +8,8 @@ pub struct Rehearsal {
     lsn: Lsn,
     survey: String,
     holds_at: Option<Lsn>,
+    /// Who could connect and write. Without it, a promotion only names the lockouts that it would have undone.
+    pub access: Vec<String>,
 }
 
 impl Rehearsal {
@@ -18,6 +20,7 @@ impl Rehearsal {
             lsn,
             survey,
             holds_at: None,
+            access: Vec::new(),
         }
     }
 

@@ -58,6 +58,8 @@ shown! {
         fields.into_iter().flatten().reduce(|all, field| all + "," + &field)
     };
     v1::CreateTenantRequest => |it| it.name.shown();
+    v1::CreateFollowerRequest => |it| nested!("new", it, tenant, check);
+    v1::FollowerScope => |it| nested!("limited", it, omitted_schemas, omitted_extensions, publication);
     v1::UpgradeBranchRequest => |it| nested!("switch", it, branch, version, keep_as, check, pg_bin);
     v1::replace_branch_request::Change => |change| match change {
         Self::Restore(it) => nested!("restore", it, branch, at, keep_as),

@@ -265,6 +265,16 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
         GetFeedToken(FeedRef) -> FeedToken { Resend, &[Agent] }
         FindFeeds(ListFollowersRequest) -> FeedList { Resend, &[Agent] }
     }
+    FollowerTasks {
+        CreateScopedFollower(ScopedFollowerRequest) -> FollowerResponse
+            { Once, ADMINS, Before, |r| named(r.follower.as_ref().and_then(|it| it.tenant.as_ref()).map_or("", |it| &it.name), ""), follower, scope }
+        TryFollower(FollowerRef) -> FollowerResponse { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, branch }
+        PauseFollower(FollowerRef) -> FollowerResponse { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, branch }
+        DropWayBack(FollowerRef) -> FollowerResponse { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, branch }
+        SetAccessRules(AccessRulesRequest) -> ChangeSettingsResponse
+            { Once, MANAGERS, Before, |r| named(&r.tenant, ""), tenant, branch }
+        SyncScopedFeeds(SyncFeedsRequest) -> ScopedFeedList { Resend, &[Agent] }
+    }
     Accounting {
         ListUsage(ListUsageRequest) -> UsageList { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
     }

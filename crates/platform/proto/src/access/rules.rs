@@ -112,7 +112,10 @@ pub fn rule(path: &str) -> Option<Rule> {
             )))
         }
         ("ReaderProbes", "ProbeReader") => Some(rule!(TUNNELS)),
-        ("FeedSteps", "RunFeedStep") => Some(rule!(CONTROLLERS)),
+        ("FeedSteps", "RunFeedStep")
+        | ("FeedTasks", "RunScopedStep" | "TryCutOver" | "EndLockouts" | "CloseWayBack") => {
+            Some(rule!(CONTROLLERS))
+        }
         ("Meters", "ReadMeter") | ("ShardInventories", "GetShardInventory") => Some(rule!(CONTROLLERS)),
         ("TimelineTrims", "TrimTimeline") => Some(rule!(CONTROLLERS)),
         ("Agent", "Attach" | "GetVerifier") | ("PoolSlots", "SharePools") | ("PoolLogins", "CheckLogin") => {

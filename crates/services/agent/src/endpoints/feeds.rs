@@ -3,10 +3,12 @@
 //! Feeds continue while no controller responds. One whose epoch has ended meanwhile is refused by the safekeepers.
 
 mod directory;
+mod lag;
 pub(super) mod logical;
 mod physical;
 pub(crate) mod promotion;
 mod steps;
+mod tasks;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -15,7 +17,9 @@ use std::time::Duration;
 
 use lakebed_control_client::controller::{connect_any, told};
 use lakebed_proto::v1::feed_steps_server::{FeedSteps, FeedStepsServer};
+use lakebed_proto::v1::feed_tasks_server::FeedTasksServer;
 use lakebed_proto::v1::feeds_client::FeedsClient;
+use lakebed_proto::v1::follower_tasks_client::FollowerTasksClient;
 use lakebed_proto::v1::{self, FeedStep};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -28,6 +32,8 @@ use crate::lock;
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
+/// After this many copies that have read data and failed, the follower is broken.
+const MAX_FAILED_COPIES: u32 = 3;
 
 /// The task of one follower and epoch.
 #[derive(Clone)]
@@ -37,12 +43,13 @@ struct Running {
     source: watch::Receiver<physical::SourceState>,
     stop: CancellationToken,
     ended: CancellationToken,
+    lag: Arc<Mutex<lag::Lag>>,
 }
 
 /// See the module header.
 pub(super) struct Feeds {
     controllers: Vec<String>,
-    client: Mutex<Option<FeedsClient<Channel>>>,
+    client: Mutex<Option<Channel>>,
     /// By follower and epoch.
     running: Mutex<BTreeMap<(u64, u64), Running>>,
     /// A report that the controllers act on has changed.
@@ -67,6 +74,14 @@ impl Feeds {
         timeout: Duration,
         request: impl FnOnce(FeedsClient<Channel>) -> F,
     ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.call_on(timeout, |channel| request(FeedsClient::new(channel)))
+            .await
+    }
+
+    async fn call_on<T, F>(&self, timeout: Duration, request: impl FnOnce(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -107,12 +122,12 @@ impl Feeds {
         }
     }
 
-    async fn connect(&self) -> anyhow::Result<FeedsClient<Channel>> {
+    async fn connect(&self) -> anyhow::Result<Channel> {
         if let Some(client) = lock(&self.client).clone() {
             return Ok(client);
         }
         let (address, _) = connect_any(&self.controllers).await?;
-        let client = FeedsClient::new(lakebed_proto::connect(&address).await?);
+        let client = lakebed_proto::connect(&address).await?;
         Ok(lock(&self.client).insert(client).clone())
     }
 
@@ -135,10 +150,16 @@ impl Feeds {
     }
 
     fn reports(&self) -> Vec<v1::FeedReport> {
-        let report = |(&(id, epoch), feed): (&(u64, u64), &Running)| v1::FeedReport {
-            id,
-            epoch,
-            ..feed.report.borrow().clone()
+        let report = |(&(id, epoch), feed): (&(u64, u64), &Running)| {
+            let mut report = v1::FeedReport {
+                id,
+                epoch,
+                ..feed.report.borrow().clone()
+            };
+            if let Some(progress) = &mut report.progress {
+                lock(&feed.lag).judge(progress, std::time::Instant::now());
+            }
+            report
         };
         lock(&self.running).iter().map(report).collect()
     }
@@ -155,18 +176,41 @@ pub(super) async fn supervise(agent: &Arc<Agent>) {
         // The heartbeat reports controllers that do not respond.
         if let Ok(list) = agent
             .feeds
-            .call(SYNC_TIMEOUT, async |mut client| client.sync_feeds(request).await)
+            .call_on(SYNC_TIMEOUT, |channel| sync(channel, request))
             .await
         {
-            reconcile(agent, list.feeds);
+            reconcile(agent, list);
         }
         let _ = tokio::time::timeout(SYNC_INTERVAL, agent.feeds.news.notified()).await;
     }
     std::future::pending().await
 }
 
-fn reconcile(agent: &Arc<Agent>, assigned: Vec<v1::Feed>) {
-    let assigned: BTreeMap<_, _> = assigned
+async fn sync(
+    channel: Channel,
+    request: v1::SyncFeedsRequest,
+) -> Result<Response<v1::ScopedFeedList>, Status> {
+    match FollowerTasksClient::new(channel.clone())
+        .sync_scoped_feeds(request.clone())
+        .await
+    {
+        // Controllers of release 0.3.0.
+        Err(status) if status.code() == Code::Unimplemented => {
+            let mut list = v1::ScopedFeedList::default();
+            list.feeds = FeedsClient::new(channel)
+                .sync_feeds(request)
+                .await?
+                .into_inner()
+                .feeds;
+            Ok(Response::new(list))
+        }
+        result => result,
+    }
+}
+
+fn reconcile(agent: &Arc<Agent>, mut list: v1::ScopedFeedList) {
+    let assigned: BTreeMap<_, _> = list
+        .feeds
         .into_iter()
         .map(|feed| ((feed.id, feed.epoch), feed))
         .collect();
@@ -181,7 +225,14 @@ fn reconcile(agent: &Arc<Agent>, assigned: Vec<v1::Feed>) {
         match running.get(&key) {
             Some(known) if *known.orders.borrow() == feed => {}
             Some(known) => drop(known.orders.send_replace(feed)),
-            None => drop(running.insert(key, start(agent.clone(), feed))),
+            None => drop(running.insert(
+                key,
+                start(
+                    agent.clone(),
+                    feed,
+                    list.scopes.remove(&key.0).unwrap_or_default(),
+                ),
+            )),
         }
     }
 }
@@ -190,7 +241,7 @@ fn is_logical(feed: &v1::Feed) -> bool {
     feed.options.as_ref().is_some_and(|options| options.logical)
 }
 
-fn start(agent: Arc<Agent>, feed: v1::Feed) -> Running {
+fn start(agent: Arc<Agent>, feed: v1::Feed, scope: v1::FollowerScope) -> Running {
     let (id, epoch, logical) = (feed.id, feed.epoch, is_logical(&feed));
     tracing::info!(follower = id, epoch, task = ?feed.task(), "starting a feed");
     let (report, source) = (watch::Sender::default(), watch::Sender::default());
@@ -200,6 +251,7 @@ fn start(agent: Arc<Agent>, feed: v1::Feed) -> Running {
         source: source.subscribe(),
         stop: agent.stopping.child_token(),
         ended: CancellationToken::new(),
+        lag: Arc::default(),
     };
     let (orders, stop, ended) = (
         running.orders.subscribe(),
@@ -211,7 +263,7 @@ fn start(agent: Arc<Agent>, feed: v1::Feed) -> Running {
         let _ended = ended;
         agent.feeds.stop(|other| other.0 == id && other.1 < epoch).await;
         match logical {
-            true => logical::run(agent, orders, report, stop.clone()).await,
+            true => logical::run(agent, scope, orders, report, stop.clone()).await,
             false => {
                 physical::Feed {
                     agent,
@@ -251,13 +303,27 @@ pub(super) fn service(agent: Arc<Agent>) -> FeedStepsServer<Steps> {
     FeedStepsServer::new(Steps(agent))
 }
 
+pub(super) fn tasks_service(agent: Arc<Agent>) -> FeedTasksServer<Steps> {
+    FeedTasksServer::new(Steps(agent))
+}
+
 #[tonic::async_trait]
 impl FeedSteps for Steps {
     async fn run_feed_step(
         &self,
         request: Request<v1::FeedStepRequest>,
     ) -> Result<Response<v1::FeedStepResponse>, Status> {
-        let (agent, request) = (&self.0, request.into_inner());
+        self.run(request.into_inner(), Default::default()).await
+    }
+}
+
+impl Steps {
+    async fn run(
+        &self,
+        request: v1::FeedStepRequest,
+        scope: v1::FollowerScope,
+    ) -> Result<Response<v1::FeedStepResponse>, Status> {
+        let agent = &self.0;
         let feed = request
             .feed
             .clone()
@@ -280,7 +346,7 @@ impl FeedSteps for Steps {
                 v1::FeedStepResponse::default()
             }
             FeedStep::ReadSurvey => promotion::read_survey(agent, &feed.endpoint.unwrap_or_default())?,
-            _ if is_logical(&feed) => logical::step(agent, request).await?,
+            _ if is_logical(&feed) => logical::step(agent, request, scope).await?,
             _ => steps::run(agent, &feed, &request).await?,
         };
         Ok(Response::new(response))

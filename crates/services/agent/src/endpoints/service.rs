@@ -71,6 +71,7 @@ impl Agent {
             .add_service(super::load::service(self.clone()))
             .add_service(super::sessions::service())
             .add_service(super::feeds::service(self.clone()))
+            .add_service(super::feeds::tasks_service(self.clone()))
             .add_service(SettingChecksServer::new(Service(self.clone())))
             .add_service(UpgradeStepsServer::new(Upgrades::new(self.clone(), by_hand)))
             .add_service(EndpointPasswordsServer::new(Service(self.clone())));

@@ -97,6 +97,7 @@ async fn rpcs_keep_their_rules() {
                     "ComputePlatforms",
                     "UpgradeSteps",
                     "FeedSteps",
+                    "FeedTasks",
                     "Meters",
                     "ShardInventories",
                     "TimelineTrims",

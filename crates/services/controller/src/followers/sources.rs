@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use lakebed_crypto::{TenantKey, container};
 use lakebed_pgwire::Hosts;
-use lakebed_placement::followers::{Edit, FeedOptions, Follower, Followers, PasswordKey, Source};
+use lakebed_placement::followers::{Edit, FeedOptions, Follower, Followers, PasswordKey, Scope, Source};
 use lakebed_placement::lake::MaskKey;
 use lakebed_placement::records::lake::{WRAPPING_KEY_VARIABLE, WrappedMaskKey};
 use lakebed_proto::v1::{self, follower_finding::Severity};
@@ -25,6 +25,7 @@ const MAX_TEXT_BYTES: usize = 2 << 10;
 const MAX_CERTIFICATE_BYTES: usize = 32 << 10;
 const MAX_NAME_BYTES: usize = 63;
 const MAX_DATABASES: usize = 64;
+const MAX_OMITTED: usize = 128;
 
 /// The unwrapped keys by follower, so that an agent's poll does not wait for a key service.
 #[derive(Default)]
@@ -132,6 +133,37 @@ pub(crate) fn options(id: u64, wire: v1::FollowerOptions) -> Result<FeedOptions>
     (options.allow_unlimited_retention, options.max_rate_kib) =
         (wire.allow_unlimited_retention, wire.max_rate_kib);
     Ok(options)
+}
+
+/// `None` if it narrows nothing.
+pub(crate) fn scope(options: &FeedOptions, wire: Option<v1::FollowerScope>) -> Result<Option<Scope>> {
+    let Some(wire) = wire.filter(|wire| *wire != Default::default()) else {
+        return Ok(None);
+    };
+    let mut names = [&wire.omitted_schemas[..], &wire.omitted_extensions].concat();
+    require(
+        names.len() <= MAX_OMITTED,
+        "at most 128 schemas and extensions can be omitted",
+    )?;
+    names.push(wire.publication.clone());
+    require(
+        names
+            .iter()
+            .all(|name| name.len() <= MAX_NAME_BYTES && !name.contains('\0')),
+        "the name of a schema, extension or publication has at most 63 bytes",
+    )?;
+    require(
+        options.logical,
+        "only a logical follower can omit objects or use a publication",
+    )?;
+    require(
+        wire.publication.is_empty() || !options.only_copies(),
+        "a follower that only takes copies uses no publication",
+    )?;
+    let mut scope = Scope::default();
+    (scope.omitted_schemas, scope.omitted_extensions) = (wire.omitted_schemas, wire.omitted_extensions);
+    scope.publication = wire.publication;
+    Ok(Some(scope))
 }
 
 async fn wrap(controller: &Controller, owner: &Owner, key: &MaskKey) -> Result<WrappedMaskKey> {

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use lakebed_controller_core::followers::step_agents;
+use lakebed_controller_core::followers::{info, step_agents};
 use lakebed_placement::Name;
+use lakebed_placement::endpoint::EndpointName;
 use lakebed_placement::followers::{Edit, Follower};
 use lakebed_proto::v1::feed_steps_client::FeedStepsClient;
+use lakebed_proto::v1::feed_tasks_client::FeedTasksClient;
 use lakebed_proto::v1::{self, FeedStep, follower_finding::Severity};
 use tokio::time::{Instant, sleep};
-use tonic::Status;
+use tonic::{Code, Response, Status};
 
 use crate::controller::Controller;
 use crate::service::{AgentCalls, Result};
@@ -34,6 +36,18 @@ pub(crate) async fn run_on(
     request: v1::FeedStepRequest,
     limit: Duration,
 ) -> Result<v1::FeedStepResponse> {
+    let row = super::get(controller, request.feed.as_ref().map_or(0, |feed| feed.id));
+    let scope = row.ok().and_then(|row| info::scope(&row.options));
+    run_scoped(controller, agent, request, scope, limit).await
+}
+
+async fn run_scoped(
+    controller: &Controller,
+    agent: Option<&Name>,
+    request: v1::FeedStepRequest,
+    scope: Option<v1::FollowerScope>,
+    limit: Duration,
+) -> Result<v1::FeedStepResponse> {
     let agent = agent.ok_or_else(|| Status::unavailable("no agent runs the feed"))?;
     let address = || controller.core().agents.address(agent).map(str::to_owned);
     let lost = || Status::unavailable(format!("agent {agent} sends no heartbeats"));
@@ -42,7 +56,22 @@ pub(crate) async fn run_on(
         agent_address: address().ok_or_else(lost)?,
         ..Default::default()
     };
-    let call = async |channel| FeedStepsClient::new(channel).run_feed_step(request).await;
+    let call = async |channel| {
+        if scope.is_none() {
+            return FeedStepsClient::new(channel).run_feed_step(request).await;
+        }
+        let mut scoped = v1::ScopedStepRequest::default();
+        (scoped.step, scoped.scope) = (Some(request), scope);
+        FeedTasksClient::new(channel)
+            .run_scoped_step(scoped)
+            .await
+            .map_err(|status| match status.code() {
+                Code::Unimplemented => Status::failed_precondition(
+                    "it is too old to omit objects or use a publication; upgrade it",
+                ),
+                _ => status,
+            })
+    };
     let silence = async {
         while address().is_some() {
             sleep(Duration::from_millis(250)).await;
@@ -51,6 +80,60 @@ pub(crate) async fn run_on(
     tokio::select! {
         result = AgentCalls::of(controller).call(&host, limit, call) => result,
         () = silence => Err(lost()),
+    }
+}
+
+/// Work on the compute of an endpoint.
+pub(crate) enum CutOver {
+    Try { way_back: bool },
+    EndLockouts { access: Vec<String> },
+    CloseWayBack,
+}
+
+pub(crate) async fn cut_over(
+    controller: &Controller,
+    row: &Follower,
+    endpoint: &EndpointName,
+    work: CutOver,
+) -> Result<v1::CutOverResponse> {
+    let mut request = v1::CutOverRequest::default();
+    (request.feed, request.endpoint) = (Some(super::feed(controller, row).await?), endpoint.to_string());
+    let call = async |channel| {
+        let mut client = FeedTasksClient::new(channel);
+        let result = match work {
+            CutOver::Try { way_back } => {
+                request.way_back = way_back;
+                client.try_cut_over(request).await
+            }
+            CutOver::EndLockouts { access } => {
+                request.access = access;
+                client.end_lockouts(request).await
+            }
+            CutOver::CloseWayBack => return client.close_way_back(request).await,
+        };
+        if !result
+            .as_ref()
+            .is_err_and(|status| status.code() == Code::Unimplemented)
+        {
+            return result;
+        }
+        let mut untested = v1::CutOverResponse::default();
+        untested.findings.push(warning(
+            "agent",
+            "the agent is too old to test pg_hba.conf, or to undo lockouts".to_owned(),
+        ));
+        Ok(Response::new(untested))
+    };
+    let host = controller.place_endpoint(endpoint.as_str()).await?;
+    AgentCalls::of(controller).call(&host, TIMEOUT, call).await
+}
+
+pub(crate) fn warning(check: &str, message: String) -> v1::FollowerFinding {
+    v1::FollowerFinding {
+        severity: Severity::Warning.into(),
+        check: check.to_owned(),
+        message,
+        fix: String::new(),
     }
 }
 
@@ -63,14 +146,19 @@ pub(crate) async fn run_anywhere(
 }
 
 /// Checks a source on one platform after another, until it passes. Otherwise it returns the refusal with the fewest errors.
-pub(crate) async fn check(controller: &Controller, feed: v1::Feed) -> Result<v1::FeedStepResponse> {
+pub(crate) async fn check(
+    controller: &Controller,
+    feed: v1::Feed,
+    scope: Option<v1::FollowerScope>,
+) -> Result<v1::FeedStepResponse> {
     let errors = |response: &v1::FeedStepResponse| response.findings.iter().filter(|it| is_error(it)).count();
     let mut refusals = Vec::new();
     for agent in agents(controller, feed.id).await? {
-        let response = run_on(
+        let response = run_scoped(
             controller,
             Some(&agent),
             request(FeedStep::Check, feed.clone()),
+            scope.clone(),
             TIMEOUT,
         )
         .await?;
@@ -115,15 +203,10 @@ pub(crate) fn text(finding: &v1::FollowerFinding) -> String {
 }
 
 /// A step's findings as notices, unless it has refused.
-pub(crate) fn notices(response: &v1::FeedStepResponse) -> Result<Vec<String>> {
-    let errors: Vec<_> = response
-        .findings
-        .iter()
-        .filter(|it| is_error(it))
-        .map(text)
-        .collect();
+pub(crate) fn notices(findings: &[v1::FollowerFinding]) -> Result<Vec<String>> {
+    let errors: Vec<_> = findings.iter().filter(|it| is_error(it)).map(text).collect();
     match errors.is_empty() {
-        true => Ok(response.findings.iter().map(text).collect()),
+        true => Ok(findings.iter().map(text).collect()),
         false => Err(Status::failed_precondition(errors.join("; "))),
     }
 }
@@ -131,7 +214,11 @@ pub(crate) fn notices(response: &v1::FeedStepResponse) -> Result<Vec<String>> {
 /// Removes a follower's slot from its source.
 pub(crate) async fn clean_up(controller: &Controller, row: &Follower) -> Result<()> {
     let feed = super::feed(controller, row).await?;
-    for notice in notices(&run_anywhere(controller, request(FeedStep::CleanUp, feed)).await?)? {
+    for notice in notices(
+        &run_anywhere(controller, request(FeedStep::CleanUp, feed))
+            .await?
+            .findings,
+    )? {
         tracing::warn!(tenant = %row.tenant_name, branch = %row.branch.name, "{notice}");
     }
     super::propose(controller, row.edit(Edit::CleanedUp)).await

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use lakebed_proto::v1;
 use lakebed_proto::v1::follower_finding::Severity;
+use lakebed_proto::v1::follower_tasks_client::FollowerTasksClient;
 use lakebed_proto::v1::followers_client::FollowersClient;
 use lakebed_types::Lsn;
 use serde::Deserialize;
@@ -25,6 +26,8 @@ super::rules::routes! {
     update_follower: UpdateFollower,
     delete_follower: DeleteFollower,
     refresh_follower: RefreshFollower,
+    pause_follower: PauseFollower,
+    try_follower: TryFollower,
     promote_follower: PromoteFollower,
     demote_branch: DemoteBranch,
 }
@@ -83,6 +86,14 @@ struct NewFollower {
     /// The databases of a logical follower. Default: all.
     #[serde(default)]
     databases: Vec<String>,
+    /// Schemas that a logical follower omits.
+    #[serde(default)]
+    omit_schemas: Vec<String>,
+    /// Extensions that a logical follower omits.
+    #[serde(default)]
+    omit_extensions: Vec<String>,
+    /// An existing publication in each database of a logical follower. Default: the follower creates one.
+    publication: Option<String>,
     /// Take a new copy this often. A logical follower then does not replicate in between.
     every_seconds: Option<u64>,
     /// Accept a source on which a slot can retain WAL without limit.
@@ -154,10 +165,16 @@ struct Filter {
 struct Removal {
     /// Even if the slot cannot be dropped.
     force: Option<bool>,
+    /// Also drop the slots and publications that a promotion has created for the old source.
+    drop_way_back: Option<bool>,
 }
 
 async fn client(api: &Api) -> Result<FollowersClient<Channel>, Problem> {
     Ok(FollowersClient::new(api.channel().await?).max_decoding_message_size(64 << 20))
+}
+
+async fn tasks(api: &Api) -> Result<FollowerTasksClient<Channel>, Problem> {
+    Ok(FollowerTasksClient::new(api.channel().await?))
 }
 
 /// Errors among the findings are a conflict, unless they were all that was asked for.
@@ -218,7 +235,17 @@ async fn create_follower(State(api): State<Api>, Json(new): Json<NewFollower>) -
         }),
         check: new.check,
     };
-    result(client(&api).await?.create_follower(request).await?, new.check)
+    let (mut scope, mut scoped) = (v1::FollowerScope::default(), v1::ScopedFollowerRequest::default());
+    (scope.omitted_schemas, scope.omitted_extensions) = (new.omit_schemas, new.omit_extensions);
+    scope.publication = new.publication.unwrap_or_default();
+    if scope == Default::default() {
+        return result(client(&api).await?.create_follower(request).await?, new.check);
+    }
+    (scoped.follower, scoped.scope) = (Some(request), Some(scope));
+    result(
+        tasks(&api).await?.create_scoped_follower(scoped).await?,
+        new.check,
+    )
 }
 
 /// Show a follower's phase, lag and problems.
@@ -257,6 +284,13 @@ async fn delete_follower(
     Query(removal): Query<Removal>,
 ) -> Answer<FollowerResult> {
     let (tenant, branch) = path.names()?;
+    if removal.drop_way_back == Some(true) {
+        let (tenant, branch) = (tenant.clone(), branch.clone());
+        tasks(&api)
+            .await?
+            .drop_way_back(v1::FollowerRef { tenant, branch })
+            .await?;
+    }
     let request = v1::DeleteFollowerRequest {
         tenant,
         branch,
@@ -273,6 +307,32 @@ async fn refresh_follower(State(api): State<Api>, Path(path): Path<BranchPath>) 
         client(&api)
             .await?
             .refresh_follower(v1::FollowerRef { tenant, branch })
+            .await?,
+        false,
+    )
+}
+
+/// Remove a logical follower's publications and slots from the source, until its next refresh.
+#[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/follower/pause", tag = "followers", params(BranchPath), responses((status = 200, description = "The follower", body = FollowerResult)))]
+async fn pause_follower(State(api): State<Api>, Path(path): Path<BranchPath>) -> Answer<FollowerResult> {
+    let (tenant, branch) = path.names()?;
+    result(
+        tasks(&api)
+            .await?
+            .pause_follower(v1::FollowerRef { tenant, branch })
+            .await?,
+        false,
+    )
+}
+
+/// Start Postgres on a temporary child branch, to show that the copy works.
+#[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/follower/try", tag = "followers", params(BranchPath), responses((status = 200, description = "The follower", body = FollowerResult)))]
+async fn try_follower(State(api): State<Api>, Path(path): Path<BranchPath>) -> Answer<FollowerResult> {
+    let (tenant, branch) = path.names()?;
+    result(
+        tasks(&api)
+            .await?
+            .try_follower(v1::FollowerRef { tenant, branch })
             .await?,
         false,
     )

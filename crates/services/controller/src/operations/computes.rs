@@ -70,7 +70,7 @@ pub(crate) async fn stop(controller: &Controller, branch: &BranchRef) -> Result<
 }
 
 /// Stops the endpoints of a follower, whose writer is fenced instead.
-pub(super) async fn stop_readers(controller: &Controller, branch: &BranchRef) -> Result<()> {
+pub(crate) async fn stop_readers(controller: &Controller, branch: &BranchRef) -> Result<()> {
     release(controller, branch, false).await
 }
 
@@ -126,7 +126,7 @@ async fn check_unused(controller: &Controller, branch: &BranchRef) -> Result<()>
 }
 
 /// Tries other agents if the endpoint's own cannot start it.
-pub(super) async fn start(controller: &Controller, endpoint: &EndpointName, limit: Duration) -> Result<()> {
+pub(crate) async fn start(controller: &Controller, endpoint: &EndpointName, limit: Duration) -> Result<()> {
     // A recovery should find the change that the next commits build on.
     controller.backed_up().await;
     let start = control_endpoint(controller, control(endpoint.as_str(), EndpointAction::Start));

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use lakebed_controller_core::followers::rehearsal::Rehearsal;
-use lakebed_controller_core::inheritance::primary_of;
 use lakebed_controller_core::operations::Report;
 use lakebed_controller_core::operations::follow::Call;
 use lakebed_placement::endpoint::EndpointName;
@@ -13,25 +11,23 @@ use lakebed_placement::operation::{Effect, Operation};
 use lakebed_placement::records::BranchRef;
 use lakebed_proposer::epoch;
 use lakebed_proto::v1::{self, FeedStep};
-use lakebed_types::Lsn;
-use tonic::{Code, Response, Status};
+use lakebed_types::{Lsn, TimelineId};
+use tonic::{Response, Status};
 
 use super::journal::Journal;
 use super::{computes, isolation};
 use crate::controller::Controller;
-use crate::followers::{self, steps};
+use crate::followers::{self, steps, trial};
 use crate::in_use::Members;
 use crate::leader::maintenance;
 use crate::raft_node::unix_micros;
-use crate::service::{AgentCalls, Log, Result, Views, branches, deletion};
+use crate::service::Result;
 use crate::wire;
 
 /// A feed that takes longer to stop is only fenced.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a forced promotion waits for what the feed knows.
 const FORCE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Also the TTL of the child.
-const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) async fn act(journal: Journal<'_>, operation: &Operation, call: Call) -> Result<Report> {
     let (controller, branch) = (journal.controller, &operation.branch);
@@ -52,24 +48,31 @@ pub(super) async fn act(journal: Journal<'_>, operation: &Operation, call: Call)
         ))
     };
     match call {
-        Call::Rehearse => rehearse(controller, operation, row.id).await?,
-        Call::EndRehearsal => end_rehearsal(controller, operation).await?,
+        Call::Rehearse => return Box::pin(rehearse(controller, operation, own, &row)).await,
+        Call::EndRehearsal => trial::end(controller, &row, &operation.id.to_string()).await?,
         Call::AwaitEnd(limit) => {
             return await_end(journal, &row, request(FeedStep::AwaitEnd).await?, limit).await;
         }
         Call::HandOver(endpoint) => {
             computes::start(controller, &endpoint, steps::TIMEOUT).await?;
-            return on_primary(controller, &endpoint, request(FeedStep::HandOver).await?).await;
+            return on_primary(controller, &endpoint, request(FeedStep::HandOver).await?)
+                .await
+                .map(Report::Notices);
         }
         Call::Stop => {
             let stop = steps::request(FeedStep::Stop, followers::feed_without_source(controller, &row));
             let stop = steps::run_on(controller, row.agent.as_ref(), stop, STOP_TIMEOUT);
             tokio::join!(stop, computes::stop_readers(controller, branch)).1?;
+            if let Goal::Refresh(copy, _) = own.goal {
+                // The feed's compute may still be stopping.
+                let inherited = inherit_configuration(journal, branch, copy).await;
+                inherited.map_err(|status| Status::unavailable(status.message()))?;
+            }
         }
         Call::Fence => return fence(journal, branch, own).await.map(Report::Fenced),
         Call::FindEnd => {
             let response = steps::run_anywhere(controller, request(FeedStep::FindEnd).await?).await?;
-            let (lsn, notices) = (Lsn(response.lsn), steps::notices(&response)?);
+            let (lsn, notices) = (Lsn(response.lsn), steps::notices(&response.findings)?);
             if lsn.is_valid() {
                 return Ok(Report::End {
                     lsn,
@@ -86,7 +89,18 @@ pub(super) async fn act(journal: Journal<'_>, operation: &Operation, call: Call)
         }
         Call::Activate => return activate(journal, own, &row).await,
         Call::Open(endpoint) => {
-            return on_primary(controller, &endpoint, request(FeedStep::Open).await?).await;
+            let mut notices = match row.options.logical {
+                true => Vec::new(),
+                false => end_lockouts(controller, &row, &endpoint).await,
+            };
+            let opened = on_primary(controller, &endpoint, request(FeedStep::Open).await?).await;
+            notices.extend(opened.map_err(|status| {
+                Status::new(
+                    status.code(),
+                    [&[status.message().to_owned()], &notices[..]].concat().join("; "),
+                )
+            })?);
+            return Ok(Report::Notices(notices));
         }
         call => return Err(Status::internal(format!("no code carries out {call:?}"))),
     }
@@ -121,62 +135,59 @@ async fn on_primary(
     controller: &Controller,
     endpoint: &EndpointName,
     request: v1::FeedStepRequest,
-) -> Result<Report> {
+) -> Result<Vec<String>> {
     let agent = wire::name(&controller.place_endpoint(endpoint.as_str()).await?.agent)?;
-    steps::notices(&steps::run_on(controller, Some(&agent), request, steps::TIMEOUT).await?)
-        .map(Report::Notices)
+    steps::notices(
+        &steps::run_on(controller, Some(&agent), request, steps::TIMEOUT)
+            .await?
+            .findings,
+    )
 }
 
-fn rehearsal_name(operation: &Operation) -> String {
-    format!("rehearsal-{}", operation.id)
-}
-
-async fn rehearse(controller: &Controller, operation: &Operation, follower: u64) -> Result<()> {
+async fn rehearse(
+    controller: &Controller,
+    operation: &Operation,
+    own: &Follow,
+    row: &Follower,
+) -> Result<Report> {
+    let (id, way_back) = (
+        operation.id.to_string(),
+        matches!(&own.goal, Goal::Promote(it) if it.way_back),
+    );
     // An earlier leader may have left its child.
-    end_rehearsal(controller, operation).await?;
-    let (tenant, name) = (operation.branch.tenant.to_string(), rehearsal_name(operation));
-    let request = v1::CreateBranchRequest {
-        tenant: tenant.clone(),
-        name: name.clone(),
-        from: operation.branch.name.to_string(),
-        ttl_seconds: REHEARSAL_TIMEOUT.as_secs(),
-        ..Default::default()
-    };
-    let lsn = Lsn(branches::create_branch(controller, request).await?.start_lsn);
-    let child = Views::of(controller).branch_ref(&tenant, &name).await?;
-    let primary = primary_of(&controller.raft.state(), child.tenant, child.timeline);
-    let (endpoint, _) = primary.ok_or_else(|| Status::aborted("the branch of the rehearsal was deleted"))?;
-    computes::start(controller, &endpoint, REHEARSAL_TIMEOUT)
-        .await
-        .map_err(|status| {
-            Status::new(
-                status.code(),
-                format!(
-                    "a trial start on a child branch failed, so leave the source running: {}",
-                    status.message()
-                ),
-            )
-        })?;
-    if let Ok(survey) = read_survey(controller, &endpoint).await {
-        let rehearsal = Rehearsal::new(operation.branch.timeline, lsn, survey);
-        controller.core().feeds.rehearsals.insert(follower, rehearsal);
-    }
-    // A compute whose timeline is purged first takes a whole lease to stop.
-    let _ = computes::stop_readers(controller, &child).await;
-    end_rehearsal(controller, operation).await
+    trial::end(controller, row, &id).await?;
+    let (findings, rehearsal) = trial::run(controller, row, &id, Some(way_back)).await?;
+    controller.core().feeds.rehearsals.insert(row.id, rehearsal);
+    steps::notices(&findings).map(Report::Notices)
 }
 
-async fn read_survey(controller: &Controller, endpoint: &EndpointName) -> Result<String> {
-    let endpoint = Views::of(controller).endpoint_info(endpoint.as_str()).await?;
-    let agent = wire::name(&endpoint.agent)?;
-    let feed = v1::Feed {
-        endpoint: Some(endpoint),
-        ..Default::default()
+/// What has kept the application from writing to a physical source has arrived with its WAL.
+async fn end_lockouts(controller: &Controller, row: &Follower, endpoint: &EndpointName) -> Vec<String> {
+    let access = controller
+        .core()
+        .feeds
+        .rehearsals
+        .get(&row.id)
+        .map(|it| it.access.clone());
+    let work = steps::CutOver::EndLockouts {
+        access: access.unwrap_or_default(),
     };
-    let request = steps::request(FeedStep::ReadSurvey, feed);
-    Ok(steps::run_on(controller, Some(&agent), request, STOP_TIMEOUT)
+    match steps::cut_over(controller, row, endpoint, work).await {
+        Ok(response) => response.findings.iter().map(steps::text).collect(),
+        Err(status) => vec![format!(
+            "undo any NOLOGIN, REVOKE CONNECT or read-only default that has stopped writes; Lakebed could not: {}",
+            status.message()
+        )],
+    }
+}
+
+/// Gives a new copy what the user has changed with `lakebed config`.
+async fn inherit_configuration(journal: Journal<'_>, branch: &BranchRef, copy: TimelineId) -> Result<()> {
+    let old = isolation::read(journal, branch.tenant, branch.timeline).await?;
+    isolation::read(journal, branch.tenant, copy)
         .await?
-        .survey)
+        .inherit(&old)
+        .await
 }
 
 /// Adds to a claim what a physical follower's primary needs during its promotion. A client may wake it before the operation does.
@@ -215,24 +226,6 @@ pub(crate) fn order_first_start(
     claim
 }
 
-async fn end_rehearsal(controller: &Controller, operation: &Operation) -> Result<()> {
-    let request = v1::DeleteBranchRequest {
-        tenant: operation.branch.tenant.to_string(),
-        name: rehearsal_name(operation),
-        purge: true,
-        ..Default::default()
-    };
-    let (log, views, calls) = (
-        Log::of(controller),
-        Views::of(controller),
-        AgentCalls::of(controller),
-    );
-    match deletion::delete_branch(log, views, calls, &controller.config, request).await {
-        Err(status) if status.code() != Code::NotFound => Err(status),
-        _ => Ok(()),
-    }
-}
-
 async fn await_end(
     journal: Journal<'_>,
     row: &Follower,
@@ -265,7 +258,7 @@ async fn await_end(
     }
     let notices = match force {
         true => response.findings.iter().map(steps::text).collect(),
-        false => steps::notices(&response)?,
+        false => steps::notices(&response.findings)?,
     };
     Ok(Report::End {
         lsn: Lsn(response.lsn),

@@ -43,6 +43,26 @@ pub async fn change_settings(
     controller: &Controller,
     request: v1::ChangeSettingsRequest,
 ) -> Result<v1::ChangeSettingsResponse> {
+    change_configuration(controller, request, None).await
+}
+
+pub async fn set_access_rules(
+    controller: &Controller,
+    request: v1::AccessRulesRequest,
+) -> Result<v1::ChangeSettingsResponse> {
+    let names = v1::ChangeSettingsRequest {
+        tenant: request.tenant,
+        branch: request.branch,
+        ..Default::default()
+    };
+    change_configuration(controller, names, Some(&request.rules)).await
+}
+
+async fn change_configuration(
+    controller: &Controller,
+    request: v1::ChangeSettingsRequest,
+    rules: Option<&[u8]>,
+) -> Result<v1::ChangeSettingsResponse> {
     let log = Log::of(controller);
     let stored = Views::of(controller)
         .stored_configuration(&request.tenant, &request.branch)
@@ -56,9 +76,14 @@ pub async fn change_settings(
         operations::await_activation(controller, timeline).await;
     }
     let before = isolation_changes();
-    let changed_files = stored
-        .change(&request.set, &request.unset, request.isolated)
-        .await?;
+    let changed_files = match rules {
+        Some(rules) => stored.set_rules(rules).await?,
+        None => {
+            stored
+                .change(&request.set, &request.unset, request.isolated)
+                .await?
+        }
+    };
     // A switch may have copied the files before this change.
     let is_current = log.look(|state| {
         controller.operations(|view| view.check_unsealed(stored.branch.timeline))?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use lakebed_auth::{Grant, Principal, Role};
-use lakebed_controller_core::followers::sync;
+use lakebed_controller_core::followers::{info, sync};
 use lakebed_placement::branch_point::family;
 use lakebed_placement::followers::{Edit, Follower, Stage};
 use lakebed_placement::operation::follow::Goal;
@@ -30,19 +30,34 @@ async fn feeds(controller: &Controller, rows: Vec<Follower>) -> v1::FeedList {
     }
 }
 
-pub async fn sync_feeds(controller: &Controller, request: v1::SyncFeedsRequest) -> Result<v1::FeedList> {
+pub async fn sync_feeds(
+    controller: &Controller,
+    request: v1::SyncFeedsRequest,
+    knows_scopes: bool,
+) -> Result<v1::ScopedFeedList> {
     let agent = wire::name(&request.agent)?;
     controller.read_barrier().await?;
     let rows: Vec<_> = followers::decide(controller, |core, _, tables| {
+        match knows_scopes {
+            true => core.feeds.without_scopes.remove(&agent),
+            false => core.feeds.without_scopes.insert(agent.clone()),
+        };
         sync(core, tables, &agent, request.reports)
             .into_iter()
+            .filter(|row| knows_scopes || row.options.scope.is_none())
             .cloned()
             .collect()
     });
     if rows.iter().any(Follower::is_copying) {
         controller.follower_news.notify_one();
     }
-    Ok(feeds(controller, rows).await)
+    let mut list = v1::ScopedFeedList::default();
+    list.scopes = rows
+        .iter()
+        .filter_map(|row| Some((row.id, info::scope(&row.options)?)))
+        .collect();
+    list.feeds = feeds(controller, rows).await.feeds;
+    Ok(list)
 }
 
 pub async fn find_feeds(controller: &Controller, request: v1::ListFollowersRequest) -> Result<v1::FeedList> {

@@ -1,5 +1,7 @@
 //! The requests of `lakebed follow`.
 
+pub mod ending;
+
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -8,7 +10,7 @@ use lakebed_controller_core::followers::info;
 use lakebed_controller_core::inheritance::options_of;
 use lakebed_controller_core::operations::follow::check_promotion;
 use lakebed_placement::Rejection;
-use lakebed_placement::followers::{Edit, FeedOptions, Follower, FollowerChange, Stage};
+use lakebed_placement::followers::{Edit, FeedOptions, Follower, FollowerChange, SCOPE_FORMAT, Stage};
 use lakebed_placement::operation::follow::{Follow, Goal, Promotion};
 use lakebed_placement::operation::{Kind, Operation};
 use lakebed_placement::records::BranchRef;
@@ -21,15 +23,14 @@ use tonic::Status;
 use super::restore::branch_in_turn;
 use super::{Log, Result, Views, tenants};
 use crate::controller::Controller;
-use crate::followers::{self, sources, steps};
+use crate::followers::steps::warning;
+use crate::followers::{self, sources, steps, trial};
 use crate::mask_keys::Owner;
 use crate::{operations, random, wire};
 
 const DEFAULT_PROMOTION_SECONDS: u32 = 3600;
 const LISTED_FINDINGS: usize = 3;
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a deletion waits for the slot to be dropped.
-const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Response = Result<v1::FollowerResponse>;
 
@@ -76,15 +77,6 @@ fn respond(controller: &Controller, id: u64, findings: Vec<FollowerFinding>) -> 
         findings,
         operation: String::new(),
     })
-}
-
-fn warning(check: &str, message: String) -> FollowerFinding {
-    FollowerFinding {
-        severity: Severity::Warning.into(),
-        check: check.to_owned(),
-        message,
-        fix: String::new(),
-    }
 }
 
 /// The findings of a check. With `force`, its failure is only a warning.
@@ -163,21 +155,34 @@ async fn check_source(
     controller: &Controller,
     feed: v1::Feed,
     source: &v1::FollowerSource,
+    options: &FeedOptions,
 ) -> Result<v1::FeedStepResponse> {
     let feed = v1::Feed {
         source: Some(source.clone()),
         ..feed
     };
-    steps::check(controller, feed).await
+    steps::check(controller, feed, info::scope(options)).await
 }
 
-pub async fn create(controller: &Controller, request: v1::CreateFollowerRequest) -> Response {
+pub async fn create(
+    controller: &Controller,
+    request: v1::CreateFollowerRequest,
+    scope: Option<v1::FollowerScope>,
+) -> Response {
     let (id, tenant) = (random::number()?, request.tenant.unwrap_or_default());
     let (name, source) = (wire::name(&tenant.name)?, sources::checked(request.source)?);
     let is_slot_generated = request.options.as_ref().is_none_or(|it| it.slot.is_empty());
     let mut options = sources::options(id, request.options.unwrap_or_default())?;
+    options.scope = sources::scope(&options, scope)?;
     let Some((create, branch, owner)) = tenants::creation(controller, &tenant).await? else {
-        let essence = |it: &FeedOptions| (it.logical, it.every_seconds, it.databases.clone());
+        let essence = |it: &FeedOptions| {
+            (
+                it.logical,
+                it.every_seconds,
+                it.databases.clone(),
+                it.scope.clone(),
+            )
+        };
         return match find(controller, &tenant.name, &tenant.branch).await {
             Ok(row)
                 if row.is_reserved()
@@ -194,7 +199,7 @@ pub async fn create(controller: &Controller, request: v1::CreateFollowerRequest)
         options: Some(info::options(&options)),
         ..Default::default()
     };
-    let checked = check_source(controller, feed, &source).await?;
+    let checked = check_source(controller, feed, &source, &options).await?;
     let mut findings = checked.findings;
     let free = controller.core().roster.pageserver_bytes();
     if let Some(free) = free.filter(|free| *free < checked.data_bytes) {
@@ -219,13 +224,33 @@ pub async fn create(controller: &Controller, request: v1::CreateFollowerRequest)
             .unwrap_or_else(|| "postgres".to_owned());
     }
     Log::of(controller).require_tables().await?;
+    let members = controller.changing_members.lock().await;
+    let old = Log::of(controller).controllers_before(SCOPE_FORMAT).join(", ");
+    if options.scope.is_some() && !old.is_empty() {
+        return Err(Status::failed_precondition(format!(
+            "not known to support these options: {old}; upgrade, start or remove each, and try again"
+        )));
+    }
     tracing::info!(tenant = %name, source = source.url, "creating a follower");
     let row = Follower::new(id, name, branch, source, options);
     followers::propose(controller, FollowerChange::Create(row.into(), create.into())).await?;
+    drop(members);
     controller.keys.changed();
     controller.follower_news.notify_one();
     controller.backed_up().await;
     respond(controller, id, findings)
+}
+
+pub async fn try_branch(controller: &Controller, request: v1::FollowerRef) -> Response {
+    let row = find_in_turn(controller, &request.tenant, &request.branch).await?;
+    Box::pin(trial::run(
+        controller,
+        &row,
+        &format!("{:x}", random::number()?),
+        None,
+    ))
+    .await?;
+    respond(controller, row.id, Vec::new())
 }
 
 /// `None` if the reader may not see it.
@@ -314,9 +339,14 @@ pub async fn update(controller: &Controller, request: v1::UpdateFollowerRequest)
     let (mut findings, mut source) = (Vec::new(), None);
     if request.source.is_some() {
         let new = sources::checked(request.source)?;
-        findings = check_source(controller, followers::feed_without_source(controller, &row), &new)
-            .await?
-            .findings;
+        findings = check_source(
+            controller,
+            followers::feed_without_source(controller, &row),
+            &new,
+            &row.options,
+        )
+        .await?
+        .findings;
         // The next copy of a broken follower may come from another cluster, such as an upgraded one.
         if refuses(
             &mut findings,
@@ -398,6 +428,14 @@ pub async fn promote(controller: &Controller, request: v1::PromoteFollowerReques
         }
     };
     let mut findings = findings_of(check.await, request.force)?;
+    if request.check && !request.force && !refuses(&mut findings, false) {
+        let id = operation.id.to_string();
+        findings.extend(
+            Box::pin(trial::run(controller, &row, &id, Some(!request.no_way_back)))
+                .await?
+                .0,
+        );
+    }
     if refuses(&mut findings, request.force) || request.check {
         return respond(controller, row.id, findings);
     }
@@ -455,7 +493,10 @@ pub async fn demote(controller: &Controller, request: v1::DemoteBranchRequest) -
     let (mut row, owner) = planned.await?;
     row.stage = Stage::Following;
     let feed = followers::feed_without_source(controller, &row);
-    let mut findings = findings_of(check_source(controller, feed, &source).await, request.force)?;
+    let mut findings = findings_of(
+        check_source(controller, feed, &source, &row.options).await,
+        request.force,
+    )?;
     findings.extend(lake_jobs(controller, &branch));
     let id = row.id;
     if refuses(&mut findings, request.force) {
@@ -482,58 +523,4 @@ pub async fn demote(controller: &Controller, request: v1::DemoteBranchRequest) -
         operation: ended.id.to_string(),
         ..respond(controller, id, findings)?
     })
-}
-
-pub async fn delete(controller: &Controller, request: v1::DeleteFollowerRequest) -> Response {
-    let row = find_in_turn(controller, &request.tenant, &request.branch).await?;
-    let is_live = row.is_live(&controller.raft.state());
-    match row.stage {
-        Stage::Following | Stage::Refreshing if is_live => {
-            drop(run(controller, &row.branch, Follow::new(row.id, Goal::Unfollow)).await?)
-        }
-        Stage::Copying | Stage::Promoted => commit(controller, row.id, |_| Edit::Delete).await?,
-        _ => {}
-    }
-    // The leader's task drops the slot, and keeps trying.
-    let is_done = || {
-        controller
-            .raft
-            .tables()
-            .followers()
-            .get(row.id)
-            .is_none_or(|now| now.is_cleaned_up)
-    };
-    let cause = || {
-        describe(controller, row.id)
-            .map(|info| info.error)
-            .unwrap_or_default()
-    };
-    let deadline = tokio::time::Instant::now() + CLEAN_UP_TIMEOUT;
-    while !is_done() && tokio::time::Instant::now() < deadline && (!request.force || cause().is_empty()) {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    if is_done() {
-        return Ok(Default::default());
-    }
-    let cause = Some(cause())
-        .filter(|cause| !cause.is_empty())
-        .unwrap_or_else(|| "it does not respond".to_owned());
-    let problem = format!(
-        "the branch no longer follows, but slot {} may remain on the source ({cause})",
-        row.options.slot
-    );
-    if !request.force {
-        return Err(Status::failed_precondition(format!(
-            "{problem}; the controller keeps trying to drop it, and --force gives up"
-        )));
-    }
-    commit(controller, row.id, |_| Edit::CleanedUp).await?;
-    respond(
-        controller,
-        row.id,
-        vec![warning(
-            "slot",
-            format!("{problem}; drop it there with pg_drop_replication_slot"),
-        )],
-    )
 }

@@ -38,7 +38,6 @@ struct Facts {
     admin_role: Option<String>,
     has_postgres_database: bool,
     omitted_tablespaces: Option<String>,
-    reads_rules: bool,
     /// The rest needs `pg_read_all_settings`.
     data_directory: Option<String>,
     config_file: Option<String>,
@@ -65,7 +64,6 @@ impl Facts {
                exists(select from pg_database where datname = 'postgres' and datallowconn) as has_postgres_database,
                (select string_agg(spcname, ', ') from pg_tablespace where (s->>'server_version_num')::int < 160000
                 and pg_tablespace_location(oid) like 'pg_tblspc/%') as omitted_tablespaces,
-               has_function_privilege('pg_hba_file_rules()', 'execute') as reads_rules,
                s->'data_directory' as data_directory, s->'config_file' as config_file, s->'hba_file' as hba_file,
                concat_ws(',', s->>'shared_preload_libraries', s->>'session_preload_libraries') as preloaded
              from (select jsonb_object_agg(name, setting) as s from pg_settings) settings"
@@ -122,8 +120,10 @@ async fn inspect(
     }
     if !is_lakebed {
         configuration(&facts, &address, source.addresses().len() > 1, &options.slot, out);
+        let is_outside = [&facts.config_file, &facts.hba_file].map(|file| facts.is_outside(file));
+        super::outside::check(&mut sql, &address.target.user, is_outside, out).await?;
     }
-    admin_login(&facts, &mut sql, out).await?;
+    admin_login(&facts, out);
     let needs = Needs::read(
         &mut sql,
         &address,
@@ -266,27 +266,11 @@ fn configuration(facts: &Facts, address: &Address, has_standbys: bool, slot: &st
         out.add(
             Warning,
             "settings",
-            "the role cannot read which libraries the source preloads, or where its configuration is",
+            "the role cannot read which libraries the source preloads, or where its configuration is; if pg_hba.conf is outside the data directory, the copy may admit only loopback",
             format!(
                 "GRANT pg_read_all_settings TO {};",
                 identifier(&address.target.user)
             ),
-        );
-    }
-    if facts.is_outside(&facts.config_file) {
-        out.add(
-            Warning,
-            "configuration",
-            "postgresql.conf is outside the data directory, so the copy has default settings",
-            "after the copy, `lakebed follow promote --check` prints the command that sets the source's",
-        );
-    }
-    if facts.is_outside(&facts.hba_file) {
-        out.add(
-            Warning,
-            "access-rules",
-            "pg_hba.conf is outside the data directory, so the copy admits every role: with its password through a gateway, and without one on a compute's host",
-            "restrict the endpoint with `lakebed endpoint update NAME --allow NETWORKS`",
         );
     }
     if !facts.full_page_writes {
@@ -319,8 +303,8 @@ fn configuration(facts: &Facts, address: &Address, has_standbys: bool, slot: &st
     }
 }
 
-/// Agents log in to the copy as a superuser, without a password, under the rules that were copied with it.
-async fn admin_login(facts: &Facts, sql: &mut Sql, out: &mut Findings) -> anyhow::Result<()> {
+/// Agents log in to the copy as a superuser.
+fn admin_login(facts: &Facts, out: &mut Findings) {
     const CHECK: &str = "admin-login";
     if !facts.has_postgres_database {
         out.add(
@@ -330,46 +314,12 @@ async fn admin_login(facts: &Facts, sql: &mut Sql, out: &mut Findings) -> anyhow
             "CREATE DATABASE postgres;",
         );
     }
-    let Some(role) = &facts.admin_role else {
+    if facts.admin_role.is_none() {
         out.add(
             Error,
             CHECK,
             "the admin role must be a superuser that may log in",
             "name one with --admin-role",
         );
-        return Ok(());
-    };
-    if facts.is_outside(&facts.hba_file) {
-        return Ok(());
     }
-    // Computes run as the system's user `postgres` by default.
-    let method = if role == "postgres" { "peer" } else { "trust" };
-    let fix = format!(
-        "to allow it, the first rule in pg_hba.conf can be: local all {} {method}",
-        identifier(role)
-    );
-    let message = format!("agents log in to the copy as {role} through its Unix socket, without a password");
-    if !facts.reads_rules {
-        out.add(
-            Note,
-            CHECK,
-            message + "; the URL's role cannot read whether pg_hba.conf allows this",
-            fix,
-        );
-        return Ok(());
-    }
-    let first_rule = format!(
-        "select auth_method from (select auth_method from pg_hba_file_rules() where type = 'local'
-         and database && array['all', 'postgres'] and user_name && array['all', {}] limit 1) first",
-        literal(role)
-    );
-    if !sql
-        .texts(&first_rule)
-        .await?
-        .iter()
-        .any(|method| method == "trust" || method == "peer")
-    {
-        out.add(Error, CHECK, message + ", which pg_hba.conf forbids", fix);
-    }
-    Ok(())
 }

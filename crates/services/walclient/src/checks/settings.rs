@@ -15,7 +15,7 @@ use super::{Findings, Sql, some_of};
 
 const CHECK: &str = "configuration";
 /// Settings that belong to the source's host or its replication, or can hold secrets.
-const NOT_COMPARED: &str = "^(ssl|archive_|recovery_|primary_|unix_socket_|lakebed[.]|cluster_name|full_page_writes)\
+const NOT_COMPARED: &str = "^(ssl|archive_|recovery_|primary_|unix_socket_|lakebed[.]|cluster_name|allow_alter_system|full_page_writes)\
     |standby_(names|slots)$|(_file|_directory|command|conninfo|password|secret|key|token)$";
 
 /// A row of `pg_settings`.

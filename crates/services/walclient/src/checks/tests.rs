@@ -77,11 +77,6 @@ async fn each_obstacle_is_named_with_its_fix() {
          create unlogged table carts (a text collate older, b text collate same, c text collate rare);
          update pg_collation set collcollate = 'C.missing', collversion = '2.17' where collname = 'rare'",
     );
-    std::fs::write(
-        cluster.data_dir().join("pg_hba.conf"),
-        "local all all scram-sha-256\nlocal all all trust\n",
-    )
-    .unwrap();
     let found = check("postgres", port).await.findings;
     assert_eq!(
         names(&found, Severity::Error),
@@ -89,16 +84,15 @@ async fn each_obstacle_is_named_with_its_fix() {
             "slot",
             "slots",
             "tablespaces",
-            "admin-login",
             "locales",
             "extensions",
             "libraries"
         ],
         "{found:#?}"
     );
-    assert!(found[5].message.ends_with(": exotic"), "{found:#?}");
+    assert!(found[4].message.ends_with(": exotic"), "{found:#?}");
     assert!(
-        found[7].message.contains("instead of 1.2") && !found[7].message.contains("fr ("),
+        found[6].message.contains("instead of 1.2") && !found[6].message.contains("fr ("),
         "{found:#?}"
     );
 

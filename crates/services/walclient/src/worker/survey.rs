@@ -1,7 +1,7 @@
 //! Periodic looks at a source's servers, beside the copy or the stream and after a promotion.
 
 use std::convert::Infallible;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::{join_all, select_all};
@@ -110,11 +110,21 @@ async fn until_promoted(worker: &Worker, address: &Address, primary: &Server) {
 pub(super) async fn watch_old_source(worker: &Worker) -> anyhow::Result<()> {
     let system_id = worker.branch()?.system_id;
     worker.show(|progress| progress.activity = "watching the old source".to_owned());
-    let watch = async |address: &Address| {
+    let addresses = worker.source.addresses();
+    let stopped = Vec::from_iter(addresses.iter().map(|_| AtomicBool::new(false)));
+    let watch = async |(address, is_stopped): (&Address, &AtomicBool)| {
         // Asking leaves an error in a stock server's log.
         let mut is_stock = false;
         loop {
-            if let Ok((mut connection, server)) = address.connect(&worker.name).await
+            let connected = address.connect(&worker.name).await;
+            let takes_no_writes = match &connected {
+                Ok((_, server)) => server.is_standby || server.format.system_identifier != system_id,
+                Err(error) => lakebed_feed_job::is_refused(&format!("{error:#}")),
+            };
+            is_stopped.store(takes_no_writes, Ordering::Relaxed);
+            let are_stopped = stopped.iter().all(|it| it.load(Ordering::Relaxed));
+            worker.show(|progress| progress.findings = lakebed_feed_job::old_source(are_stopped));
+            if let Ok((mut connection, server)) = connected
                 && server.format.system_identifier == system_id
             {
                 worker.progress.heard();
@@ -135,7 +145,7 @@ pub(super) async fn watch_old_source(worker: &Worker) -> anyhow::Result<()> {
             sleep(INTERVAL).await;
         }
     };
-    join_all(worker.source.addresses().iter().map(watch)).await;
+    join_all(addresses.iter().zip(&stopped).map(watch)).await;
     Ok(())
 }
 

@@ -6,13 +6,13 @@ use std::ops::Range;
 use std::path::Path;
 
 use lakebed_pgconf::Include;
+use lakebed_pgconf::access::{MISSING_RULES, REPORTED_RULES};
 use lakebed_pgconf::includes::resolve;
 
 use super::{Adapter, BootstrapError, HBA_FILE, IDENT_FILE, ImportNote, RELOCATED, REMEDY, relative};
 
 /// Used when `pg_hba.conf` is not found. These are the rules of a tenant made by `initdb`.
-const LOOPBACK_ONLY: &str = "# The imported cluster's pg_hba.conf was not found.
-local all,replication all trust
+const LOOPBACK_ONLY: &str = "local all,replication all trust
 host all,replication all 127.0.0.1/32 trust
 host all,replication all ::1/128 trust
 ";
@@ -39,8 +39,11 @@ impl Adapter<'_> {
             None => layout.default_location(file),
         };
         let (hba, ident) = (source("hba_file", HBA_FILE), source("ident_file", IDENT_FILE));
-        if !self.copy_rules(&hba, HBA_FILE, Content::Rules, 0)? {
-            self.put(HBA_FILE, LOOPBACK_ONLY);
+        let is_found = self.copy_rules(&hba, HBA_FILE, Content::Rules, 0)?;
+        if let (false, Some(rules)) = (is_found, &layout.reported.rules) {
+            self.put(HBA_FILE, format!("{REPORTED_RULES}{rules}\n"));
+        } else if !is_found {
+            self.put(HBA_FILE, [MISSING_RULES, LOOPBACK_ONLY].concat());
             self.warn(format!(
                 "{} was not found. The branch refuses remote connections, and lets anyone on the compute's host connect as \
                  any role WITHOUT A PASSWORD. {REMEDY}", hba.display()));

@@ -22,6 +22,16 @@ enum Data<'a> {
     Backup(&'a FileContents),
 }
 
+/// What a running server has said of the configuration that its base backup lacks.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Reported {
+    /// Names and values, which override the files.
+    pub settings: Vec<(String, String)>,
+    /// They replace a `pg_hba.conf` that is not found.
+    pub rules: Option<String>,
+}
+
 /// Where a cluster's configuration files are.
 #[derive(Debug)]
 pub struct Layout<'a> {
@@ -33,6 +43,8 @@ pub struct Layout<'a> {
     named: bool,
     /// Settings that override the files: the last command line, or the locations that a running server reported.
     pub(super) options: BTreeMap<String, String>,
+    /// Empty by default.
+    pub reported: Reported,
 }
 
 impl<'a> Layout<'a> {
@@ -93,6 +105,7 @@ impl<'a> Layout<'a> {
             named: main.is_some(),
             main,
             options,
+            reported: Reported::default(),
         };
         if layout.main.is_none() {
             let inside = match (layout.option("config_file"), layout.option("data_directory")) {

@@ -22,6 +22,7 @@ fn removal(name: &str, value: &str) -> Option<&'static str> {
     managed::refusal(name, value).or(match name {
         _ if value.is_empty() => None,
         "hba_file" | "ident_file" => Some(RELOCATED),
+        "allow_alter_system" => Some("the source's operator no longer manages the configuration"),
         "unix_socket_group" => Some("the group belongs to the source's host"),
         "log_directory" if value.starts_with('/') || value.contains("..") => {
             Some("a compute must not write to the source's directories")
@@ -70,6 +71,14 @@ impl Adapter<'_> {
         for (name, value) in &self.layout.options {
             if !["data_directory", "config_file", "hba_file", "ident_file"].contains(&name.as_str()) {
                 self.set(name, value, "the server was last started with this option");
+            }
+        }
+        for (name, value) in &self.layout.reported.settings {
+            match syntax::is_name(name) {
+                true => self.set(name, value, "the server runs with this value"),
+                false => self.warn(format!(
+                    "the branch lacks {name}, which a configuration file cannot set"
+                )),
             }
         }
         let parsed = self.parsed();

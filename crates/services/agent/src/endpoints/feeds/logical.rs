@@ -8,7 +8,7 @@ mod task;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use lakebed_logical::{Connect, Destination, Finding, Plan, Severity, Source};
+use lakebed_logical::{Connect, Destination, Finding, Plan, Scope, Severity, Source};
 use lakebed_pgwire::{Hosts, SslMode};
 use lakebed_proto::v1::{self, follower_finding};
 
@@ -27,15 +27,15 @@ const ADMIN_ROLE: &str = "postgres";
 pub(super) struct Running(Mutex<BTreeMap<(u64, u64), task::Handle>>);
 
 /// A feed's source and options.
-struct Order {
-    source: Source,
+pub(super) struct Order {
+    pub source: Source,
     plan: Plan,
     /// Has the source's root certificate.
     _directory: Directory,
 }
 
 impl Order {
-    fn new(agent: &Agent, feed: &v1::Feed) -> anyhow::Result<Order> {
+    pub fn new(agent: &Agent, feed: &v1::Feed, chosen: v1::FollowerScope) -> anyhow::Result<Order> {
         let (given, options) = (
             feed.source.clone().unwrap_or_default(),
             feed.options.clone().unwrap_or_default(),
@@ -56,8 +56,13 @@ impl Order {
         let mut plan = Plan::default();
         (plan.id, plan.only_copies) = (feed.id, options.every_seconds != 0);
         plan.allows_unlimited_retention = options.allow_unlimited_retention;
+        let mut scope = Scope::default();
+        (scope.omitted_schemas, scope.omitted_extensions) =
+            (chosen.omitted_schemas, chosen.omitted_extensions);
+        scope.publication = Some(chosen.publication).filter(|name| !name.is_empty());
         Ok(Order {
-            source: Source::new(targets, hosts.options().unwrap_or_default(), options.databases),
+            source: Source::new(targets, hosts.options().unwrap_or_default(), options.databases)
+                .limited_to(scope, options.logical && plan.only_copies),
             plan,
             _directory: directory,
         })
@@ -74,21 +79,19 @@ impl Order {
 }
 
 fn destination(access: &Access) -> Destination {
+    destination_as(access, ADMIN_ROLE)
+}
+
+pub(super) fn destination_as(access: &Access, role: &str) -> Destination {
     let shared = access.clone();
     let connect: Connect = Arc::new(move || {
         let access = shared.clone();
         Box::pin(async move { access.connect_as_owner().await })
     });
-    Destination::new(
-        access.directory.clone(),
-        access.port,
-        access.owner,
-        ADMIN_ROLE,
-        connect,
-    )
+    Destination::new(access.directory.clone(), access.port, access.owner, role, connect)
 }
 
-fn to_wire(findings: impl IntoIterator<Item = Finding>) -> Vec<v1::FollowerFinding> {
+pub(super) fn to_wire(findings: impl IntoIterator<Item = Finding>) -> Vec<v1::FollowerFinding> {
     let convert = |finding: Finding| v1::FollowerFinding {
         severity: i32::from(match finding.severity {
             Severity::Note => follower_finding::Severity::Note,

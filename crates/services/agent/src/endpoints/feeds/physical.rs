@@ -49,7 +49,7 @@ impl Feed {
             Backoff::new(RETRY.0, RETRY.1),
             Backoff::new(COPY_RETRY.0, COPY_RETRY.1),
         );
-        let mut copied = None;
+        let (mut copied, mut failed_copies) = (None, 0);
         while !self.stop.is_cancelled() {
             let mut feed = self.orders.borrow().clone();
             if feed.task() == FeedTask::Copy && copied.is_some() {
@@ -58,7 +58,17 @@ impl Feed {
             }
             let (error, pause) = if feed.task() == FeedTask::Copy {
                 match self.stop.run_until_cancelled(self.copy(feed)).await {
-                    Some(Err(error)) => (error, copy_retry.next_delay()),
+                    Some(Err(error)) => {
+                        self.report.send_modify(|report| {
+                            let read =
+                                std::mem::take(&mut report.progress.get_or_insert_default().copied_bytes);
+                            failed_copies += u32::from(read > 0);
+                            if failed_copies >= super::MAX_FAILED_COPIES {
+                                report.broken = format!("{failed_copies} copies have failed: {error:#}");
+                            }
+                        });
+                        (error, copy_retry.next_delay())
+                    }
                     result => {
                         copied = result.and_then(Result::ok);
                         continue;

@@ -207,15 +207,19 @@ fn problems(info: &v1::FollowerInfo) -> Vec<v1::FollowerFinding> {
     };
     let name = format!("{}/{}", info.tenant, info.branch);
     match info.phase() {
-        _ if info.source_wrote_again => {
-            let fix = format!(
-                "stop it, recover the writes that only it has, and run `lakebed follow delete {name}`"
-            );
+        _ if info.source_wrote_again
+            && !info
+                .progress
+                .iter()
+                .flat_map(|it| &it.findings)
+                .any(|it| it.check == "source-stopped") =>
+        {
+            let fix = "stop it, and recover the writes that only it has";
             return vec![problem(
                 Severity::Error,
                 "two-primaries",
                 "its old source has run as a primary since the promotion",
-                &fix,
+                fix,
             )];
         }
         // The old source is expected to be down.
@@ -241,7 +245,10 @@ fn problems(info: &v1::FollowerInfo) -> Vec<v1::FollowerFinding> {
     let is_silent = should_stream && silence > MAX_SILENCE_MS;
     let retries = "check the source and the agent; the feed retries automatically";
     let mut found = progress.findings.clone();
-    found.retain(|finding| finding.severity() == Severity::Error);
+    found.retain(|finding| {
+        finding.severity() == Severity::Error
+            || finding.check == "lag" && finding.severity() == Severity::Warning
+    });
     if !info.error.is_empty() {
         let severity = if is_silent {
             Severity::Error
@@ -253,7 +260,8 @@ fn problems(info: &v1::FollowerInfo) -> Vec<v1::FollowerFinding> {
         let message = format!("nothing was heard from its source for {} s", silence / 1000);
         found.push(problem(Severity::Error, "feed", &message, retries));
     }
-    if let Some(lag) = lag(&progress).filter(|lag| should_stream && *lag > MAX_LAG_BYTES) {
+    let is_late = found.iter().any(|it| it.check == "lag");
+    if let Some(lag) = lag(&progress).filter(|lag| should_stream && !is_late && *lag > MAX_LAG_BYTES) {
         let message = format!("it lags {} MiB behind its source", lag >> 20);
         found.push(problem(
             Severity::Warning,
@@ -289,7 +297,7 @@ mod tests {
     fn a_follower_that_is_not_current_has_a_problem() {
         type Fault = fn(&mut v1::FollowerInfo, &mut v1::FeedProgress);
         #[rustfmt::skip]
-        let faults: [(&str, Fault); 9] = [
+        let faults: [(&str, Fault); 10] = [
             ("", |_, _| {}),
             ("warning feed", |info, _| info.error = "refused".into()),
             ("error feed", |info, _| info.report_age_ms = 61_000),
@@ -298,6 +306,7 @@ mod tests {
             ("warning retention", |_, feed| feed.retained_bytes = 51),
             ("error ", |_, feed| feed.findings[0].set_severity(Severity::Error)),
             ("", |info, _| (info.phase, info.error) = (FollowerPhase::Promoted.into(), "refused".into())),
+            ("warning lag", |_, progress| progress.findings = vec![crate::followers::steps::warning("lag", String::new())]),
             ("error two-primaries", |info, _| (info.phase, info.source_wrote_again) = (FollowerPhase::Promoted.into(), true)),
         ];
         for (expected, fault) in faults {

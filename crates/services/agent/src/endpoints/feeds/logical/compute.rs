@@ -24,8 +24,11 @@ use crate::target::Target;
 
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(120);
 /// The way back needs logical slots. A subscription's first attempt precedes the relay, and should be repeated soon.
-/// The copy's `pg_hba.conf` trusts loopback, so a TCP port would admit every process of the host as a superuser.
-const SETTINGS: [&str; 3] = [
+/// The copy's `pg_hba.conf` may trust loopback, so a TCP port would admit every process of the host as a superuser.
+/// Under other values of the first two, a subscription would misread rows.
+const SETTINGS: [&str; 5] = [
+    "array_nulls=on",
+    "xmloption=content",
     "wal_level=logical",
     "wal_retrieve_retry_interval=1s",
     "listen_addresses=",
@@ -46,15 +49,19 @@ pub(super) async fn create_timeline(
         survey.pg_bin.clone(),
     );
     let initial = tokio::task::spawn_blocking(move || Initial::make(&pg_bin, home, owner)).await??;
-    if !plan.only_copies {
-        crate::computes::as_user(owner, || {
-            File::options()
-                .append(true)
-                .open(initial.data().join("postgresql.conf"))?
-                .write_all(survey.configuration().as_bytes())?;
-            fs::write(initial.data().join(lakebed_pghost::LOGICAL_MARKER_FILE), "")
-        })??;
-    }
+    crate::computes::as_user(owner, || {
+        let mut settings = File::options()
+            .append(true)
+            .open(initial.data().join("postgresql.conf"))?;
+        if !plan.only_copies {
+            settings.write_all(survey.configuration().as_bytes())?;
+            fs::write(initial.data().join(lakebed_pghost::LOGICAL_MARKER_FILE), "")?;
+        }
+        if let Some(rules) = survey.rules() {
+            fs::write(initial.data().join("pg_hba.conf"), rules)?;
+        }
+        settings.write_all(survey.settings().as_bytes())
+    })??;
     let directory = DataDirectory::open(&initial.data(), None)?;
     let branch = agent
         .feeds

@@ -43,7 +43,9 @@ pub(in crate::endpoints) async fn detach(
                 .feeds
                 .into_iter()
                 .find(|feed| feed.id == id);
-            let order = feed.map(|feed| Order::new(agent, &feed)).transpose()?;
+            let order = feed
+                .map(|feed| Order::new(agent, &feed, Default::default()))
+                .transpose()?;
             for finding in
                 lakebed_logical::detach(&destination, order.as_ref().map(|order| &order.source)).await?
             {

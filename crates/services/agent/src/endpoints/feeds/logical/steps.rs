@@ -18,6 +18,8 @@ use crate::lock;
 
 /// A promotion must not hang on a source that is down.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Below the controllers' limit on a step.
+const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(55);
 const SEQUENCE_ADVICE: &str = "without the source, sequences that belong to no column may repeat values; `lakebed endpoint show` names them";
 
 fn finding(severity: Severity, check: &str, message: impl Into<String>, fix: &str) -> v1::FollowerFinding {
@@ -29,10 +31,8 @@ fn finding(severity: Severity, check: &str, message: impl Into<String>, fix: &st
     }
 }
 
-async fn in_time<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    tokio::time::timeout(SOURCE_TIMEOUT, work)
-        .await
-        .context("timed out")?
+async fn in_time<T>(limit: Duration, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    tokio::time::timeout(limit, work).await.context("timed out")?
 }
 
 async fn ask(handle: Option<Handle>, question: Question) -> anyhow::Result<FeedStepResponse> {
@@ -57,12 +57,15 @@ fn progress(handle: &Handle) -> v1::FeedProgress {
 pub(in crate::endpoints::feeds) async fn step(
     agent: &Arc<Agent>,
     request: v1::FeedStepRequest,
+    scope: v1::FollowerScope,
 ) -> Result<FeedStepResponse, Status> {
     let feed = request.feed.clone().unwrap_or_default();
-    let order = Order::new(agent, &feed).map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
+    let order =
+        Order::new(agent, &feed, scope).map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
     let handle = lock(&agent.feeds.logical.0).get(&(feed.id, feed.epoch)).cloned();
     let unavailable = |error: anyhow::Error| Status::unavailable(format!("{error:#}"));
     let mut response = FeedStepResponse::default();
+    let with_way_back = !request.way_back_slot.is_empty();
     match request.step() {
         FeedStep::Check => {
             let survey = Box::pin(order.check(agent)).await;
@@ -81,13 +84,24 @@ pub(in crate::endpoints::feeds) async fn step(
             }
         }
         FeedStep::CheckPromotion => {
-            response.findings = match in_time(ask(handle, Question::Obstacles)).await {
+            response.findings = match in_time(
+                if request.force {
+                    SOURCE_TIMEOUT
+                } else {
+                    REHEARSAL_TIMEOUT
+                },
+                ask(handle, Question::Obstacles { with_way_back }),
+            )
+            .await
+            {
                 Ok(obstacles) => obstacles.findings,
                 Err(error) => vec![finding(
-                    Severity::Warning,
+                    Severity::Error,
                     "source",
-                    format!("cannot compare the branch with its source: {error:#}"),
-                    "",
+                    format!(
+                        "cannot compare the branch with its source, or rehearse the promotion: {error:#}"
+                    ),
+                    "try again once `lakebed follow show` has no problem; if the source is lost, use --force",
                 )],
             };
         }
@@ -113,7 +127,6 @@ pub(in crate::endpoints::feeds) async fn step(
                 .push(finding(Severity::Warning, "loss", message, SEQUENCE_ADVICE));
         }
         FeedStep::AwaitEnd => {
-            let with_way_back = !request.way_back_slot.is_empty();
             response = ask(handle, Question::End { with_way_back })
                 .await
                 .map_err(unavailable)?;
@@ -157,7 +170,7 @@ async fn open(
         }
         Ok(to_wire(late))
     };
-    let mut findings = in_time(release).await.unwrap_or_else(|error| {
+    let mut findings = in_time(SOURCE_TIMEOUT, release).await.unwrap_or_else(|error| {
         vec![finding(
             Severity::Warning,
             "slots",

@@ -1,7 +1,7 @@
 //! One epoch of a logical feed: it copies, follows or watches, and retries until it is stopped.
 
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::compute::{create_timeline, with_compute};
 use super::{Order, to_wire};
 use crate::endpoints::Agent;
+use crate::endpoints::feeds::MAX_FAILED_COPIES;
 use crate::lock;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +30,7 @@ const COPY_RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from
 #[derive(Clone, Copy)]
 pub(super) enum Question {
     /// What stands in the way of a promotion.
-    Obstacles,
+    Obstacles { with_way_back: bool },
     /// The changes from before this moment that do not replicate.
     Differences(Instant),
     /// An LSN of the branch at which no sequence lags behind the rows.
@@ -49,16 +50,20 @@ pub(super) struct Handle {
 struct Task {
     agent: Arc<Agent>,
     feed: v1::FeedRef,
+    scope: v1::FollowerScope,
     report: watch::Sender<v1::FeedReport>,
     stop: CancellationToken,
     requests: tokio::sync::Mutex<mpsc::Receiver<Request>>,
     copied_bytes: AtomicU64,
+    /// The attempts that have begun to read the source.
+    copies: AtomicU32,
     contact: Mutex<Option<Instant>>,
     current_as_of: Mutex<Option<Instant>>,
 }
 
 pub(in crate::endpoints::feeds) async fn run(
     agent: Arc<Agent>,
+    scope: v1::FollowerScope,
     orders: watch::Receiver<v1::Feed>,
     report: watch::Sender<v1::FeedReport>,
     stop: CancellationToken,
@@ -78,10 +83,12 @@ pub(in crate::endpoints::feeds) async fn run(
             id: feed.id,
             epoch: feed.epoch,
         },
+        scope,
         report,
         stop,
         requests: requests.into(),
         copied_bytes: AtomicU64::new(0),
+        copies: AtomicU32::new(0),
         contact: Mutex::default(),
         current_as_of: Mutex::default(),
     };
@@ -132,7 +139,7 @@ impl Task {
         while !self.stop.is_cancelled() && !self.agent.stopping.is_cancelled() {
             let mut has_copied = false;
             let attempt = async {
-                let order = &Order::new(&self.agent, feed)?;
+                let order = &Order::new(&self.agent, feed, self.scope.clone())?;
                 let result = match complete.clone() {
                     _ if feed.task() == FeedTask::Watch => {
                         self.unless_stopped(self.watch(order, &mut watch)).await
@@ -165,10 +172,21 @@ impl Task {
                 }
                 result
             };
-            match attempt.await {
+            let result = attempt.await;
+            let failed_copies = if complete.is_none() {
+                self.copies.load(Ordering::Relaxed)
+            } else {
+                0
+            };
+            match result {
                 Err(error) if error.is::<Broken>() => self
                     .report
-                    .send_modify(|report| report.broken = error.to_string()),
+                    .send_modify(|report| report.broken = format!("{error:#}")),
+                Err(error) if failed_copies >= MAX_FAILED_COPIES && !self.stop.is_cancelled() => {
+                    self.report.send_modify(|report| {
+                        report.broken = format!("{failed_copies} copies have failed: {error:#}")
+                    })
+                }
                 Err(error) if !self.stop.is_cancelled() => {
                     let error = format!("{error:#}");
                     tracing::warn!(epoch = feed.epoch, error, "the logical feed has failed; retrying");
@@ -224,6 +242,7 @@ impl Task {
         };
         let work = |destination| async move {
             let feed = open(order, destination)?;
+            self.copies.fetch_add(1, Ordering::Relaxed);
             let findings = feed
                 .copy(
                     self.feed.epoch,
@@ -314,10 +333,11 @@ impl Task {
             for (question, reply) in std::mem::take(&mut pending) {
                 let (lsn, findings) = match question {
                     _ if reply.is_closed() => continue,
-                    Question::Obstacles => (
+                    Question::Obstacles { with_way_back } => (
                         0,
                         [
                             follower.compare().await?,
+                            follower.rehearse(with_way_back).await?,
                             notes.clone(),
                             follower.writers().await?,
                         ]
@@ -355,17 +375,23 @@ impl Task {
     }
 
     async fn watch(&self, order: &Order, watch: &mut Watch) -> anyhow::Result<()> {
-        // An old source may be shut down for good.
-        while !watch
-            .has_written(&order.source)
-            .await
-            .inspect(|_| self.note_contact())
-            .unwrap_or(false)
-        {
+        loop {
+            let has_stopped = match watch
+                .has_written(&order.source)
+                .await
+                .inspect(|_| self.note_contact())
+            {
+                Ok(true) => {
+                    self.report.send_modify(|report| report.source_wrote_again = true);
+                    false
+                }
+                Ok(false) => watch.is_read_only(&order.source).await.unwrap_or(false),
+                // An old source may be shut down for good.
+                Err(error) => lakebed_feed_job::is_refused(&format!("{error:#}")),
+            };
+            self.progress(|progress| progress.findings = lakebed_feed_job::old_source(has_stopped));
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
-        self.report.send_modify(|report| report.source_wrote_again = true);
-        Ok(())
     }
 }
 
