@@ -221,6 +221,7 @@ fn a_managed_service_is_branched_refreshed_and_left_with_a_way_back() {
     assert_eq!(source.sql(LEFTOVERS), "0|0");
     tier.run(&["config", "set", "shop/main", "app.region=eu"]);
     tier.run(&["follow", "refresh", "shop"]);
+    tier.run(&["follow", "promote", "shop", "--check"]);
     write(&source, &tier);
     assert_eq!(
         (value(&mut dev, ROWS), source.sql(LEFTOVERS).as_str()),

@@ -346,7 +346,7 @@ fn for_publishing(scope: &Scope) -> Vec<Rule> {
     let mut rules = match &scope.publication {
         Some(name) => vec![
             rule(Warning, "replica_identity", "while the publication exists, updates and deletes fail on tables without a usable primary key or replica identity", without_identity()),
-            rule(Error, "publication", "the publication is missing, has a filter or column list, or lacks changes of",
+            rule(Error, "publication", "the publication is missing, has a filter, a column list or publish_via_partition_root, or lacks changes of",
                 format!("select *, 'use one FOR ALL TABLES without options, or omit their schemas' from ({}) tables order by 1", unpublished(name))),
         ],
         None => vec![

@@ -93,7 +93,9 @@ impl Trial {
 
     fn rules_advice(&self) -> &'static str {
         match self.is_logical {
-            true => "`lakebed follow refresh` copies the source's rules",
+            true => {
+                "`lakebed follow refresh` copies the source's rules, unless `lakebed config hba` has replaced them"
+            }
             false => "`lakebed config hba` shows and replaces the branch's rules",
         }
     }

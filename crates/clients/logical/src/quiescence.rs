@@ -20,7 +20,7 @@ pub(crate) const IS_READ_ONLY: &str = "exists (select from pg_db_role_setting, u
 pub(crate) async fn writers(server: &Session, databases: &[String]) -> anyhow::Result<Vec<Finding>> {
     let within = format!("datname = any({})", array(databases));
     let rules = [
-        ("these databases accept writes",
+        ("by their own defaults these databases accept writes",
             format!("select datname, format('ALTER DATABASE %I SET default_transaction_read_only = on;', datname) from pg_database d where {within} and not {IS_READ_ONLY}")),
         ("these databases refuse the follower, which must read them once more",
             format!("select datname, format('ALTER DATABASE %I ALLOW_CONNECTIONS true CONNECTION LIMIT -1; GRANT CONNECT ON DATABASE %1$I TO %2$I;', datname, session_user)

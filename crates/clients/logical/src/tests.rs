@@ -425,6 +425,17 @@ async fn a_source_is_copied_followed_branched_and_left_with_a_way_back() {
         );
         wait_until("the way back", || shop(&cluster, ROWS) == shop(&origin, ROWS));
         assert!(!watch.has_written(&source).await.unwrap());
+        assert_eq!(way_back::problems(&source).await.unwrap(), []);
+        shop(
+            &origin,
+            "create table later (); alter subscription lakebed_way_back_0 disable",
+        );
+        wait_until("the worker's exit", || {
+            origin.sql("select count(pid) from pg_stat_subscription") == "0"
+        });
+        for text in ["not applying", "tables: public.later"] {
+            assert_mentions(&way_back::problems(&source).await.unwrap(), text);
+        }
     }
 }
 

@@ -4,8 +4,10 @@
 
 use postgres_protocol::escape::escape_literal;
 
+use crate::check::{apply, rule};
 use crate::destination::Destination;
 use crate::finding::{Finding, Severity};
+use crate::scope::is_published;
 use crate::session::Session;
 use crate::{relay, slots};
 
@@ -53,6 +55,28 @@ pub(crate) async fn rehearse(feed: &crate::Feed, databases: &[String]) -> anyhow
         let message = format!("the way back needs a subscription on the source, which the follower's role cannot create: {error:#}");
         Severity::Warning.finding("way_back", message, "make sure that another role can, or use --no-way-back")
     }))
+}
+
+/// What the old source shows of a way back that misses changes.
+///
+/// # Errors
+/// It cannot be queried.
+pub async fn problems(source: &crate::Source) -> anyhow::Result<Vec<Finding>> {
+    let own = "subdbid = (select oid from pg_database where datname = current_database()) and starts_with(subname, 'lakebed_way_back_')";
+    let mut findings = Vec::new();
+    for database in source.databases(&source.open_any().await?).await? {
+        let rules = vec![
+            rule(Severity::Warning, "way_back", "the way back is not applying changes",
+                format!("select subname, 'read the old source''s log, and repeat the branch''s migrations there' from pg_subscription s
+                    where {own} and not exists (select from pg_stat_subscription where subid = s.oid and received_lsn is not null)")),
+            rule(Severity::Warning, "way_back", "the way back lacks these tables",
+                format!("select c.oid::regclass, format('on the branch, ALTER PUBLICATION %I ADD TABLE; then refresh the subscription', subname)
+                    from pg_class c, pg_subscription s where {own} and {}
+                        and not exists (select from pg_subscription_rel where (srsubid, srrelid) = (s.oid, c.oid))", is_published())),
+        ];
+        findings.extend(apply(rules, &source.open(&database).await?, Some(&database)).await?);
+    }
+    Ok(findings)
 }
 
 /// Drops the slots and publications that a promotion has created for the old source, physical or logical.
@@ -127,7 +151,7 @@ pub async fn instructions(destination: &Destination, url: &str) -> anyhow::Resul
             format!("{server} dbname={} password=<password>", relay::quote(&database))
         };
         let message = format!(
-            "for a way back, subscribe in database {database} of the old source; otherwise run `lakebed follow delete --drop-way-back`, \
+            "for a way back, subscribe in database {database} of the old source, and add each later table or partition to the publication; otherwise run `lakebed follow delete --drop-way-back`, \
              because the slot {slot} retains WAL"
         );
         let statement = format!(

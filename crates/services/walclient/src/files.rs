@@ -10,6 +10,7 @@ use lakebed_control_client::bootstrap::{
     CONTROL_FILE, ClusterUpload, Configuration, FileContents, FileUpload, ImportNote, ImportTarget, Layout,
     Reported, Selection, select,
 };
+use lakebed_pgconf::access::{HBA_FILE, REPORTED_RULES};
 use lakebed_pgwire::tar::{MemberKind, TarItem};
 use lakebed_proto::v1::{ImportResponse, ImportRunning};
 use lakebed_types::data_directory::{check_size, classify, tablespace_of};
@@ -149,13 +150,23 @@ impl Files {
         control: &ControlFile,
         running: ImportRunning,
     ) -> anyhow::Result<ImportResponse> {
-        let is_stock = reported.is_some();
+        let (is_stock, rules) = (
+            reported.is_some(),
+            reported.as_ref().and_then(|it| it.rules.clone()),
+        );
         let mut configuration = Layout::of_backup(&self.held, locations, config)
             .and_then(|mut layout| {
                 layout.reported = reported.unwrap_or_default();
                 Configuration::adapt(&layout, control)
             })
             .map_err(|error| WrongServer(error.to_string()))?;
+        // The server has read the includes and lists of names that the backup lacks.
+        let has_gap = |text: &Vec<u8>| String::from_utf8_lossy(text).contains("# Not found on import");
+        if let Some(rules) = rules.filter(|_| configuration.files.get(HBA_FILE).is_some_and(has_gap)) {
+            configuration
+                .files
+                .insert(HBA_FILE.to_owned(), format!("{REPORTED_RULES}{rules}\n").into());
+        }
         configuration.judge_clients(is_stock);
         for (path, content) in self.held {
             match configuration.select(&path) {

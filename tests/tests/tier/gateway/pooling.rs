@@ -344,9 +344,7 @@ fn a_new_client_gets_current_defaults_and_privileges() {
         "alter role app nosuperuser; alter role app set app.tenant = 1",
     );
     cluster.update(DIRECT, &["--pool-size=1", "--set=app.region=east"]);
-    wait_until("the reload", || {
-        cluster.sql(DIRECT, "select concat(current_setting('app.region', true))") == "east"
-    });
+    cluster.run(&["endpoint", "restart", DIRECT]);
     let (port, database) = (port(&cluster), format!("postgres@{POOLED}"));
     let observe = "select current_setting('app.region'), quote_nullable(current_setting('app.late', true)),
         current_setting('app.tenant'), to_timestamp(0), interval '1 day', current_setting('application_name')";

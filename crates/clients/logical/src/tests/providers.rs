@@ -151,7 +151,8 @@ async fn views_keep_their_results_and_neither_a_lockout_nor_a_migration_is_hinde
             alter database postgres set timezone = 'Asia/Tokyo'; alter role app set timezone = 'America/New_York';
             create table sales (id int primary key, at timestamptz default '2024-03-02 03:00Z'); insert into sales values (1);
             create materialized view daily as select at::date, count(*) from sales group by 1; insert into sales values (2);
-            create materialized view keyed as select id, at, random() from sales group by id;
+            create table other (like sales including all); insert into other values (1);
+            create materialized view keyed as select id, at, random() from other group by id;
             alter table daily owner to app; grant select on sales to app");
         let (feed, _) = try_copy(&source(&origin, "p"), &cluster, false, &AtomicU64::new(0))
             .await

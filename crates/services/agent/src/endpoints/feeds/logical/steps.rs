@@ -19,7 +19,8 @@ use crate::lock;
 /// A promotion must not hang on a source that is down.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Below the controllers' limit on a step.
-const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(55);
+const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(45);
+const FEED_TIMEOUT: Duration = Duration::from_secs(10);
 const SEQUENCE_ADVICE: &str = "without the source, sequences that belong to no column may repeat values; `lakebed endpoint show` names them";
 
 fn finding(severity: Severity, check: &str, message: impl Into<String>, fix: &str) -> v1::FollowerFinding {
@@ -48,6 +49,22 @@ async fn ask(handle: Option<Handle>, question: Question) -> anyhow::Result<FeedS
             "" => "the feed was interrupted".to_owned(),
             error => format!("the feed was interrupted: {error}"),
         })
+}
+
+/// After a refresh, the next feed takes a moment to begin.
+async fn await_feed(agent: &Agent, feed: &v1::Feed) -> Option<Handle> {
+    let began = Instant::now();
+    loop {
+        let epochs = (feed.id, feed.epoch)..=(feed.id, u64::MAX);
+        let found = lock(&agent.feeds.logical.0)
+            .range(epochs)
+            .next_back()
+            .map(|(_, handle)| handle.clone());
+        if found.is_some() || began.elapsed() > FEED_TIMEOUT {
+            return found;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 fn progress(handle: &Handle) -> v1::FeedProgress {
@@ -84,6 +101,11 @@ pub(in crate::endpoints::feeds) async fn step(
             }
         }
         FeedStep::CheckPromotion => {
+            let handle = if request.force {
+                handle
+            } else {
+                await_feed(agent, &feed).await
+            };
             response.findings = match in_time(
                 if request.force {
                     SOURCE_TIMEOUT

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use lakebed_logical::{Broken, Destination, End, Feed, Finding, Follower, Severity, Survey, Watch};
+use lakebed_logical::{Broken, Destination, End, Feed, Finding, Follower, Severity, Survey, Watch, way_back};
 use lakebed_proto::v1::{self, FeedTask};
 use lakebed_transport::Backoff;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -389,7 +389,9 @@ impl Task {
                 // An old source may be shut down for good.
                 Err(error) => lakebed_feed_job::is_refused(&format!("{error:#}")),
             };
-            self.progress(|progress| progress.findings = lakebed_feed_job::old_source(has_stopped));
+            let mut findings = to_wire(way_back::problems(&order.source).await.unwrap_or_default());
+            findings.extend(lakebed_feed_job::old_source(has_stopped));
+            self.progress(|progress| progress.findings = findings);
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
     }
