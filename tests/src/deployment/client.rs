@@ -136,6 +136,8 @@ fn empty_cluster(postgres: &Installation) -> Cluster {
     };
     let file = cluster.data_dir().join("postgresql.conf");
     let text = fs::read_to_string(&file).expect("postgresql.conf");
-    fs::write(file, text.split_inclusive('\n').map(in_utc).collect::<String>()).expect("postgresql.conf");
+    let text: String = text.split_inclusive('\n').map(in_utc).collect();
+    // `--from` would turn it on.
+    fs::write(file, text + "lakebed.hba_sees_clients = off\n").expect("postgresql.conf");
     cluster
 }

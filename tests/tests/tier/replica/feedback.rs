@@ -82,6 +82,7 @@ fn both_computes_report_a_refused_login_until_a_password_is_configured() {
     primary.sql(&[
         "set password_encryption = 'scram-sha-256'",
         "create role holder login replication password 'secret'",
+        "alter system set lakebed.hba_sees_clients = off",
     ]);
     let rules = "host all all 127.0.0.1/32 trust\nlocal replication all scram-sha-256\n";
     std::fs::write(primary.data_dir().join("pg_hba.conf"), rules).unwrap();
