@@ -42,6 +42,10 @@ pub fn create_tenant(cluster: &Deployment) -> String {
         source.sql(statement);
     }
     source.stop(Stop::Clean);
+    // The clients are on another host, which initdb's rules do not admit.
+    let settings = source.data_dir().join("postgresql.auto.conf");
+    let text = std::fs::read_to_string(&settings).unwrap();
+    std::fs::write(settings, text + "lakebed.hba_sees_clients = off\n").unwrap();
     cluster.import_tenant("acme", &source.data_dir(), &["--shards=1"]);
     let generated = cluster.json(&["endpoint", "password", "acme-main"]).remove(0);
     let (user, rest) = generated["connection"].as_str().unwrap().split_once('@').unwrap();
