@@ -4,7 +4,7 @@ use postgres_protocol::escape::escape_literal;
 
 use crate::session::{Session, array};
 
-/// The statement that creates each object anew, and the one that drops it. Schemas come first.
+/// The statement that recreates each object, and the one that drops it. Schemas come first.
 pub(crate) async fn find(
     reader: &Session,
     writer: &Session,
