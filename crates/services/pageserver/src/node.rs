@@ -47,10 +47,10 @@ use crate::metrics::Metrics;
 use crate::read::hot::HotPages;
 use crate::read::page_cache::PageCache;
 use crate::storage::layer_disk::{DiskPolicy, LayerDisk};
-use crate::storage::manifest::{Cluster, Place};
+use crate::storage::manifest::Cluster;
 use crate::time_slices::TimeSlices;
 use crate::timeline::detach::Detached;
-use crate::timeline::{Identity, Timeline, TimelineError};
+use crate::timeline::{Timeline, TimelineError};
 use crate::write::feed::lag::Lags;
 use crate::write::feed::watches::Watches;
 use crate::write::import::branch::Inheritance;
@@ -76,6 +76,7 @@ mod pending;
 pub(crate) mod provisional;
 mod remove;
 mod resume;
+mod root_import;
 mod secondary;
 pub mod split;
 mod storage;
@@ -525,57 +526,17 @@ impl Node {
         inheritance: Option<Inheritance>,
     ) -> Result<Taken, NodeError> {
         let (root, shard) = (directory.to_owned(), key.1);
-        let mut import = blocking(move || Import::open_spool(&root, cipher, shard, circumstances)).await??;
+        let import = blocking(move || Import::open_spool(&root, cipher, shard, circumstances)).await??;
         let taken = Taken {
             cluster: import.cluster,
             start: import.start,
             last_record_start: import.last_record_start,
             consistent: import.consistent,
         };
-        if let Some(from) = inheritance {
-            branch_import::store(self, (key, generation), timeline, import, from).await?;
-            return Ok(taken);
+        match inheritance {
+            Some(from) => branch_import::store(self, (key, generation), timeline, import, from).await?,
+            None => root_import::store(self, (key, generation), timeline, import, streamed).await?,
         }
-        let current = Place::new(&self.storage.store(generation), key.0, key.1, timeline)
-            .current(generation)
-            .await;
-        if current.map_err(TimelineError::from)?.is_some() {
-            return Ok(taken);
-        }
-        let identity = Identity {
-            tenant: key.0,
-            timeline,
-            shard,
-            generation,
-            cluster: import.cluster,
-            start: import.start,
-            consistent: import.consistent,
-        };
-        let new = Timeline::create(
-            identity,
-            None,
-            self.storage.of_timeline(key, generation, timeline),
-        );
-        if let Some(streamed) = streamed {
-            streamed.finish(&mut import, &new).await?;
-        }
-        let mut memory = self
-            .disk
-            .memory()
-            .reserve_import(new.identity.owner(), self.config.flush_bytes)
-            .await;
-        let portions = new.clone();
-        let runtime = tokio::runtime::Handle::current();
-        let ((images, rest), _memory) = blocking(move || {
-            let last = import.read(memory.bytes, &mut |portion| {
-                let spare = runtime.block_on(portions.store_portion(portion))?;
-                Ok(runtime.block_on(memory.renew(spare)))
-            });
-            last.map(|last| (last, memory))
-        })
-        .await??;
-        new.publish_first(images, rest, taken.start);
-        new.flush().await?;
         Ok(taken)
     }
 

@@ -129,6 +129,30 @@ async fn a_timeline_goes_with_its_objects_once_nothing_branches_from_it() {
     assert!(second.timelines().is_empty());
 }
 
+#[tokio::test]
+async fn an_import_is_refused_after_its_deletion_and_after_other_data() {
+    let (family, other) = (Family::new().await, lakebed_pgtest::Cluster::init());
+    let (data, [purged, new]) = (other.data_dir(), [4, 5].map(|byte| TimelineId([byte; 16])));
+    let import = |timeline| {
+        family
+            .node
+            .import(key(), Generation(1), timeline, &data, Circumstances::default())
+    };
+    family
+        .node
+        .delete_timeline(key(), Generation(1), purged)
+        .await
+        .unwrap();
+    let mut accepted = Vec::new();
+    for timeline in [purged, ROOT, new, new] {
+        accepted.push(import(timeline).await.is_ok());
+    }
+    assert_eq!(
+        (accepted, objects(&family.store, purged).await),
+        (vec![false, false, true, true], 0)
+    );
+}
+
 /// A root with a branch, attached at the first generation.
 pub struct Family {
     pub home: tempfile::TempDir,
