@@ -401,6 +401,15 @@ fn identified(shards: &[ShardPlacement]) -> impl Iterator<Item = (ShardIdentity,
 }
 
 impl Tenant {
+    /// Whether one of its timelines is being filled. That would have to start over if a shard moved.
+    pub fn has_import(&self) -> bool {
+        self.state == TenantState::Importing
+            || self
+                .timelines
+                .values()
+                .any(|it| it.state == TimelineState::Importing)
+    }
+
     /// Number of shards.
     pub fn shard_count(&self) -> Option<ShardCount> {
         u8::try_from(self.shards.len()).ok().and_then(ShardCount::new)

@@ -343,7 +343,7 @@ impl Agents {
     }
 
     /// Whether the endpoint has lost its agent while it ran, and is to be started again.
-    pub(crate) fn is_orphan(&self, endpoint: &str) -> bool {
+    pub fn is_orphan(&self, endpoint: &str) -> bool {
         self.orphans.contains_key(endpoint)
     }
 

@@ -1,8 +1,8 @@
 //! The decisions of the leading controller, as functions of the replicated state, heartbeats and time.
 //!
 //! [`lakebed_placement`] has that state and the planners that need nothing else. This crate adds what a leader learns during its
-//! term. It uses the messages of the gRPC schema as data, but has no I/O, clock or randomness: the controller service and the
-//! simulation supply those.
+//! term. It uses the messages of the gRPC schema as data, but has no I/O, clock or randomness: the controller service
+//! supplies those.
 #![forbid(unsafe_code)]
 
 pub mod agents;

@@ -144,7 +144,7 @@ impl Nodes {
     /// Why the state is outdated, according to a running node.
     pub fn objection(&mut self) -> Option<String> {
         self.objections
-            .retain(|node, _| self.peers.condition(node).is_up());
+            .retain(|node, _| !self.peers.condition(node).is_down());
         self.objections.values().next().cloned()
     }
 

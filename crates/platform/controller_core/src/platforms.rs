@@ -142,6 +142,12 @@ pub(crate) fn fit(agents: &Agents, agent: &Name, found: Located<'_>) -> Fit {
     }
 }
 
+/// Whether the agent may refuse an endpoint that has a new timeline. The past may have had another platform than is known.
+pub fn may_refuse(agents: &Agents, agent: &Name, found: Located<'_>, is_past: bool) -> bool {
+    fit(agents, agent, found) >= Fit::Bad
+        || is_past && agents.platforms.likely(found).is_some_and(is_particular)
+}
+
 fn is_particular(needs: &Needs) -> bool {
     !needs.suspect.is_empty()
         || needs

@@ -13,8 +13,8 @@ pub trait Failure {
     fn may_still_arrive(&self) -> bool;
 }
 
-/// The I/O of a step, which the controller or the simulation supplies.
-#[expect(async_fn_in_trait, reason = "the simulation's futures are not Send")]
+/// The I/O of a step, which the controller supplies.
+#[expect(async_fn_in_trait, reason = "a bound would break released implementations")]
 pub trait Effects {
     /// See [`Failure`].
     type Error: Failure;

@@ -1,5 +1,6 @@
 //! Connecting to another node.
 
+use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -41,9 +42,25 @@ pub async fn connect_with_window(address: &str, window_bytes: u32) -> Result<Cha
     .await
 }
 
+/// Connects to an address in a simulation.
+pub type Network = fn(&str) -> BoxFuture<'static, Result<Channel, Error>>;
+
+thread_local! {
+    static SIMULATED: Cell<Option<Network>> = const { Cell::new(None) };
+}
+
+/// Makes [`connect`] use `network` instead of sockets, on this thread. Not a stable interface.
+#[doc(hidden)]
+pub fn simulate(network: Option<Network>) {
+    SIMULATED.set(network);
+}
+
 /// Neither `async` nor inlined, so that the HTTP/2 client is compiled once, here, and not in every caller.
 #[inline(never)]
 fn open(endpoint: Endpoint, address: &str) -> BoxFuture<'static, Result<Channel, Error>> {
+    if let Some(network) = SIMULATED.get() {
+        return network(address);
+    }
     let connector = Connector::of_process(address);
     Box::pin(async move {
         match connector {

@@ -17,7 +17,9 @@ pub mod stream;
 pub mod version;
 
 pub use backoff::Backoff;
-pub use connect::{connect, connect_lazy, connect_with_window, delegated, on_behalf_of, with_causes};
+pub use connect::{
+    connect, connect_lazy, connect_with_window, delegated, on_behalf_of, simulate, with_causes,
+};
 pub use listener::{Listener, Protocol};
 pub use peer::{Caller, Peer};
 pub use security::Security;

@@ -1,5 +1,6 @@
 //! The state that the requests and tasks of one controller share. It imports none of them.
 
+pub(crate) mod creations;
 mod problems;
 mod refusals;
 mod waiters;
@@ -7,7 +8,7 @@ pub(crate) mod work;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use lakebed_admin::Health;
@@ -23,6 +24,7 @@ use lakebed_types::NodeId;
 use prometheus_client::registry::Registry;
 use serde_json::json;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -70,7 +72,7 @@ pub struct Controller {
     pub(crate) maintenance: Claims,
     pub(crate) endpoints: Endpoints,
     pub(crate) waiters: waiters::Waiters,
-    /// Held from the admission of an operation until it is recorded.
+    /// Held from the admission of an operation, or of a new branch's request ID, until it is recorded.
     pub(crate) beginning_operation: tokio::sync::Mutex<()>,
     pub(crate) accounting: crate::accounting::shared::Accounting,
     pub(crate) keys: Keys,
@@ -124,6 +126,15 @@ impl Controller {
         let (peers, outgoing) = Peers::new(identity);
         let raft = RaftNode::start(raft, outgoing)
             .with_context(|| format!("opening the controller in {}", config.data_dir.display()))?;
+        Controller::new(config, raft, peers, mask_keys)
+    }
+
+    pub(crate) fn new(
+        config: ControllerConfig,
+        raft: RaftNode,
+        peers: Peers,
+        mask_keys: MaskKeys,
+    ) -> anyhow::Result<Arc<Controller>> {
         Ok(Arc::new(Controller {
             elected: Mutex::new(Instant::now()),
             core: Mutex::new(Leader::new(config.timeouts())),
@@ -327,7 +338,7 @@ impl Controller {
                 "the nodes' directory does not exist on this host"
             );
         }
-        Ok(BlobStore::open(address)?)
+        Ok(crate::environment::current().open_store(address)?)
     }
 
     /// Why this leader refuses to manage the cluster.
@@ -404,6 +415,12 @@ impl Controller {
 
     /// Waits until this member leads and has checked that its state is current.
     pub(crate) async fn checked_standing(&self) -> Result<Standing, Status> {
+        self.standing_other_than(&[Standing::Follower, Standing::Checking])
+            .await
+    }
+
+    /// Waits until this member leads, in none of these standings.
+    pub(crate) async fn standing_other_than(&self, early: &[Standing]) -> Result<Standing, Status> {
         if let Some(stray) = self.peers.stray() {
             return Err(Status::unavailable(stray));
         }
@@ -414,8 +431,7 @@ impl Controller {
             )));
         }
         let mut standing = self.standing.subscribe();
-        let checked =
-            standing.wait_for(|standing| !matches!(standing, Standing::Follower | Standing::Checking));
+        let checked = standing.wait_for(|standing| !early.contains(standing));
         match tokio::time::timeout(LEADER_TIMEOUT, checked).await {
             Ok(Ok(standing)) => Ok(standing.clone()),
             _ => Err(Status::unavailable(

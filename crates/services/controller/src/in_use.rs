@@ -1,17 +1,18 @@
 //! Whether a compute, or another proposer, is connected to the safekeepers of a timeline.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::StreamExt;
-use futures::future::join_all;
+use futures::future::{BoxFuture, FutureExt};
 use futures::stream::FuturesUnordered;
 use lakebed_placement::{State, Timeline};
 use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, NodeId, TenantId, Term, TimelineId};
+use tokio::time::{Instant, timeout_at};
 
-use crate::nodes::Nodes;
+use crate::nodes::{NodeError, Nodes, OVERLOAD_TIMEOUT};
 use crate::reconciler::PEER_PATIENCE;
 
 /// Longer than a compute's default lease, within which it may regain its quorum.
@@ -41,26 +42,27 @@ impl Members {
         Some(Members::of(state, tenant, (id, timeline)))
     }
 
-    /// Whether a quorum has a proposer, as soon as a quorum agrees. None if none does.
-    pub async fn have_writer(&self, nodes: &Nodes) -> Option<bool> {
-        self.writer_and_term(nodes)
-            .await
-            .map(|(has_writer, _)| has_writer)
+    /// The members' responses, as they arrive.
+    fn statuses<'a>(
+        &'a self,
+        nodes: &'a Nodes,
+    ) -> FuturesUnordered<BoxFuture<'a, (NodeId, Result<v1::SafekeeperTimelineStatus, NodeError>)>> {
+        let all = FuturesUnordered::new();
+        for (node, address) in &self.addresses {
+            let call = async |channel| {
+                SafekeeperClient::new(channel)
+                    .get_timeline_status(self.name.clone())
+                    .await
+            };
+            all.push(async move { (*node, nodes.call(address, OVERLOAD_TIMEOUT, call).await) }.boxed());
+        }
+        all
     }
 
-    /// As [`Members::have_writer`], with the highest term reported. No writer that was elected before has a higher one.
+    /// Whether a quorum has a proposer, as soon as a quorum agrees, with the highest term reported. No writer that was elected
+    /// before has a higher one.
     pub async fn writer_and_term(&self, nodes: &Nodes) -> Option<(bool, Term)> {
-        let ask = |(node, address): &(NodeId, String)| {
-            let (node, address, request) = (*node, address.clone(), self.name.clone());
-            async move {
-                let call = async |channel| SafekeeperClient::new(channel).get_timeline_status(request).await;
-                (node, nodes.call(&address, PEER_PATIENCE, call).await)
-            }
-        };
-        let (mut asked, mut said) = (
-            self.addresses.iter().map(ask).collect::<FuturesUnordered<_>>(),
-            BTreeMap::new(),
-        );
+        let (mut asked, mut said) = (self.statuses(nodes), BTreeMap::new());
         let mut term = Term(0);
         while let Some((node, answer)) = asked.next().await {
             let Ok(status) = answer else { continue };
@@ -80,7 +82,7 @@ impl Members {
     /// has left.
     pub async fn stay_without_writer(&self, nodes: &Nodes) -> bool {
         let began = Instant::now();
-        while self.have_writer(nodes).await == Some(false) {
+        while matches!(self.writer_and_term(nodes).await, Some((false, _))) {
             if began.elapsed() >= STALE_AFTER {
                 return true;
             }
@@ -103,29 +105,21 @@ impl Members {
     }
 
     async fn commit_unless_written(&self, nodes: &Nodes) -> Result<Option<Lsn>, String> {
-        let asked = self.addresses.iter().map(async |(node, address)| {
-            let request = self.name.clone();
-            let said = nodes.call(address, PEER_PATIENCE, async |channel| {
-                SafekeeperClient::new(channel).get_timeline_status(request).await
-            });
-            (*node, said.await)
-        });
-        let said = join_all(asked).await;
-        let statuses = || said.iter().filter_map(|(_, status)| status.as_ref().ok());
-        if statuses().any(|status| status.proposers > 0) {
-            return Ok(None);
-        }
-        let silent = |node: NodeId| {
-            let answered = said.iter().find(|(who, _)| *who == node);
-            answered.is_some_and(|(_, status)| status.is_ok())
-        };
-        match self.set.is_quorum(silent) {
-            true => Ok(statuses().map(|status| Lsn(status.commit_lsn)).max()),
-            false => {
-                let errors = said.iter().filter_map(|(_, said)| said.as_ref().err());
-                let errors: Vec<String> = errors.map(ToString::to_string).collect();
-                Err(errors.join("; "))
+        let (mut asked, mut commits, mut errors) = (self.statuses(nodes), BTreeMap::new(), Vec::new());
+        let has_quorum = |commits: &BTreeMap<_, _>| self.set.is_quorum(|node| commits.contains_key(&node));
+        let stragglers = Instant::now() + PEER_PATIENCE;
+        while let Some((node, status)) = match has_quorum(&commits) {
+            true => timeout_at(stragglers, asked.next()).await.ok().flatten(),
+            false => asked.next().await,
+        } {
+            match status {
+                Ok(status) if status.proposers > 0 => return Ok(None),
+                Ok(status) => commits.extend([(node, Lsn(status.commit_lsn))]),
+                Err(error) => errors.push(error.to_string()),
             }
         }
+        has_quorum(&commits)
+            .then(|| commits.into_values().max())
+            .ok_or_else(|| errors.join("; "))
     }
 }

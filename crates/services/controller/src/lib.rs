@@ -15,6 +15,7 @@
 //! * `operations`: restores, resets, renames, upgrades and handovers, step by step.
 //! * `followers`: the sources of followers, and the calls to their agents.
 //! * `reconciler`: calls on nodes until they are what the state says. `nodes`: connections.
+//! * `environment`: the time of day, random numbers, stores and proposers. `simulation` replaces those, the log and the network.
 //! * `accounting`: what each tenant and branch uses.
 //! * `query`: SQL for the HTTP API.
 //! * [`monitoring`]: the cluster's metrics and scrape targets.
@@ -33,6 +34,7 @@ mod audit;
 mod branch_point;
 pub mod config;
 mod controller;
+mod environment;
 mod followers;
 mod forward;
 pub mod http;
@@ -55,11 +57,13 @@ mod reconciler;
 pub mod restored;
 pub mod server;
 mod service;
+#[doc(hidden)]
+pub mod simulation;
 mod watchdog;
 mod wire;
 
 pub use config::{ControllerConfig, Identity};
-use lakebed_control_client::random;
+use environment::random;
 pub use lakebed_control_client::{bootstrap, registration};
 pub use lakebed_input::rfc3339;
 pub use server::{Controller, run};

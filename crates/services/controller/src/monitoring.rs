@@ -17,7 +17,7 @@ use lakebed_proto::v1;
 use serde_json::{Value, json};
 
 use crate::controller::Controller;
-use crate::raft_node::unix_micros;
+use crate::environment::unix_micros;
 use crate::service::inventory::inventory;
 use crate::service::status::cluster_status;
 

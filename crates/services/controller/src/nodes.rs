@@ -10,6 +10,9 @@ use lakebed_transport::with_causes;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
+/// How long an overloaded node may take for a small request. Keep-alive ends the calls to one that is frozen or cut off much sooner.
+pub(crate) const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Why a call on a node gave no answer that can be used.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum NodeError {

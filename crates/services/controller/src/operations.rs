@@ -20,7 +20,8 @@ use lakebed_types::TimelineId;
 use tonic::{Code, Status};
 
 use crate::controller::Controller;
-use crate::raft_node::unix_micros;
+use crate::controller::creations::Creations;
+use crate::environment::unix_micros;
 use crate::service::deletion::purge_time;
 use crate::service::start_checks::check_operation;
 use crate::service::{Log, Result};
@@ -156,9 +157,21 @@ async fn await_attempt(controller: &Controller, id: OperationId, sees_notices: b
         })
     };
     let limit = CREATION_TIMEOUT.min(Duration::from_millis(controller.config.wait_ms));
-    let found = match tokio::time::timeout(limit, settled(true)).await {
-        Ok(found) => found,
-        Err(_) => settled(false).await,
+    let mut queue = get(controller, id).map(|it| Creations::of(controller, it.branch.tenant));
+    // The earlier phases have their own limits.
+    let _ = Journal::of(controller)
+        .wait_for(|| {
+            get(controller, id)
+                .map_or(true, |it| it.is_changed || !it.is_running())
+                .then_some(())
+        })
+        .await;
+    let found = loop {
+        match tokio::time::timeout(limit, settled(true)).await {
+            Ok(found) => break found,
+            Err(_) if queue.as_mut().is_ok_and(Creations::are_moving) => {}
+            Err(_) => break settled(false).await,
+        }
     };
     found.unwrap_or_else(|| {
         Err(Status::unavailable(format!(

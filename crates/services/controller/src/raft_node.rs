@@ -19,6 +19,7 @@ pub mod log_file;
 mod machine;
 mod membership;
 pub(crate) mod messages;
+pub(crate) mod modelled;
 mod slog_bridge;
 pub mod snapshot_file;
 mod stamps;
@@ -29,7 +30,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, RwLockReadGuard, Weak};
 use std::thread::JoinHandle;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use lakebed_placement::entry::LogEntry;
 use lakebed_placement::records::RecordChange;
@@ -38,6 +39,7 @@ use lakebed_placement::{Change, Command, Outcome, Rejection, Stamped, State};
 use raft::eraftpb::Message;
 use tokio::sync::{oneshot, watch};
 
+use crate::environment::unix_micros;
 use disk::DiskError;
 use driver::{Driver, Input};
 use machine::StateMachine;
@@ -179,9 +181,28 @@ impl Published {
     }
 }
 
+enum Inputs {
+    Driver(SyncSender<Input>),
+    Model(tokio::sync::mpsc::UnboundedSender<modelled::LogRequest>),
+}
+
+impl Inputs {
+    fn try_send(&self, input: Input) -> Result<(), ProposeError> {
+        match self {
+            Inputs::Driver(queue) => queue.try_send(input).map_err(|error| match error {
+                TrySendError::Full(_) => ProposeError::Busy,
+                TrySendError::Disconnected(_) => ProposeError::Stopped,
+            }),
+            Inputs::Model(queue) => modelled::LogRequest::of(input)
+                .and_then(|it| queue.send(it).ok())
+                .ok_or(ProposeError::Stopped),
+        }
+    }
+}
+
 /// A running member.
 pub struct RaftNode {
-    inputs: SyncSender<Input>,
+    inputs: Inputs,
     machine: Arc<StateMachine>,
     status: watch::Receiver<RaftStatus>,
     published: Weak<Published>,
@@ -203,7 +224,7 @@ impl RaftNode {
             .spawn(move || driver.run_and_report())
             .map_err(RaftError::Thread)?;
         Ok(RaftNode {
-            inputs,
+            inputs: Inputs::Driver(inputs),
             machine,
             status,
             published,
@@ -290,10 +311,7 @@ impl RaftNode {
         timeout: Duration,
     ) -> Result<T, ProposeError> {
         let (answer, answered) = oneshot::channel();
-        self.inputs.try_send(input(answer)).map_err(|error| match error {
-            TrySendError::Full(_) => ProposeError::Busy,
-            TrySendError::Disconnected(_) => ProposeError::Stopped,
-        })?;
+        self.inputs.try_send(input(answer))?;
         match tokio::time::timeout(timeout, answered).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(ProposeError::Stopped),
@@ -396,9 +414,9 @@ impl RaftNode {
 impl Drop for RaftNode {
     /// Stops the driver and waits for it: the directory is free afterwards.
     fn drop(&mut self) {
-        // Full is impossible to wait out here without blocking; the driver empties the queue within a tick.
-        let _ = self.inputs.send(Input::Stop);
-        if let Some(thread) = self.thread.take() {
+        if let (Inputs::Driver(inputs), Some(thread)) = (&self.inputs, self.thread.take()) {
+            // This may block, but the driver empties the queue within a tick.
+            let _ = inputs.send(Input::Stop);
             let _ = thread.join();
         }
     }
@@ -417,12 +435,6 @@ fn max_bytes(entry: &LogEntry) -> usize {
         } => MAX_LAKE_COMMAND_BYTES,
         _ => MAX_COMMAND_BYTES,
     }
-}
-
-/// The system's clock, in microseconds since 1970.
-pub(crate) fn unix_micros() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

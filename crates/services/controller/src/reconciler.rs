@@ -27,8 +27,8 @@ use tokio::time::Instant;
 
 use crate::controller::work::Waiting;
 use crate::controller::{Controller, PROPOSE_TIMEOUT};
+use crate::environment::unix_micros;
 use crate::lock;
-use crate::raft_node::unix_micros;
 pub(crate) use call::{CallError, PEER_PATIENCE, Progress};
 
 /// Steps that failed or are under way, as shown to people.

@@ -56,18 +56,7 @@ impl Controller {
             tokio::spawn(join::run(self.clone())),
             tokio::spawn(access::follow_trust(self.clone())),
             tokio::spawn(access::problems::report(self.clone())),
-            tokio::spawn(leader::run(self.clone(), |controller| {
-                Box::pin(async move {
-                    tokio::join!(
-                        endpoints::look_back::remove_temporary_endpoints(&controller),
-                        endpoints::drain::drain_agents(&controller),
-                        endpoints::pressure::relieve_hosts(&controller),
-                        snapshots::follow_schedules(&controller),
-                        mask_keys::maintain_mask_keys(&controller),
-                        crate::operations::driver::run(controller.clone())
-                    );
-                })
-            })),
+            tokio::spawn(lead(self.clone())),
         ];
         tracing::info!(%address, node_id = self.config.node_id, "controller ready");
         let _ = on_ready.send(address);
@@ -105,4 +94,20 @@ impl Controller {
             reason.as_deref().unwrap_or("its thread ended")
         )
     }
+}
+
+/// All the work of a leader, whenever this member is one.
+pub(crate) fn lead(controller: Arc<Controller>) -> impl Future<Output = ()> {
+    leader::run(controller, |controller| {
+        Box::pin(async move {
+            tokio::join!(
+                endpoints::look_back::remove_temporary_endpoints(&controller),
+                endpoints::drain::drain_agents(&controller),
+                endpoints::pressure::relieve_hosts(&controller),
+                snapshots::follow_schedules(&controller),
+                mask_keys::maintain_mask_keys(&controller),
+                crate::operations::driver::run(controller.clone())
+            );
+        })
+    })
 }

@@ -7,7 +7,8 @@ use futures::future::join_all;
 use lakebed_controller_core::fitness::{Fitness, Observation, Peer};
 
 use crate::controller::Controller;
-use crate::raft_node::{ELECTION_TICKS, unix_micros};
+use crate::environment::unix_micros;
+use crate::raft_node::ELECTION_TICKS;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 

@@ -1,416 +1,322 @@
-//! Agents, their computes, and the clients that wake them.
+//! Agents and their computes.
+
+mod calls;
+pub mod starts;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
-use lakebed_controller_core::endpoints::{self, Claim, Step};
-use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
+use lakebed_placement::Name;
+use lakebed_placement::endpoint::Located;
+use lakebed_placement::entry::LogEntry;
 use lakebed_placement::replicated::TableChange;
 use lakebed_placement::takeovers::TakeoverChange;
-use lakebed_placement::{Name, State};
 use lakebed_proto::resources::Resources;
-use lakebed_proto::v1;
-use lakebed_types::{NodeId, Term, TimelineId};
+use lakebed_proto::v1::{self, EndpointState};
+use lakebed_types::{NodeId, TimelineId};
 use rand::Rng;
-use rand::rngs::StdRng;
-use rand::seq::IteratorRandom;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Status};
 
-use crate::Mutant;
-use crate::leader::{Leader, TIMEOUTS};
-use crate::log::Log;
-use crate::network::{Link, Message, Network};
-use crate::rules::{Checked, Rule};
-use crate::starts::{Permit, Starts};
+use crate::followers::feeds::Feed;
+use crate::grpc::{Call, Pending, Reply};
+use crate::log::{self, Contents, Log};
+use crate::rules::Rule;
+use crate::site::{Site, site, wait};
+use crate::timelines::Writer;
+use crate::{followers, network};
 
 pub const AGENTS: [NodeId; 3] = [NodeId(21), NodeId(22), NodeId(23)];
 pub const CAPACITY: Resources = Resources::new(4000, 4 << 30);
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug)]
 pub struct Compute {
-    name: String,
-    id: u64,
-    timeline: TimelineId,
-    writes: bool,
+    /// As at its claim.
+    pub endpoint: v1::EndpointInfo,
+    pub timeline: TimelineId,
+    pub settings: BTreeMap<String, String>,
+    pub writer: Option<Writer>,
+    /// It was started with `lakebed compute start`.
+    pub is_pinned: bool,
+    pub since: Duration,
 }
 
-impl Compute {
-    fn of(found: Located<'_>) -> Compute {
-        Compute {
-            name: found.name.to_string(),
-            id: found.endpoint.id,
-            timeline: found.timeline.0,
-            writes: found.endpoint.mode == Mode::Primary,
-        }
+/// One endpoint on one agent.
+#[derive(Default)]
+pub struct Slot {
+    pub compute: Option<Compute>,
+    /// Held to start or stop the compute.
+    changing: Arc<tokio::sync::Mutex<()>>,
+    is_starting: bool,
+    is_paused: bool,
+    /// Of the last start, with its time.
+    failure: Option<(String, Duration)>,
+    /// The request ID and the result of the last handover.
+    replaced: Option<(String, v1::ComputeReplacement)>,
+    /// A move has stopped the compute of this generation, which must not start before this time.
+    leaving: (u64, Duration),
+}
+
+impl Slot {
+    fn status(&self) -> v1::EndpointStatus {
+        let state = match (&self.compute, &self.failure) {
+            (Some(_), _) => EndpointState::Running,
+            _ if self.is_starting => EndpointState::Starting,
+            (_, Some(_)) => EndpointState::Failed,
+            _ => EndpointState::Suspended,
+        };
+        message!(EndpointStatus {
+            state: state,
+            message: self.failure.clone().unwrap_or_default().0
+        })
     }
 }
 
-/// An agent and the number of its start.
-pub type Process = (NodeId, u64);
-
-#[derive(Clone, Debug)]
-pub enum Exchange {
-    Heartbeat {
-        running: BTreeSet<Compute>,
-        stopping: bool,
-    },
-    Orders {
-        stop: BTreeSet<Compute>,
-        start: Vec<String>,
-    },
-    Claim(String),
-    Grant(Compute, Option<Permit>),
+#[derive(Default)]
+pub struct Agent {
+    process: u64,
+    pub slots: BTreeMap<String, Slot>,
+    pub feed: Option<Feed>,
+    /// Why no compute starts on its host.
+    pub defect: Option<&'static str>,
+    killed: CancellationToken,
 }
 
+#[derive(Default)]
 pub struct Agents {
-    running: BTreeMap<Process, BTreeSet<Compute>>,
-    starts: u64,
-    pub primaries: Starts,
-    /// The term of each timeline's last writer.
-    terms: BTreeMap<TimelineId, u64>,
-    /// The compute by hand began before the leader read the term that limits a takeover.
-    precedes_limit: bool,
-    /// What each agent reports. It has [`CAPACITY`].
-    pub reported_capacity: Resources,
-    /// A timeline with a compute that no agent started.
-    pub by_hand: Option<TimelineId>,
-    /// The endpoint for which a client is waiting.
-    pub waking: Option<String>,
-    /// Including those of deleted endpoints.
-    names: BTreeSet<String>,
+    pub running: BTreeMap<NodeId, Agent>,
+    pub restarted: BTreeSet<NodeId>,
+    /// Each has [`CAPACITY`], whatever it reports.
+    pub claimed_capacity: Option<Resources>,
+    /// The agents whose processors are saturated.
+    pub busy: BTreeSet<NodeId>,
+    /// The generation that the last takeover of each endpoint began.
+    pub takeovers: BTreeMap<(TimelineId, String, u64), u64>,
+    /// When each timeline's takeover last got its limit.
+    limited: BTreeMap<TimelineId, Duration>,
 }
 
 pub fn name(agent: NodeId) -> Name {
     format!("a{agent}").parse().expect("a name")
 }
 
-fn ask(process: Process, request: Exchange, log: &Log, network: &mut Network) {
-    for _ in 0..network.copies() {
-        network.send(
-            Link::From(process.0),
-            Message::Agent(process, request.clone()),
-            log.now,
-        );
-    }
-}
-
 /// The heartbeat of an agent that runs these endpoints.
 pub fn heartbeat(process: u64, running: impl Iterator<Item = String>) -> v1::RegisterAgentRequest {
-    let status = v1::EndpointStatus {
-        state: v1::EndpointState::Running.into(),
-        ..Default::default()
+    let report = |name| v1::EndpointReport {
+        name,
+        status: Some(message!(EndpointStatus {
+            state: EndpointState::Running
+        })),
     };
-    v1::RegisterAgentRequest {
-        agent: Some(v1::AgentInfo {
-            max_computes: 50,
-            ..Default::default()
+    message!(RegisterAgentRequest {
+        agent: message!(AgentInfo {
+            max_computes: 500_u32
         }),
-        process,
-        endpoints: running
-            .map(|name| v1::EndpointReport {
-                name,
-                status: Some(status.clone()),
-            })
-            .collect(),
-        ..Default::default()
-    }
+        process: process,
+        endpoints: Vec::from_iter(running.map(report)),
+    })
 }
 
 impl Agents {
-    pub fn new() -> Agents {
-        Agents {
-            running: AGENTS.map(|agent| ((agent, 0), BTreeSet::new())).into(),
-            starts: 0,
-            primaries: Starts::default(),
-            terms: BTreeMap::new(),
-            precedes_limit: false,
-            reported_capacity: CAPACITY,
-            by_hand: None,
-            waking: None,
-            names: BTreeSet::new(),
+    /// For the tasks of a running agent.
+    pub fn get(&mut self, agent: NodeId) -> &mut Agent {
+        self.running.get_mut(&agent).expect("a running agent")
+    }
+
+    pub fn slot(&mut self, agent: NodeId, name: &str) -> &mut Slot {
+        self.get(agent).slots.entry(name.to_owned()).or_default()
+    }
+
+    pub fn computes(&self) -> impl Iterator<Item = &Compute> {
+        self.running
+            .values()
+            .flat_map(|agent| agent.slots.values())
+            .filter_map(|slot| slot.compute.as_ref())
+    }
+
+    /// The endpoint's agent, if that runs it.
+    pub fn host(&self, found: Located<'_>) -> Option<NodeId> {
+        let id = NodeId(found.endpoint.agent.as_ref()?.as_str()[1..].parse().ok()?);
+        let compute = self
+            .running
+            .get(&id)?
+            .slots
+            .get(found.name.as_str())?
+            .compute
+            .as_ref()?;
+        ((compute.endpoint.id, compute.timeline) == (found.endpoint.id, found.timeline.0)).then_some(id)
+    }
+
+    pub fn note_takeover(&mut self, log: &Log, entry: &LogEntry) {
+        match log::table_change(entry) {
+            Some(TableChange::Takeover(TakeoverChange::Begin { name, .. })) => {
+                let found = log.state.find_endpoint(name.as_str());
+                self.takeovers.extend(found.map(|it| {
+                    (
+                        (it.timeline.0, name.to_string(), it.endpoint.id),
+                        it.endpoint.generation,
+                    )
+                }));
+            }
+            Some(TableChange::Takeover(TakeoverChange::Limit(pending, _))) => {
+                self.limited.extend([(pending.timeline, log.now)])
+            }
+            _ => {}
         }
+    }
+
+    /// Whether every always-on endpoint runs unless a limit prevents it, and every compute is where the state says.
+    pub fn have_settled(&self, state: &Contents) -> bool {
+        let is_due = |it: &Located<'_>| {
+            it.endpoint.is_always_on() && state.0.tables().limits().permits_of(it.tenant.0).is_none()
+        };
+        state.endpoints().filter(is_due).all(|it| self.host(it).is_some())
+            && state.endpoints().filter_map(|it| self.host(it)).count() == self.computes().count()
+    }
+
+    fn report(&self, id: NodeId, stopping: bool) -> Pending<v1::RegisterAgentResponse> {
+        let agent = &self.running[&id];
+        let mut report = heartbeat(agent.process, std::iter::empty());
+        let info = report.agent.get_or_insert_default();
+        (info.name, info.address, report.stopping) = (name(id).to_string(), network::address(id), stopping);
+        for (name, slot) in &agent.slots {
+            let status = Some(slot.status()).filter(|it| it.state() != EndpointState::Suspended);
+            report
+                .endpoints
+                .extend(status.is_some().then(|| v1::EndpointReport {
+                    name: name.clone(),
+                    status,
+                }));
+        }
+        let mut request = Request::new(report);
+        self.claimed_capacity
+            .unwrap_or(CAPACITY)
+            .write_capacity(request.metadata_mut());
+        rpc!(register_agent, request)
+    }
+}
+
+/// Runs work of an agent's present process. `None` if there is none, or it ends first.
+pub async fn run<T>(agent: NodeId, work: BoxFuture<'_, T>) -> Option<T> {
+    let killed = site(|s| Some(s.agents.running.get(&agent)?.killed.clone()))?;
+    tokio::select! {
+        biased;
+        () = killed.cancelled() => None,
+        result = work => Some(result),
+    }
+}
+
+pub async fn execute(agent: NodeId, call: &Call) -> Option<Result<Reply, Status>> {
+    run(agent, calls::execute(agent, call).boxed()).await
+}
+
+impl Site {
+    pub fn start_agent(&mut self, id: NodeId) {
+        self.agents.running.insert(
+            id,
+            Agent {
+                process: self.random.random(),
+                ..Agent::default()
+            },
+        );
+        let rounds = async move {
+            loop {
+                let round = futures::future::join(send_heartbeat(id), followers::feeds::sync(id));
+                let _ = futures::future::join(timeout(Duration::from_secs(2), round), wait(1)).await;
+            }
+        };
+        tokio::spawn(run::<()>(id, rounds.boxed()));
     }
 
     /// Stops or kills an agent. The last one always returns.
-    pub fn restart(&mut self, agent: NodeId, random: &mut StdRng, log: &Log, network: &mut Network) {
-        for (process, running) in self.running.extract_if(.., |process, _| process.0 == agent) {
-            if random.random() {
-                ask(
-                    process,
-                    Exchange::Heartbeat {
-                        running,
-                        stopping: true,
-                    },
-                    log,
-                    network,
-                );
-            }
+    pub fn restart_agent(&mut self, id: NodeId) {
+        self.log.record(&format_args!("Restart"), &id);
+        self.disturb(Duration::ZERO);
+        self.agents.restarted.insert(id);
+        if self.agents.running.contains_key(&id) && self.one_in(2) {
+            tokio::spawn(network::from(id, self.agents.report(id, true)));
         }
-        if self.running.is_empty() || random.random() {
-            self.starts += 1;
-            self.running.insert((agent, self.starts), BTreeSet::new());
+        self.agents
+            .running
+            .remove(&id)
+            .inspect(|agent| agent.killed.cancel());
+        if self.agents.running.is_empty() || self.one_in(2) {
+            self.start_agent(id);
         }
     }
 
-    /// A client connects, an endpoint is suspended, or somebody starts a compute by hand.
-    pub fn use_endpoint(&mut self, state: &State, random: &mut StdRng) {
-        let Some(compute) = state.endpoints().choose(random).map(Compute::of) else {
-            return;
-        };
-        match random.random_range(0..10) {
-            0 => {
-                self.by_hand = Some(compute.timeline).filter(|id| !self.has_writer(*id));
-                *self.terms.entry(compute.timeline).or_default() += u64::from(self.by_hand.is_some());
-                self.precedes_limit = false;
-            }
-            1..4 => self
-                .running
-                .values_mut()
-                .for_each(|own| own.retain(|other| *other != compute)),
-            4..7 => self.waking = Some(compute.name.clone()),
-            _ => self.waking = self.names.iter().choose(random).cloned(),
-        }
-        self.names.insert(compute.name);
-    }
-
-    /// The minimums of the endpoints that an agent runs never exceed its capacity.
-    pub fn check_minimums(&self, state: &State) -> Checked {
-        for process in self.running.keys() {
-            let own = state
-                .endpoints()
-                .filter(|found| self.owner(*found) == Some(*process) && self.runs(*found));
-            let sum = own
-                .map(endpoints::minimum)
-                .fold(Resources::NONE, |sum, one| sum.combine(one, u64::saturating_add));
-            if !sum.fits(CAPACITY) {
-                return Rule::MinimumsFitAgents
-                    .broken(format!("agent {} is overcommitted with {sum}", process.0));
-            }
-        }
-        Ok(())
-    }
-
-    #[cfg(test)]
-    pub fn stop(&mut self, endpoint: &str) {
-        self.running
-            .values_mut()
-            .for_each(|own| own.retain(|compute| compute.name != endpoint));
-    }
-
-    fn term(&self, timeline: TimelineId) -> Term {
-        Term(self.terms.get(&timeline).copied().unwrap_or(0))
-    }
-
-    fn has_writer(&self, timeline: TimelineId) -> bool {
-        let mut computes = self.running.values().flatten();
-        self.by_hand == Some(timeline) || computes.any(|other| other.writes && other.timeline == timeline)
-    }
-
-    /// Sends heartbeats, and acts as the waiting client's gateway.
-    pub fn second(&mut self, leader: &mut Leader, log: &Log, network: &mut Network) -> Checked {
-        for ((agent, _), own) in &mut self.running {
-            if leader.is_active(log) && network.is_up(Link::From(*agent), log.now) {
-                own.retain(|compute| !compute.writes || self.primaries.confirm(compute.timeline, log));
-            }
-        }
-        self.primaries.check(log)?;
-        for (process, running) in self.running.clone() {
-            ask(
-                process,
-                Exchange::Heartbeat {
-                    running,
-                    stopping: false,
-                },
-                log,
-                network,
-            );
-        }
-        for pending in log
-            .state
-            .0
-            .tables()
-            .takeovers()
-            .pending()
-            .filter(|_| leader.is_active(log))
+    /// Stops a compute. On an overloaded host, its connections close some time later.
+    pub fn stop_compute(&mut self, agent: NodeId, name: &str) -> Option<Compute> {
+        let slot = self.agents.slot(agent, name);
+        slot.failure = None;
+        let mut compute = slot.compute.take()?;
+        self.trace(format_args!("{name} stops on {agent}"));
+        if compute
+            .writer
+            .take()
+            .is_some_and(|writer| !self.timelines.has_fenced(&writer))
         {
-            self.precedes_limit |= self.by_hand == Some(pending.timeline);
-            let limit = TakeoverChange::Limit(pending, self.term(pending.timeline));
-            network.deliver(
-                Message::Entry(log.tables(TableChange::Takeover(limit)).into()),
-                log.now,
-            );
+            self.timelines[compute.timeline].seen_until = self.log.now + self.slowness(agent);
         }
-        let Some(wanted) = self.waking.as_ref().filter(|_| leader.is_active(log)) else {
-            return Ok(());
-        };
-        let found = leader.core.index.find(&log.state, wanted).ok();
-        if found.map(Compute::of) != log.state.find_endpoint(wanted).map(Compute::of) {
-            return Rule::IndexMatchesState.broken(format!("the index is wrong about endpoint {wanted}"));
+        Some(compute)
+    }
+}
+
+async fn send_heartbeat(id: NodeId) -> Result<(), Status> {
+    let (report, sent) = site(|s| {
+        for slot in s.agents.get(id).slots.values_mut() {
+            slot.compute.take_if(|it| {
+                it.writer
+                    .as_ref()
+                    .is_some_and(|writer| s.timelines.has_fenced(writer))
+            });
         }
-        let Some(found) = found.filter(|found| !self.runs(*found)) else {
-            self.waking = None;
-            return Ok(());
-        };
-        match (endpoints::place(&mut leader.core, found), self.owner(found)) {
-            (Ok(Step::Assign(_)), Some(_)) if log.now < leader.active_since + TIMEOUTS.down => {
-                return Rule::AgentsGetTheirTimeout.broken(format!(
-                    "endpoint {wanted} is taken from an agent that could not be heard yet"
-                ));
-            }
-            (Ok(Step::Assign(change)), _) => network.deliver(Message::Request((*change).into()), log.now),
-            (Ok(Step::Done), Some(process)) => ask(process, Exchange::Claim(wanted.clone()), log, network),
-            _ => {}
-        }
-        Ok(())
-    }
-
-    pub fn owner(&self, found: Located<'_>) -> Option<Process> {
-        let mut processes = self.running.keys().copied();
-        processes.find(|process| found.endpoint.agent == Some(name(process.0)))
-    }
-
-    pub fn runs(&self, found: Located<'_>) -> bool {
-        self.owner(found)
-            .is_some_and(|process| self.running[&process].contains(&Compute::of(found)))
-    }
-
-    /// Delivers an answer to its agent, or a request to `leader`.
-    pub fn deliver(
-        &mut self,
-        process: Process,
-        exchange: Exchange,
-        leader: &mut Leader,
-        log: &mut Log,
-        network: &mut Network,
-    ) -> Checked {
-        let own = self.running.get_mut(&process);
-        let lacks = |own: &BTreeSet<Compute>, name: &str| own.iter().all(|other| other.name != name);
-        match (exchange, own) {
-            (Exchange::Orders { stop, start }, Some(own)) => {
-                own.retain(|compute| !stop.contains(compute));
-                for name in start.into_iter().filter(|name| lacks(own, name)) {
-                    ask(process, Exchange::Claim(name), log, network);
-                }
-            }
-            (Exchange::Grant(compute, permit), Some(own)) if lacks(own, &compute.name) => {
-                log.record(&compute, &process);
-                *self.terms.entry(compute.timeline).or_default() += u64::from(compute.writes);
-                if let Some(permit) = permit {
-                    self.primaries.elected(permit, self.term(compute.timeline));
-                }
-                let is_fenced =
-                    |other: &Compute| compute.writes && other.writes && other.timeline == compute.timeline;
-                self.running
-                    .values_mut()
-                    .for_each(|own| own.retain(|other| !is_fenced(other)));
-                self.running.entry(process).or_default().insert(compute);
-                self.check_minimums(&log.state)?;
-            }
-            (request, _) if leader.is_active(log) => {
-                if let Some(answer) = self.answer(process, request, leader, log, network)? {
-                    network.send(Link::To(process.0), Message::Agent(process, answer), log.now);
-                }
-            }
-            _ => {}
-        }
-        Ok(())
-    }
-
-    fn answer(
-        &self,
-        process: Process,
-        request: Exchange,
-        leader: &mut Leader,
-        log: &Log,
-        network: &mut Network,
-    ) -> Checked<Option<Exchange>> {
-        let (core, state, agent) = (
-            &mut leader.core,
-            leader.deposed.as_ref().unwrap_or(&log.state),
-            name(process.0),
-        );
-        match request {
-            Exchange::Heartbeat {
-                mut running,
-                stopping,
-            } => {
-                let mut request = heartbeat(process.1, running.iter().map(|compute| compute.name.clone()));
-                request.agent.get_or_insert_default().address = process.0.to_string();
-                request.stopping = stopping;
-                let orders = endpoints::heartbeat(core, state, &agent, request).expect("a valid heartbeat");
-                core.agents.set_capacity(&agent, self.reported_capacity);
-                for found in orders.keep {
-                    running.remove(&Compute::of(found));
-                }
-                let mut own = log
-                    .state
-                    .endpoints()
-                    .filter(|found| found.endpoint.agent.as_ref() == Some(&agent));
-                if !running.is_empty() && own.any(|found| running.contains(&Compute::of(found))) {
-                    return Rule::AgentsKeepOwnComputes
-                        .broken(format!("agent {agent} is told to stop its own compute"));
-                }
-                if stopping {
-                    network.deliver(
-                        Message::Request(EndpointChange::Unassign { agent }.into()),
-                        log.now,
-                    );
-                }
-                Ok(Some(Exchange::Orders {
-                    stop: running,
-                    start: orders.start,
-                }))
-            }
-            Exchange::Claim(name) => {
-                let Ok(found) = core.index.find(state, &name) else {
-                    return Ok(None);
-                };
-                let compute = Compute::of(found);
-                match endpoints::redirect(core, found, &agent) {
-                    Step::Done => {}
-                    Step::Assign(change) => {
-                        network.deliver(Message::Request((*change).into()), log.now);
-                        return Ok(None);
-                    }
-                    _ => return Ok(None),
-                }
-                let takeovers = state.0.tables().takeovers();
-                let is_granted =
-                    match endpoints::claim(&mut core.agents, found, &agent, false, log.unix_micros()) {
-                        Ok(Claim::IfUnused) => {
-                            // The mutant's safekeepers report no writer.
-                            !self.has_writer(compute.timeline)
-                                || takeovers.may_fence(compute.timeline, self.term(compute.timeline))
-                                || log.mutant == Some(Mutant::StartIgnoresWriter)
-                        }
-                        claim => matches!(claim, Ok(Claim::Granted)),
-                    };
-                let fences = is_granted && compute.writes && self.by_hand == Some(compute.timeline);
-                if fences
-                    && !self.precedes_limit
-                    && takeovers
-                        .pending()
-                        .all(|pending| pending.timeline != compute.timeline)
-                    && found
-                        .endpoint
-                        .taken_over_unix_micros
-                        .is_none_or(|at| log.unix_micros() - at > 60_000_000)
-                {
-                    return Rule::OnlyTakeoverFences.broken(format!(
-                        "endpoint {name} fences a compute that was started by hand"
-                    ));
-                }
-                Ok(is_granted.then_some(Exchange::Grant(compute, Permit::of(found, log))))
-            }
-            _ => Ok(None),
-        }
-    }
-
-    /// Whether no client waits, every always-on endpoint runs, and every compute is where the state says.
-    pub fn have_settled(&self, state: &State) -> bool {
-        self.waking.is_none()
-            && state
+        (s.agents.report(id, false), s.log.now)
+    });
+    let keeps = move |orders: &v1::RegisterAgentResponse, name: &str, compute: Option<&Compute>| {
+        let kept = orders.endpoints.iter().find(|it| it.name == name);
+        compute.map_or(
+            kept.is_some(),
+            |Compute {
+                 endpoint: own, since, ..
+             }| {
+                *since >= sent || kept.is_some_and(|it| (it.id, &it.timeline) == (own.id, &own.timeline))
+            },
+        )
+    };
+    let checked = report.inspect_ok(move |orders| {
+        site(|s| {
+            let own = s
+                .log
+                .state
                 .endpoints()
-                .all(|found| !found.endpoint.is_always_on() || self.runs(found))
-            && state.endpoints().filter(|found| self.runs(*found)).count()
-                == self.running.values().flatten().count()
-    }
+                .filter(|found| s.agents.host(*found) == Some(id));
+            let lost = own
+                .map(|it| it.name.as_str())
+                .find(|it| !keeps(orders, it, s.agents.running[&id].slots[*it].compute.as_ref()));
+            s.check(Rule::AgentsKeepOwnComputes.require(lost.is_none(), &(id, lost)));
+        })
+    });
+    let orders = network::from(id, checked.boxed()).await?;
+    site(|s| {
+        let slots = s.agents.get(id).slots.iter();
+        let lost = slots.filter(|(name, slot)| {
+            (slot.compute.is_some() || slot.failure.as_ref().is_some_and(|(_, at)| *at < sent))
+                && !keeps(&orders, name, slot.compute.as_ref())
+        });
+        for name in Vec::from_iter(lost.map(|(name, _)| name.clone())) {
+            s.stop_compute(id, &name);
+        }
+        for name in orders.start {
+            let slot = s.agents.slot(id, &name);
+            if slot.compute.is_none() && slot.changing.try_lock().is_ok() {
+                tokio::spawn(run(id, async move { starts::wake(id, &name).await }.boxed()));
+            }
+        }
+    });
+    Ok(())
 }

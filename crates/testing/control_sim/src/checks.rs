@@ -2,20 +2,33 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lakebed_controller_core::endpoints;
 use lakebed_controller_core::standing::Standing;
+use lakebed_placement::endpoint::{EndpointChange, Located};
+use lakebed_placement::entry::LogEntry;
 use lakebed_placement::plan::{Action, PlacedShard, TimelineSpec};
-use lakebed_placement::{Call, Intent, Observed, State, Tenant, TimelineState, plan};
-use lakebed_types::{NodeId, ShardIdentity, TenantId, TimelineId};
+use lakebed_placement::replicated::TableChange;
+use lakebed_placement::takeovers::TakeoverChange;
+use lakebed_placement::{
+    Change, Command, Intent, Observed, ShardMove, State, Tenant, Timeline, TimelineState, plan,
+};
+use lakebed_proto::resources::Resources;
+use lakebed_proto::{convert, v1};
+use lakebed_types::{NodeId, ShardIdentity, TenantId, Term, TimelineId};
 
+use crate::agents::{self, CAPACITY};
+use crate::group::TIMEOUTS;
 use crate::nodes::Nodes;
-use crate::proposers::Commits;
 use crate::rules::{Checked, Rule};
+use crate::site::Site;
+use crate::timelines::Timelines;
+use crate::{grpc, log};
 
 /// The timelines that shards in force have had.
 pub type Stored = BTreeSet<(TimelineId, ShardIdentity)>;
 
 /// At all times: nothing in use is lost.
-pub fn safety(state: &State, nodes: &Nodes, commits: &Commits, stored: &mut Stored) -> Checked {
+pub fn safety(state: &State, nodes: &Nodes, timelines: &Timelines, stored: &mut Stored) -> Checked {
     for (&tenant, found) in &state.tenants {
         for (id, timeline) in found
             .timelines
@@ -32,7 +45,8 @@ pub fn safety(state: &State, nodes: &Nodes, commits: &Commits, stored: &mut Stor
                     .broken(format!("a member has lost timeline {id}: safekeeper {node}"));
             }
             let lacks_commit = |node| {
-                replica(&node).map_or(0, |replica| replica.commits) < commits.get(id).copied().unwrap_or(0)
+                replica(&node).map_or(0, |replica| replica.commits)
+                    < timelines.all.get(id).map_or(0, |data| data.times.len())
             };
             if timeline.safekeepers.is_quorum(lacks_commit) {
                 return Rule::QuorumsHaveCommits
@@ -95,19 +109,112 @@ pub fn recovery(lost: &State, recovered: &State) -> Checked {
 }
 
 /// A recovery must not bring back a timeline whose data is deleted.
-pub fn deletion(backup: &State, call: &Call) -> Checked {
-    let (Action::DeleteOnShard { timeline, .. } | Action::DeleteOnSafekeeper { timeline }) = &call.action
-    else {
-        return Ok(());
-    };
+pub fn deletion(backup: &State, timeline: TimelineId) -> Checked {
     let found = backup
         .tenants
-        .get(&call.tenant)
-        .and_then(|tenant| tenant.timelines.get(timeline));
+        .values()
+        .find_map(|tenant| tenant.timelines.get(&timeline));
     Rule::BackupPrecedesDeletion.require(
         found.is_none_or(|found| found.state == TimelineState::Deleting),
-        call,
+        &timeline,
     )
+}
+
+/// A new leader gives each agent a whole timeout to be heard.
+pub fn assignment(s: &Site, entry: &LogEntry) -> Checked {
+    let (name, agent) = match (log::command(entry), log::table_change(entry)) {
+        (Some(Command::Change(Change::Endpoint(EndpointChange::Assign { name, agent, .. }))), _)
+        | (_, Some(TableChange::Takeover(TakeoverChange::Begin { name, agent, .. }))) => (name, agent),
+        _ => return Ok(()),
+    };
+    let host = s
+        .log
+        .state
+        .find_endpoint(name.as_str())
+        .and_then(|found| s.agents.host(found));
+    let is_unheard = |id: NodeId| {
+        !s.agents.restarted.contains(&id)
+            && s.group
+                .leader()
+                .core()
+                .agents
+                .address(&agents::name(id))
+                .is_none()
+    };
+    // A proposal of the previous leader may be forwarded before this one knows anybody.
+    let is_own = s.group.leader().core().agents.address(agent).is_some();
+    let is_early = s.log.now < s.group.active_since + TIMEOUTS.down;
+    Rule::AgentsGetTheirTimeout.require(!(is_own && is_early && host.is_some_and(is_unheard)), entry)
+}
+
+/// Without a fault, the controllers move no shard under an import.
+pub fn shard_moves(s: &Site, entry: &LogEntry) -> Checked {
+    let Some(Command::Change(Change::MoveShards { moves })) = log::command(entry) else {
+        return Ok(());
+    };
+    let is_filling = |it: &Timeline| {
+        it.state == TimelineState::Importing && it.created_unix_micros + 500_000 < s.log.unix_micros()
+    };
+    let aborts = |it: &&ShardMove| {
+        s.group.leader().core().nodes.condition(it.from).is_up()
+            && s.log
+                .state
+                .tenants
+                .get(&it.tenant)
+                .is_some_and(|tenant| tenant.timelines.values().any(is_filling))
+    };
+    let needless = moves
+        .iter()
+        .find(aborts)
+        .filter(|_| s.network.calm_from.is_zero());
+    Rule::ImportsKeepTheirShards.require(needless.is_none(), &needless)
+}
+
+pub fn index(s: &Site, name: &str) -> Checked {
+    let identity = |found: Located<'_>| (found.endpoint.id, found.timeline.0);
+    let indexed = s
+        .group
+        .leader()
+        .core()
+        .index
+        .find(&s.log.state, name)
+        .ok()
+        .map(identity);
+    Rule::IndexMatchesState.require(indexed == s.log.state.find_endpoint(name).map(identity), &name)
+}
+
+/// The minimums of an agent's endpoints fit its capacity, and a takeover may fence every compute that was claimed before it.
+pub fn computes(s: &Site) -> Checked {
+    let mut sums = BTreeMap::new();
+    for found in s.log.state.endpoints() {
+        if let Some(agent) = s.agents.host(found) {
+            let sum = sums.entry(agent).or_insert(Resources::NONE);
+            *sum = sum.combine(endpoints::minimum(found), u64::saturating_add);
+            Rule::MinimumsFitAgents.require(sum.fits(CAPACITY), &agent)?;
+        }
+    }
+    for it in s
+        .agents
+        .computes()
+        .filter(|it| s.timeline(it.timeline).is_some() && !s.has_lost_changes)
+    {
+        if let Some(writer) = &it.writer
+            && s.agents
+                .takeovers
+                .get(&(it.timeline, it.endpoint.name.clone(), it.endpoint.id))
+                > Some(&it.endpoint.generation)
+        {
+            let may_fence = s
+                .log
+                .state
+                .0
+                .tables()
+                .takeovers()
+                .may_fence(it.timeline, Term(writer.term));
+            Rule::TakeoverFencesPredecessors.require(may_fence, it)?;
+        }
+    }
+    Ok(())
 }
 
 /// Only a former owner releases a shard.
@@ -156,7 +263,7 @@ pub fn settled(state: &State, nodes: &Nodes, has_leftovers: bool) -> Checked {
     }
     // A new leader describes every shard in full, and must find nothing else to do.
     for intent in plan(state, &Observed::default()) {
-        let Intent::Call(Call {
+        let Intent::Call(lakebed_placement::Call {
             node,
             tenant,
             action: Action::AttachShard { shard, timelines },
@@ -166,19 +273,26 @@ pub fn settled(state: &State, nodes: &Nodes, has_leftovers: bool) -> Checked {
             return Rule::ClusterSettles.broken(format!("an operation does not end: {intent:?}"));
         };
         // After a detach, the manifest decides about the parent.
-        let entry = |spec: &TimelineSpec| {
+        let fits = |spec: &TimelineSpec, own: &v1::PageserverTimeline| {
             (
-                spec.timeline,
-                TimelineSpec {
-                    parent: None,
-                    ..spec.clone()
-                },
-            )
+                &own.safekeepers,
+                own.horizon_lsn,
+                convert::image_bounds(own.images.as_ref()),
+            ) == (&spec.safekeepers, spec.kept.horizon.0, spec.images)
+                && own.branches_below.iter().map(|id| grpc::timeline(id)).eq(spec
+                    .kept
+                    .branches
+                    .iter()
+                    .copied())
         };
-        let expected: BTreeMap<_, _> = timelines.iter().map(entry).collect();
         let held = nodes.pageservers[node].0.get(&(*tenant, shard.shard));
         if !held.is_some_and(|held| {
-            held.generation == shard.generation && held.running.values().map(entry).eq(expected)
+            (held.generation, held.running.len()) == (shard.generation, timelines.len())
+                && timelines.iter().all(|spec| {
+                    held.running
+                        .get(&spec.timeline)
+                        .is_some_and(|own| fits(spec, own))
+                })
         }) {
             return Rule::PageserversMatchState.broken(format!(
                 "pageserver {node} does not hold {intent:?}, but {held:?}"

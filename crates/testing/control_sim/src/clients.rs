@@ -1,4 +1,4 @@
-//! What users and operators ask for. Many requests are invalid by the time that they arrive.
+//! Raw commands of every kind, on tenants of their own. They skip the handlers' checks and arrive late, so many are invalid.
 
 pub mod entries;
 
@@ -17,6 +17,7 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use crate::log::Log;
 use crate::nodes::{self, PAGESERVERS, SAFEKEEPERS};
 use crate::pageserver::{Manifest, Store};
+use crate::site::{Site, site};
 
 const MAX_TIMELINES: usize = 5;
 const MAX_SHARDS: usize = 4;
@@ -48,9 +49,13 @@ impl Clients {
             Area::Commands(Clients::membership),
             Area::Commands(Clients::settings),
         ];
-        let areas = (0..random.random_range(1..8))
-            .map(|_| all[random.random_range(0..all.len())])
-            .collect();
+        let areas = match random.random_range(0..6) {
+            0 | 1 => vec![Area::Commands(Clients::membership)],
+            2 => vec![Area::Commands(Clients::shards)],
+            _ => (0..random.random_range(1..8))
+                .map(|_| all[random.random_range(0..all.len())])
+                .collect(),
+        };
         Clients {
             random,
             areas,
@@ -58,12 +63,30 @@ impl Clients {
         }
     }
 
-    pub fn request(&mut self, log: &Log, store: &mut Store) -> Option<LogEntry> {
+    pub fn send(&mut self, s: &mut Site) {
+        if s.log.lost.is_some() {
+            return;
+        }
+        let Some(entry) = self.request(&s.log, &mut s.nodes.store) else {
+            return;
+        };
+        let (delay, epoch) = (s.delay() / 8, s.log.state.version().map(|it| it.epoch));
+        tokio::spawn(async move {
+            tokio::time::sleep(delay).await;
+            // It ends with the controllers that were to append it.
+            site(|s| {
+                (s.log.lost.is_none() && s.log.state.version().map(|it| it.epoch) == epoch)
+                    .then(|| s.append(entry))
+            });
+        });
+    }
+
+    fn request(&mut self, log: &Log, store: &mut Store) -> Option<LogEntry> {
         let tenants = log
             .state
             .tenants
             .iter()
-            .filter(|(_, tenant)| tenant.state != TenantState::Deleting);
+            .filter(|(id, tenant)| owns(**id) && tenant.state != TenantState::Deleting);
         Some(log.stamp(match tenants.choose(&mut self.random) {
             None => self.tenant(),
             Some((&id, tenant)) if tenant.cluster.is_none() => import(id, tenant, store),
@@ -121,7 +144,7 @@ impl Clients {
             _ => EndpointChange::Create {
                 tenant,
                 timeline,
-                name: ["x", "y", "z"].choose(&mut self.random)?.parse().ok(),
+                name: ["e1", "e2", "e3"].choose(&mut self.random)?.parse().ok(),
                 id: self.random.random(),
                 mode: *[Mode::Primary, Mode::Replica].choose(&mut self.random)?,
                 options,
@@ -311,6 +334,11 @@ impl Clients {
             .into(),
         })
     }
+}
+
+/// The controllers choose random IDs, and these commands small ones.
+pub fn owns(tenant: TenantId) -> bool {
+    tenant.0[..8] == [0; 8]
 }
 
 pub fn import(tenant: TenantId, found: &Tenant, store: &mut Store) -> Command {

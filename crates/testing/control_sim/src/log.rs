@@ -1,16 +1,17 @@
-//! The Raft group as one state, which only the current leader can change, and the record of a run.
+//! The state that the committed entries give, and the record of a run.
 
 use std::borrow::Cow;
 use std::fmt::{self, Debug, Write};
 use std::time::Duration;
 
 use lakebed_placement::entry::LogEntry;
+use lakebed_placement::operation::Operation;
 use lakebed_placement::records::RecordChange;
 use lakebed_placement::replicated::{Replicated, TableChange};
-use lakebed_placement::{Command, Outcome, Rejection, Stamped, State, invariants};
+use lakebed_placement::{Change, Command, Outcome, Rejection, Stamped, State, invariants};
 
-use crate::Mutant;
 use crate::rules::{Checked, Rule};
+use crate::{Mutant, checks};
 
 /// Stops the formatting at the first space.
 struct FirstWord(String);
@@ -36,11 +37,30 @@ impl std::ops::Deref for Contents {
     }
 }
 
+pub fn command(entry: &LogEntry) -> Option<&Command> {
+    match entry {
+        LogEntry::Command(stamped) => Some(&stamped.command),
+        _ => None,
+    }
+}
+
+pub fn table_change(entry: &LogEntry) -> Option<&TableChange> {
+    match entry {
+        LogEntry::Tables { change, .. } => Some(change),
+        _ => None,
+    }
+}
+
+pub fn operation(entry: &LogEntry) -> Option<&Operation> {
+    match table_change(entry)? {
+        TableChange::Operation(change) => Some(&change.operation),
+        _ => None,
+    }
+}
+
 #[derive(Default)]
 pub struct Log {
     pub state: Contents,
-    /// The newest state in object storage.
-    pub backup: Contents,
     /// The last state of a log that was lost, until the recovery.
     pub lost: Option<Contents>,
     /// Virtual time.
@@ -111,10 +131,7 @@ impl Log {
         let mut before = State::clone(&self.state);
         let tables = (!self.is_quick).then(|| self.state.0.tables().clone());
         let outcome = self.state.0.apply(entry);
-        let command = match entry {
-            LogEntry::Command(stamped) => Some(&stamped.command),
-            _ => None,
-        };
+        let command = command(entry);
         if outcome != Ok(Outcome::Applied) {
             if self.trace {
                 println!("{:?} {outcome:?} {entry:?}", self.now);
@@ -146,9 +163,12 @@ impl Log {
             let moved = after.to_mut().tenants.get_mut(tenant).expect("the tenant");
             moved.shards[usize::from(*shard)].generation.0 -= 1;
         }
-        let transition = match &self.lost {
-            Some(lost) => Ok(crate::checks::recovery(lost, &after)?),
-            None => invariants::check_transition(&before, &after),
+        let transition = match command {
+            Some(Command::Change(Change::Recover { .. })) => Ok(checks::recovery(
+                self.lost.take().as_deref().unwrap_or(&before),
+                &after,
+            )?),
+            _ => invariants::check_transition(&before, &after),
         };
         match invariants::check(&after).and(transition) {
             Ok(()) => Ok(outcome),

@@ -1,40 +1,23 @@
-//! Messages in flight, and links that are down.
+//! Links that delay messages, lose them or are down, and nodes that are slow.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lakebed_controller_core::residents::Visit;
-use lakebed_placement::entry::LogEntry;
-use lakebed_placement::plan::PlacedShard;
-use lakebed_placement::{Call, Command};
-use lakebed_types::fence::FencingToken;
-use lakebed_types::{NodeId, TenantId};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use lakebed_types::NodeId;
 use rand::Rng;
-use rand::rngs::StdRng;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+use tonic::Status;
 
-use crate::agents::{Exchange, Process};
-use crate::nodes::Answer;
+use crate::agents::{self, AGENTS};
+use crate::grpc::{Call, Pending, Reply};
+use crate::site::{Site, site};
+use crate::{Mutant, nodes, users};
 
-/// A leader's term, and the number of one of its steps.
-pub type StepId = (u64, u64);
-
-pub enum Message {
-    Call(StepId, Call, FencingToken),
-    Answer(StepId, Answer),
-    /// The leader gives up on a call.
-    Timeout(StepId),
-    /// A step's command reaches the log.
-    Proposal(StepId, Command),
-    /// A command of a client, a proposer or a repair, decided on an earlier state.
-    Request(Command),
-    /// As a request, with any kind of entry.
-    Entry(Box<LogEntry>),
-    Agent(Process, Exchange),
-    /// A leader's request for a pageserver's shards.
-    List(u64, Visit),
-    Listing(u64, Visit, Vec<(TenantId, PlacedShard)>),
-    Release(NodeId, TenantId, PlacedShard),
-}
+/// Keep-alive ends a connection that has been silent for this long. What was sent may still arrive.
+const KEEP_ALIVE_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Link {
@@ -44,77 +27,159 @@ pub enum Link {
     Store,
 }
 
+#[derive(Default)]
 pub struct Network {
-    random: StdRng,
     /// The share of messages that are lost or very late.
     pub trouble: f64,
+    /// The probability of a fault at a moment at which it is most dangerous.
+    pub ambushes: f64,
+    /// Whether a new safekeeper and a member may fail just as the new one has caught up.
+    pub disrupts_joins: bool,
     /// Until when.
     pub down: BTreeMap<Link, Duration>,
-    queue: BTreeMap<(Duration, u64), Message>,
-    sent: u64,
+    /// The longest time in milliseconds that each of these takes for a request.
+    pub slow: BTreeMap<NodeId, u64>,
+    /// No message is late or lost after this time, so far.
+    pub calm_from: Duration,
 }
 
-impl Network {
-    pub fn new(random: StdRng, trouble: f64) -> Network {
-        Network {
-            random,
-            trouble,
-            down: BTreeMap::new(),
-            queue: BTreeMap::new(),
-            sent: 0,
-        }
+pub fn address(node: NodeId) -> String {
+    format!("n{node}:1")
+}
+
+pub fn node(address: &str) -> Option<NodeId> {
+    address
+        .strip_prefix('n')?
+        .strip_suffix(":1")?
+        .parse()
+        .ok()
+        .map(NodeId)
+}
+
+impl Site {
+    pub fn is_up(&self, link: Link) -> bool {
+        self.network
+            .down
+            .get(&link)
+            .is_none_or(|until| *until <= self.log.now)
     }
 
-    pub fn is_up(&self, link: Link, now: Duration) -> bool {
-        self.down.get(&link).is_none_or(|until| *until <= now)
+    pub fn has_trouble(&mut self) -> bool {
+        self.random.random_bool(self.network.trouble)
     }
 
-    pub fn schedule(&mut self, message: Message, at: Duration) {
-        self.sent += 1;
-        self.queue.insert((at, self.sent), message);
+    pub fn disturb(&mut self, time: Duration) -> Duration {
+        self.network.calm_from = self.network.calm_from.max(self.log.now + time);
+        time
     }
 
-    /// Sends a message that is not lost.
-    pub fn deliver(&mut self, message: Message, now: Duration) {
-        let longest_ms = if self.random.random_bool(self.trouble) {
-            5000
+    pub fn is_ambushed(&mut self) -> bool {
+        self.random.random_bool(self.network.ambushes)
+    }
+
+    pub fn cut(&mut self, links: impl IntoIterator<Item = Link>, time: Duration) {
+        let until = self.log.now + self.disturb(time);
+        self.network
+            .down
+            .extend(links.into_iter().map(|link| (link, until)));
+    }
+
+    pub fn long_delay(&mut self) -> Duration {
+        let longest = if self.one_in(2) { 5000 } else { 45_000 };
+        let delay = self.up_to(longest);
+        self.disturb(delay)
+    }
+
+    /// The time that a message or a step takes.
+    pub fn delay(&mut self) -> Duration {
+        if self.has_trouble() {
+            self.long_delay()
         } else {
-            100
-        };
-        let delay = Duration::from_millis(self.random.random_range(0..longest_ms));
-        self.schedule(message, now + delay);
-    }
-
-    pub fn send(&mut self, link: Link, message: Message, now: Duration) {
-        if self.is_up(link, now) && !self.random.random_bool(self.trouble) {
-            self.deliver(message, now);
-        } else if self.down.get(&link) != Some(&Duration::MAX) && self.random.random_bool(0.7) {
-            let delay = Duration::from_millis(self.random.random_range(0..60_000));
-            self.schedule(message, now + delay);
+            self.up_to(30)
         }
     }
 
-    /// How often a request is sent: clients may ask a second controller.
-    pub fn copies(&mut self) -> u32 {
-        1 + u32::from(self.random.random_bool(self.trouble))
+    /// How much longer a node takes because it is overloaded.
+    pub fn slowness(&mut self, node: NodeId) -> Duration {
+        self.network
+            .slow
+            .get(&node)
+            .copied()
+            .map(|longest| self.up_to(longest))
+            .unwrap_or_default()
     }
 
-    /// Commands end with the controllers that were to append them.
-    pub fn drop_requests(&mut self) {
-        self.queue
-            .retain(|_, message| !matches!(message, Message::Request(_) | Message::Entry(_)));
+    /// `None` if the message is lost.
+    fn transit(&mut self, link: Link) -> Option<Duration> {
+        if self.is_up(link) && !self.has_trouble() {
+            return Some(self.up_to(30));
+        }
+        let delay = self.long_delay();
+        (self.network.down.get(&link) != Some(&Duration::MAX) && !self.one_in(3)).then_some(delay)
     }
+}
 
-    pub fn receive(&mut self, now: Duration) -> Option<Message> {
-        Some(
-            self.queue
-                .first_entry()
-                .filter(|next| next.key().0 <= now)?
-                .remove(),
-        )
+/// Runs `work` at the far end, to its end. Returns whether the response came back.
+async fn exchange(there: Link, back: Link, work: BoxFuture<'static, ()>) -> bool {
+    let is_in_time = |delay: &Duration| *delay <= Duration::from_millis(KEEP_ALIVE_MS);
+    if let Some(delay) = site(|s| s.transit(there)) {
+        let arrival = tokio::spawn(sleep(delay).then(|()| work));
+        if is_in_time(&delay)
+            && arrival.await.is_ok()
+            && let Some(delay) = site(|s| s.transit(back)).filter(is_in_time)
+        {
+            sleep(delay).await;
+            return true;
+        }
     }
+    sleep(site(|s| s.up_to(KEEP_ALIVE_MS))).await;
+    false
+}
 
-    pub fn is_idle(&self) -> bool {
-        self.queue.is_empty()
+async fn round_trip<T: Send + 'static>(there: Link, back: Link, work: BoxFuture<'static, T>) -> Option<T> {
+    let (sender, result) = oneshot::channel();
+    exchange(there, back, work.map(|value| drop(sender.send(value))).boxed())
+        .await
+        .then_some(())?;
+    result.await.ok()
+}
+
+/// A node's call to the controllers.
+pub async fn from<T: Send + 'static>(node: NodeId, call: Pending<T>) -> Result<T, Status> {
+    let result = round_trip(Link::From(node), Link::To(node), call).await;
+    result.unwrap_or_else(|| Err(Status::unavailable("no controller responds")))
+}
+
+/// A controller's call to a node. `None` if the connection breaks.
+pub async fn to(node: NodeId, call: Call) -> Option<Result<Reply, Status>> {
+    let is_held = site(|s| {
+        users::interrupt(s);
+        let is_critical = ["DeleteTimeline", "ListShards"].contains(&call.method.as_str());
+        if is_critical && s.group.has_one_leader() && s.is_ambushed() {
+            s.elect(Duration::from_secs(25));
+        }
+        is_critical && s.is_ambushed()
+    });
+    let execute = async move {
+        sleep(site(|s| s.slowness(node))).await;
+        let result = match AGENTS.contains(&node) {
+            true => agents::execute(node, &call).await?,
+            false => nodes::execute(node, &call).await,
+        };
+        let error = result.as_ref().err().map(Status::message);
+        site(|s| s.log.record(&format_args!("{}", call.method), &(node, error)));
+        Some(result)
+    };
+    let result = if is_held {
+        tokio::spawn(sleep(site(Site::long_delay)).then(|()| execute));
+        None
+    } else {
+        round_trip(Link::To(node), Link::From(node), execute.boxed())
+            .await
+            .flatten()
+    };
+    match result {
+        None if site(|s| s.is(Mutant::TokenOutlivesTimeout)) => Some(Err(Status::internal("refused"))),
+        result => result,
     }
 }

@@ -1,30 +1,31 @@
 //! All nodes, each behind its fence.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use lakebed_placement::{Call, Command, Node, NodeRole, State, StateVersion};
+use lakebed_control_client::controller::{version_from_wire, version_to_wire};
+use lakebed_placement::{Command, Node, NodeRole, StateVersion};
+use lakebed_proto::metadata::FENCING_TOKEN;
 use lakebed_proto::v1;
-use lakebed_types::fence::{Fence, FencingToken};
-use lakebed_types::{NodeId, TimelineId};
+use lakebed_transport::version::PROTOCOL;
+use lakebed_types::NodeId;
+use lakebed_types::fence::Fence;
+use tokio::time::timeout;
+use tonic::{Request, Status};
 
-use crate::Mutant;
-use crate::pageserver::{Pageserver, Store};
-use crate::safekeeper::Safekeeper;
+use crate::environment::{self, STORE};
+use crate::grpc::{self, Call, Reply, reply};
+use crate::network::{self, Link};
+use crate::pageserver::{self, Pageserver, Store};
+use crate::safekeeper::{self, Safekeeper};
+use crate::site::{site, wait};
+use crate::{Mutant, checks};
 
 pub const SAFEKEEPERS: [NodeId; 4] = [NodeId(1), NodeId(2), NodeId(3), NodeId(4)];
 pub const PAGESERVERS: [NodeId; 3] = [NodeId(11), NodeId(12), NodeId(13)];
 
 pub fn all() -> impl Iterator<Item = NodeId> {
     SAFEKEEPERS.into_iter().chain(PAGESERVERS)
-}
-
-#[derive(Debug)]
-pub enum Answer {
-    /// With the timelines that could not be opened.
-    Done(Vec<TimelineId>),
-    InProgress,
-    Failed,
-    Fenced(FencingToken),
 }
 
 #[derive(Default)]
@@ -59,7 +60,7 @@ impl Nodes {
             } else {
                 NodeRole::Pageserver
             },
-            address: node.to_string(),
+            address: network::address(node),
             incarnation: self.incarnations.get(&node).copied().unwrap_or(1),
             draining: false,
             lost: false,
@@ -104,38 +105,89 @@ impl Nodes {
             address,
             incarnation,
             timelines: timelines as _,
-            protocol: u32::MAX,
+            protocol: PROTOCOL,
+            store: STORE.to_owned(),
+            seen: self.seen.get(&node).map(version_to_wire),
             ..Default::default()
         }
     }
+}
 
-    pub fn execute(
-        &mut self,
-        call: &Call,
-        state: &State,
-        token: FencingToken,
-        is_slow: bool,
-        mutant: Option<Mutant>,
-    ) -> Answer {
-        let safekeeper = self.safekeepers.get_mut(&call.node);
-        let unfenced = if safekeeper.is_some() {
+pub async fn send_heartbeats(node: NodeId) {
+    loop {
+        let send = async {
+            let mut report = site(|s| s.is_up(Link::From(node)).then(|| s.nodes.heartbeat(node)))?;
+            if site(|s| s.is(Mutant::IgnoresObjections)) {
+                (report.seen, report.timelines) = (None, 0);
+            }
+            let seen = version_from_wire(&rpc!(register_node, Request::new(report)).await.ok()?.state?);
+            site(|s| {
+                (s.is_up(Link::To(node)) && s.nodes.seen.get(&node).is_none_or(|own| seen.is_after(own)))
+                    .then(|| s.nodes.seen.insert(node, seen))
+            })
+        };
+        let _ = futures::future::join(timeout(Duration::from_secs(2), send), wait(1)).await;
+    }
+}
+
+pub async fn execute(node: NodeId, call: &Call) -> Result<Reply, Status> {
+    let (is_safekeeper, method) = (SAFEKEEPERS.contains(&node), call.method.as_str());
+    let deleted = match method {
+        "GiveUpTimeline" => Some(grpc::named(&call.message::<v1::DeleteTimelineRequest>().timeline)),
+        "DeleteTimeline" if !is_safekeeper => Some(grpc::timeline(
+            &call.message::<v1::DeletePageserverTimelineRequest>().timeline,
+        )),
+        "SetTenantKeys" => {
+            let condition = message!(KeyCondition {
+                state: v1::KeyState::Available
+            });
+            let hold = |key: v1::WrappedTenantKey| {
+                message!(HeldTenantKey {
+                    condition: condition.clone(),
+                    version: key.version,
+                    plaintext_remaining: 0_u64
+                })
+            };
+            return reply(v1::SetTenantKeysResponse {
+                keys: call
+                    .message::<v1::SetTenantKeysRequest>()
+                    .keys
+                    .into_iter()
+                    .map(hold)
+                    .collect(),
+            });
+        }
+        "ReadMeter" => return reply(()),
+        _ => None,
+    };
+    if let Some(timeline) = deleted
+        && let Some(backup) = environment::backup().await
+    {
+        site(|s| s.check(checks::deletion(backup.state(), timeline)));
+    }
+    site(|s| {
+        let unfenced = if is_safekeeper {
             Mutant::UnfencedSafekeepers
         } else {
             Mutant::UnfencedPageservers
         };
-        if call.action.is_fenced()
-            && mutant != Some(unfenced)
-            && let Err(issued) = self.fences.get_mut(&call.node).expect("a node").admit(token)
+        if matches!(
+            method,
+            "AttachShard" | "CreateTimeline" | "DeleteTimeline" | "GiveUpTimeline"
+        ) && !s.is(unfenced)
         {
-            return Answer::Fenced(issued);
+            let token = call
+                .metadata(FENCING_TOKEN)
+                .and_then(|token| token.parse().ok())
+                .expect("a fencing token");
+            let admitted = s.nodes.fences.get_mut(&node).expect("a node").admit(token);
+            admitted.map_err(|issued| grpc::refusal(FENCING_TOKEN, issued))?;
         }
-        let answer = match safekeeper {
-            Some(safekeeper) => safekeeper.execute(&call.action),
-            None => {
-                let pageserver = self.pageservers.get_mut(&call.node).expect("a node");
-                pageserver.execute(call.tenant, &call.action, state, &mut self.store, is_slow)
-            }
-        };
-        answer.unwrap_or(Answer::Failed)
-    }
+        match is_safekeeper {
+            true => safekeeper::execute(s, node, call)
+                .ok_or_else(|| Status::not_found("the timeline is unknown, or the call is outdated"))?,
+            false => pageserver::execute(s, node, call)
+                .ok_or_else(|| Status::failed_precondition("it lacks the shard or the timeline"))?,
+        }
+    })
 }

@@ -1,24 +1,104 @@
-//! An operator who runs `lakebed recover` after the controllers have lost their log. Nodes keep their disks: the loss of a whole
-//! site has its own simulation.
+//! The controllers lose their log, and an operator runs `lakebed recover`. Nodes keep their disks: the loss of a whole site has its
+//! own simulation.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use lakebed_control_client::backups;
+use lakebed_control_client::controller::version_to_wire;
+use lakebed_controller_core::standing::Standing;
 use lakebed_placement::recovery::{MembershipSearch, adapt, adopt_membership};
-use lakebed_placement::{Change, Command, TimelineState};
+use lakebed_placement::{State, TimelineState};
 
-use crate::Mutant;
-use crate::leader::Leader;
-use crate::log::Log;
-use crate::network::{Link, Network};
-use crate::nodes::{self, Nodes};
+use crate::environment::{self, STORE};
+use crate::log::Contents;
+use crate::network::Link;
+use crate::site::{Site, site, wait};
+use crate::{Mutant, group, nodes};
 
-/// The command that installs the newest backup; `None` if the recovery refuses for now.
-pub fn attempt(leader: &Leader, log: &Log, nodes: &Nodes, network: &Network) -> Option<Command> {
-    let (mut state, tables) = log.backup.0.clone().into_parts();
-    let running = nodes::all().filter(|node| leader.core.nodes.condition(*node).is_up());
-    let running = running.map(|node| (node, nodes.describe(node))).collect();
+/// New controllers start from an old copy or from nothing, provided that both the store and a node can tell them so.
+/// No backup has succeeded for `stale_seconds` by then.
+pub async fn lose_log(copy: Contents, stale_seconds: u64) {
+    site(|s| s.cut([Link::Store], Duration::from_secs(stale_seconds)));
+    wait(stale_seconds).await;
+    let Some(backup) = environment::backup().await else {
+        return;
+    };
+    let is_witness = |s: &Site, node| {
+        let mut timelines = s
+            .log
+            .state
+            .tenants
+            .values()
+            .flat_map(|tenant| tenant.timelines.values());
+        s.is_up(Link::From(node))
+            && match copy.version() {
+                Some(own) => Some(own) < s.nodes.seen.get(&node),
+                None => timelines.any(|it| {
+                    it.state == TimelineState::Active
+                        && it.created_on.contains(&node)
+                        && !it.leaving.contains(&node)
+                }),
+            }
+    };
+    if copy.version() >= backup.state().version()
+        || backup.state().tenants.is_empty()
+        || !site(|s| s.log.lost.is_none() && nodes::all().any(|node| is_witness(s, node)))
+    {
+        return;
+    }
+    group::start();
+    site(|s| {
+        s.log.record(
+            &format_args!("Loss"),
+            &(
+                copy.version(),
+                backup.state().version(),
+                s.log.state.version().cloned(),
+            ),
+        );
+        s.log.lost = Some(std::mem::replace(&mut s.log.state, copy));
+        s.has_lost_changes = true;
+
+        let unaware_for = s.up_to(30_000);
+        s.elect(unaware_for);
+    });
+    tokio::spawn(async {
+        wait(4).await;
+        while site(|s| s.log.lost.is_some()) {
+            recover().await;
+            wait(1).await;
+        }
+    });
+}
+
+async fn recover() -> Option<()> {
+    site(|s| matches!(s.group.leader().standing(), Standing::NeedsRecovery(_)) && s.is_up(Link::Store))
+        .then_some(())?;
+    let (mut state, tables) = environment::backup().await?.into_parts();
+    site(|s| adapt_backup(s, &mut state))?;
+    let (store, version) = (site(|s| s.bucket.direct.clone()), state.version()?);
+    backups::write(&store, version, &tables.encode(&state).expect("JSON"))
+        .await
+        .ok()?;
+    rpc!(
+        recover,
+        RecoverRequest {
+            store: STORE,
+            state: version_to_wire(version)
+        }
+    )
+    .await
+    .ok()
+    .map(drop)
+}
+
+/// `None` if the recovery refuses for now.
+fn adapt_backup(s: &Site, state: &mut State) -> Option<()> {
+    let running = nodes::all().filter(|node| s.group.leader().core().nodes.condition(*node).is_up());
+    let running = running.map(|node| (node, s.nodes.describe(node))).collect();
     let epoch = state.version()?.epoch + 1;
-    let restored = adapt(&mut state, &running, &BTreeSet::new(), epoch).ok()?;
+    let restored = adapt(state, &running, &BTreeSet::new(), epoch).ok()?;
     assert!(restored.is_empty(), "WAL that safekeepers have is never restored");
     for (id, timeline) in state
         .tenants
@@ -26,19 +106,16 @@ pub fn attempt(leader: &Leader, log: &Log, nodes: &Nodes, network: &Network) -> 
         .flat_map(|tenant| &mut tenant.timelines)
     {
         if matches!(timeline.state, TimelineState::Importing | TimelineState::Deleting)
-            || log.mutant == Some(Mutant::RecoveryTrustsBackup)
+            || s.is(Mutant::RecoveryTrustsBackup)
         {
             continue;
         }
         let mut search = MembershipSearch::new(timeline);
         while let Some(round) = search.next_round() {
-            for node in round
-                .into_iter()
-                .filter(|node| network.is_up(Link::To(*node), log.now))
-            {
+            for node in round.into_iter().filter(|node| s.is_up(Link::To(*node))) {
                 search.answer(
                     node,
-                    nodes.safekeepers[&node]
+                    s.nodes.safekeepers[&node]
                         .0
                         .get(id)
                         .map(|replica| replica.members.clone()),
@@ -47,6 +124,5 @@ pub fn attempt(leader: &Leader, log: &Log, nodes: &Nodes, network: &Network) -> 
         }
         adopt_membership(timeline, search.finish().ok()?);
     }
-    let state = String::from_utf8(tables.encode(&state).expect("JSON")).expect("text");
-    Some(Change::Recover { state }.into())
+    Some(())
 }

@@ -16,6 +16,7 @@ pub enum Rule {
     RecoveryFencesOwners,
     BackupPrecedesDeletion,
     OwnersKeepShards,
+    ImportsKeepTheirShards,
     ClusterSettles,
     SafekeepersMatchState,
     PageserversMatchState,
@@ -36,13 +37,9 @@ pub enum Rule {
     IsolationPrecedesClients,
     StoppedComputesResume,
     FailureChangesNothing,
-    #[cfg(test)]
     OnlyTheFeedWrites,
-    #[cfg(test)]
     PromotionEndsElections,
-    #[cfg(test)]
     FollowerKeepsCommits,
-    #[cfg(test)]
     CutOverIsComplete,
 }
 

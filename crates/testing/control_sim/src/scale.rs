@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::agents::heartbeat;
 use crate::clients::Clients;
-use crate::leader::TIMEOUTS;
+use crate::group::TIMEOUTS;
 use crate::log::Log;
 use crate::nodes::{self, Nodes};
 

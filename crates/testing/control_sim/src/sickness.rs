@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lakebed_controller_core::Leader;
 use lakebed_controller_core::health::Process;
 use lakebed_proto::health::{ROUND, TCP_ONLY};
 use lakebed_proto::v1;
@@ -11,10 +10,13 @@ use lakebed_types::NodeId;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
+use tokio::time::{sleep, timeout};
+use tonic::{Request, Status};
 
 use crate::agents::{self, AGENTS};
-use crate::network::{Link, Network};
+use crate::network::{self, Link};
 use crate::nodes::{self, PAGESERVERS, SAFEKEEPERS};
+use crate::site::{site, wait};
 
 pub const GATEWAYS: [NodeId; 2] = [NodeId(31), NodeId(32)];
 pub const LEADER: NodeId = NodeId(40);
@@ -37,11 +39,11 @@ fn all() -> impl Iterator<Item = NodeId> {
 
 pub fn process(node: NodeId) -> Process {
     match node {
-        LEADER => Process::Controller(node.0),
+        LEADER => Process::Controller(1),
         _ if SAFEKEEPERS.contains(&node) => Process::Safekeeper(node),
         _ if PAGESERVERS.contains(&node) => Process::Pageserver(node),
         _ if AGENTS.contains(&node) => Process::Agent(agents::name(node)),
-        _ => Process::Gateway(node.to_string()),
+        _ => Process::Gateway(network::address(node)),
     }
 }
 
@@ -83,39 +85,63 @@ impl Sickness {
         .any(|fault| self.has(fault))
     }
 
-    /// Sends the gateways' heartbeats, and the reports of the processes whose round ends in this second.
-    pub fn second(&mut self, core: &mut Leader, network: &Network, now: Duration) {
-        self.faults.retain(|_, until| *until > now);
-        let is_due = |node: &NodeId| (node.0 + now.as_secs()).is_multiple_of(ROUND.as_secs());
-        for node in all()
-            .filter(|node| is_due(node) && !self.old.contains(node) && network.is_up(Link::From(*node), now))
-        {
-            if GATEWAYS.contains(&node) {
-                let info = v1::GatewayInfo {
-                    address: node.to_string(),
-                    ..Default::default()
-                };
-                core.gateways.heartbeat(info).expect("an ID");
-            }
-            let error = |fails: bool| if fails { "failed" } else { "" }.to_owned();
-            let orders = self.orders.remove(&node).unwrap_or_default();
-            let probe = |address: String| v1::PeerProbe {
-                error: error(!self.reaches(
-                    node,
-                    NodeId(address.trim_start_matches(TCP_ONLY).parse().expect("an ID")),
-                )),
-                address,
-            };
-            // The others are idle, so only a probe tells them about the store.
-            let uses_store = node == PAGESERVERS[0] || orders.probe_store && PAGESERVERS.contains(&node);
-            let report = v1::HealthReport {
-                disk_error: error(self.has(Fault::Disk(node)) && node < GATEWAYS[0]),
-                store_error: error(self.has(Fault::Store(node)) && uses_store),
-                peers: orders.probe.into_iter().map(probe).collect(),
-                ..Default::default()
-            };
-            self.orders
-                .insert(node, core.health.report(&process(node), report));
+    /// The results of a process's checks.
+    pub fn report(&self, node: NodeId, orders: v1::HealthOrders) -> v1::HealthReport {
+        let error = |fails: bool| if fails { "failed" } else { "" }.to_owned();
+        let probe = |address: String| v1::PeerProbe {
+            error: error(
+                network::node(address.trim_start_matches(TCP_ONLY))
+                    .is_none_or(|peer| !self.reaches(node, peer)),
+            ),
+            address,
+        };
+        // The others are idle, so only a probe tells them about the store.
+        let uses_store = node == PAGESERVERS[0] || orders.probe_store && PAGESERVERS.contains(&node);
+        v1::HealthReport {
+            role: process(node).role().to_owned(),
+            id: match process(node) {
+                Process::Agent(name) => name.to_string(),
+                Process::Gateway(address) => address,
+                _ => node.to_string(),
+            },
+            disk_error: error(self.has(Fault::Disk(node)) && node < GATEWAYS[0]),
+            store_error: error(self.has(Fault::Store(node)) && uses_store),
+            peers: orders.probe.into_iter().map(probe).collect(),
         }
     }
+}
+
+/// Starts the gateways' heartbeats, and the rounds of checks.
+pub fn start() {
+    for node in all().filter(|node| *node != LEADER) {
+        tokio::spawn(async move {
+            wait(node.0 % ROUND.as_secs()).await;
+            loop {
+                let _ = futures::future::join(timeout(ROUND, round(node)), sleep(ROUND)).await;
+            }
+        });
+    }
+}
+
+async fn round(node: NodeId) -> Result<(), Status> {
+    if site(|s| s.sickness.old.contains(&node) || !s.is_up(Link::From(node))) {
+        return Ok(());
+    }
+    if GATEWAYS.contains(&node) {
+        rpc!(
+            register_gateway,
+            GatewayInfo {
+                address: network::address(node),
+                public_address: network::address(node)
+            }
+        )
+        .await?;
+    }
+    let report = site(|s| {
+        s.sickness
+            .report(node, s.sickness.orders.get(&node).cloned().unwrap_or_default())
+    });
+    let orders = rpc!(report_health, Request::new(report)).await?;
+    site(|s| s.sickness.orders.insert(node, orders));
+    Ok(())
 }

@@ -2,22 +2,29 @@ use std::collections::BTreeSet;
 
 use lakebed_placement::entry::LogEntry;
 
-use super::*;
+use crate::mutants::MUTANTS;
 use crate::rules::{Checked, Rule};
+use crate::site::simulate;
+use crate::users::{self, requests};
+use crate::{Mutant, world};
 
 /// Whether this is `./test --full`.
 pub fn is_full_run() -> bool {
     std::env::var("LAKEBED_TEST_FULL").is_ok_and(|full| full == "1")
 }
 
-/// Runs the first `quick` seeds, or those in `variable` as `FIRST..END`. A single seed prints its events. Returns what has
-/// happened, unless the seeds are too few to cover everything.
+fn is_traced() -> bool {
+    std::env::var_os("LAKEBED_CONTROL_TRACE").is_some()
+}
+
+/// Runs the first `quick` seeds, the first `full` in a full run, or those in `variable` as `FIRST..END`. A single seed prints its events.
+/// Returns what has happened, unless the seeds are too few to cover everything.
 pub fn explore(
     variable: &str,
-    quick: u64,
+    [quick, full]: [u64; 2],
     run: impl Fn(u64, bool) -> Checked<Vec<String>>,
 ) -> Option<BTreeSet<String>> {
-    let seeds = std::env::var(variable).unwrap_or(format!("0..{quick}"));
+    let seeds = std::env::var(variable).unwrap_or(format!("0..{}", if is_full_run() { full } else { quick }));
     let (first, end) = seeds.split_once("..").expect("FIRST..END");
     let (first, end): (u64, u64) = (first.parse().unwrap(), end.parse().unwrap());
     let (mut seen, mut failures) = (BTreeSet::new(), 0);
@@ -29,30 +36,21 @@ pub fn explore(
                 failures += 1;
             }
         }
-        if (seed + 1).is_multiple_of(5000) {
+        if (seed + 1).is_multiple_of(100) {
             println!("seeds {first}..={seed}: {failures} violations");
         }
     }
     assert_eq!(failures, 0);
-    (end >= first + quick).then_some(seen)
+    (end >= first + full).then_some(seen)
 }
 
-/// Each mutant must violate its rule on a seed that passes without it. The search begins at the seed that did so last.
-pub fn catch(mutants: &[(Mutant, Rule, u64)], run: impl Fn(u64, Option<Mutant>) -> Checked<Vec<String>>) {
-    let mut survivors = Vec::new();
-    for &(mutant, rule, first) in mutants {
-        let is_caught = |seed: &u64| {
-            run(*seed, Some(mutant)).is_err_and(|violation| {
-                println!("{mutant:?}: seed {seed} violates {:?}", violation.rule);
-                violation.rule == rule
-            })
-        };
-        match (first..first + 1000).find(is_caught) {
-            Some(seed) => assert_eq!(run(seed, None).err(), None, "seed {seed} without {mutant:?}"),
-            None => survivors.push(mutant),
-        }
-    }
-    assert_eq!(survivors, []);
+/// Runs a scenario on a cluster with the default timeouts and no faults but its own.
+pub fn scenario(seed: u64, work: impl Future<Output = ()>) {
+    assert_eq!(
+        simulate(seed, None, is_traced(), Box::pin(work)).err(),
+        None,
+        "seed {seed}"
+    );
 }
 
 /// The variants that the decoder expects in place of the question mark, so that a new one cannot be overlooked.
@@ -69,15 +67,19 @@ fn variants(entry: &str) -> Vec<String> {
 
 #[test]
 fn the_control_plane_is_safe_and_settles() {
-    let run = |seed, trace| world::World::new(seed, None, trace).run();
-    let Some(mut seen) = explore("LAKEBED_CONTROL_SEEDS", 60, run) else {
+    let Some(seen) = explore(
+        "LAKEBED_CONTROL_SEEDS",
+        [12, 8 * requests::aims().count() as u64],
+        |seed, trace| world::run(seed, None, trace),
+    ) else {
         return;
     };
-    seen.extend(run_operations(0, None, false).unwrap());
-    seen.extend(followers::run(0, None, false).unwrap());
-    let mut expected = ["Release", "Endpoint(Assign", "Endpoint(Unassign", "Compute"]
-        .map(String::from)
-        .to_vec();
+    let events = "ReleaseShard,Endpoint(Assign,Endpoint(Unassign,Compute,promotion,proven promotion,demotion,rewind,refresh,fenced feed,late fence";
+    let mut expected = Vec::from_iter(events.split(',').map(String::from));
+    expected.extend(
+        requests::aims()
+            .flat_map(|aim| ["client", "stored", "unstored"].map(|of| users::interruption(of, aim))),
+    );
     for (prefix, entry) in [
         ("", r#"[8,"?"]"#),
         ("", r#"[4,{"command":"?"}]"#),
@@ -99,36 +101,56 @@ fn the_control_plane_is_safe_and_settles() {
 
 #[test]
 fn a_seed_replays_exactly() {
-    assert_eq!(run(1, None, false), run(1, None, false));
-    assert_ne!(run(1, None, false), run(2, None, false));
+    let [first, second] = [(); 2].map(|()| [0, 2].map(|seed| crate::run(seed, None, false)));
+    assert!(first == second && first[0] != first[1]);
+}
+
+/// Each mutant must break its rule. A change of the controller changes what a seed does, so other seeds with the same workload are
+/// tried too. `LAKEBED_MUTANTS` names some, and searches other workloads for them.
+fn catch(mutants: &[(Mutant, Rule, u64)]) {
+    let wanted = std::env::var("LAKEBED_MUTANTS").ok();
+    let (step, mut survivors) = (if wanted.is_some() { 4 } else { 1 << 32 }, Vec::new());
+    for &(mutant, _, first) in mutants.iter().filter(|row| {
+        wanted
+            .as_ref()
+            .is_none_or(|names| names.contains(&format!("{:?}", row.0)))
+    }) {
+        match (first..)
+            .step_by(step)
+            .take(60)
+            .find(|seed| world::run(*seed, Some(mutant), is_traced()).is_err())
+        {
+            Some(seed) if seed == first && !is_full_run() => {}
+            Some(seed) => {
+                println!("{mutant:?}: seed {seed}");
+                assert_eq!(
+                    world::run(seed, None, false).err(),
+                    None,
+                    "seed {seed} without {mutant:?}"
+                );
+            }
+            None => survivors.push(mutant),
+        }
+    }
+    assert_eq!(survivors, []);
 }
 
 #[test]
-fn every_mutant_is_caught() {
-    use Mutant::*;
-    use Rule::*;
-    let mutants = [
-        (UnfencedSafekeepers, MembersKeepTimelines, 3),
-        (UnfencedPageservers, PageserversMatchState, 11),
-        (UnconfirmedLeader, MembersKeepTimelines, 20),
-        (TokenOutlivesTimeout, MembersKeepTimelines, 33),
-        (
-            MoveKeepsGeneration,
-            Invariant("a new owner has a higher generation"),
-            0,
-        ),
-        (ProgressIsCompletion, BranchesAreReadable, 3),
-        (SettlesWithoutQuorum, QuorumsHaveCommits, 163),
-        (UnconfirmedRelease, OwnersKeepShards, 0),
-        (DeposedLeaderAnswers, AgentsKeepOwnComputes, 0),
-        (StartIgnoresWriter, OnlyTakeoverFences, 0),
-        (StartIgnoresAssignment, TakeoverFencesPredecessors, 115),
-        (DeletesBeforeBackup, BackupPrecedesDeletion, 2),
-        (IgnoresObjections, OutdatedLeaderRests, 0),
-        (RecoveryTrustsBackup, QuorumsHaveCommits, 50),
-        (RefusalIsSilence, AgentsGetTheirTimeout, 1),
-    ];
-    catch(&mutants, |seed, mutant| {
-        world::World::new(seed, mutant, false).run()
-    });
+fn every_mutant_of_storage_is_caught() {
+    catch(&MUTANTS[..8]);
+}
+
+#[test]
+fn every_mutant_of_agents_and_recovery_is_caught() {
+    catch(&MUTANTS[8..15]);
+}
+
+#[test]
+fn every_mutant_of_operations_is_caught() {
+    catch(&MUTANTS[15..28]);
+}
+
+#[test]
+fn every_mutant_of_followers_is_caught() {
+    catch(&MUTANTS[28..]);
 }

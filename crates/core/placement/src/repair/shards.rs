@@ -161,9 +161,7 @@ impl<'a> Mover<'a> {
                 if self.is_full() {
                     return;
                 }
-                // A running import would fail.
-                if !condition.is_down() && (tenant.state == TenantState::Importing || self.busy.contains(&id))
-                {
+                if !condition.is_down() && (tenant.has_import() || self.busy.contains(&id)) {
                     continue;
                 }
                 let worst = if condition >= Condition::LongDown {
@@ -194,6 +192,7 @@ impl<'a> Mover<'a> {
         let state: &'a State = self.state;
         let settled = |(id, tenant): &(&TenantId, &Tenant)| {
             tenant.state == TenantState::Active
+                && !tenant.has_import()
                 && tenant.split.is_empty()
                 && !self.busy.contains(id)
                 && (self.ignores_pins || !tenant.pinned)

@@ -166,7 +166,11 @@ impl<'a> Planner<'a> {
                     weight: loads.weight(known),
                 };
                 node.add(&item, 1.0);
-                if owner == placed.node && tenant.state == TenantState::Active && tenant.split.is_empty() {
+                if owner == placed.node
+                    && tenant.state == TenantState::Active
+                    && tenant.split.is_empty()
+                    && !tenant.has_import()
+                {
                     items.push(item);
                 }
             }

@@ -8,6 +8,7 @@ use tonic::{Code, Status};
 
 use super::{Context, View, entered, failed, give_up_passwords, is_transient, results, status_of};
 
+const REUSED_ID: &str = "this request ID was used for a different request";
 /// As many as an agent runs at a time, so that the second run of a switch is not kept waiting.
 const MAX_UPGRADES_PER_AGENT: usize = 4;
 
@@ -22,9 +23,7 @@ pub fn repeated<'a>(
         .iter()
         .find_map(|table| table.requested(tenant, &tag.id));
     match found.and_then(|operation| operation.request.as_ref()) {
-        Some(known) if known.arguments != tag.arguments => Err(Status::invalid_argument(
-            "this request ID was used for a different request",
-        )),
+        Some(known) if known.arguments != tag.arguments => Err(Status::invalid_argument(REUSED_ID)),
         _ => Ok(found),
     }
 }
@@ -38,6 +37,15 @@ pub fn admit(context: Context<'_>, mut new: Operation) -> Result<Operation, Stat
         .is_some_and(|tag| tag.id.len() > MAX_TEXT_BYTES)
     {
         return Err(Status::invalid_argument("a request ID must have 1 to 255 bytes"));
+    }
+    // A branch's creation has no record; its timeline remembers the request.
+    if let Some(tag) = &new.request
+        && context
+            .tenant(&new)
+            .and_then(|it| it.requested(&tag.id))
+            .is_some_and(|(_, known)| known.arguments != tag.arguments)
+    {
+        return Err(Status::invalid_argument(REUSED_ID));
     }
     let own = || {
         context

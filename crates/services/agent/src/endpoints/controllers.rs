@@ -1,7 +1,7 @@
 //! The agent's connection to the controllers.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lakebed_control_client::controller::Client;
 use lakebed_control_client::controllers;
@@ -14,6 +14,7 @@ use super::policies::Claimed;
 
 /// Shorter than the time after which a silent agent is taken for dead, so that a frozen controller is left in time.
 const TIMEOUT: Duration = Duration::from_secs(2);
+const LONGEST_CLAIM: Duration = Duration::from_secs(18);
 
 pub(super) struct Controllers(controllers::Controllers, Arc<Claimed>, Arc<FirstStarts>);
 
@@ -36,8 +37,16 @@ impl Controllers {
             agent: agent.to_owned(),
             running,
         };
-        let claim = async |mut client: Client| client.claim_endpoint(request).await.map(Response::new);
-        let (metadata, endpoint, _) = self.call(claim).await?.into_parts();
+        // The controller asks the safekeepers, and either may be overloaded. Each attempt chooses a controller anew.
+        let mut limit = TIMEOUT;
+        let (metadata, endpoint, _) = loop {
+            let (began, request) = (Instant::now(), request.clone());
+            let claim = async |mut client: Client| client.claim_endpoint(request).await.map(Response::new);
+            match self.0.call(limit, claim).await {
+                Err(_) if began.elapsed() >= limit && limit < LONGEST_CLAIM => limit *= 3,
+                result => break result?.into_parts(),
+            }
+        };
         self.2.record(&endpoint, v1::FirstStart::read(&metadata));
         self.1.record(&endpoint, v1::EndpointPolicy::read(&metadata));
         Ok(endpoint)

@@ -15,8 +15,8 @@ use lakebed_types::TenantId;
 use super::activity::{Activity, Source};
 use super::{MAX_RESPONSE_BYTES, failure};
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::lock;
-use crate::raft_node::unix_micros;
 use crate::service::status::cluster_status;
 
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,9 +2,10 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lakebed_admin::metrics::Samples;
+use tokio::time::Instant;
 use tokio::time::{sleep, timeout};
 
 use super::layout::Layout;
@@ -106,7 +107,7 @@ impl Rounds {
             }
             usages.push(report(&layout, &controller.accounting.survey(id), &activity));
         }
-        let series = tokio::task::spawn_blocking(move || series::of(&usages)).await;
-        *lock(&controller.accounting.series) = series.ok().map(|series| (Instant::now(), series));
+        let series = crate::environment::blocking(move || series::of(&usages)).await;
+        *lock(&controller.accounting.series) = series.map(|series| (Instant::now(), series));
     }
 }

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use lakebed_blobstore::{BlobStore, PAGE_OBJECTS};
 use lakebed_proto::v1;
 use lakebed_types::{TenantId, TimelineId};
 use tokio::sync::{Notify, Semaphore};
+use tokio::time::Instant;
 
 use super::activity::Source;
 use super::series::Series;

@@ -1,7 +1,7 @@
 //! Measures a tenant: its shards say what their layers are, and the store says what exists.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use futures::StreamExt;
@@ -10,14 +10,15 @@ use lakebed_placement::{State, TenantState};
 use lakebed_proto::v1::shard_inventories_client::ShardInventoriesClient;
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Epoch, NodeId, TenantId};
+use tokio::time::Instant;
 
 use super::layout::Layout;
 use super::shared::Survey;
 use super::tally::Tally;
 use super::{MAX_RESPONSE_BYTES, failure, retainers};
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::lock;
-use crate::raft_node::unix_micros;
 
 /// A survey that takes longer continues in the background.
 const WAIT: Duration = Duration::from_secs(20);
@@ -82,7 +83,7 @@ async fn measure(controller: &Controller, tenant: TenantId) -> Option<Survey> {
             gaps,
         }
     };
-    tokio::task::spawn_blocking(summarize).await.ok()
+    crate::environment::blocking(summarize).await
 }
 
 /// A tally without objects, and why shards are missing from it. Makes no request to the store.

@@ -12,7 +12,7 @@ use lakebed_placement::access::{AuditChange, AuditRecord};
 use lakebed_storage_format::audit;
 
 use crate::controller::Controller;
-use crate::raft_node::unix_micros;
+use crate::environment::unix_micros;
 
 /// Records are archived when there are this many, or when the oldest has waited for [`MAX_AGE_MICROS`].
 const BATCH: usize = 64;

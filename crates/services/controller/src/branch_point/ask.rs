@@ -14,14 +14,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::error::BranchPointError;
 use super::get;
-use crate::nodes::Nodes;
+use crate::nodes::{Nodes, OVERLOAD_TIMEOUT};
 
-const SAFEKEEPER_PATIENCE: Duration = Duration::from_secs(3);
 /// For the others, when a quorum has answered: without them it takes another look at worst.
 const QUORUM_PATIENCE: Duration = Duration::from_millis(100);
-const BOUNDARY_PATIENCE: Duration = Duration::from_secs(15);
-/// More than a pageserver itself waits for WAL.
-const PAGESERVER_PATIENCE: Duration = Duration::from_secs(20);
 
 /// What safekeepers say of a timeline.
 pub(super) type Reports = BTreeMap<NodeId, Report>;
@@ -54,7 +50,7 @@ impl Ask<'_> {
             .collect::<futures::stream::FuturesUnordered<_>>();
         let (mut reports, mut reasons) = (Reports::new(), Vec::new());
         // Before a quorum has answered, each call ends by itself and says why.
-        let mut enough = Instant::now() + 2 * SAFEKEEPER_PATIENCE;
+        let mut enough = Instant::now() + 2 * OVERLOAD_TIMEOUT;
         while let Ok(Some((node, report))) = timeout_at(enough, asked.next()).await {
             match report {
                 Ok(report) => drop(reports.insert(node, report)),
@@ -78,7 +74,7 @@ impl Ask<'_> {
     async fn report(&self, node: NodeId, timeline: TimelineId) -> Result<Report, String> {
         let address = self.address(node).ok_or("it is not registered")?;
         let request = self.name(timeline);
-        let status = self.nodes.call(address, SAFEKEEPER_PATIENCE, async |channel| {
+        let status = self.nodes.call(address, OVERLOAD_TIMEOUT, async |channel| {
             SafekeeperClient::new(channel).get_timeline_status(request).await
         });
         let status = status.await.map_err(|error| error.to_string())?;
@@ -115,7 +111,7 @@ impl Ask<'_> {
                 timeline: Some(self.name(id)),
                 at_or_below: lsn.0,
             };
-            let found = self.nodes.call(address, BOUNDARY_PATIENCE, async |channel| {
+            let found = self.nodes.call(address, OVERLOAD_TIMEOUT, async |channel| {
                 SafekeeperClient::new(channel).find_boundary(request).await
             });
             match found.await {
@@ -134,7 +130,7 @@ impl Ask<'_> {
             at_or_below: 0,
         };
         let address = self.address(node)?;
-        let found = self.nodes.call(address, BOUNDARY_PATIENCE, async |channel| {
+        let found = self.nodes.call(address, OVERLOAD_TIMEOUT, async |channel| {
             SafekeeperClient::new(channel).find_boundary(request).await
         });
         // Whatever is wrong there, the usual way comes upon it and says so.
@@ -160,7 +156,7 @@ impl Ask<'_> {
             relation: Some(v1::Relation::default()),
         };
         let address = self.catalogue_address()?;
-        let read = self.nodes.call(address, PAGESERVER_PATIENCE, async |channel| {
+        let read = self.nodes.call(address, OVERLOAD_TIMEOUT, async |channel| {
             PageserverClient::new(channel).get_relation(request).await
         });
         read.await?;
@@ -187,7 +183,7 @@ impl Ask<'_> {
             unix_micros: micros,
         };
         let address = self.catalogue_address()?;
-        let found = self.nodes.call(address, PAGESERVER_PATIENCE, async |channel| {
+        let found = self.nodes.call(address, OVERLOAD_TIMEOUT, async |channel| {
             PageserverClient::new(channel).get_lsn_by_time(request).await
         });
         let found = found.await?;

@@ -7,8 +7,10 @@ use lakebed_types::{Lsn, TimelineId};
 use tokio::time::Instant;
 
 use super::{BranchPointError, Reports};
+use crate::nodes::OVERLOAD_TIMEOUT;
 
-/// How long flushed WAL may take to be known as committed, which the proposer's next message says.
+/// How long flushed WAL may take to be known as committed, which the proposer's next message says. The time that the
+/// safekeepers take to respond is not counted: if they are overloaded, that message is late too.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a requested LSN may take to be flushed. Postgres flushes asynchronous commits within 600 ms by default.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,6 +25,7 @@ pub(super) async fn committed_head<F: Future<Output = Result<(Head, Reports), Br
     needed: Option<Lsn>,
 ) -> Result<(Head, Reports), BranchPointError> {
     let (began, mut pause, mut acknowledged) = (Instant::now(), FIRST_PAUSE, Awaited::all());
+    let mut paused = Duration::ZERO;
     loop {
         let (head, reports) = poll().await?;
         let is_over = match needed {
@@ -33,7 +36,7 @@ pub(super) async fn committed_head<F: Future<Output = Result<(Head, Reports), Br
         if is_over {
             return Ok((head, reports));
         }
-        if began.elapsed() >= COMMIT_TIMEOUT {
+        if paused >= COMMIT_TIMEOUT || began.elapsed() >= OVERLOAD_TIMEOUT {
             return Err(BranchPointError::CommitNotTold {
                 timeline,
                 known: head.known,
@@ -41,6 +44,7 @@ pub(super) async fn committed_head<F: Future<Output = Result<(Head, Reports), Br
             });
         }
         tokio::time::sleep(pause).await;
+        paused += pause;
         pause = LONGEST_PAUSE.min(2 * pause);
     }
 }

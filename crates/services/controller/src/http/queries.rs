@@ -27,11 +27,11 @@ use super::problem::{Problem, internal};
 use super::values::{self, BranchPath, Point};
 use super::{Answer, Api, look_back};
 use crate::audit::Entry;
+use crate::environment::unix_micros;
 use crate::query::outcome::{QueryMessage, QueryOutcome, QueryStatus};
 use crate::query::route::Route;
 use crate::query::running::{Name, Ticket};
 use crate::query::session::{INVALID_PASSWORD, LoginError, QUERY_CANCELED, Session};
-use crate::raft_node::unix_micros;
 
 const ACTION: &str = "RunQuery";
 const DEFAULT_ROWS: u32 = 1000;

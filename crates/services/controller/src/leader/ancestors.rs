@@ -17,8 +17,8 @@ use lakebed_types::{Lsn, TenantId, TimelineId};
 
 use super::maintenance::fence;
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::in_use::Members;
-use crate::raft_node::unix_micros;
 use crate::service::Log;
 
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -218,7 +218,10 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
                 Err(error) if error.is::<BlobError>() => return Err(error),
                 other => other.ok(),
             };
-            if let Some(objection) = foreign_backup(&controller.raft.state(), other.as_ref()) {
+            let state = controller.raft.state();
+            // A recovery may have installed that very state meanwhile.
+            let is_foreign = state.version().is_none_or(|now| now.cluster != newest.cluster);
+            if let Some(objection) = foreign_backup(&state, other.as_ref()).filter(|_| is_foreign) {
                 return Ok(Some(objection.to_owned()));
             }
         }

@@ -9,8 +9,8 @@ use lakebed_placement::{Command, Outcome};
 use lakebed_types::{TenantId, TimelineId};
 
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::in_use::Members;
-use crate::raft_node::unix_micros;
 use crate::service::Log;
 use crate::service::deletion::purge_time;
 

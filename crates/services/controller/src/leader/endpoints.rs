@@ -1,13 +1,14 @@
 //! Carries out the core's [decisions on endpoints](lakebed_controller_core::endpoints).
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lakebed_controller_core::endpoints::{self, Step};
 use lakebed_controller_core::index::Index;
 use lakebed_placement::endpoint::{EndpointChange, Located};
 use lakebed_placement::{Outcome, State};
 use lakebed_proto::v1;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::TICK;

@@ -16,9 +16,9 @@ use tonic::{Code, Status};
 
 use crate::branch_point::At;
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::followers::{self, sources, steps};
 use crate::mask_keys::Owner;
-use crate::raft_node::unix_micros;
 use crate::service::restore::{keep_as, replacement};
 use crate::service::{BranchPoints, Result};
 use crate::{operations, wire};

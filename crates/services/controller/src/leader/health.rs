@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use lakebed_control_client::health::Checks;
 use lakebed_controller_core::health::{Finding, Process};
 use lakebed_proto::v1;
+use tokio::time::Instant;
 
 use crate::controller::Controller;
 use crate::lock;
@@ -16,11 +16,11 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const RESIGN_INTERVAL: Duration = Duration::from_secs(600);
 
 pub(super) async fn probe(controller: Arc<Controller>) {
-    let (mut checks, mut orders) = (Checks::default(), v1::HealthOrders::default());
+    let mut orders = v1::HealthOrders::default();
     // Each election restarts the wait for the replacement of a safekeeper.
     let interval = RESIGN_INTERVAL.max(controller.config.timeouts().gone.saturating_mul(3));
     loop {
-        let report = checks.round(&orders).await;
+        let report = crate::environment::current().probe(orders).await;
         orders = controller
             .core()
             .health

@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::StreamExt;
@@ -16,12 +16,13 @@ use lakebed_placement::{Command, Horizon, Retention, Tenant, TimelineState};
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, TenantId, TimelineId};
+use tokio::time::Instant;
 
 use super::deletions;
 use crate::controller::{Controller, PROPOSE_TIMEOUT};
+use crate::environment::unix_micros;
 use crate::lock;
 use crate::nodes::NodeError;
-use crate::raft_node::unix_micros;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Timelines that are asked about at a time.

@@ -8,7 +8,7 @@ use lakebed_placement::{Change, Name};
 
 use super::TICK;
 use crate::controller::Controller;
-use crate::raft_node::unix_micros;
+use crate::environment::unix_micros;
 use crate::service::Log;
 
 /// Runs while this member manages the cluster.

@@ -12,13 +12,13 @@ use anyhow::{Context, anyhow};
 use lakebed_control_client::Named;
 use lakebed_controller_core::writers::QUIET;
 use lakebed_placement::{State, Timeline, TimelineState};
-use lakebed_proposer::caretaker::Caretaker;
 use lakebed_types::{Lsn, TenantId, Term, TimelineId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::controller::Controller;
+use crate::environment::{self, Proposer};
 use crate::in_use::Members;
 use crate::lock;
 
@@ -100,8 +100,8 @@ pub(super) async fn run(controller: Arc<Controller>) {
 
 async fn complete_change(controller: &Controller, name: Name) -> anyhow::Result<()> {
     let is_changing = || find(&controller.raft.state(), name).is_some_and(Timeline::is_changing);
-    let work = async |proposer: Caretaker| {
-        while is_changing() && proposer.trouble().is_none() {
+    let work = async |proposer: Box<dyn Proposer>| {
+        while is_changing() && !proposer.has_lost() {
             sleep(LOOK).await;
         }
     };
@@ -113,7 +113,7 @@ async fn complete_change(controller: &Controller, name: Name) -> anyhow::Result<
 /// # Errors
 /// A compute is running or starting, or there is no quorum.
 pub(crate) async fn recover_commits(controller: &Controller, name: Name) -> anyhow::Result<()> {
-    let recover = as_proposer(controller, name, async |proposer: Caretaker| {
+    let recover = as_proposer(controller, name, async |proposer: Box<dyn Proposer>| {
         proposer.told().await
     });
     timeout(RECOVERY_TIMEOUT, recover).await?
@@ -139,27 +139,36 @@ pub(crate) async fn fence_quickly(controller: &Controller, name: Name, floor: Te
 /// With a `floor`, it stands only for the next term. The end of the WAL is then final.
 async fn win_term(
     controller: &Controller,
+    name: Name,
+    floor: Option<Term>,
+) -> anyhow::Result<Box<dyn Proposer>> {
+    // Other maintenance would compete for the term.
+    yield_to_compute(controller, name.1);
+    timeout(
+        RECOVERY_TIMEOUT * if floor.is_some() { 1 } else { 4 },
+        elect(controller, name, floor),
+    )
+    .await?
+}
+
+async fn elect(
+    controller: &Controller,
     (tenant, timeline): Name,
     floor: Option<Term>,
-) -> anyhow::Result<Caretaker> {
-    // Other maintenance would compete for the term.
-    yield_to_compute(controller, timeline);
+) -> anyhow::Result<Box<dyn Proposer>> {
     let named = Named {
         controllers: vec![controller.own_address().to_string()],
         tenant: tenant.to_string(),
         name: timeline.to_string(),
     };
-    match floor {
-        Some(floor) => timeout(RECOVERY_TIMEOUT, Caretaker::start_above(named, floor)).await?,
-        None => timeout(4 * RECOVERY_TIMEOUT, Caretaker::start_in_background(named)).await?,
-    }
+    environment::current().elect(named, floor).await
 }
 
 /// Runs `work` as the timeline's proposer, unless a compute has it or asks for it meanwhile.
 async fn as_proposer<F: Future<Output = ()>>(
     controller: &Controller,
     name: Name,
-    work: impl FnOnce(Caretaker) -> F,
+    work: impl FnOnce(Box<dyn Proposer>) -> F,
 ) -> anyhow::Result<()> {
     let ensure_unused = || async {
         let members = {
@@ -189,14 +198,9 @@ async fn as_proposer<F: Future<Output = ()>>(
         }
     };
     let _release = claim.clone().drop_guard();
-    let named = Named {
-        controllers: vec![controller.own_address().to_string()],
-        tenant: name.0.to_string(),
-        name: name.1.to_string(),
-    };
     let maintain = async {
         ensure_unused().await?;
-        work(Caretaker::start_in_background(named).await?).await;
+        work(elect(controller, name, None).await?).await;
         Ok(())
     };
     claim

@@ -1,7 +1,7 @@
 //! Collects the [sizes and loads of shards](lakebed_controller_core::balance::shard_loads) from the pageservers.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use lakebed_controller_core::balance;
@@ -9,6 +9,7 @@ use lakebed_placement::NodeRole;
 use lakebed_proto::v1::LoadRequest;
 use lakebed_proto::v1::shard_loads_client::ShardLoadsClient;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::controller::Controller;
 

@@ -12,17 +12,21 @@ use lakebed_placement::records::BranchRef;
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::upgrade_steps_client::UpgradeStepsClient;
 use lakebed_proto::v1::{self, EndpointAction, EndpointMode, EndpointState};
+use tokio::time::Instant;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::controller::Controller;
 use crate::in_use::Members;
 use crate::leader::maintenance::yield_to_compute;
+use crate::nodes::OVERLOAD_TIMEOUT;
 use crate::service::agent_calls::has_agent;
 use crate::service::endpoints::{CONTROL_TIMEOUT, control_endpoint, current_status};
 use crate::service::{AgentCalls, Log, Result, Views};
 use crate::wire;
 
 const FIXED_TIMEOUT: Duration = Duration::from_secs(5);
+/// A writer that has just left is still reported for a moment.
+const ATTEMPTS: u32 = 3;
 const DISCONNECT_TIME: Duration = Duration::from_millis(500);
 
 /// Once this closes, the agent restarts a compute that was started by hand as soon as no operation holds its branch.
@@ -38,7 +42,7 @@ pub(super) async fn pause(controller: &Controller, branch: &BranchRef, pause: &m
     // A stalled Postgres delays the answer, and the last heartbeat may precede its start. A needless start costs less than a missed one.
     let status = current_status(calls, &info).await;
     let may_run = status.map_or(has_agent(&info), |status| {
-        status.state() == EndpointState::Running
+        matches!(status.state(), EndpointState::Running | EndpointState::Starting)
     });
     let request = v1::EndpointRef {
         name: info.name.clone(),
@@ -65,16 +69,55 @@ pub(super) async fn pause(controller: &Controller, branch: &BranchRef, pause: &m
 }
 
 /// Stops a held branch's endpoints. Refuses while any other compute runs on it; one that starts later asks for the name once more.
-pub(crate) async fn stop(controller: &Controller, branch: &BranchRef) -> Result<()> {
-    release(controller, branch, true).await
+pub(crate) async fn stop(controller: &Controller, branch: &BranchRef, primary: Primary) -> Result<()> {
+    let (began, mut attempts, mut was_managed) = (Instant::now(), 0, primary != Primary::Suspended);
+    loop {
+        let is_silent = has_silent_agent(controller, branch);
+        was_managed |= is_silent;
+        if release(controller, branch, true).await? {
+            return Ok(());
+        }
+        // On an overloaded host, heartbeats are late, and so is the end of a stopped compute's connections.
+        attempts += 1;
+        if attempts >= ATTEMPTS && (!was_managed || began.elapsed() >= 2 * OVERLOAD_TIMEOUT) {
+            let name = &branch.name;
+            return Err(match (is_silent, was_managed) {
+                (true, _) => Status::unavailable(format!(
+                    "the compute of branch '{name}' runs under an agent that sends no heartbeats; see `lakebed status`, and try again"
+                )),
+                (_, true) => Status::unavailable(format!(
+                    "the endpoint of branch '{name}' was stopped, but the safekeepers still report a writer; stop any `lakebed compute` or \
+                     `lakebed wal-client` process on it, and try again"
+                )),
+                _ => Status::failed_precondition(format!(
+                    "a `lakebed compute` or `lakebed wal-client` process that no agent manages runs on branch '{name}': stop it first"
+                )),
+            });
+        }
+        tokio::time::sleep(DISCONNECT_TIME).await;
+    }
+}
+
+/// Whether an agent that cannot be told may run the branch's primary.
+fn has_silent_agent(controller: &Controller, branch: &BranchRef) -> bool {
+    controller.decide(|core, state| {
+        primary_of(state, branch.tenant, branch.timeline).is_some_and(|(name, endpoint)| {
+            endpoint
+                .agent
+                .as_ref()
+                .is_some_and(|agent| core.agents.address(agent).is_none())
+                || core.agents.is_orphan(name.as_str())
+        })
+    })
 }
 
 /// Stops the endpoints of a follower, whose writer is fenced instead.
 pub(crate) async fn stop_readers(controller: &Controller, branch: &BranchRef) -> Result<()> {
-    release(controller, branch, false).await
+    release(controller, branch, false).await.map(drop)
 }
 
-async fn release(controller: &Controller, branch: &BranchRef, must_be_unused: bool) -> Result<()> {
+/// Returns false if the branch must be unused, and is not.
+async fn release(controller: &Controller, branch: &BranchRef, must_be_unused: bool) -> Result<bool> {
     let hosted = Log::of(controller).look(|state| {
         Ok(Views::of(controller).hosted_endpoints(state, branch.tenant, Some(branch.timeline)))
     });
@@ -92,33 +135,28 @@ async fn release(controller: &Controller, branch: &BranchRef, must_be_unused: bo
     for info in &moving {
         calls.tell(info, release.clone(), CONTROL_TIMEOUT).await?;
     }
-    if must_be_unused {
-        check_unused(controller, branch).await?;
+    if must_be_unused && !is_unused(controller, branch).await? {
+        return Ok(false);
     }
     // They know their timeline by the name that it is about to lose. One that is missed exits with an error when it notices.
     for info in &fixed {
         let _ = calls.tell(info, release.clone(), FIXED_TIMEOUT).await;
     }
-    Ok(())
+    Ok(true)
 }
 
-async fn check_unused(controller: &Controller, branch: &BranchRef) -> Result<()> {
+async fn is_unused(controller: &Controller, branch: &BranchRef) -> Result<bool> {
     let (name, timeline, nodes) = (&branch.name, branch.timeline, &controller.nodes);
     let members = Members::find(&controller.raft.state(), branch.tenant, timeline);
     let members = members.ok_or_else(|| wire::rejected(&Rejection::NoTimeline(timeline)))?;
-    let mut used = members.have_proposer(nodes).await;
-    // It may be the leader's own maintenance proposer, which takes a moment to disconnect.
-    if used == Ok(true) && !controller.core().writers.was_seen(timeline, QUIET) {
-        yield_to_compute(controller, timeline);
-        tokio::time::sleep(DISCONNECT_TIME).await;
-        used = members.have_proposer(nodes).await;
-    }
-    match used {
-        Ok(false) => Ok(()),
-        Ok(true) if members.stay_without_writer(nodes).await => Ok(()),
-        Ok(true) => Err(Status::failed_precondition(format!(
-            "a `lakebed compute` or `lakebed wal-client` process that no agent manages runs on branch '{name}': stop it first"
-        ))),
+    match members.have_proposer(nodes).await {
+        Ok(false) => Ok(true),
+        // It may be the leader's own maintenance proposer.
+        Ok(true) if !controller.core().writers.was_seen(timeline, QUIET) => {
+            yield_to_compute(controller, timeline);
+            Ok(false)
+        }
+        Ok(true) => Ok(members.stay_without_writer(nodes).await),
         Err(reasons) => Err(Status::unavailable(format!(
             "too few safekeepers of branch '{name}' reported whether a compute runs on it: {reasons}; try again"
         ))),

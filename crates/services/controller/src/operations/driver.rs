@@ -170,7 +170,7 @@ async fn act(
                 .await
                 .map(Report::Primary);
         }
-        Action::Stop => computes::stop(controller, branch).await?,
+        Action::Stop => computes::stop(controller, branch, operation.primary).await?,
         Action::Fence => {
             let fenced = fence(controller, (branch.tenant, branch.timeline), None).await;
             fenced.map_err(|error| Status::unavailable(format!("cannot fence the branch: {error:#}")))?;
@@ -184,7 +184,7 @@ async fn act(
         Action::AwaitTimeline(target) => await_timeline(controller, branch, target).await?,
         Action::Activate(target, name) => isolation::activate(journal, branch.tenant, target, &name).await?,
         Action::CopyPasswords(endpoint) => {
-            return passwords::copy(controller, branch, &endpoint)
+            return passwords::copy(controller, operation, &endpoint)
                 .await
                 .map(Report::Notices);
         }

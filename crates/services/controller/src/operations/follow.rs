@@ -17,10 +17,10 @@ use tonic::{Response, Status};
 use super::journal::Journal;
 use super::{computes, isolation};
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::followers::{self, steps, trial};
 use crate::in_use::Members;
 use crate::leader::maintenance;
-use crate::raft_node::unix_micros;
 use crate::service::Result;
 use crate::wire;
 

@@ -1,6 +1,6 @@
 //! The calls to agents that [a handover](lakebed_controller_core::operations::handover) makes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lakebed_control_client::endpoint::control;
 use lakebed_controller_core::endpoints::reserve_move;
@@ -11,6 +11,7 @@ use lakebed_proto::metadata::REQUEST_ID;
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1::compute_restarts_client::ComputeRestartsClient;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
+use tokio::time::Instant;
 use tonic::{Code, Request, Status};
 
 use crate::controller::Controller;

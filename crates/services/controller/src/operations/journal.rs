@@ -9,7 +9,8 @@ use tonic::Status;
 
 use super::{decide, get};
 use crate::controller::{Controller, PROPOSE_TIMEOUT};
-use crate::raft_node::{ProposeError, unix_micros};
+use crate::environment::unix_micros;
+use crate::raft_node::ProposeError;
 use crate::service::{Log, Result};
 use crate::wire;
 

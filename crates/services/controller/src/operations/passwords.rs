@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use lakebed_controller_core::inheritance::{behaviour, primary_of};
+use lakebed_controller_core::platforms::may_refuse;
 use lakebed_placement::endpoint::{EndpointChange, EndpointName, Mode};
+use lakebed_placement::operation::{Kind, Operation};
 use lakebed_placement::records::BranchRef;
 use lakebed_proto::v1;
 use lakebed_proto::v1::endpoint_passwords_client::EndpointPasswordsClient;
@@ -14,16 +16,16 @@ use crate::notices;
 use crate::service::{AgentCalls, Log, Result};
 
 /// Longer than the agent allows for the start of the previous state.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the agent's notices.
+/// Returns the agent's notices. The copy starts Postgres, so it also shows whether the result suits the agent's platform.
 pub(super) async fn copy(
     controller: &Controller,
-    previous: &BranchRef,
+    operation: &Operation,
     endpoint: &EndpointName,
 ) -> Result<Vec<String>> {
     let (log, calls) = (Log::of(controller), AgentCalls::of(controller));
-    let BranchRef { tenant, timeline, .. } = *previous;
+    let BranchRef { tenant, timeline, .. } = operation.branch;
     let info = controller.place_endpoint(endpoint.as_str()).await?;
     // A timeline that a wal-client created gets none by default.
     if primary_of(&log.state(), tenant, timeline).is_none() {
@@ -50,7 +52,17 @@ pub(super) async fn copy(
     };
     let (first, second) = (request(), request());
     let save = async |channel| EndpointPasswordsClient::new(channel).save_passwords(first).await;
-    if calls.call(&info, TIMEOUT, save).await?.roles == 0 {
+    let has_none = calls.call(&info, TIMEOUT, save).await?.roles == 0;
+    let (agent, is_past) = (
+        crate::wire::name(&info.agent)?,
+        matches!(operation.kind, Kind::Restore(_)),
+    );
+    let needs_trial = controller.decide(|core, state| {
+        core.index
+            .find(state, &info.name)
+            .is_ok_and(|found| may_refuse(&core.agents, &agent, found, is_past))
+    });
+    if has_none && !needs_trial {
         return Ok(Vec::new());
     }
     let apply = async |channel| {
@@ -59,5 +71,11 @@ pub(super) async fn copy(
             .await?;
         Ok(Response::new(notices::of(&applied)))
     };
-    calls.call(&info, TIMEOUT, apply).await
+    match calls.call(&info, TIMEOUT, apply).await {
+        Err(status) if has_none => Ok(vec![format!(
+            "endpoint {endpoint} did not start: {}",
+            status.message()
+        )]),
+        result => result,
+    }
 }

@@ -1,12 +1,12 @@
 //! The actions of a major-version upgrade and of a switch.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lakebed_controller_core::inheritance::primary_of;
 use lakebed_controller_core::operations::Report;
 use lakebed_placement::Name;
 use lakebed_placement::endpoint::EndpointName;
-use lakebed_placement::operation::{Kind, Operation, Upgrade};
+use lakebed_placement::operation::{Kind, Operation, Primary, Upgrade};
 use lakebed_placement::records::BranchRef;
 use lakebed_proto::metadata::NO_REINDEX;
 use lakebed_proto::reason::Reason;
@@ -14,6 +14,7 @@ use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::upgrade_steps_client::UpgradeStepsClient;
 use lakebed_proto::v1::{self, upgrade_event::Event};
 use lakebed_types::TimelineId;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -21,7 +22,7 @@ use super::journal::Journal;
 use super::{backup_name, computes, isolation};
 use crate::branch_point::{At, BranchPoint};
 use crate::controller::Controller;
-use crate::raft_node::unix_micros;
+use crate::environment::unix_micros;
 use crate::service::agents::assign_to;
 use crate::service::tokens::reader_token;
 use crate::service::upgrades::MAX_TIMEOUT_SECONDS;
@@ -230,6 +231,11 @@ pub(super) async fn prepare_switch(
         .active_branch(branch.tenant, target)
         .await?
         .name;
+    // A rebuild of its indexes has just run there.
+    let primary = operation
+        .kind
+        .upgrade()
+        .map_or(Primary::Suspended, |_| Primary::Running);
     computes::stop(
         controller,
         &BranchRef {
@@ -237,6 +243,7 @@ pub(super) async fn prepare_switch(
             name: wire::name(&name)?,
             timeline: target,
         },
+        primary,
     )
     .await?;
     Ok(Report::Head {

@@ -5,7 +5,9 @@
 //! catches up.
 
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// See the module header.
 pub struct Stamps {

@@ -15,9 +15,9 @@ use tonic::metadata::AsciiMetadataValue;
 
 use super::{Log, Result, Views};
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::in_use::Members;
 use crate::leader::maintenance::yield_to_compute;
-use crate::raft_node::unix_micros;
 use crate::wire;
 
 /// Keeps a response below the limit on messages.

@@ -9,8 +9,8 @@ use lakebed_types::{NodeId, TenantId, TimelineId};
 use super::{Log, Result};
 use crate::branch_point::{At, BranchPoint, BranchPointError};
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::leader::maintenance::recover_commits;
-use crate::raft_node::unix_micros;
 use crate::{branch_point, wire};
 
 #[derive(Clone, Copy)]

@@ -1,5 +1,6 @@
 //! Creating and detaching a branch, resolving its name, and changing its settings.
 
+use lakebed_controller_core::operations::repeated;
 use lakebed_placement::records::BranchRef;
 use lakebed_placement::records::succession::NewBranch;
 use lakebed_placement::replicated::TableChange;
@@ -14,8 +15,8 @@ use super::start_checks::check_new_branch;
 use super::{BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::leader::maintenance::yield_to_compute;
-use crate::raft_node::unix_micros;
 use crate::{operations, wire};
 
 pub async fn detach_branch(log: Log<'_>, request: v1::DetachBranchRequest) -> Result<v1::BranchInfo> {
@@ -189,7 +190,13 @@ pub async fn create_branch(
         .into(),
         None => command,
     };
+    let mut turn = None;
+    if let Some(tag) = &tag {
+        turn = Some(controller.beginning_operation.lock().await);
+        controller.operations(|view| repeated(view, id, tag).map(drop))?;
+    }
     propose_creation(controller, command, source, point.parent).await?;
+    drop(turn);
     // A concurrent repetition may have come first.
     let first = earlier(log, &id.to_string(), tag.as_ref()).await?;
     let timeline = first.map_or(timeline, |(_, created, _)| created);

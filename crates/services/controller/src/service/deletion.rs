@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 use super::{AgentCalls, Log, Result, Views};
 use crate::config::ControllerConfig;
-use crate::raft_node::unix_micros;
+use crate::environment::unix_micros;
 use crate::wire;
 
 /// When the grace period of a deletion ends; none if it is immediate.

@@ -20,7 +20,8 @@ use crate::controller::work::Signing;
 use crate::controller::{Controller, MAX_REQUEST_BYTES};
 use crate::nodes::Nodes;
 
-struct Service {
+/// Implements every gRPC service of a controller. A request must have its [`Caller`] as an extension.
+pub struct Service {
     controller: Arc<Controller>,
     /// Held from reading a tenant's settings until the merged ones are applied. Taken before `changing_members`.
     changing_settings: Mutex<()>,
@@ -41,6 +42,13 @@ struct Context<'a> {
 }
 
 impl Service {
+    pub(crate) fn new(controller: Arc<Controller>) -> Arc<Service> {
+        Arc::new(Service {
+            controller,
+            changing_settings: Mutex::default(),
+        })
+    }
+
     fn context(&self, caller: Caller) -> Context<'_> {
         let controller = &self.controller;
         Context {
@@ -261,7 +269,7 @@ macro_rules! unpack {
 macro_rules! implement {
     ($($service:ident { $($rpc:ident($request:ident) -> $response:ident $rule:tt)* })*) => { pastey::paste! {
         pub(crate) fn routes(controller: Arc<Controller>) -> Routes {
-            let service = Arc::new(Service { controller, changing_settings: Mutex::default() });
+            let service = Service::new(controller);
             Routes::default()$(.add_service(
                 v1::[<$service:snake _server>]::[<$service Server>]::from_arc(service.clone())
                     .max_decoding_message_size(MAX_REQUEST_BYTES),

@@ -7,7 +7,7 @@ use lakebed_controller_core::standing::Standing;
 use lakebed_proto::v1;
 
 use crate::controller::Controller;
-use crate::raft_node::unix_micros;
+use crate::environment::unix_micros;
 
 /// Asks the other controllers for their vitals, which Raft's messages do not carry.
 pub async fn hear_controllers(controller: &Controller, members: &[v1::ControllerMember]) {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use lakebed_admin::Health;
 use lakebed_auth::Principal;
-use lakebed_blobstore::BlobStore;
 use lakebed_control_client::controller::{Client, version_from_wire};
 use lakebed_control_client::{backups, recoveries};
 use lakebed_controller_core::standing::Standing;
@@ -170,7 +169,7 @@ pub async fn recover(controller: &Controller, request: v1::RecoverRequest) -> Re
     // The caller's address may lead to a copy of the store that this controller would write to.
     let address = controller.backup.borrow().store.clone().unwrap_or(request.store);
     let read = async {
-        let store = BlobStore::open(&address)?;
+        let store = crate::environment::current().open_store(&address)?;
         match recoveries::record(&store, &version.cluster, Epoch::new(version.epoch)).await? {
             Some(record) => Ok((record.scope, Replicated::decode(record.state.as_bytes())?)),
             // The command of an earlier release stores only a backup.

@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::{Log, Result, Views};
 use crate::controller::Controller;
-use crate::raft_node::unix_micros;
+use crate::environment::unix_micros;
 use crate::wire;
 
 /// The longest store address or problem in a heartbeat.
@@ -51,7 +51,12 @@ pub async fn register_node(
             report.oldest_protocol, report.protocol
         )));
     }
-    controller.checked_standing().await?;
+    let seen = report.seen.as_ref().map(version_from_wire);
+    // If the store is unreachable, only heartbeats can tell a new leader that it is outdated, before it acts.
+    if controller.standing_other_than(&[Standing::Follower]).await? == Standing::Checking {
+        controller.decide(|core, state| core.nodes.heartbeat(state, report.clone(), seen.as_ref(), false))?;
+        controller.checked_standing().await?;
+    }
     let store = controller.backup.borrow().store.clone();
     if let Some(store) =
         store.filter(|store| !report.store.is_empty() && !is_same_store(store, &report.store))
@@ -61,10 +66,7 @@ pub async fn register_node(
             report.store
         );
     }
-    let (seen, name) = (
-        report.seen.as_ref().map(version_from_wire),
-        roster::name(role_name(report.role()), node),
-    );
+    let name = roster::name(role_name(report.role()), node);
     let needs_recovery = controller.needs_recovery().is_some();
     let (registration, is_first) = controller.decide(|core, state| {
         let admission = core

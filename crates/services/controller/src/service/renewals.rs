@@ -2,7 +2,7 @@
 
 use lakebed_controller_core::progress;
 use lakebed_placement::lake::{COPY_BRANCH, Claim, LakeRejection};
-use lakebed_placement::operation::Kind;
+use lakebed_placement::operation::{Kind, Primary};
 use lakebed_placement::renewals::{RenewalChange, Root};
 use lakebed_placement::replicated::TableChange;
 use lakebed_proto::v1;
@@ -100,7 +100,12 @@ pub(super) async fn publish(
     let summary = summary.await?;
     let from = views.timeline_info(root.tenant, root.timeline).await?.name;
     if !root.is_filled {
-        operations::computes::stop(controller, &views.branch_ref(&tenant, &from).await?).await?;
+        operations::computes::stop(
+            controller,
+            &views.branch_ref(&tenant, &from).await?,
+            Primary::Running,
+        )
+        .await?;
         commit(log, RenewalChange::Filled(claim)).await?;
     }
     operations::await_turn(controller, views.branch_ref(&tenant, COPY_BRANCH).await?.timeline).await;

@@ -19,8 +19,8 @@ use super::replacements::KeepFor;
 use super::{Answer, BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::operations::{self, backup_name};
-use crate::raft_node::unix_micros;
 use crate::restored::Target;
 use crate::{notices, wire};
 

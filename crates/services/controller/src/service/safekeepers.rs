@@ -12,9 +12,9 @@ use lakebed_types::{Generation, NodeId, TenantId, TimelineId};
 use tonic::{Code, Status};
 
 use super::{Log, Result, Views};
+use crate::environment::unix_micros;
 use crate::metrics::Metrics;
 use crate::nodes::Nodes;
-use crate::raft_node::unix_micros;
 use crate::reconciler::PEER_PATIENCE;
 use crate::wire;
 

@@ -20,8 +20,8 @@ use super::{AgentCalls, Answer, BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
 use crate::config::ControllerConfig;
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::operations;
-use crate::raft_node::unix_micros;
 use crate::{rfc3339, wire};
 
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -17,8 +17,8 @@ use super::Views;
 use super::inventory::{hear_controllers, inventory};
 use super::lake::job_problems;
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::lock;
-use crate::raft_node::unix_micros;
 
 /// What a recovery has left for the operator.
 fn after_recovery(state: &State) -> impl Iterator<Item = String> {

@@ -13,8 +13,8 @@ use lakebed_types::{Epoch, NodeId, TenantId, TimelineId};
 use tonic::Status;
 
 use super::{Log, Result};
+use crate::environment::unix_micros;
 use crate::nodes::Nodes;
-use crate::raft_node::unix_micros;
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -17,7 +17,8 @@ use tonic::Status;
 
 use super::{Log, Result};
 use crate::controller::Controller;
-use crate::raft_node::unix_micros;
+use crate::controller::creations::Creations;
+use crate::environment::unix_micros;
 use crate::wire;
 
 #[derive(Clone, Copy)]
@@ -104,7 +105,7 @@ impl<'a> Views<'a> {
             || format!("timeline {timeline}"),
             |name| format!("branch '{name}'"),
         );
-        let wait = self.0.wait_until(&what, |state, _| {
+        let look = |state: &State, _: &_| {
             let gone = || Status::not_found(format!("{what} was deleted meanwhile"));
             let tenant = state.tenants.get(&id).ok_or_else(gone)?;
             let found = tenant
@@ -120,7 +121,16 @@ impl<'a> Views<'a> {
                 )),
                 TimelineState::Deleting => Err(gone()),
             }
-        });
+        };
+        let wait = async {
+            let mut queue = Creations::of(self.0, id);
+            loop {
+                match self.0.wait_until(&what, look).await {
+                    Err(status) if status.code() == tonic::Code::DeadlineExceeded && queue.are_moving() => {}
+                    result => return result,
+                }
+            }
+        };
         // A recovery completes a branch that was only recorded, so the backup need not wait for the nodes.
         tokio::join!(self.0.backed_up(), wait).1
     }

@@ -17,8 +17,8 @@ use super::{BranchPoints, Log, Result, renewals};
 use crate::audit::Entry;
 use crate::branch_point::At;
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::followers::freshness;
-use crate::raft_node::unix_micros;
 use crate::wire::{endpoints, lake};
 use crate::{random, wire};
 

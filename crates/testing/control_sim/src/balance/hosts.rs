@@ -26,7 +26,7 @@ use crate::log::{Contents, Log};
 /// A round takes a second.
 const TIMEOUTS: Timeouts = Timeouts {
     steady: Duration::from_secs(4),
-    ..crate::leader::TIMEOUTS
+    ..crate::group::TIMEOUTS
 };
 /// In rounds of the default length.
 const HOUR: u32 = 240;

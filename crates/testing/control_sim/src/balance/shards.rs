@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{SAFEKEEPER, add_tenant, apply, cluster};
-use crate::leader::TIMEOUTS;
+use crate::group::TIMEOUTS;
 
 const ROUND: Duration = Duration::from_secs(15);
 const HOUR: u32 = 240;

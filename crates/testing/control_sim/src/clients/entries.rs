@@ -42,7 +42,7 @@ fn any_branch(clients: &mut Clients, log: &Log, tenant: TenantId) -> Option<Bran
 }
 
 /// Ends an import with the next version of Postgres.
-pub fn finish_import(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<UpgradeStep> {
+fn finish_import(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<UpgradeStep> {
     let (found, old) = (state.tenants.get(&tenant)?, state.cluster_of(tenant, timeline)?);
     let start = found.timelines.get(&timeline)?.start_lsn.0;
     let versions = [PgVersion::V16, PgVersion::V17, PgVersion::V18];
@@ -143,7 +143,6 @@ fn deletion(
     TableChange::Ancestry(tenant, timeline, change)
 }
 
-/// The simulated agents need no permits, so these only have to survive all other changes.
 fn limit(clients: &mut Clients, log: &Log, tenant: TenantId) -> Option<LimitChange> {
     let endpoints: Vec<_> = endpoints_of(&log.state.tenants[&tenant]).collect();
     let (name, _, generation) = *endpoints.choose(&mut clients.random)?;
@@ -185,7 +184,7 @@ pub fn records(clients: &mut Clients, log: &Log, tenant: TenantId) -> Option<Log
         }
         1 => RecordChange::DrainAgent {
             agent: agents::name(*AGENTS.choose(&mut clients.random)?),
-            // Endpoints need an agent, and the scenario `capacity` covers lasting drains.
+            // Endpoints need an agent, and the operators begin and end drains.
             draining: false,
             force: false,
         },
@@ -274,7 +273,7 @@ pub fn administration(clients: &mut Clients, log: &Log, tenant: TenantId) -> Opt
             .into(),
             8 => {
                 let key = WrappedTenantKey {
-                    uri: "file:///key".to_owned(),
+                    uri: "none:".to_owned(),
                     ciphertext: text.clone(),
                     fingerprint: text,
                 };

@@ -1,162 +1,185 @@
-//! An agent and its physical feed.
+//! An agent's physical feed. It runs on while no controller responds.
 
 use std::time::Duration;
 
-use lakebed_controller_core::{endpoints, followers};
-use lakebed_placement::followers::{Edit, Follower};
-use lakebed_placement::{ClusterIdentity, Name};
+use futures::FutureExt;
+use lakebed_proposer::epoch;
 use lakebed_proto::v1;
-use lakebed_types::{Generation, Lsn, PgVersion, TimelineId};
-use rand::Rng;
+use lakebed_types::{Lsn, NodeId, TimelineId};
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Code, Request, Status};
 
-use super::world::{TERMS_PER_EPOCH, World, lsn, safekeepers};
-use crate::Mutant;
-use crate::rules::Checked;
+use crate::site::{Site, site, wait};
+use crate::timelines::{self, Writer};
+use crate::{Mutant, agents, grpc, network, pageserver};
 
-pub struct Agent {
-    name: Name,
-    frozen_until: Duration,
-    /// Its feed runs on, but it reaches no controller.
-    cut_off_until: Duration,
-    feed: Option<Feed>,
-}
+const PAUSE: Duration = Duration::from_millis(250);
 
-struct Feed {
-    /// As at the start of its epoch.
-    row: Follower,
-    timeline: Option<TimelineId>,
-    term: Option<u64>,
+pub struct Feed {
     report: v1::FeedReport,
+    timeline: Option<TimelineId>,
+    _task: AbortOnDropHandle<()>,
 }
 
-impl Agent {
-    pub fn new(name: &str) -> Agent {
-        Agent {
-            name: name.parse().unwrap(),
-            frozen_until: Duration::ZERO,
-            cut_off_until: Duration::ZERO,
-            feed: None,
-        }
+/// Reports to the controllers, and starts or stops the feed as they say.
+pub async fn sync(agent: NodeId) -> Result<(), Status> {
+    if !site(|s| s.source.is_followed) {
+        return Ok(());
     }
-
-    pub fn step(&mut self, world: &mut World) -> Checked {
-        for until in [&mut self.frozen_until, &mut self.cut_off_until] {
-            if world.fault(150) {
-                *until = world.now + Duration::from_secs(world.random.random_range(1..20));
-            }
+    let reports = site(|s| Vec::from_iter(s.agents.get(agent).feed.as_ref().map(|it| it.report.clone())));
+    let request = rpc!(
+        sync_scoped_feeds,
+        SyncFeedsRequest {
+            agent: agents::name(agent).as_str(),
+            reports: reports
         }
-        if world.now < self.frozen_until {
-            return Ok(());
-        }
-        if let Some(feed) = &mut self.feed {
-            feed.step(world)?;
-        }
-        if world.now >= self.cut_off_until {
-            self.sync(world);
-        }
-        Ok(())
-    }
-
-    fn sync(&mut self, world: &mut World) {
-        let heartbeat = crate::agents::heartbeat(1, std::iter::empty());
-        endpoints::heartbeat(&mut world.leader, world.replicated.state(), &self.name, heartbeat).unwrap();
-        let reports = self.feed.iter().map(|feed| feed.report.clone()).collect();
-        let order = followers::sync(&mut world.leader, world.replicated.tables(), &self.name, reports).pop();
-        let order = order.filter(|row| row.is_reserved());
-        if order.map(|row| row.epoch) != self.feed.as_ref().map(|feed| feed.row.epoch) {
-            self.feed = order.map(|row| Feed {
-                timeline: (!row.is_copying()).then_some(row.branch.timeline),
-                term: None,
-                report: v1::FeedReport {
-                    id: row.id,
-                    epoch: row.epoch,
-                    ..Default::default()
-                },
-                row: row.clone(),
+    );
+    let order = network::from(agent, request)
+        .await?
+        .feeds
+        .pop()
+        .filter(|it| it.task() != v1::FeedTask::Watch);
+    site(|s| {
+        let own = &mut s.agents.get(agent).feed;
+        if order.as_ref().map(|it| (it.id, it.epoch))
+            != own.as_ref().map(|it| (it.report.id, it.report.epoch))
+        {
+            *own = order.map(|order| Feed {
+                report: message!(FeedReport {
+                    id: order.id,
+                    epoch: order.epoch
+                }),
+                timeline: None,
+                _task: AbortOnDropHandle::new(tokio::spawn(run(agent, order))),
             });
         }
-    }
+    });
+    Ok(())
+}
 
-    /// The source's end, if the present feed has seen it. That need not be on the quorum yet: the controller checks for itself.
-    pub fn proof(&self, world: &World) -> Option<Lsn> {
-        let feed = self
-            .feed
-            .as_ref()
-            .filter(|feed| feed.row.epoch == world.row().epoch && world.now >= self.frozen_until)?;
-        let own = &world.wal.get(&feed.timeline?)?.commits;
-        match world.mutant {
-            Some(Mutant::SilenceIsProof) => Some(lsn(own.len())),
-            _ => (world.is_source_stopped && world.source.starts_with(own)).then(|| lsn(world.source.len())),
+pub async fn step(agent: NodeId, request: v1::FeedStepRequest) -> Result<v1::FeedStepResponse, Status> {
+    // No feed obeys a stop, so only a fence ends its writes.
+    while request.step() == v1::FeedStep::AwaitEnd && !request.force {
+        let proof = site(|s| {
+            let own = s
+                .agents
+                .get(agent)
+                .feed
+                .as_ref()
+                .filter(|it| Some(it.report.epoch) == request.feed.as_ref().map(|it| it.epoch));
+            own.map(|own| own.timeline).map(|timeline| proof(s, timeline?))
+        });
+        if let Some(end) = proof.ok_or_else(|| Status::unavailable("the feed does not run here"))? {
+            return Ok(message!(FeedStepResponse { lsn: end.0 }));
         }
+        sleep(PAUSE).await;
+    }
+    Ok(Default::default())
+}
+
+/// The source's end, if the feed has seen it. That need not be on the quorum yet: the controller checks for itself.
+fn proof(s: &mut Site, timeline: TimelineId) -> Option<Lsn> {
+    let own = &s.timelines[timeline].rows;
+    let end = timelines::lsn(match s.is(Mutant::SilenceIsProof) {
+        true => own.len(),
+        false => (s.source.is_stopped && s.source.rows.starts_with(own)).then_some(s.source.rows.len())?,
+    });
+    s.source.proofs.insert(end, s.source.rows.clone());
+    Some(end)
+}
+
+fn feed(s: &mut Site, agent: NodeId) -> &mut Feed {
+    s.agents.get(agent).feed.as_mut().expect("it owns this task")
+}
+
+async fn run(agent: NodeId, order: v1::Feed) {
+    let mut branch = order
+        .branch
+        .clone()
+        .filter(|_| order.task() != v1::FeedTask::Copy);
+    let timeline = loop {
+        match branch {
+            Some(branch) => break grpc::named(&branch.timeline),
+            None => {
+                branch = wait(1)
+                    .then(|()| {
+                        copy(
+                            agent,
+                            v1::FeedRef {
+                                id: order.id,
+                                epoch: order.epoch,
+                            },
+                        )
+                    })
+                    .await
+                    .ok()
+            }
+        }
+    };
+    let last = site(|s| {
+        feed(s, agent).timeline = Some(timeline);
+        if s.is(Mutant::FeedLeavesItsEpoch) {
+            u64::MAX
+        } else {
+            epoch::ceiling(order.epoch).0
+        }
+    });
+    loop {
+        match timelines::elect(timeline, epoch::floor(order.epoch).0 + 1..=last).await {
+            Ok(writer) => {
+                while site(|s| stream(s, agent, &writer)) {
+                    sleep(site(|s| if super::fault(s, 30) { s.up_to(8000) } else { PAUSE })).await;
+                }
+            }
+            Err(status) if status.code() == Code::Aborted => site(|s| s.note("fenced feed")),
+            Err(_) => {}
+        }
+        sleep(PAUSE).await;
     }
 }
 
-impl Feed {
-    fn step(&mut self, world: &mut World) -> Checked {
-        let Some(timeline) = self.timeline else {
-            let copy = world.new_timeline();
-            self.timeline = world
-                .propose(self.row.edit(Edit::BeginCopy(copy, safekeepers())))?
-                .then_some(copy);
-            return Ok(());
-        };
-        let Some(wal) = world.wal.get(&timeline) else {
-            return self.import(world, timeline);
-        };
-        let common = wal
-            .commits
-            .iter()
-            .zip(&world.source)
-            .take_while(|(own, other)| own == other)
-            .count();
-        if common < wal.commits.len() {
-            self.report.fork_lsn = lsn(common).0;
-        } else if world.fault(400) {
-            self.report.broken = "the slot was invalidated".to_owned();
-        } else if let Some(term) = self.term {
-            self.report.ready = timeline.0.to_vec().into();
-            let Some(&commit) = world.source.get(common) else {
-                return Ok(());
-            };
-            if world.mutant == Some(Mutant::FeedConfirmsEarly) {
-                world.confirmed.insert(commit);
+async fn copy(agent: NodeId, feed: v1::FeedRef) -> Result<v1::BranchInfo, Status> {
+    let new = network::from(agent, rpc!(begin_feed_copy, Request::new(feed))).await?;
+    let rows = site(|s| s.source.rows.clone());
+    let imported = pageserver::import(&new, timelines::lsn(rows.len()), 15).await?;
+    site(|s| s.timelines.imports.insert(grpc::named(&new.timeline), rows));
+    network::from(
+        agent,
+        rpc!(
+            finish_feed_copy,
+            FinishFeedCopyRequest {
+                feed: feed,
+                branch: new,
+                imported: imported
             }
-            if world.fault(10) || !world.append((timeline, term), commit, true)? {
-                self.term = None;
-            }
-        } else {
-            let terms = if world.mutant == Some(Mutant::FeedLeavesItsEpoch) {
-                u64::MAX
-            } else {
-                TERMS_PER_EPOCH - 1
-            };
-            self.term = world.elect(timeline, self.row.epoch, terms)?;
-            if self.term.is_none() {
-                world.note("fenced feed");
-            }
-        }
-        Ok(())
-    }
+        ),
+    )
+    .await
+}
 
-    fn import(&mut self, world: &mut World, timeline: TimelineId) -> Checked {
-        let cluster = ClusterIdentity {
-            system_identifier: world.random.random_range(1..3),
-            postgres_major: PgVersion::V15,
-            wal_segment_bytes: 16 << 20,
-            data_checksums: false,
-        };
-        let start_lsn = lsn(world.source.len());
-        let imported = Edit::Imported {
-            timeline,
-            cluster,
-            start_lsn,
-            last_record: Lsn(1),
-            consistent_lsn: start_lsn,
-            shards: (1, Generation(1)),
-        };
-        if world.fault(4) || !world.propose(self.row.edit(imported))? {
-            self.timeline = None;
+/// Takes one step. Returns false if the feed has lost its quorum.
+fn stream(s: &mut Site, agent: NodeId, writer: &Writer) -> bool {
+    let own = &s.timelines[writer.timeline].rows;
+    let common = own
+        .iter()
+        .zip(&s.source.rows)
+        .take_while(|(own, other)| own == other)
+        .count();
+    if s.timelines.has_fenced(writer) {
+        return false;
+    } else if common < own.len() {
+        feed(s, agent).report.fork_lsn = timelines::lsn(common).0;
+    } else if super::fault(s, 400) {
+        feed(s, agent).report.broken = "the slot was invalidated".to_owned();
+    } else {
+        feed(s, agent).report.ready = writer.timeline.0.to_vec().into();
+        if let Some(&next) = s.source.rows.get(common) {
+            if s.is(Mutant::FeedConfirmsEarly) {
+                s.source.confirmed.extend(&s.source.rows[common..]);
+            }
+            return !super::fault(s, 10) && super::commit(s, writer.timeline, next, true);
         }
-        Ok(())
     }
+    true
 }

@@ -155,7 +155,7 @@ impl From<v1::FollowerInfo> for Follower {
                     let micros = i64::try_from(age.saturating_add(wire.report_age_ms))
                         .ok()?
                         .checked_mul(1000)?;
-                    time(crate::raft_node::unix_micros() - micros)
+                    time(crate::environment::unix_micros() - micros)
                 }),
             error: text(wire.error),
             findings: progress.findings.into_iter().map(Into::into).collect(),
@@ -223,7 +223,10 @@ fn problems(info: &v1::FollowerInfo) -> Vec<v1::FollowerFinding> {
             )];
         }
         // The old source is expected to be down.
-        FollowerPhase::Promoted => return Vec::new(),
+        FollowerPhase::Promoted => {
+            let findings = info.progress.iter().flat_map(|it| &it.findings);
+            return findings.filter(|it| it.check == "way_back").cloned().collect();
+        }
         FollowerPhase::Broken => {
             let fix = format!(
                 "`lakebed follow refresh {name}` takes a new copy, and `lakebed follow update {name}` retries"
@@ -297,7 +300,7 @@ mod tests {
     fn a_follower_that_is_not_current_has_a_problem() {
         type Fault = fn(&mut v1::FollowerInfo, &mut v1::FeedProgress);
         #[rustfmt::skip]
-        let faults: [(&str, Fault); 10] = [
+        let faults: [(&str, Fault); 11] = [
             ("", |_, _| {}),
             ("warning feed", |info, _| info.error = "refused".into()),
             ("error feed", |info, _| info.report_age_ms = 61_000),
@@ -307,6 +310,7 @@ mod tests {
             ("error ", |_, feed| feed.findings[0].set_severity(Severity::Error)),
             ("", |info, _| (info.phase, info.error) = (FollowerPhase::Promoted.into(), "refused".into())),
             ("warning lag", |_, progress| progress.findings = vec![crate::followers::steps::warning("lag", String::new())]),
+            ("warning way_back", |info, feed| (info.phase, feed.findings[0]) = (FollowerPhase::Promoted.into(), crate::followers::steps::warning("way_back", String::new()))),
             ("error two-primaries", |info, _| (info.phase, info.source_wrote_again) = (FollowerPhase::Promoted.into(), true)),
         ];
         for (expected, fault) in faults {

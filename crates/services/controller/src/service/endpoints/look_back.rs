@@ -1,9 +1,10 @@
 //! Removes [temporary endpoints](lakebed_controller_core::look_back).
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lakebed_controller_core::look_back::{Ages, is_temporary};
 use lakebed_proto::v1::EndpointState;
+use tokio::time::Instant;
 
 use super::delete_endpoint;
 use crate::controller::Controller;

@@ -11,7 +11,7 @@ use lakebed_proto::v1::host_loads_client::HostLoadsClient;
 
 use super::restart::hand_over_for;
 use crate::controller::Controller;
-use crate::raft_node::unix_micros;
+use crate::environment::unix_micros;
 use crate::service::AgentCalls;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
