@@ -13,4 +13,7 @@ inBrowser(async (page) => {
   await page.keyboard.press("Escape");
   await page.getByRole("link", { name: "shop/main" }).click();
   await region(page, "Follower").getByText("physical").waitFor();
+  await button(page, "Try a branch").click();
+  await button(page, "Start").click();
+  await page.getByText("The trial has passed").waitFor();
 });

@@ -161,6 +161,44 @@ fn a_follower_does_the_same_with_tls() {
     follows(Some("require"));
 }
 
+#[test]
+fn a_failing_copy_ends_and_the_next_has_names_from_outside_the_backup() {
+    let mut source = Host {
+        server: Cluster::init(),
+        port: free_port(),
+    };
+    let data = source.server.data_dir();
+    shell(
+        &data,
+        "echo app >../barred; sed -i \"1i host all @$(realpath ../barred) all reject\" pg_hba.conf",
+    );
+    source.start();
+    shell(&data, "touch base/5/99999; chmod 0 base/5/99999");
+    let settings = Settings {
+        controllers: 1,
+        controller: "default_safekeepers = 1".to_owned(),
+        flush_bytes: 32 << 20,
+        ..Settings::default()
+    };
+    let tier = Deployment::start(settings, &["s1", "p101", "a1"]);
+    let from = format!("--from=postgresql://postgres@127.0.0.1:{}/", source.port);
+    tier.refuses(
+        &[
+            "follow",
+            "create",
+            "test",
+            "--shards=1",
+            "--allow-unlimited-retention",
+            &from,
+        ],
+        "3 copies have failed",
+    );
+    shell(&data, "rm -f base/5/99999");
+    tier.run(&["follow", "refresh", "test"]);
+    let rules = tier.run(&["config", "hba", "test/main"]);
+    assert!(rules.contains("host all app all reject"), "{rules}");
+}
+
 fn follows(tls: Option<&'static str>) {
     let mut a = Host {
         server: Cluster::init(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use lakebed_catalog::server::{self, Rights, Rules};
-use lakebed_pgconf::access::{REPORTED_RULES, SEES_CLIENTS};
+use lakebed_pgconf::access::{HIDDEN_QUOTES, REPORTED_RULES, SEES_CLIENTS};
 use lakebed_pgconf::syntax;
 
 use crate::finding::{Finding, Severity};
@@ -84,7 +84,10 @@ impl Configuration {
                 "pg_hba.conf cannot be read, so the copy admits every role with its password from any address",
                 grant("pg_hba_file_rules").unwrap_or_else(|| "lakebed endpoint update NAME --allow NETWORKS".to_owned()),
             ));
-        } else if let Some(methods) = &self.rejected_methods {
+        } else {
+            findings.push(Severity::Note.finding("access-rules", HIDDEN_QUOTES[0], HIDDEN_QUOTES[1]));
+        }
+        if let Some(methods) = self.rules.as_ref().and(self.rejected_methods.as_ref()) {
             let message = format!("the copy rejects the clients of pg_hba.conf's rules for {methods}");
             findings.push(Severity::Warning.finding(
                 "access-rules",

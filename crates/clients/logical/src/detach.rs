@@ -63,7 +63,7 @@ pub async fn detach(destination: &Destination, mut source: Option<&Source>) -> a
             where datname = current_database() and starts_with(subname, 'lakebed_follow_') order by step";
         writer.execute_each(subscriptions).await?;
         crate::stand_ins::remove(&writer, &state.get(Kind::StandIn, &database).await?).await?;
-        way_back::drop_unused_publication(&writer).await?;
+        way_back::open(&writer).await?;
         let (mut later, mut restarts) = (Values::new(), String::new());
         if let Some(reachable) = source {
             let read = async {

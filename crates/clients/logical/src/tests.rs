@@ -1,5 +1,6 @@
 //! Between two stock servers. The source imitates a managed service: no superuser, no physical replication, hidden passwords.
 
+mod later_tables;
 mod providers;
 
 use std::os::unix::fs::MetadataExt;
@@ -417,7 +418,11 @@ async fn a_source_is_copied_followed_branched_and_left_with_a_way_back() {
         release(&source, 7, 3).await.unwrap();
         assert_eq!(leftovers(&origin), "0|0");
 
-        shop(&cluster, "insert into orders default values");
+        shop(
+            &cluster,
+            "insert into orders default values; create table early as select 1 as id",
+        );
+        shop(&origin, "create table early (id int)");
         let url = format!("postgresql://postgres@/?host={}", cluster.home().display());
         shop(
             &origin,
@@ -425,17 +430,7 @@ async fn a_source_is_copied_followed_branched_and_left_with_a_way_back() {
         );
         wait_until("the way back", || shop(&cluster, ROWS) == shop(&origin, ROWS));
         assert!(!watch.has_written(&source).await.unwrap());
-        assert_eq!(way_back::problems(&source).await.unwrap(), []);
-        shop(
-            &origin,
-            "create table later (); alter subscription lakebed_way_back_0 disable",
-        );
-        wait_until("the worker's exit", || {
-            origin.sql("select count(pid) from pg_stat_subscription") == "0"
-        });
-        for text in ["not applying", "tables: public.later"] {
-            assert_mentions(&way_back::problems(&source).await.unwrap(), text);
-        }
+        later_tables::reach_the_old_source(&cluster, &origin, &source).await;
     }
 }
 

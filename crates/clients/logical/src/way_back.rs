@@ -4,7 +4,7 @@
 
 use postgres_protocol::escape::escape_literal;
 
-use crate::check::{apply, rule};
+use crate::check::{apply, rule, without_identity};
 use crate::destination::Destination;
 use crate::finding::{Finding, Severity};
 use crate::scope::is_published;
@@ -24,6 +24,10 @@ pub(crate) async fn prepare(destination: &Destination, databases: &[String]) -> 
         // Postgres does not start with a logical slot and a lower level.
         writer.execute("alter system set wal_level = logical").await?;
         slots::publish(&writer, &name, "commit").await?;
+        // A later table can have rows before it is published, so the subscription's `copy_data = false` must not cover it.
+        writer
+            .execute(&format!("create publication {name}_later"))
+            .await?;
         writer
             .execute(&format!(
                 "select pg_create_logical_replication_slot('{name}', 'pgoutput')"
@@ -33,7 +37,39 @@ pub(crate) async fn prepare(destination: &Destination, databases: &[String]) -> 
     Ok(())
 }
 
-/// Takes the steps of [`prepare`] without leaving anything, and then tries the source's own.
+/// The statements that create an event trigger for the tables that follow a promotion.
+///
+/// `FOR ALL TABLES` would publish Lakebed's own tables, and break the updates of a new table without a key.
+/// The replica role keeps users' event triggers from running as the function's owner.
+fn guard(name: &str) -> String {
+    let body = include_str!("way_back.sql")
+        .replace("{name}", name)
+        .replace("{is_published}", &is_published())
+        .replace("{without_identity}", &without_identity());
+    format!(
+        "create schema if not exists lakebed;
+        do $$ begin if not (select rolsuper from pg_namespace join pg_roles r on r.oid = nspowner where nspname = 'lakebed') then
+            raise exception 'the schema lakebed must be owned by a superuser; rename or drop it'; end if; end $$;
+        drop function if exists lakebed.way_back() cascade;
+        create function lakebed.way_back() returns event_trigger language plpgsql security definer
+            set search_path = pg_catalog, pg_temp set session_replication_role = replica as {};
+        create event trigger lakebed_way_back on ddl_command_end
+            when tag in ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'ALTER TABLE', 'CREATE SCHEMA') execute function lakebed.way_back();
+        alter event trigger lakebed_way_back enable always",
+        escape_literal(&body)
+    )
+}
+
+/// Before a database's first client: guards its way back, or removes what a branch has inherited of one.
+pub(crate) async fn open(writer: &Session) -> anyhow::Result<()> {
+    let query = "select slot_name from pg_replication_slots where slot_name ~ '^lakebed_way_back_[0-9]+$' and database = current_database()";
+    match writer.texts(query).await?.pop() {
+        Some(name) => writer.execute(&guard(&name)).await,
+        None => drop_objects(writer).await,
+    }
+}
+
+/// Takes the steps of [`prepare`] and [`open`] without leaving anything, and then tries the source's own.
 pub(crate) async fn rehearse(feed: &crate::Feed, databases: &[String]) -> anyhow::Result<Option<Finding>> {
     for (number, database) in databases.iter().enumerate() {
         let (writer, name) = (
@@ -45,6 +81,9 @@ pub(crate) async fn rehearse(feed: &crate::Feed, databases: &[String]) -> anyhow
             "select pg_drop_replication_slot(slot_name) from pg_create_logical_replication_slot('{name}', 'pgoutput', true)"
         );
         writer.execute(&slot).await?;
+        writer
+            .execute(&format!("begin; {}; rollback", guard(&name)))
+            .await?;
     }
     let Some(database) = databases.first() else {
         return Ok(None);
@@ -70,9 +109,9 @@ pub async fn problems(source: &crate::Source) -> anyhow::Result<Vec<Finding>> {
                 format!("select subname, 'read the old source''s log, and repeat the branch''s migrations there' from pg_subscription s
                     where {own} and not exists (select from pg_stat_subscription where subid = s.oid and received_lsn is not null)")),
             rule(Severity::Warning, "way_back", "the way back lacks these tables",
-                format!("select c.oid::regclass, format('on the branch, ALTER PUBLICATION %I ADD TABLE; then refresh the subscription', subname)
+                format!("select c.oid::regclass, format('on the old source, SET default_transaction_read_only = off; then ALTER SUBSCRIPTION %I REFRESH PUBLICATION; its log shows a failing copy', subname)
                     from pg_class c, pg_subscription s where {own} and {}
-                        and not exists (select from pg_subscription_rel where (srsubid, srrelid) = (s.oid, c.oid))", is_published())),
+                        and not exists (select from pg_subscription_rel where (srsubid, srrelid) = (s.oid, c.oid) and srsubstate in ('s', 'r'))", is_published())),
         ];
         findings.extend(apply(rules, &source.open(&database).await?, Some(&database)).await?);
     }
@@ -93,7 +132,7 @@ pub async fn close(primary: &Destination) -> anyhow::Result<()> {
         .texts("select datname from pg_database where datallowconn and datconnlimit <> -2")
         .await?
     {
-        drop_unused_publication(&primary.open(&database).await?).await?;
+        drop_objects(&primary.open(&database).await?).await?;
     }
     Ok(())
 }
@@ -102,15 +141,16 @@ pub(crate) async fn remove(destination: &Destination, databases: &[String]) -> a
     for database in databases {
         let writer = destination.open(database).await?;
         slots::drop_where(&writer, IS_OWN).await?;
-        drop_unused_publication(&writer).await?;
+        drop_objects(&writer).await?;
     }
     Ok(())
 }
 
-/// A branch inherits the publication, but not the slot.
-pub(crate) async fn drop_unused_publication(writer: &Session) -> anyhow::Result<()> {
-    let query = "select format('drop publication %I', pubname) from pg_publication
-        where starts_with(pubname, 'lakebed_way_back_') and pubname not in (select slot_name from pg_replication_slots)";
+async fn drop_objects(writer: &Session) -> anyhow::Result<()> {
+    let query = "select format('drop publication %I', pubname) from pg_publication where starts_with(pubname, 'lakebed_way_back_')
+        union all select 'drop function lakebed.way_back() cascade;
+            do $$ begin drop schema lakebed; exception when dependent_objects_still_exist then null; end $$'
+        where to_regprocedure('lakebed.way_back()') is not null";
     writer.execute_each(query).await
 }
 
@@ -151,11 +191,12 @@ pub async fn instructions(destination: &Destination, url: &str) -> anyhow::Resul
             format!("{server} dbname={} password=<password>", relay::quote(&database))
         };
         let message = format!(
-            "for a way back, subscribe in database {database} of the old source, and add each later table or partition to the publication; otherwise run `lakebed follow delete --drop-way-back`, \
+            "for a way back, subscribe in database {database} of the old source, and repeat each later migration there; otherwise run `lakebed follow delete --drop-way-back`, \
              because the slot {slot} retains WAL"
         );
         let statement = format!(
-            "CREATE SUBSCRIPTION {slot} CONNECTION {} PUBLICATION {slot} WITH (create_slot = false, copy_data = false)",
+            "CREATE SUBSCRIPTION {slot} CONNECTION {} PUBLICATION {slot} WITH (create_slot = false, copy_data = false); \
+             ALTER SUBSCRIPTION {slot} SET PUBLICATION {slot}, {slot}_later WITH (refresh = false)",
             escape_literal(&connection)
         );
         Severity::Note.finding(

@@ -312,7 +312,7 @@ async fn promote(args: PromoteArgs, as_json: bool) -> anyhow::Result<v1::Followe
         return Ok(response);
     }
     eprintln!(
-        "promotion {} has begun; Ctrl-C cancels it, but it continues if this command is killed",
+        "promotion {} has begun; Ctrl-C or SIGTERM cancels it, but it continues if this command is killed",
         response.operation
     );
     let must_stop = !args.force && args.lsn.is_none();

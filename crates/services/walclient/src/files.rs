@@ -10,7 +10,7 @@ use lakebed_control_client::bootstrap::{
     CONTROL_FILE, ClusterUpload, Configuration, FileContents, FileUpload, ImportNote, ImportTarget, Layout,
     Reported, Selection, select,
 };
-use lakebed_pgconf::access::{HBA_FILE, REPORTED_RULES};
+use lakebed_pgconf::access::{HBA_FILE, NOT_FOUND, REPORTED_RULES};
 use lakebed_pgwire::tar::{MemberKind, TarItem};
 use lakebed_proto::v1::{ImportResponse, ImportRunning};
 use lakebed_types::data_directory::{check_size, classify, tablespace_of};
@@ -161,7 +161,7 @@ impl Files {
             })
             .map_err(|error| WrongServer(error.to_string()))?;
         // The server has read the includes and lists of names that the backup lacks.
-        let has_gap = |text: &Vec<u8>| String::from_utf8_lossy(text).contains("# Not found on import");
+        let has_gap = |text: &Vec<u8>| String::from_utf8_lossy(text).contains(NOT_FOUND);
         if let Some(rules) = rules.filter(|_| configuration.files.get(HBA_FILE).is_some_and(has_gap)) {
             configuration
                 .files

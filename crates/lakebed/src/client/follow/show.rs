@@ -109,8 +109,10 @@ pub fn details(follower: &Follower) {
             println!("{name}: {value}");
         }
     }
-    // The errors are among the problems.
-    let others = it.findings.iter().filter(|found| found.severity != "error");
+    let is_problem = |found: &FollowerFinding| {
+        found.severity == "error" || it.problems.iter().any(|it| it.message == found.message)
+    };
+    let others = it.findings.iter().filter(|found| !is_problem(found));
     for found in it.problems.iter().chain(others) {
         println!("{}", finding(found));
     }

@@ -93,11 +93,15 @@ export function followerPage({ params: { tenant = "", branch = "" }, signal }) {
       tools,
     }),
     live(follower, (it) => [
-      [...it.problems, ...it.findings.filter(({ severity }) => severity !== "error")].map(finding),
+      [...it.problems, ...otherFindings(it)].map(finding),
       card("Follower", { hint: prose("`lakebed follow promote` makes it the primary.") }, summary(it)),
     ]),
   ];
 }
+
+/** @param {Api.Follower} it */
+const otherFindings = ({ findings, problems }) =>
+  findings.filter((found) => found.severity !== "error" && problems.every((it) => it.message !== found.message));
 
 /** @param {Api.Follower} it */
 function summary(it) {
@@ -132,6 +136,15 @@ function controls({ phase }, route) {
       { title: "Take a new copy", verb: "Copy", submit: () => change("POST", `${route}/refresh`) },
       h("p", {}, "The branch gets no changes until the copy replaces it. Child branches keep their data."),
     );
+  const start = async () => {
+    await change("POST", `${route}/try`);
+    openDialog("The trial has passed", h("p", {}, "Postgres starts on a branch of this follower."));
+  };
+  const trial = () =>
+    openForm(
+      { title: "Try a branch", verb: "Start", submit: start },
+      h("p", {}, "Starts Postgres on a temporary branch, and then deletes that."),
+    );
   const submit = async () => {
     await change("DELETE", route);
     location.hash = "#/followers";
@@ -144,6 +157,7 @@ function controls({ phase }, route) {
   return h(
     "div",
     { class: "tools" },
+    phase === "following" && button("Try a branch", trial),
     (phase === "following" || phase === "broken") && button("Refresh", refresh),
     button("Delete", remove, { kind: "danger" }),
   );

@@ -3,7 +3,8 @@
 use anyhow::Context;
 use lakebed_catalog::server;
 use lakebed_control_client::bootstrap::Reported;
-use lakebed_proto::v1::follower_finding::Severity::{Error, Warning};
+use lakebed_pgconf::access::HIDDEN_QUOTES;
+use lakebed_proto::v1::follower_finding::Severity::{Error, Note, Warning};
 
 use super::{Findings, Sql};
 use crate::server::identifier;
@@ -57,6 +58,7 @@ pub(super) async fn check(
         out.add(Error, "access-rules", message, grant("pg_hba_file_rules"));
     } else if has_rules {
         let rules = sql.get(server::rules()).await?;
+        out.add(Note, "access-rules", HIDDEN_QUOTES[0], HIDDEN_QUOTES[1]);
         let fix = "after the copy, store other rules with `lakebed config hba`";
         if rules.text.is_none() {
             let message = "pg_hba.conf has an error, or a role or database is named like one of its keywords, so the copy admits only loopback";

@@ -91,8 +91,15 @@ impl Adapter<'_> {
                         Content::Rules => (REJECT_ALL, "connections that reach this line are rejected"),
                         _ => ("", "the line is commented out"),
                     };
-                    rewritten
-                        .extend([b"# Not found on import: ", &line[..], b"\n", instead.as_bytes()].concat());
+                    rewritten.extend(
+                        [
+                            lakebed_pgconf::access::NOT_FOUND.as_bytes(),
+                            &line[..],
+                            b"\n",
+                            instead.as_bytes(),
+                        ]
+                        .concat(),
+                    );
                     let names: Vec<_> = references(&line)
                         .into_iter()
                         .map(|reference| reference.path)
