@@ -60,7 +60,7 @@ fn url() -> v1::FollowerSource {
 }
 
 pub fn create(has_schedule: bool) -> Pending<v1::FollowerResponse> {
-    site(|s| (s.source.is_followed, s.source.has_schedule) = (true, has_schedule));
+    site(|s| s.source.is_followed = true);
     rpc!(
         create_follower,
         CreateFollowerRequest {
@@ -74,6 +74,7 @@ pub fn create(has_schedule: bool) -> Pending<v1::FollowerResponse> {
 }
 
 pub fn tick(s: &mut Site) {
+    s.source.has_schedule |= row(s).is_some_and(|row| row.options.every_seconds > 0);
     for deletion in std::mem::take(&mut s.source.deletions) {
         if s.append(s.log.tables(deletion.clone())).is_err() {
             s.source.deletions.push(deletion);

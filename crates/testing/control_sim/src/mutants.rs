@@ -103,7 +103,7 @@ pub const MUTANTS: [(Mutant, Rule, u64); 36] = [
     (Mutant::TokenOutlivesTimeout, Rule::MembersKeepTimelines, 28),
     (Mutant::MoveKeepsGeneration, Rule::Invariant("a new owner has a higher generation"), 0),
     (Mutant::ProgressIsCompletion, Rule::BranchesAreReadable, 64),
-    (Mutant::SettlesWithoutQuorum, Rule::QuorumsHaveCommits, 8),
+    (Mutant::SettlesWithoutQuorum, Rule::QuorumsHaveCommits, 72),
     (Mutant::UnconfirmedRelease, Rule::OwnersKeepShards, 112),
     (Mutant::DeposedLeaderAnswers, Rule::AgentsKeepOwnComputes, 10),
     (Mutant::StartIgnoresWriter, Rule::OnlyTakeoverFences, 6),
@@ -130,7 +130,7 @@ pub const MUTANTS: [(Mutant, Rule, u64); 36] = [
     (Mutant::FeedLeavesItsEpoch, Rule::PromotionEndsElections, 9),
     (Mutant::FenceTakesAnyTerm, Rule::PromotionEndsElections, 13),
     (Mutant::FeedConfirmsEarly, Rule::FollowerKeepsCommits, 9),
-    (Mutant::PreviousStateIsDropped, Rule::FollowerKeepsCommits, 9),
+    (Mutant::PreviousStateIsDropped, Rule::FollowerKeepsCommits, 17),
     (Mutant::SilenceIsProof, Rule::CutOverIsComplete, 1),
     (Mutant::HeadIsTakenFromProof, Rule::CutOverIsComplete, 9),
 ];

@@ -271,7 +271,7 @@ impl Site {
             };
             let mut victims = found.learners();
             let has_caught_up = victims.is_subset(&reached) && !victims.is_empty();
-            let members = found.safekeepers.old.clone();
+            let members = &found.keepers() - &victims;
             tokio::spawn(sleep(self.delay()).then(|()| report));
             if self.network.disrupts_joins && has_caught_up && clients::owns(tenant) {
                 victims.extend(members.into_iter().choose(&mut self.random));
