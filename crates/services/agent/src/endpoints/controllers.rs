@@ -37,7 +37,7 @@ impl Controllers {
             agent: agent.to_owned(),
             running,
         };
-        // The controller asks the safekeepers, and either may be overloaded. Each attempt chooses a controller anew.
+        // The controller queries the safekeepers, and either may be overloaded. Each attempt selects a controller again.
         let mut limit = TIMEOUT;
         let (metadata, endpoint, _) = loop {
             let (began, request) = (Instant::now(), request.clone());
