@@ -2,7 +2,7 @@
 # Sourced by ./run, ./test and other scripts to install what they need beside a Rust toolchain. It asks nothing. Without
 # apt-get or the rights to use it, it lists the missing packages and changes nothing.
 
-# The supported major versions, in the order of preference of crates/platform/pghost/src/installed.rs.
+# The supported major versions, in the order of preference of crates/postgres/pghost/src/installed.rs.
 lakebed_postgres_majors=(15 18 17 16)
 
 # Provides what building and running the project needs.

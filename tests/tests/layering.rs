@@ -12,15 +12,19 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each folder, and the folders whose crates it may use. The program and the test crates may use all.
-const RULES: [(&str, &[&str]); 8] = [
+const RULES: [(&str, &[&str]); 9] = [
     ("core", &["core"]),
     ("platform", &["core", "platform"]),
-    ("clients", &["core", "platform", "clients"]),
-    ("lake", &["core", "platform", "lake"]),
-    ("services", &["core", "platform", "clients"]),
-    ("tools", &["core", "platform", "clients"]),
-    ("compute_shim", &["platform"]),
-    ("benches", &["core", "platform", "clients", "services", "tools"]),
+    ("postgres", &["core", "platform", "postgres"]),
+    ("clients", &["core", "platform", "postgres", "clients"]),
+    ("lake", &["core", "platform", "postgres", "lake"]),
+    ("services", &["core", "platform", "postgres", "clients"]),
+    ("tools", &["core", "platform", "postgres", "clients"]),
+    ("compute_shim", &["platform", "postgres"]),
+    (
+        "benches",
+        &["core", "platform", "postgres", "clients", "services", "tools"],
+    ),
 ];
 /// Crates that would give `core` a runtime, a network or randomness.
 const NOT_IN_CORE: [&str; 6] = ["tokio", "futures", "tonic", "rand", "rustix", "libc"];
