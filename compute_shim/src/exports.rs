@@ -7,8 +7,10 @@
 
 use libc::{c_int, c_ulong};
 
+use crate::base::{errno, real};
+use crate::files::death;
 use crate::postgres::process;
-use crate::{death, errno, real, session};
+use crate::session;
 
 /// A body may use `?` on a result whose error is an `errno`.
 macro_rules! exports {

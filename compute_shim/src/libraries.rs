@@ -12,9 +12,10 @@ use lakebed_shim_abi::path::MAX_PATH_BYTES;
 use lakebed_shim_abi::region::Region;
 use libc::c_int;
 
+use crate::base::errno;
+use crate::files::socket::{Reply, ask};
+use crate::files::{attachment, death};
 use crate::postgres::{process, settings, xlog};
-use crate::socket::{Reply, ask};
-use crate::{death, errno, start};
 
 /// Inode and device of the library that was admitted last: Postgres looks again for each of its functions.
 static ADMITTED: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
@@ -32,10 +33,12 @@ pub(crate) fn admit(path: &CStr, status: &libc::stat) -> c_int {
     if is_library {
         crate::session::note_lookup(path);
     }
-    let Some(region) = start::region().filter(|_| is_library) else {
+    let Some(region) = attachment::region().filter(|_| is_library) else {
         return 0;
     };
-    if ADMITTED.each_ref().map(|part| part.load(Ordering::Relaxed)) == file || !crate::caller::is_postgres() {
+    if ADMITTED.each_ref().map(|part| part.load(Ordering::Relaxed)) == file
+        || !crate::files::caller::is_postgres()
+    {
         return 0;
     }
     let preloaded = death::is_postmaster();
@@ -58,10 +61,10 @@ pub(crate) fn admit(path: &CStr, status: &libc::stat) -> c_int {
 
 /// Before `fopen`, which is how Postgres reads its configuration.
 pub(crate) fn before_reading(path: &CStr) {
-    let Some(region) = start::region() else {
+    let Some(region) = attachment::region() else {
         return;
     };
-    if !must_fix(&region) || !path.to_bytes().ends_with(b".conf") || !crate::caller::is_postgres() {
+    if !must_fix(&region) || !path.to_bytes().ends_with(b".conf") || !crate::files::caller::is_postgres() {
         return;
     }
     if death::is_postmaster() {

@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use lakebed_locales::{LOCALES_VARIABLE, Locales, checksum, decode, is_built_in, resolve};
 use libc::{c_char, c_int, locale_t};
 
-use crate::{errno, log, real, start};
+use crate::base::{environment, errno, log, real};
 
 /// In the order of their checksums.
 const CATEGORIES: [c_int; 2] = [libc::LC_COLLATE, libc::LC_CTYPE];
@@ -31,7 +31,7 @@ struct Data {
 
 /// In the constructor.
 pub(crate) fn install() {
-    if let Some(text) = start::variable(LOCALES_VARIABLE) {
+    if let Some(text) = environment::variable(LOCALES_VARIABLE) {
         CHECKED.get_or_init(|| decode(&text.to_string_lossy()));
     }
 }

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use lakebed_shim_abi::ENV_LOOPBACK;
 use libc::{c_char, c_int, c_void, sockaddr, sockaddr_in, sockaddr_in6, sockaddr_un, socklen_t};
 
-use crate::{errno, real, start};
+use crate::base::{environment, errno, real};
 
 const UNIX_BYTES: socklen_t = size_of::<sockaddr_un>() as socklen_t;
 
@@ -26,7 +26,7 @@ pub(crate) fn install() -> Option<()> {
     // The shim's own connection to the sidecar must not need a lookup, which may allocate.
     real::connect();
     real::setsockopt();
-    let Some(path) = start::variable(ENV_LOOPBACK) else {
+    let Some(path) = environment::variable(ENV_LOOPBACK) else {
         return Some(());
     };
     let port = path.to_str().ok()?.rsplit_once('.')?.1.parse().ok()?;

@@ -91,7 +91,7 @@ fn begin() {
 }
 
 unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int {
-    crate::watchdog::check_acknowledgement(kind);
+    crate::files::watchdog::check_acknowledgement(kind);
     if kind == b'R' {
         late_defaults::save_inherited();
     }

@@ -5,36 +5,14 @@
 
 use core::ffi::CStr;
 use core::ptr;
-use core::sync::atomic::{AtomicBool, Ordering};
 
-use lakebed_shim_abi::path::MAX_PATH_BYTES;
 use lakebed_shim_abi::region::Region;
 use lakebed_shim_abi::{ENV_DATA, ENV_SHM, ENV_SOCKET, EXIT_REFUSED};
 use libc::{c_char, c_int};
 
-use crate::{death, log, programs, real};
-
-/// Set last in the constructor and never cleared.
-static ACTIVE: AtomicBool = AtomicBool::new(false);
-static mut REGION: Option<Region> = None;
-static mut DATA: ([u8; MAX_PATH_BYTES], usize) = ([0; MAX_PATH_BYTES], 0);
-
-/// The shared region; none while the shim is inert.
-pub(crate) fn region() -> Option<Region> {
-    if !ACTIVE.load(Ordering::Acquire) {
-        return None;
-    }
-    // SAFETY: written once, before ACTIVE was set.
-    unsafe { REGION }
-}
-
-/// The data directory's absolute path.
-pub(crate) fn data_directory() -> &'static [u8] {
-    let data = &raw const DATA;
-    // SAFETY: written once, in the constructor.
-    let (bytes, len) = unsafe { &*data };
-    &bytes[..*len]
-}
+use crate::base::environment::variable;
+use crate::base::{log, real};
+use crate::files::{attachment, death, programs};
 
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -49,12 +27,9 @@ fn started_as_postgres() -> bool {
 
 /// `None` if the path is too long or not accessible.
 fn set_data_directory(data: &CStr) -> Option<()> {
-    let (data, copy) = (data.to_bytes(), &raw mut DATA);
-    // SAFETY: the process has one thread, and nothing has read this yet.
-    let (bytes, len) = unsafe { &mut *copy };
-    bytes.get_mut(..data.len())?.copy_from_slice(data);
-    *len = data.len();
-    crate::place::install()
+    // SAFETY: only the constructor calls this.
+    unsafe { attachment::set_data_directory(data.to_bytes()) }?;
+    crate::files::place::install()
 }
 
 extern "C" fn start() {
@@ -80,39 +55,33 @@ extern "C" fn start() {
         return;
     };
     match server {
-        Ok(()) => crate::walsender::install(),
+        Ok(()) => crate::files::walsender::install(),
         Err(crate::postgres::Unsupported::NoServer) if !started_as_postgres() => {}
         Err(why) => refuse(&format!("{why}; check --pg-bin")),
     }
     let (Some(socket_path), Some(data)) = (variable(ENV_SOCKET), variable(ENV_DATA)) else {
         refuse("LAKEBED_SHM is set, LAKEBED_SOCKET or LAKEBED_DATA is not");
     };
-    if set_data_directory(data).is_none() || !crate::connection::set_path(socket_path) {
+    if set_data_directory(data).is_none() || !crate::files::connection::set_path(socket_path) {
         refuse("a path in the environment is too long, or the data directory is not accessible");
     }
     let region = map(shm);
-    // SAFETY: the process has one thread, and nothing reads this before ACTIVE is set.
-    unsafe { REGION = Some(region) };
     for name in [c"LAKEBED_SHM", c"LAKEBED_SOCKET", c"LAKEBED_DATA"] {
         // SAFETY: a C string; no other thread looks at the environment.
         unsafe { libc::unsetenv(name.as_ptr()) };
     }
-    programs::pass_on(data_directory()).unwrap_or_else(|| refuse("cannot change the environment"));
+    programs::pass_on(attachment::data_directory())
+        .unwrap_or_else(|| refuse("cannot change the environment"));
     real::find_all();
     if crate::postgres::is_server() && crate::postgres::backup::refuse_file_copies().is_none() {
         refuse("cannot disable pg_backup_start() in this build of Postgres");
     }
     death::tie_to_sidecar(&region);
-    ACTIVE.store(true, Ordering::Release);
-}
-
-pub(crate) fn variable(name: &str) -> Option<&'static CStr> {
-    let mut zero_ended = [0u8; 32];
-    zero_ended[..name.len()].copy_from_slice(name.as_bytes());
-    // SAFETY: a C string; the result is used before the environment changes.
-    let value = unsafe { libc::getenv(zero_ended.as_ptr().cast::<c_char>()) };
-    // SAFETY: not null, a C string.
-    (!value.is_null()).then(|| unsafe { CStr::from_ptr(value) })
+    // SAFETY: the handler only makes system calls; this is the constructor.
+    unsafe {
+        libc::pthread_atfork(None, None, Some(crate::files::connection::forget));
+        attachment::activate(region);
+    }
 }
 
 fn map(path: &CStr) -> Region {
@@ -126,7 +95,8 @@ fn map(path: &CStr) -> Region {
     let Ok(layout) = (unsafe { Region::probe(first) }) else {
         refuse("the shared region is of another build");
     };
-    if !crate::status::Status::of(fd).is_ok_and(|status| status.size as usize >= layout.total_bytes()) {
+    if !crate::files::status::Status::of(fd).is_ok_and(|status| status.size as usize >= layout.total_bytes())
+    {
         refuse("the shared region is shorter than it says");
     }
     let base = map_bytes(fd, layout.total_bytes());

@@ -7,13 +7,16 @@ use core::sync::atomic::{AtomicPtr, Ordering};
 use lakebed_shim_abi::{ENV_USER_HOME, ENV_USER_NAME};
 use libc::{c_char, c_int, passwd, size_t, uid_t};
 
-use crate::{real, start};
+use crate::base::{environment, real};
 
 static ENTRY: AtomicPtr<passwd> = AtomicPtr::new(ptr::null_mut());
 
 /// In the constructor, where allocating is still safe.
 pub(crate) fn install() {
-    let (Some(name), Some(home)) = (start::variable(ENV_USER_NAME), start::variable(ENV_USER_HOME)) else {
+    let (Some(name), Some(home)) = (
+        environment::variable(ENV_USER_NAME),
+        environment::variable(ENV_USER_HOME),
+    ) else {
         return;
     };
     let copy = |text: &CStr| text.to_owned().into_raw();

@@ -14,8 +14,8 @@ use lakebed_shim_abi::{ENV_WORKERS_EXCEPT, ENV_WORKERS_ONLY};
 use libc::c_int;
 
 use self::registry::Verdict;
+use crate::base::{environment, log};
 use crate::postgres::{process, workers};
-use crate::{log, start};
 
 /// Lists of library names, separated by commas.
 struct Policy {
@@ -42,7 +42,7 @@ static ADMITTED: AtomicU32 = AtomicU32::new(0);
 
 /// In the constructor of a server. `None` if there is no memory for the registry.
 pub(crate) fn install() -> Option<()> {
-    let list = |name| start::variable(name).map(|list| list.to_bytes().to_vec());
+    let list = |name| environment::variable(name).map(|list| list.to_bytes().to_vec());
     POLICY.get_or_init(|| Policy {
         only: list(ENV_WORKERS_ONLY),
         except: list(ENV_WORKERS_EXCEPT),

@@ -7,9 +7,11 @@ use core::ffi::CStr;
 use lakebed_shim_abi::path::may_be_managed;
 use libc::{AT_FDCWD, FILE, aiocb, c_char, c_int, c_uint, c_ulong, c_void, mode_t, off_t, size_t, ssize_t};
 
-use crate::descriptor::{Access, expose, keep_if};
-use crate::place::Place;
-use crate::{files, libraries, log, real, start};
+use crate::base::{log, real};
+use crate::files::descriptor::{Access, expose, keep_if};
+use crate::files::place::Place;
+use crate::files::{attachment, names};
+use crate::libraries;
 
 /// `linux/fs.h`.
 const FS_IOC_FIEMAP: c_ulong = 0xC020_660B;
@@ -18,13 +20,13 @@ exports! {
     fopen fopen64: fn(path: *const c_char, mode: *const c_char) -> *mut FILE {
         let place = Place::new(AT_FDCWD, path);
         libraries::before_reading(place.path);
-        files::expose(place, stream_access(mode))?;
+        names::expose(place, stream_access(mode))?;
         checked_stream(real::fopen()(path, mode), mode)?
     }
     freopen freopen64: fn(path: *const c_char, mode: *const c_char, stream: *mut FILE) -> *mut FILE {
         match path.is_null() {
             true => expose(libc::fileno(stream), stream_access(mode))?,
-            false => files::expose(Place::new(AT_FDCWD, path), stream_access(mode))?,
+            false => names::expose(Place::new(AT_FDCWD, path), stream_access(mode))?,
         }
         checked_stream(real::freopen()(path, mode, stream), mode)?
     }
@@ -122,9 +124,9 @@ exports! {
     ) -> c_int {
         let access = Access::writing_if(flags & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY);
         let (place, name) = (Place::new(AT_FDCWD, path), CStr::from_ptr(path).to_bytes());
-        match files::expose(place, access) {
+        match names::expose(place, access) {
             // The child may be in another directory by then.
-            Ok(()) if start::region().is_some() && !name.starts_with(b"/") && may_be_managed(name) && place.status().is_err() => {
+            Ok(()) if attachment::region().is_some() && !name.starts_with(b"/") && may_be_managed(name) && place.status().is_err() => {
                 log::refusal("a spawn action that may open a relation file; give it an absolute path")
             }
             Ok(()) => real::posix_spawn_file_actions_addopen()(actions, fd, path, flags, mode),

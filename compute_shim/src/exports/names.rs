@@ -4,13 +4,15 @@ use core::ffi::CStr;
 
 use libc::{AT_FDCWD, DIR, c_char, c_int, c_uint, c_void, mode_t, off_t};
 
-use crate::place::Place;
-use crate::{directories, errno, files, libraries, listing, real};
+use crate::base::{errno, real};
+use crate::files::place::Place;
+use crate::files::{directories, listing, names};
+use crate::libraries;
 
 exports! {
     openat openat64: fn(directory: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
         let mode = if flags & (libc::O_CREAT | libc::O_TMPFILE) != 0 { mode } else { 0 };
-        files::open(Place::new(directory, path), flags, mode)
+        names::open(Place::new(directory, path), flags, mode)
     }
     __openat_2 __openat64_2: fn(directory: c_int, path: *const c_char, flags: c_int) -> c_int {
         openat(directory, path, flags, 0)
@@ -25,11 +27,11 @@ exports! {
         open(path, libc::O_CREAT | libc::O_WRONLY | libc::O_TRUNC, mode)
     }
     truncate truncate64: fn(path: *const c_char, len: off_t) -> c_int {
-        files::truncate(Place::new(AT_FDCWD, path), len, || real::truncate()(path, len))?
+        names::truncate(Place::new(AT_FDCWD, path), len, || real::truncate()(path, len))?
     }
 
     fstatat fstatat64: fn(directory: c_int, path: *const c_char, status: *mut libc::stat, flags: c_int) -> c_int {
-        files::stat(Place::new(directory, path), status, flags)
+        names::stat(Place::new(directory, path), status, flags)
     }
     stat stat64: fn(path: *const c_char, status: *mut libc::stat) -> c_int {
         match fstatat(AT_FDCWD, path, status, 0) {
@@ -53,18 +55,18 @@ exports! {
     }
     statx: fn(directory: c_int, path: *const c_char, flags: c_int, mask: c_uint, status: *mut c_void) -> c_int {
         let known = Place::new(directory, path).known();
-        files::exists_after_all(known, || real::statx()(directory, path, flags, mask, status))
+        names::exists_after_all(known, || real::statx()(directory, path, flags, mask, status))
     }
     access: fn(path: *const c_char, mode: c_int) -> c_int {
-        files::exists_after_all(Place::new(AT_FDCWD, path).known(), || real::access()(path, mode))
+        names::exists_after_all(Place::new(AT_FDCWD, path).known(), || real::access()(path, mode))
     }
     faccessat: fn(directory: c_int, path: *const c_char, mode: c_int, flags: c_int) -> c_int {
-        files::exists_after_all(Place::new(directory, path).known(), || real::faccessat()(directory, path, mode, flags))
+        names::exists_after_all(Place::new(directory, path).known(), || real::faccessat()(directory, path, mode, flags))
     }
 
     unlinkat: fn(directory: c_int, path: *const c_char, flags: c_int) -> c_int {
         let plain = || real::unlinkat()(directory, path, flags);
-        if flags == 0 { files::unlink(Place::new(directory, path), plain)? } else { plain() }
+        if flags == 0 { names::unlink(Place::new(directory, path), plain)? } else { plain() }
     }
     unlink: fn(path: *const c_char) -> c_int {
         unlinkat(AT_FDCWD, path, 0)
@@ -77,7 +79,7 @@ exports! {
     }
     renameat2: fn(from_directory: c_int, from: *const c_char, to_directory: c_int, to: *const c_char, flags: c_uint) -> c_int {
         let plain = || real::renameat2()(from_directory, from, to_directory, to, flags);
-        files::rename(Place::new(from_directory, from), Place::new(to_directory, to), plain)?
+        names::rename(Place::new(from_directory, from), Place::new(to_directory, to), plain)?
     }
     renameat: fn(from_directory: c_int, from: *const c_char, to_directory: c_int, to: *const c_char) -> c_int {
         renameat2(from_directory, from, to_directory, to, 0)
@@ -86,7 +88,7 @@ exports! {
         renameat(AT_FDCWD, from, AT_FDCWD, to)
     }
     linkat: fn(from_directory: c_int, from: *const c_char, to_directory: c_int, to: *const c_char, flags: c_int) -> c_int {
-        files::before_link(Place::new(from_directory, from), Place::new(to_directory, to))?;
+        names::before_link(Place::new(from_directory, from), Place::new(to_directory, to))?;
         real::linkat()(from_directory, from, to_directory, to, flags)
     }
     link: fn(from: *const c_char, to: *const c_char) -> c_int {
@@ -107,7 +109,7 @@ exports! {
     }
     // libc's own calls of `opendir` and `readdir` bypass the shim.
     scandirat scandirat64: fn(
-        directory: c_int, path: *const c_char, list: *mut *mut *mut libc::dirent, filter: listing::Filter, order: listing::Order
+        directory: c_int, path: *const c_char, list: *mut *mut *mut libc::dirent, filter: real::Filter, order: real::Order
     ) -> c_int {
         let place = Place::new(directory, path);
         if directories::at(place)?.is_none() {
@@ -124,7 +126,7 @@ exports! {
         count
     }
     scandir scandir64: fn(
-        path: *const c_char, list: *mut *mut *mut libc::dirent, filter: listing::Filter, order: listing::Order
+        path: *const c_char, list: *mut *mut *mut libc::dirent, filter: real::Filter, order: real::Order
     ) -> c_int {
         scandirat(AT_FDCWD, path, list, filter, order)
     }

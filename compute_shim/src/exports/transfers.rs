@@ -3,10 +3,11 @@
 use lakebed_shim_abi::PAGE_SIZE;
 use libc::{c_int, c_uint, c_void, iovec, off_t, size_t, ssize_t};
 
-use crate::descriptor::{Access, Meaning, expose, meaning};
-use crate::iov::Buffers;
-use crate::status::Status;
-use crate::{backpressure, blocks, iov, limits, real, start, transfer, wal};
+use crate::base::real;
+use crate::files::descriptor::{Access, Meaning, expose, meaning};
+use crate::files::iov::Buffers;
+use crate::files::status::Status;
+use crate::files::{attachment, backpressure, blocks, iov, limits, transfer, wal};
 
 exports! {
     pread pread64 __pread64: fn(fd: c_int, into: *mut c_void, len: size_t, offset: off_t) -> ssize_t {
@@ -109,7 +110,7 @@ exports! {
     fdatasync: fn(fd: c_int) -> c_int {
         let result = if wal::is_being_flushed() { 0 } else { transfer::sync(fd, || real::fdatasync()(fd))? };
         // For every descriptor, so that no mistake about one can skip the quorum.
-        if let Some(region) = start::region() {
+        if let Some(region) = attachment::region() {
             wal::flush(&region)?;
         }
         result
@@ -121,7 +122,7 @@ exports! {
         transfer::sync(fd, || real::syncfs()(fd))?
     }
     sync_file_range: fn(fd: c_int, offset: off_t, len: off_t, flags: c_uint) -> c_int {
-        if start::region().is_some() { 0 } else { real::sync_file_range()(fd, offset, len, flags) }
+        if attachment::region().is_some() { 0 } else { real::sync_file_range()(fd, offset, len, flags) }
     }
 }
 

@@ -4,7 +4,8 @@ use core::ffi::CStr;
 
 use libc::{c_char, c_int, c_void};
 
-use crate::{directories, place, real, start};
+use crate::base::real;
+use crate::files::{attachment, directories, place};
 
 /// `glob_t` of glibc, with the functions that `GLOB_ALTDIRFUNC` selects.
 #[repr(C)]
@@ -18,7 +19,7 @@ const _: () = assert!(size_of::<Glob>() == size_of::<libc::glob_t>());
 
 exports! {
     glob glob64: fn(pattern: *const c_char, flags: c_int, on_error: *mut c_void, found: *mut Glob) -> c_int {
-        if start::region().is_none() || found.is_null() || flags & libc::GLOB_ALTDIRFUNC != 0 {
+        if attachment::region().is_none() || found.is_null() || flags & libc::GLOB_ALTDIRFUNC != 0 {
             return Ok(real::glob()(pattern, flags, on_error, found.cast()));
         }
         (*found).functions = [libc::closedir as _, libc::readdir as _, libc::opendir as _, libc::lstat as _, libc::stat as _];

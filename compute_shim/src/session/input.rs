@@ -66,7 +66,7 @@ pub(crate) fn receive(socket: c_int, out: &mut [u8]) -> isize {
 
 fn read_socket(socket: c_int, out: &mut [u8], flags: c_int) -> Result<usize, Stop> {
     // SAFETY: the buffer has that size.
-    match unsafe { crate::real::recv()(socket, out.as_mut_ptr().cast(), out.len(), flags) } {
+    match unsafe { crate::base::real::recv()(socket, out.as_mut_ptr().cast(), out.len(), flags) } {
         count @ 1.. => Ok(count as usize),
         stop => Err(stop),
     }

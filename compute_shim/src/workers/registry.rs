@@ -9,7 +9,7 @@ use core::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering::
 use std::hash::DefaultHasher;
 use std::sync::OnceLock;
 
-use crate::socket::now_us;
+use crate::files::socket::now_us;
 
 /// Further libraries share one entry for each verdict.
 const MAX_LIBRARIES: usize = 64;

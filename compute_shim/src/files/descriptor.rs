@@ -7,11 +7,12 @@ use lakebed_shim_abi::inodes::Pin;
 use lakebed_shim_abi::region::{Region, SlotRef};
 use libc::c_int;
 
-use crate::blocks::{self, File};
-use crate::place::Place;
-use crate::status::Status;
-use crate::wal::Segment;
-use crate::{errno, log, programs, start};
+use crate::base::{errno, log};
+use crate::files::blocks::{self, File};
+use crate::files::place::Place;
+use crate::files::status::Status;
+use crate::files::wal::Segment;
+use crate::files::{attachment, programs};
 
 /// What a descriptor is to the shim.
 #[derive(Clone, Copy)]
@@ -28,7 +29,7 @@ pub(crate) enum Meaning {
 
 /// A descriptor that cannot be identified cannot be used: the error is that of the caller's call.
 pub(crate) fn meaning(fd: c_int) -> Result<Meaning, c_int> {
-    match start::region() {
+    match attachment::region() {
         Some(region) => Ok(meaning_of(region, fd, &Status::of(fd)?)),
         None => Ok(Meaning::None),
     }
@@ -73,7 +74,7 @@ pub(crate) fn expose(fd: c_int, access: Access) -> Result<(), c_int> {
 /// The same by name. A file that cannot be found needs nothing.
 pub(crate) fn expose_at(place: Place<'_>, access: Access) -> Result<(), c_int> {
     programs::admit(place)?;
-    match start::region().and_then(|region| Some(meaning_of(region, -1, &place.status().ok()?))) {
+    match attachment::region().and_then(|region| Some(meaning_of(region, -1, &place.status().ok()?))) {
         Some(meaning) => expose_file(meaning, access),
         None => Ok(()),
     }

@@ -10,8 +10,9 @@ use lakebed_shim_abi::region::{Region, SlotRef};
 use lakebed_shim_abi::word::{State, Word};
 use libc::{c_int, off_t, ssize_t};
 
-use crate::iov::{Transfer, blocks};
-use crate::{errno, start};
+use crate::base::errno;
+use crate::files::attachment;
+use crate::files::iov::{Transfer, blocks};
 
 /// By descriptor number: the slot that it last had, plus one.
 static GUESSES: [AtomicU32; 1024] = [const { AtomicU32::new(0) }; 1024];
@@ -26,7 +27,7 @@ pub(crate) fn note(fd: c_int, of: Option<SlotRef>) {
 
 /// `None` if the read must be done in the general way.
 pub(crate) fn attempt(fd: c_int, into: &impl Transfer, offset: off_t) -> Option<ssize_t> {
-    let (region, bytes) = (start::region()?, into.bytes());
+    let (region, bytes) = (attachment::region()?, into.bytes());
     let is_aligned = (offset as usize).is_multiple_of(PAGE_SIZE)
         && into
             .buffers()

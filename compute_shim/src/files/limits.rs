@@ -12,13 +12,14 @@ use lakebed_shim_abi::path::{PathKind, classify};
 use lakebed_shim_abi::quota::Quotas;
 use libc::{c_int, c_void, off_t};
 
-use crate::place::{Name, inode_of};
+use crate::base::errno;
+use crate::base::text::Text;
+use crate::files::place::{Name, inode_of};
+use crate::files::status::Status;
+use crate::files::{attachment, backpressure, caller, interrupt};
 use crate::postgres::errors;
 use crate::postgres::growth::{self, Growth};
 use crate::postgres::interrupts::Holds;
-use crate::status::Status;
-use crate::text::Text;
-use crate::{backpressure, caller, errno, interrupt, start};
 
 /// Beyond a limit, for the temporary files of reads, and for a drop or truncation in a background worker, which has no hooks.
 const MARGIN: u64 = 16 << 20;
@@ -51,7 +52,7 @@ struct Demand {
 
 /// Before a write to a regular file. An offset of `None` is the file's end.
 pub(crate) fn admit(fd: c_int, offset: Option<off_t>, bytes: impl FnOnce() -> usize) -> Result<(), c_int> {
-    let Some(region) = start::region() else {
+    let Some(region) = attachment::region() else {
         return Ok(());
     };
     let quotas = &region.control().quotas;
@@ -157,7 +158,7 @@ impl Demand {
 
 /// Called while Postgres assembles any message.
 unsafe extern "C" fn name_limit(_argument: *mut c_void) {
-    let (Some(limit), Some(region)) = (REACHED.get(), start::region()) else {
+    let (Some(limit), Some(region)) = (REACHED.get(), attachment::region()) else {
         return;
     };
     let (quotas, mut message) = (&region.control().quotas, Text::<200>::new());

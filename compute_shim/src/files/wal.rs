@@ -15,12 +15,14 @@ use lakebed_shim_abi::region::Region;
 use lakebed_shim_abi::ring::{Wait, WalWrite};
 use libc::{c_int, off_t, ssize_t};
 
-use crate::caller::{self, Section};
-use crate::iov::Transfer;
-use crate::socket::now_us;
-use crate::status::Status;
-use crate::text::Text;
-use crate::{backpressure, death, errno, place, postgres, replica, start};
+use crate::base::errno;
+use crate::base::text::Text;
+use crate::files::caller::{self, Section};
+use crate::files::iov::Transfer;
+use crate::files::socket::now_us;
+use crate::files::status::Status;
+use crate::files::{attachment, backpressure, place, replica};
+use crate::postgres;
 
 /// How often a wait looks whether the sidecar still lives.
 const CHECK_NS: i64 = 100_000_000;
@@ -90,13 +92,13 @@ impl Segment {
 
 /// Whether Postgres takes the current call for a write of WAL that the quorum must get.
 pub(crate) fn is_being_written() -> bool {
-    let is_primary = start::region().is_some() && !replica::is_replica();
+    let is_primary = attachment::region().is_some() && !replica::is_replica();
     is_primary && postgres::commits::is_writing_wal() && caller::is_postgres()
 }
 
 /// Whether Postgres is syncing a segment, which needs no descriptor: only the quorum makes it durable.
 pub(crate) fn is_being_flushed() -> bool {
-    start::region().is_some() && postgres::commits::is_flushing_wal() && caller::is_postgres()
+    attachment::region().is_some() && postgres::commits::is_flushing_wal() && caller::is_postgres()
 }
 
 fn publish(region: &Region, write: WalWrite) {
@@ -169,7 +171,7 @@ fn sleep(wait: &Wait<'_>) {
         )
     };
     if result != 0 && errno::get() == libc::ETIMEDOUT {
-        death::check();
+        super::socket::check_sidecar();
     }
 }
 

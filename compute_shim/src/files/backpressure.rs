@@ -6,8 +6,9 @@ use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use lakebed_shim_abi::backpressure::{Consumer, MAX_PAUSES, PAUSE};
 use lakebed_shim_abi::region::Region;
 
+use crate::base::errno;
+use crate::files::interrupt;
 use crate::postgres::interrupts;
-use crate::{death, errno, interrupt};
 
 /// Bytes that a process writes between two measurements.
 const STEP: usize = 128 << 10;
@@ -41,7 +42,7 @@ pub(crate) fn pause_unless_interrupted() -> bool {
         return false;
     }
     std::thread::sleep(PAUSE);
-    death::check();
+    super::socket::check_sidecar();
     true
 }
 

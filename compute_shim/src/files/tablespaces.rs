@@ -8,8 +8,9 @@ use core::mem::offset_of;
 
 use libc::{c_int, dirent64};
 
-use crate::place::{Name, Path, Place};
-use crate::{errno, start};
+use crate::base::errno;
+use crate::files::attachment;
+use crate::files::place::{Name, Path, Place};
 
 /// The place of each tablespace has one directory, `PG_15_202209061` or the like.
 const VERSION_DIRECTORY: &[u8] = b"/PG_";
@@ -32,7 +33,7 @@ fn name_in(location: &[u8], inside: &[u8]) -> Option<Name<'static>> {
     let location = Place::at(libc::AT_FDCWD, Path::join(&[location])?.as_c_str())
         .status()
         .ok()?;
-    let links = Path::join(&[start::data_directory(), b"pg_tblspc"])?;
+    let links = Path::join(&[attachment::data_directory(), b"pg_tblspc"])?;
     let links = Place::at(libc::AT_FDCWD, links.as_c_str()).open(libc::O_DIRECTORY | libc::O_CLOEXEC, 0);
     if links < 0 {
         return None;

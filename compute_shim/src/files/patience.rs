@@ -4,9 +4,10 @@ use core::sync::atomic::Ordering::Relaxed;
 
 use lakebed_shim_abi::word::{State, Word, futex};
 
-use crate::blocks::{File, load};
-use crate::socket::{now_us, sleep_on};
-use crate::{death, errno};
+use crate::base::errno;
+use crate::files::blocks::{File, load};
+use crate::files::death;
+use crate::files::socket::{now_us, sleep_on};
 
 pub(crate) struct Patience {
     rounds: u32,
@@ -51,7 +52,7 @@ impl Patience {
         // SAFETY: a valid structure.
         unsafe { libc::nanosleep(&raw const pause, core::ptr::null_mut()) };
         if self.is_stalled() && self.rounds.is_multiple_of(100) {
-            death::check();
+            super::socket::check_sidecar();
             // Whoever died while writing may have left half a page, and nobody here can know: start afresh.
             if let Some(owner) = word.owner()
                 && death::has_ended(owner)

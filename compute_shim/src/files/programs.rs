@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use lakebed_shim_abi::path::{PathKind, classify};
 use libc::c_int;
 
-use crate::log;
-use crate::place::Place;
+use crate::base::log;
+use crate::files::place::Place;
 
 /// The data directory of the compute that this program descends from.
 pub(crate) const ENV_GUARDED: &str = "LAKEBED_GUARDED_DATA";
@@ -23,8 +23,8 @@ pub(crate) fn pass_on(data: &[u8]) -> Option<()> {
         (unsafe { libc::setenv(name.as_ptr(), value.as_ptr(), 1) } == 0).then_some(())
     };
     // The sidecar gives a relative path if the absolute one has a space. The library is beside the data directory.
-    if let Some(library) =
-        crate::start::variable("LD_PRELOAD").and_then(|path| path.to_str().ok()?.strip_prefix("./"))
+    if let Some(library) = crate::base::environment::variable("LD_PRELOAD")
+        .and_then(|path| path.to_str().ok()?.strip_prefix("./"))
     {
         set(
             c"LD_PRELOAD",

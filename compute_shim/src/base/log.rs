@@ -5,7 +5,7 @@ use core::fmt::{self, Write};
 /// Room for the longest text from the sidecar, and a prefix.
 const LINE_BYTES: usize = 1280;
 
-pub(crate) type Line = crate::text::Text<LINE_BYTES>;
+pub(crate) type Line = crate::base::text::Text<LINE_BYTES>;
 
 /// Truncates what does not fit.
 pub(crate) fn format(message: fmt::Arguments<'_>) -> Line {
@@ -16,10 +16,10 @@ pub(crate) fn format(message: fmt::Arguments<'_>) -> Line {
 
 /// Writes one line.
 pub(crate) fn line(message: fmt::Arguments<'_>) {
-    let _kept = crate::errno::Kept::now();
+    let _kept = crate::base::errno::Kept::now();
     format(format_args!("lakebed shim [{}]: {message}", std::process::id())).with_newline(|line| {
         // SAFETY: the slice. A failure to log cannot be reported anywhere.
-        unsafe { crate::real::write()(2, line.as_ptr().cast(), line.len()) };
+        unsafe { crate::base::real::write()(2, line.as_ptr().cast(), line.len()) };
     });
 }
 

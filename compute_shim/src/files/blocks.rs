@@ -14,13 +14,14 @@ use lakebed_shim_abi::word::{PINNED, State, Word};
 use lakebed_shim_abi::{PAGE_SIZE, hints};
 use libc::{c_int, off_t, ssize_t};
 
-use crate::caller::{self, Section};
-use crate::interrupt::{self, Call};
-use crate::iov::{MAX_BLOCKS, Transfer, blocks};
-use crate::patience::Patience;
-use crate::socket::{Delivery, Reply, ask_until_interrupt, now_us, tell};
-use crate::status::Status;
-use crate::{bypass, death, errno, real};
+use crate::base::{errno, real};
+use crate::files::caller::{self, Section};
+use crate::files::interrupt::{self, Call};
+use crate::files::iov::{MAX_BLOCKS, Transfer, blocks};
+use crate::files::patience::Patience;
+use crate::files::socket::{Delivery, Reply, ask_until_interrupt, now_us, tell};
+use crate::files::status::Status;
+use crate::files::{bypass, death};
 
 /// Most blocks of one question.
 const MAX_FILL: usize = 64;
@@ -135,7 +136,7 @@ fn write_sized<const N: usize>(file: File, from: &impl Transfer, offset: off_t) 
     let end = end.min(get_words(file, end));
     let needs_space = |word: Word| word.bits() == 0 || word.state() != State::Present;
     if (first..end).any(|block| needs_space(load(file, block))) {
-        crate::backpressure::pages(&file.region, from.bytes());
+        crate::files::backpressure::pages(&file.region, from.bytes());
     }
     let page = PAGE_SIZE as u64;
     let (begin, stop) = (offset as u64, offset as u64 + from.bytes() as u64);

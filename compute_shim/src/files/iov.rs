@@ -5,7 +5,7 @@
 use lakebed_shim_abi::{PAGE_SIZE, SEGMENT_BLOCKS};
 use libc::{c_int, iovec, off_t, ssize_t};
 
-use crate::real;
+use crate::base::real;
 
 /// Most blocks of one transfer. Postgres transfers at most 128 (`io_combine_limit`).
 pub(crate) const MAX_BLOCKS: usize = 512;

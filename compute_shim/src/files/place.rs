@@ -15,9 +15,10 @@ use lakebed_shim_abi::path::{
 use lakebed_shim_abi::region::Region;
 use libc::{c_char, c_int};
 
-use crate::status::Status;
-use crate::text::Text;
-use crate::{errno, real, start, tablespaces};
+use crate::base::text::Text;
+use crate::base::{errno, real};
+use crate::files::status::Status;
+use crate::files::{attachment, tablespaces};
 
 /// Room for the data directory and a name below it.
 pub(crate) type Path = Text<{ MAX_PATH_BYTES + NAME_BYTES }>;
@@ -30,7 +31,7 @@ static DATA: OnceLock<(Inode, Vec<u8>)> = OnceLock::new();
 /// `None` if the data directory is not accessible.
 pub(crate) fn install() -> Option<()> {
     use std::os::unix::ffi::{OsStrExt, OsStringExt};
-    let given = Path::join(&[start::data_directory()])?;
+    let given = Path::join(&[attachment::data_directory()])?;
     let inode = Place::at(libc::AT_FDCWD, given.as_c_str()).status().ok()?.inode;
     let resolved = std::fs::canonicalize(std::ffi::OsStr::from_bytes(&given)).ok()?;
     DATA.set((inode, resolved.into_os_string().into_vec())).ok()
@@ -89,7 +90,7 @@ pub(crate) fn path_of(fd: c_int) -> Option<Path> {
 
 /// The inode of a file below the data directory, whatever the current directory is.
 pub(crate) fn inode_of(name: &[u8]) -> Option<Inode> {
-    let path = Path::join(&[start::data_directory(), name])?;
+    let path = Path::join(&[attachment::data_directory(), name])?;
     Some(Place::at(libc::AT_FDCWD, path.as_c_str()).status().ok()?.inode)
 }
 
@@ -135,11 +136,11 @@ impl<'a> Place<'a> {
 
     /// `None` for a path that leads elsewhere, and while the shim is inert.
     pub(crate) fn known(self) -> Option<Known<'a>> {
-        let region = start::region()?;
+        let region = attachment::region()?;
         let path = self.path.to_bytes();
         // A tablespace may be inside the data directory.
         let literal = tablespaces::through_link(path)
-            .or_else(|| relative(path, start::data_directory()).map(Name::Given));
+            .or_else(|| relative(path, attachment::data_directory()).map(Name::Given));
         let name = match literal.filter(|name| name.len() <= MAX_PATH_BYTES) {
             Some(name) if classify(&name) != PathKind::Other || classify_dir(&name) == DirKind::Managed => {
                 if path.starts_with(b"/") || self.starts_in_data_directory() {

@@ -1,4 +1,4 @@
-//! A second defence against the two silent losses. Neither check relies on how [`crate::descriptor`] identifies a
+//! A second defence against the two silent losses. Neither check relies on how [`crate::files::descriptor`] identifies a
 //! file, and each stops the compute.
 
 use lakebed_shim_abi::file_table::{FileState, SharedFile};
@@ -9,16 +9,18 @@ use lakebed_shim_abi::region::{Region, SlotRef};
 use lakebed_shim_abi::ring::flush_bypassed_quorum;
 use libc::c_int;
 
-use crate::iov::Transfer;
-use crate::place::{Name, inode_of};
-use crate::socket::{Reply, ask};
-use crate::status::Status;
-use crate::{death, log, postgres, start, wal};
+use crate::base::log;
+use crate::files::iov::Transfer;
+use crate::files::place::{Name, inode_of};
+use crate::files::socket::{Reply, ask};
+use crate::files::status::Status;
+use crate::files::{attachment, death, wal};
+use crate::postgres;
 
 /// Before a message to the client: the quorum must have what Postgres considers flushed.
 pub(crate) fn check_acknowledgement(kind: u8) {
     // CommandComplete and ReadyForQuery.
-    let Some(region) = start::region().filter(|_| matches!(kind, b'C' | b'Z')) else {
+    let Some(region) = attachment::region().filter(|_| matches!(kind, b'C' | b'Z')) else {
         return;
     };
     if postgres::commits::last_record_start() < region.wal_durable().max(1) {
@@ -39,7 +41,7 @@ pub(crate) fn check_acknowledgement(kind: u8) {
 /// After a read that ignored block states: if it returned a page of zeros, the file's *name* must have none either.
 pub(crate) fn check_untracked_read(fd: c_int, into: &impl Transfer, count: usize) {
     if into.has_zero_page(count)
-        && let Some(region) = start::region()
+        && let Some(region) = attachment::region()
     {
         check_by_name(region, fd);
     }

@@ -10,16 +10,13 @@ use core::sync::atomic::{AtomicPtr, Ordering};
 use std::io::Write;
 
 use lakebed_shim_abi::file_table::Directory;
-use libc::{DIR, c_char, c_int, c_void, dirent};
+use libc::{DIR, c_char, c_int, dirent};
 
-use crate::{errno, real};
+use crate::base::errno;
+use crate::base::real::{self, Filter, Order};
 
 /// Such directories that a process may have open. Postgres reads one at a time.
 const MAX_STREAMS: usize = 16;
-
-/// The callbacks of `scandir`.
-pub(crate) type Filter = Option<unsafe extern "C" fn(*const dirent) -> c_int>;
-pub(crate) type Order = Option<unsafe extern "C" fn(*const c_void, *const c_void) -> c_int>;
 
 struct Listing {
     directory: Directory,

@@ -4,8 +4,8 @@ use core::cell::Cell;
 
 use libc::c_int;
 
-use crate::death;
-use crate::interrupt::{self, Call};
+use crate::files::death;
+use crate::files::interrupt::{self, Call};
 
 const PTHREAD_CANCEL_DISABLE: c_int = 1;
 

@@ -10,12 +10,13 @@ use core::sync::atomic::Ordering;
 use lakebed_shim_abi::path::WalSegment;
 use libc::c_int;
 
+use crate::base::{errno, log};
+use crate::files::attachment;
 use crate::postgres::{process, xlog};
-use crate::{errno, log, start};
 
 /// Whether this Postgres is a replica.
 pub(crate) fn is_replica() -> bool {
-    start::region().is_some_and(|region| region.control().replica.load(Ordering::Relaxed))
+    attachment::region().is_some_and(|region| region.control().replica.load(Ordering::Relaxed))
 }
 
 /// Whether this is the file that triggers a promotion, which must seem absent even if `pg_ctl` has created it.

@@ -4,10 +4,10 @@ use lakebed_shim_abi::PAGE_SIZE;
 use lakebed_shim_abi::word::State;
 use libc::{c_int, off_t};
 
-use crate::blocks::{self, File};
-use crate::caller::{self, Section};
-use crate::interrupt::Call;
-use crate::iov::{self, Transfer};
+use crate::files::blocks::{self, File};
+use crate::files::caller::{self, Section};
+use crate::files::interrupt::Call;
+use crate::files::iov::{self, Transfer};
 use crate::postgres::commits::is_in_io;
 
 /// The block and the buffer of a transfer that may stay out. `event` is the wait event of Postgres's storage manager.

@@ -3,7 +3,7 @@
 //! * The postmaster is told by the kernel when the sidecar dies (SIGQUIT), each of its children when the postmaster
 //!   dies (SIGKILL at first, then see [`parent_death_signal`]). The logging collector is exempt: it must write the
 //!   postmaster's last messages, and exits when all other processes have closed its pipe.
-//! * Every wait of the shim has a timeout and then calls [`check`].
+//! * Every wait of the shim has a timeout and then calls [`check_region`].
 //! * [`end`] stops the process and the postmaster. It leaves with status 2, which the postmaster takes for a crash,
 //!   so everything stops even when its own signal got lost; restarting after a crash must be off.
 
@@ -12,9 +12,10 @@ use core::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use lakebed_shim_abi::region::{Life, Region};
 use libc::{c_int, c_ulong};
 
+use crate::base::text::Text;
+use crate::base::{log, real};
+use crate::files::attachment;
 use crate::postgres::process::is_forking_log_collector;
-use crate::text::Text;
-use crate::{connection, log, real, socket, start};
 
 static POSTMASTER: AtomicI32 = AtomicI32::new(0);
 /// This process, known without a system call.
@@ -76,7 +77,6 @@ unsafe extern "C" fn after_fork() {
             }
         }
     }
-    connection::forget();
 }
 
 /// The signal to arm when a process calls `prctl(PR_SET_PDEATHSIG, requested)`.
@@ -85,25 +85,16 @@ unsafe extern "C" fn after_fork() {
 /// reads. SIGQUIT ends every child at once. A logging collector ignores it, but only once it has finished starting.
 pub(crate) fn parent_death_signal(requested: c_ulong) -> c_ulong {
     match requested as c_int {
-        libc::SIGPWR if start::region().is_some() && !IS_COLLECTOR.load(Ordering::Relaxed) => {
+        libc::SIGPWR if attachment::region().is_some() && !IS_COLLECTOR.load(Ordering::Relaxed) => {
             libc::SIGQUIT as c_ulong
         }
         _ => requested,
     }
 }
 
-/// Returns if Postgres may go on, else ends it. Asks the kernel, not only the region: a sidecar that was killed could
-/// write nothing.
-pub(crate) fn check() {
-    check_region();
-    if socket::is_closed() {
-        end(format_args!("the sidecar is gone"));
-    }
-}
-
-/// The same during a request, which notices a closed connection itself.
+/// Ends Postgres if the shared region says that it must not go on.
 pub(crate) fn check_region() {
-    let Some(region) = start::region() else {
+    let Some(region) = attachment::region() else {
         return;
     };
     match region.life() {
@@ -120,15 +111,15 @@ pub(crate) fn check_region() {
 
 /// Whether there is such a process; a zombie counts as one.
 pub(crate) fn process_lives(pid: u32) -> bool {
-    let _kept = crate::errno::Kept::now();
+    let _kept = crate::base::errno::Kept::now();
     // SAFETY: signal 0 only asks.
     let asked = unsafe { libc::kill(pid as c_int, 0) };
-    asked == 0 || crate::errno::get() != libc::ESRCH
+    asked == 0 || crate::base::errno::get() != libc::ESRCH
 }
 
 /// Whether a thread or process has ended, even if its parent, which may be the caller, has not waited for it.
 pub(crate) fn has_ended(id: u32) -> bool {
-    let _kept = crate::errno::Kept::now();
+    let _kept = crate::base::errno::Kept::now();
     let path = log::format(format_args!("/proc/{id}/stat"));
     // SAFETY: room of the given size, and our own descriptor; the calls only fail if there is none.
     let status = Text::<64>::filled_by(|room| unsafe {
@@ -146,7 +137,7 @@ pub(crate) fn has_ended(id: u32) -> bool {
 /// Stops this process and the postmaster, without returning to what was waited for.
 pub(crate) fn end(why: core::fmt::Arguments<'_>) -> ! {
     log::line(format_args!("{why}; stopping"));
-    if let Some(region) = start::region() {
+    if let Some(region) = attachment::region() {
         region.control().stop_reason.set(&log::format(why));
     }
     let postmaster = POSTMASTER.load(Ordering::Relaxed);

@@ -17,7 +17,7 @@ use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use libc::{c_int, c_void};
 
-use crate::errno;
+use crate::base::errno;
 use crate::postgres::errors;
 use crate::postgres::interrupts::{self, Holds};
 pub(crate) use crate::postgres::process::in_transaction;

@@ -8,7 +8,9 @@ use core::sync::atomic::{AtomicPtr, Ordering};
 
 use libc::{DIR, FILE, aiocb, c_char, c_int, c_uint, c_ulong, c_void, iovec, mode_t, off_t, size_t, ssize_t};
 
-use crate::listing::{Filter, Order};
+/// The callbacks of `scandir`.
+pub(crate) type Filter = Option<unsafe extern "C" fn(*const libc::dirent) -> c_int>;
+pub(crate) type Order = Option<unsafe extern "C" fn(*const c_void, *const c_void) -> c_int>;
 
 macro_rules! real {
     ($($name:ident: fn($($arg:ty),* $(; $dots:tt)?) -> $ret:ty;)*) => { $(

@@ -14,9 +14,9 @@ use std::sync::OnceLock;
 use lakebed_shim_abi::region::Region;
 use libc::{c_char, c_int, size_t};
 
+use crate::files::{attachment, wal};
 use crate::postgres::output::{self, QueueMessage};
 use crate::postgres::{process, xlog};
-use crate::{start, wal};
 
 /// The function that the hook replaces.
 static NEXT: OnceLock<QueueMessage> = OnceLock::new();
@@ -33,7 +33,7 @@ pub(crate) fn is_starting() -> bool {
 
 /// Postgres reports errors by `longjmp`, so nothing with a destructor may be alive during a call into it.
 unsafe extern "C" fn put_message(kind: c_char, body: *const u8, len: size_t) {
-    let (Some(next), Some(region)) = (NEXT.get(), start::region()) else {
+    let (Some(next), Some(region)) = (NEXT.get(), attachment::region()) else {
         unreachable!("the constructor sets both before Postgres runs");
     };
     keep_slot_position();

@@ -12,9 +12,10 @@ use lakebed_shim_abi::message::Question;
 use lakebed_shim_abi::{MAGIC, VERSION};
 use libc::c_int;
 
-use crate::socket::{send_all, sleep_ms};
-use crate::status::Status;
-use crate::{caller, death, errno};
+use crate::base::errno;
+use crate::files::socket::{send_all, sleep_ms};
+use crate::files::status::Status;
+use crate::files::{caller, death};
 
 /// How often a wait checks that the sidecar still lives.
 pub(crate) const CHECK_MS: i64 = 200;
@@ -43,7 +44,7 @@ pub(crate) fn set_path(path: &CStr) -> bool {
 }
 
 /// After a fork: the connection is the parent's.
-pub(crate) fn forget() {
+pub(crate) extern "C" fn forget() {
     if let Some(fd) = kept() {
         // SAFETY: our own copy of the descriptor.
         unsafe { libc::close(fd) };

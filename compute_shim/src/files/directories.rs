@@ -1,4 +1,4 @@
-//! Prepares a directory for a [listing](crate::listing), which must show the files that only the tier has: size functions
+//! Prepares a directory for a [listing](crate::files::listing), which must show the files that only the tier has: size functions
 //! and `CREATE DATABASE … file_copy` rely on it.
 
 use std::ffi::{CStr, CString, OsStr};
@@ -11,11 +11,12 @@ use lakebed_shim_abi::message::Question;
 use lakebed_shim_abi::path::{DirKind, classify_dir};
 use libc::c_int;
 
-use crate::caller::Section;
-use crate::interrupt::Call;
-use crate::place::{Name, Place};
-use crate::socket::{Reply, ask_or_raise, greet};
-use crate::{death, errno, replica, start};
+use crate::base::errno;
+use crate::files::caller::Section;
+use crate::files::interrupt::Call;
+use crate::files::place::{Name, Place};
+use crate::files::socket::{Reply, ask_or_raise, greet};
+use crate::files::{attachment, death, replica};
 
 /// The directory, if it has such files.
 pub(crate) fn at(place: Place<'_>) -> Result<Option<Directory>, c_int> {
@@ -31,7 +32,7 @@ pub(crate) fn of_descriptor(fd: c_int) -> Result<Option<Directory>, c_int> {
 
 fn prepare<'a>(name: impl FnOnce() -> Option<Name<'a>>) -> Result<Option<Directory>, c_int> {
     // The postmaster only looks for left-over temporary files at its start, but in every database.
-    let Some(region) = start::region().filter(|_| !death::is_postmaster()) else {
+    let Some(region) = attachment::region().filter(|_| !death::is_postmaster()) else {
         return Ok(None);
     };
     let Some(name) = name().filter(|name| classify_dir(name) == DirKind::Managed) else {
@@ -54,8 +55,8 @@ fn prepare<'a>(name: impl FnOnce() -> Option<Name<'a>>) -> Result<Option<Directo
 pub(crate) fn materialise_tree(root: &CStr) -> Result<(), c_int> {
     let _kept = errno::Kept::now();
     let resolve = |path| fs::canonicalize(OsStr::from_bytes(path)).ok();
-    let Some((root, data)) =
-        start::region().and_then(|_| resolve(root.to_bytes()).zip(resolve(start::data_directory())))
+    let Some((root, data)) = attachment::region()
+        .and_then(|_| resolve(root.to_bytes()).zip(resolve(attachment::data_directory())))
     else {
         return Ok(());
     };

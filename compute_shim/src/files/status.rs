@@ -5,7 +5,7 @@ use core::ffi::CStr;
 use lakebed_shim_abi::inodes::Inode;
 use libc::{c_int, mode_t, off_t};
 
-use crate::{errno, real};
+use crate::base::{errno, real};
 
 #[derive(Clone, Copy)]
 pub(crate) struct Status {

@@ -4,10 +4,11 @@
 
 use libc::{c_int, off_t, size_t, ssize_t};
 
-use crate::descriptor::{Access, Meaning, expose, meaning};
-use crate::iov::{Buffers, Transfer};
-use crate::place::{Name, path_of};
-use crate::{blocks, errno, limits, log, real, start, wal, warm_read, watchdog};
+use crate::base::{errno, log, real};
+use crate::files::descriptor::{Access, Meaning, expose, meaning};
+use crate::files::iov::{Buffers, Transfer};
+use crate::files::place::{Name, path_of};
+use crate::files::{attachment, blocks, limits, wal, warm_read, watchdog};
 
 pub(crate) fn read<T: Transfer>(
     fd: c_int,
@@ -176,11 +177,15 @@ pub(crate) fn truncate(fd: c_int, len: off_t) -> Result<(), c_int> {
 pub(crate) fn sync(fd: c_int, plain: impl FnOnce() -> c_int) -> Result<c_int, c_int> {
     let is_scratch = match meaning(fd)? {
         Meaning::Tracked(_) | Meaning::Wal(_) => true,
-        Meaning::None | Meaning::Local => start::region().and_then(|_| path_of(fd)).is_some_and(|path| {
-            let file = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-            // A sync of the socket's lock file would delay every start.
-            file.starts_with(b".s.PGSQL.") || Name::of_path(&path).is_some()
-        }),
+        Meaning::None | Meaning::Local => {
+            attachment::region()
+                .and_then(|_| path_of(fd))
+                .is_some_and(|path| {
+                    let file = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+                    // A sync of the socket's lock file would delay every start.
+                    file.starts_with(b".s.PGSQL.") || Name::of_path(&path).is_some()
+                })
+        }
     };
     Ok(if is_scratch { 0 } else { plain() })
 }

@@ -13,8 +13,9 @@ use lakebed_shim_abi::message::{Answer, Outcome, Question};
 use lakebed_shim_abi::region::SlotRef;
 use libc::{c_int, c_void};
 
-use crate::interrupt::{self, Call};
-use crate::{caller, connection, death, errno, log, new_relations};
+use crate::base::{errno, log};
+use crate::files::interrupt::{self, Call};
+use crate::files::{caller, connection, death, new_relations};
 
 /// A shorter wait is not cancelled: the response is probably about to arrive.
 const STALL_MS: i64 = 100;
@@ -66,7 +67,7 @@ pub(crate) fn ask_until_interrupt(
         {
             Ok(reply) => return reply,
             Err(after_ms) => {
-                death::check();
+                check_sidecar();
                 sleep_ms(after_ms.clamp(1, 1000));
             }
         }
@@ -89,8 +90,16 @@ pub(crate) fn greet() {
     connection::with(drop);
 }
 
+/// Ends Postgres unless it may go on. A sidecar that was killed could not say so in the shared region.
+pub(crate) fn check_sidecar() {
+    death::check_region();
+    if is_closed() {
+        death::end(format_args!("the sidecar is gone"));
+    }
+}
+
 /// Whether the sidecar has closed the connection (made now if there was none).
-pub(crate) fn is_closed() -> bool {
+fn is_closed() -> bool {
     let mut byte = 0u8;
     let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
     // SAFETY: one byte of room.
