@@ -74,3 +74,11 @@ pub fn negotiate(out: &mut BytesMut, minor: u16, unsupported: &[&[u8]]) {
 pub fn ready(out: &mut BytesMut) {
     message(out, Some(b'Z'), |out| out.put_u8(b'I'));
 }
+
+/// Reports the value of a setting.
+pub fn parameter(out: &mut BytesMut, name: &str, value: &str) {
+    message(out, Some(b'S'), |out| {
+        text(out, name);
+        text(out, value);
+    });
+}

@@ -6,14 +6,14 @@ use std::fs::{File, Permissions};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use anyhow::{Context as _, bail, ensure};
 use lakebed_lake_job::{Job, Postgres};
+use lakebed_pgcopy::program::{feed, isolated, read, spawn};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixListener;
-use tokio::process::{ChildStderr, Command};
+use tokio::process::ChildStderr;
 
 use crate::failure::Failure;
 use crate::relay;
@@ -92,45 +92,14 @@ impl Programs {
             connection,
             has_rows,
         } = call;
-        let mut command = Command::new(self.bin.join(program));
-        command
-            .args(arguments)
-            .current_dir(self.directory.path())
-            .kill_on_drop(true);
-        // The worker's variables hold credentials, and PG* ones would redirect the program.
-        command.env_clear().env("LC_ALL", "C");
-        command.envs(std::env::var_os("LD_LIBRARY_PATH").map(|path| ("LD_LIBRARY_PATH", path)));
-        command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
+        let mut command = isolated(&self.bin.join(program), self.directory.path());
+        command.args(arguments);
         if connection.is_some() {
             command.args(["--no-password", CONNECTION]);
         }
-        let mut child = command
-            .spawn()
-            .with_context(|| format!("cannot start {program}"))?;
-        let pipes = child
-            .stdin
-            .take()
-            .zip(child.stdout.take())
-            .zip(child.stderr.take());
-        let ((mut stdin, stdout), stderr) = pipes.expect("all are pipes");
-
-        let feed = async move {
-            // A program that stops reading says why.
-            drop(stdin.write_all(input).await);
-            anyhow::Ok(())
-        };
-        let collect = async {
-            let (mut output, limit) = (Vec::new(), self.max_output_bytes);
-            stdout.take(limit + 1).read_to_end(&mut output).await?;
-            ensure!(
-                output.len() as u64 <= limit,
-                "the schema is larger than {limit} bytes, half of a job's memory; give the worker more"
-            );
-            Ok(output)
-        };
+        let (mut child, stdin, stdout, stderr) = spawn(&mut command)?;
+        let advice = ", half of a job's memory; give the worker more";
+        let (feed, collect) = (feed(stdin, input), read(stdout, self.max_output_bytes, advice));
         let finish = async {
             let ((), output, diagnostics) = tokio::try_join!(feed, collect, Diagnostics::read(stderr))?;
             anyhow::Ok((child.wait().await?, output, diagnostics))

@@ -4,15 +4,15 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
+use lakebed_pgcopy::program::{self, Spawned, spawn};
 use lakebed_pgcopy::toc;
 use postgres_protocol::escape::escape_literal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::process::{Child, ChildStderr, Command};
 
 use crate::destination::{self, Destination};
 use crate::finding::list;
@@ -270,7 +270,7 @@ impl Dump<'_> {
         let mut dump = self.dump(excluded);
         dump.arg("--section=data")
             .args((!self.with_unlogged_rows).then_some("--no-unlogged-table-data"));
-        let ((dump, _, mut from), (restore, mut to, _unread)) =
+        let ((dump, _, mut from, dump_log), (restore, mut to, _unread, restore_log)) =
             (self.spawn_dump(&mut dump)?, spawn(&mut self.restore())?);
         let from = &mut from;
         let pipe = async move {
@@ -285,8 +285,8 @@ impl Dump<'_> {
             // Until then `pg_restore` must not see the end of its input, or its complaint would hide the cause.
             anyhow::Ok(to)
         };
-        let feed = async { tokio::try_join!(pipe, finish(dump)).map(drop) };
-        tokio::try_join!(feed, finish(restore)).map(drop)
+        let feed = async { tokio::try_join!(pipe, finish(dump, dump_log)).map(drop) };
+        tokio::try_join!(feed, finish(restore, restore_log)).map(drop)
     }
 
     /// A table that was rewritten between the snapshot and `pg_dump`'s lock looks empty. It has its locks before its first output.
@@ -361,13 +361,7 @@ impl Dump<'_> {
     }
 
     fn program(&self, name: &str) -> Command {
-        let mut command = Command::new(self.pg_bin.join(name));
-        // This process's variables hold credentials, and PG* ones would redirect the program.
-        command.env_clear().env("LC_ALL", "C").env("HOME", "/nonexistent");
-        command.envs(std::env::var_os("LD_LIBRARY_PATH").map(|path| ("LD_LIBRARY_PATH", path)));
-        command
-            .current_dir(&self.destination.directory)
-            .kill_on_drop(true);
+        let mut command = program::isolated(&self.pg_bin.join(name), &self.destination.directory);
         if let Some((uid, gid)) = self.destination.owner {
             command.uid(uid).gid(gid);
         }
@@ -375,22 +369,8 @@ impl Dump<'_> {
     }
 }
 
-type Spawned = (Child, ChildStdin, ChildStdout);
-
-fn spawn(command: &mut Command) -> anyhow::Result<Spawned> {
-    let child = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn();
-    let mut child =
-        child.with_context(|| format!("cannot start {}", command.as_std().get_program().display()))?;
-    let (input, output) = child.stdin.take().zip(child.stdout.take()).context("no pipes")?;
-    Ok((child, input, output))
-}
-
-async fn finish(mut child: Child) -> anyhow::Result<()> {
-    let (mut stderr, mut start) = (child.stderr.take().context("no pipe")?, Vec::new());
+async fn finish(mut child: Child, mut stderr: ChildStderr) -> anyhow::Result<()> {
+    let mut start = Vec::new();
     (&mut stderr)
         .take(MAX_ERROR_BYTES)
         .read_to_end(&mut start)
@@ -419,20 +399,7 @@ async fn output(command: &mut Command, input: &[u8]) -> anyhow::Result<Vec<u8>> 
     collect(spawn(command)?, input).await
 }
 
-async fn collect((child, mut stdin, stdout): Spawned, input: &[u8]) -> anyhow::Result<Vec<u8>> {
-    let feed = async move {
-        let _ = stdin.write_all(input).await;
-        Ok(())
-    };
-    let collect = async {
-        let mut bytes = Vec::new();
-        stdout.take(MAX_SCHEMA_BYTES).read_to_end(&mut bytes).await?;
-        ensure!(
-            (bytes.len() as u64) < MAX_SCHEMA_BYTES,
-            "the schema is larger than {} MiB",
-            MAX_SCHEMA_BYTES >> 20
-        );
-        Ok(bytes)
-    };
-    Ok(tokio::try_join!(feed, collect, finish(child))?.1)
+async fn collect((child, stdin, stdout, stderr): Spawned, input: &[u8]) -> anyhow::Result<Vec<u8>> {
+    let output = program::read(stdout, MAX_SCHEMA_BYTES, "");
+    Ok(tokio::try_join!(program::feed(stdin, input), output, finish(child, stderr))?.1)
 }

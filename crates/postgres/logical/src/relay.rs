@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::BytesMut;
+use lakebed_pgtls::connection::Socket;
 use lakebed_pgwire::startup::Request;
 use lakebed_pgwire::{ServerError, reply};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::check::MAX_DATABASES;
 use crate::destination::Destination;
 use crate::ledger::Ledger;
-use crate::source::{Socket, Source};
+use crate::source::Source;
 use crate::subscription;
 
 /// It only names the socket.

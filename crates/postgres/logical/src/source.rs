@@ -1,17 +1,11 @@
 //! The server that is followed, and the login to it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::bail;
 use bytes::BytesMut;
-use lakebed_pgtls::TlsError;
-use lakebed_pgwire::auth::Login;
-use lakebed_pgwire::target::Host;
-use lakebed_pgwire::{Backend, Frames, SslMode, Target, frontend, reply};
-use rustix::net::sockopt;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
+use lakebed_pgtls::connection::{Connection, ConnectionError, Socket};
+use lakebed_pgwire::Target;
 use tokio_postgres::Config;
 
 use crate::relay;
@@ -20,17 +14,11 @@ use crate::session::{NEUTRAL, OPTIONS, Session, array};
 
 /// The `application_name` of every connection to the source.
 pub(crate) const APPLICATION: &str = "lakebed-follow";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const KEEPALIVE: Duration = Duration::from_secs(10);
-const MAX_GREETING_BYTES: usize = 64 << 10;
 /// No statement may queue the source's clients behind its lock request for long.
 const TIMEOUTS: &str = "-c lock_timeout=5s -c statement_timeout=10min";
 /// The databases in which managed services keep their own data.
 const PROVIDER_DATABASES: &str =
     "'{rdsadmin,cloudsqladmin,alloydbadmin,alloydbmetadata,azure_maintenance,azure_sys,_aiven,_dodb}'";
-
-pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// A server, and which of its databases are followed.
 #[derive(Clone, Debug)]
@@ -165,99 +153,24 @@ impl Source {
     ) -> anyhow::Result<(Box<dyn Socket>, BytesMut)> {
         let (options, mut failures) = (format!("{} {options}", self.options), Vec::new());
         for target in self.targets.iter() {
-            let own = [
-                ("user", target.user.as_str()),
-                ("application_name", APPLICATION),
-                ("options", options.trim()),
-            ];
-            let timeout = target.options.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
-            let attempt = tokio::time::timeout(
-                timeout,
-                log_in(target, &[parameters, &own].concat(), self.may_be_standby),
+            let own = [("application_name", APPLICATION), ("options", options.trim())];
+            let failure = match Connection::open(
+                target,
+                target.password.as_deref(),
+                &[parameters, &own].concat(),
             )
-            .await;
-            match attempt.unwrap_or_else(|_| Err(anyhow!("timed out"))) {
-                Ok(connection) => return Ok(connection),
-                Err(error) => failures.push(format!("{target}: {error:#}")),
-            }
+            .await
+            {
+                Ok(it) if self.may_be_standby || it.parameter("in_hot_standby") != Some("on") => {
+                    return Ok(it.into_relayed());
+                }
+                Ok(_) => "it is a standby".to_owned(),
+                Err(ConnectionError::Server(error)) => error.message,
+                Err(ConnectionError::Io { source, .. }) => source.to_string(),
+                Err(error) => error.to_string(),
+            };
+            failures.push(format!("{target}: {failure}"));
         }
         bail!("cannot connect to {}", failures.join("; "))
     }
-}
-
-async fn log_in(
-    target: &Target,
-    parameters: &[(&str, &str)],
-    may_be_standby: bool,
-) -> anyhow::Result<(Box<dyn Socket>, BytesMut)> {
-    let (mut socket, end_point) = connect(target).await?;
-    let mut login = Login::new(
-        &target.user,
-        target.password.as_deref(),
-        target.ssl.binding,
-        end_point,
-    );
-    let (mut out, mut greeting, mut frames) = (BytesMut::new(), BytesMut::new(), Frames::default());
-    frontend::startup(&mut out, parameters);
-    loop {
-        socket.write_all_buf(&mut out).await?;
-        socket.flush().await?;
-        let (tag, length) = (socket.read_u8().await?, socket.read_u32().await?);
-        ensure!(
-            length >= 4 && greeting.len() + length as usize <= MAX_GREETING_BYTES,
-            "it is not a Postgres server"
-        );
-        let mut message = [&[tag][..], &length.to_be_bytes()].concat();
-        message.resize(1 + length as usize, 0);
-        socket.read_exact(&mut message[5..]).await?;
-        frames.buffer().extend_from_slice(&message);
-        match frames.next_message()?.context("incomplete message")? {
-            Backend::Error(error) => bail!(error.message),
-            Backend::Authentication(request) => {
-                if login.handle(&request, &mut out)? && greeting.is_empty() {
-                    reply::authentication_ok(&mut greeting);
-                }
-            }
-            Backend::Notice(_) => {}
-            _ if greeting.is_empty() => bail!("unexpected message during authentication"),
-            Backend::Parameter { name, value }
-                if name == "in_hot_standby" && value == "on" && !may_be_standby =>
-            {
-                bail!("it is a standby")
-            }
-            other => {
-                greeting.extend_from_slice(&message);
-                if matches!(other, Backend::Ready) {
-                    return Ok((socket, greeting));
-                }
-            }
-        }
-    }
-}
-
-/// Also returns the data for channel binding.
-async fn connect(target: &Target) -> anyhow::Result<(Box<dyn Socket>, Option<Vec<u8>>)> {
-    let host = match &target.host {
-        Host::Tcp(host) => host,
-        Host::Unix(directory) => {
-            let path = directory.join(format!(".s.PGSQL.{}", target.port));
-            return Ok((Box::new(UnixStream::connect(path).await?), None));
-        }
-    };
-    let mut socket = TcpStream::connect((host.as_str(), target.port)).await?;
-    socket.set_nodelay(true)?;
-    sockopt::set_tcp_keepidle(&socket, KEEPALIVE)?;
-    sockopt::set_tcp_keepintvl(&socket, KEEPALIVE)?;
-    sockopt::set_socket_keepalive(&socket, true)?;
-    if target.ssl.mode != SslMode::Disable {
-        let mut request = BytesMut::new();
-        frontend::ssl_request(&mut request);
-        socket.write_all(&request).await?;
-        if socket.read_u8().await? == b'S' {
-            let secured = lakebed_pgtls::secure(socket, host, &target.ssl).await?;
-            return Ok((Box::new(secured.stream), secured.end_point));
-        }
-        ensure!(target.ssl.mode == SslMode::Prefer, TlsError::Refused);
-    }
-    Ok((Box::new(socket), None))
 }

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use lakebed_pgtls::connection::Socket;
 use lakebed_types::Lsn;
 use postgres_protocol::escape::escape_literal;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -11,7 +12,6 @@ use tokio::sync::watch;
 
 use crate::ledger::Ledger;
 use crate::relay::{BUFFER_BYTES, Relay};
-use crate::source::Socket;
 
 /// What an apply worker sends before `START_REPLICATION`.
 const PREAMBLE: [&str; 2] = [

@@ -1,4 +1,4 @@
-//! TLS to the server, as `sslmode` and its companions in a connection string ask for.
+//! A [`connection`] to Postgres, with TLS as `sslmode` and its companions in a connection string ask for.
 //!
 //! The client asks with an `SSLRequest` in front of everything else, and the server answers with one byte. What is checked
 //! of its certificate:
@@ -15,6 +15,7 @@
 #![forbid(unsafe_code)]
 
 mod certificate;
+pub mod connection;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use lakebed_control_client::bootstrap::{BootstrapError, CONTROL_FILE, ImportSource, ImportTarget};
+use lakebed_pgtls::connection::{Connection, ConnectionError, MAX_ROWS, Rows};
 use lakebed_pgwire::backup::{BackupLabel, BackupMessage};
 use lakebed_pgwire::tar::TarReader;
 use lakebed_pgwire::{Backend, backup};
@@ -16,7 +17,6 @@ use lakebed_wal::control::ControlFile;
 use lakebed_wal::page::boundary_before;
 
 use crate::checkpoint;
-use crate::connection::{Connection, ConnectionError, MAX_ROWS, Rows};
 use crate::files::{Files, LABEL};
 use crate::progress::{Phase, Progress};
 use crate::server::{WrongServer, is_lakebed};
@@ -150,10 +150,7 @@ impl RunningServer {
         let mut results: Vec<Rows> = Vec::new();
         loop {
             match connection.receive_backup().await? {
-                Backend::RowDescription(columns) if results.len() < 2 => results.push(Rows {
-                    columns,
-                    rows: Vec::new(),
-                }),
+                Backend::RowDescription(columns) if results.len() < 2 => results.push(Rows::new(columns)),
                 Backend::DataRow(row) => {
                     let rows = &mut results.last_mut().context("a row without its description")?.rows;
                     if rows.len() >= MAX_ROWS {
@@ -261,7 +258,7 @@ mod tests {
     use tokio::time;
 
     use super::*;
-    use crate::connection::SILENCE;
+    use lakebed_pgtls::connection::SILENCE;
 
     #[tokio::test]
     async fn a_base_backup_waits_for_its_checkpoint_longer_than_other_commands_do() {

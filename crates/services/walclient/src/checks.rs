@@ -12,6 +12,7 @@ pub use admission::source;
 use anyhow::Context;
 pub use host::Host;
 use lakebed_catalog::Query;
+use lakebed_pgtls::connection::{Connection, ConnectionError};
 use lakebed_proto::v1::FollowerFinding;
 use lakebed_proto::v1::follower_finding::Severity;
 pub use outside::configuration;
@@ -19,7 +20,6 @@ pub use promotion::promotion;
 use serde::de::DeserializeOwned;
 pub use settings::drift;
 
-use crate::connection::{Connection, ConnectionError};
 use crate::source::Address;
 
 const APPLICATION_NAME: &str = "lakebed check";

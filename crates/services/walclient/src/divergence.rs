@@ -6,13 +6,13 @@
 
 use anyhow::ensure;
 use lakebed_control_client::Branch;
+use lakebed_pgtls::connection::Connection;
 use lakebed_pgwire::Backend;
 use lakebed_pgwire::replication::{self, Walsender};
 use lakebed_types::Lsn;
 use lakebed_wal::page::{WAL_PAGE_BYTES, header_bytes};
 
 use crate::branch_wal::{Reader, is_removed};
-use crate::connection::Connection;
 use crate::server::{Server, UNDEFINED_FILE};
 use crate::wal_timeline::{History, Relabel};
 

@@ -20,7 +20,6 @@ mod branch_wal;
 mod checkpoint;
 mod checks;
 mod client;
-mod connection;
 mod divergence;
 mod environment;
 mod files;

@@ -1,10 +1,10 @@
 //! What has to be known of the server.
 
 use anyhow::Context;
+use lakebed_pgtls::connection::Connection;
 use lakebed_types::{Lsn, PgVersion};
 use lakebed_wal::page::WalFormat;
 
-use crate::connection::Connection;
 use crate::wal_timeline::History;
 
 /// SQLSTATE of a missing file, such as WAL that was removed.

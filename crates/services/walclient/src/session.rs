@@ -6,12 +6,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::bail;
 use bytes::Bytes;
 use lakebed_control_client::Branch;
+use lakebed_pgtls::connection::{Connection, ConnectionError};
 use lakebed_pgwire::Backend;
 use lakebed_pgwire::replication::{self, Walsender};
 use lakebed_types::Lsn;
 use tokio::time::Instant;
 
-use crate::connection::{Connection, ConnectionError};
 use crate::divergence::{Comparison, Probe, Verdict};
 use crate::follow::{FollowError, Follower};
 use crate::progress::{Phase, Progress};

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use lakebed_pgtls::connection::Connection;
 use lakebed_types::Lsn;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::connection::Connection;
 use crate::server::{UNDEFINED_OBJECT, identifier};
 use crate::source::Address;
 

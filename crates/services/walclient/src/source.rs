@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use lakebed_pgtls::connection::{Connection, ConnectionError};
 use lakebed_pgwire::{Hosts, Target};
 
-use crate::connection::{Connection, ConnectionError};
 use crate::server::Server;
 
 /// How long the other hosts may take once one has responded as a primary.
@@ -55,7 +55,12 @@ impl Address {
             .iter()
             .filter_map(|&(key, value)| Some((key, value?)))
             .collect();
-        Connection::open(&self.target, &given).await
+        Connection::open(
+            &self.target,
+            crate::environment::password(&self.target).as_deref(),
+            &given,
+        )
+        .await
     }
 
     /// As [`Address::open`], and identifies the server.

@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 use std::env;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use lakebed_pgcopy::program::{read, spawn};
 use lakebed_pghost::installed;
 use lakebed_types::PgVersion;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
 /// Limits on one run of a program.
@@ -130,14 +129,12 @@ async fn major_of(directory: &Path) -> anyhow::Result<u32> {
 /// Runs a program and returns its standard output. Its warnings go to standard error.
 async fn output(mut command: Command) -> anyhow::Result<String> {
     let program = command.as_std().get_program().display().to_string();
-    command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true);
-    let mut child = command.spawn().with_context(|| format!("cannot run {program}"))?;
-    let (stdout, stderr) = child.stdout.take().zip(child.stderr.take()).context("no pipes")?;
-    let ended = async { tokio::try_join!(read(stdout), read(stderr), async { Ok(child.wait().await?) }) };
+    let (mut child, _, stdout, stderr) = spawn(&mut command)?;
+    let (text, messages) = (
+        read(stdout, MAX_OUTPUT_BYTES, ""),
+        read(stderr, MAX_OUTPUT_BYTES, ""),
+    );
+    let ended = async { tokio::try_join!(text, messages, async { Ok(child.wait().await?) }) };
     let ended = tokio::time::timeout(TIMEOUT, ended).await;
     let ended = ended.with_context(|| format!("{program} did not finish within {TIMEOUT:?}"))?;
     let (text, messages, status) = ended.with_context(|| format!("reading the output of {program}"))?;
@@ -147,14 +144,4 @@ async fn output(mut command: Command) -> anyhow::Result<String> {
     }
     eprint!("{messages}");
     String::from_utf8(text).with_context(|| format!("the output of {program} is not UTF-8"))
-}
-
-async fn read(pipe: impl AsyncRead + Unpin) -> anyhow::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    pipe.take(MAX_OUTPUT_BYTES + 1).read_to_end(&mut bytes).await?;
-    ensure!(
-        bytes.len() as u64 <= MAX_OUTPUT_BYTES,
-        "it exceeds {MAX_OUTPUT_BYTES} bytes"
-    );
-    Ok(bytes)
 }

@@ -2,13 +2,13 @@
 
 use anyhow::Context;
 use lakebed_catalog::{Query, literal};
+use lakebed_pgtls::connection::ConnectionError;
 use lakebed_proto::v1;
 use lakebed_proto::v1::follower_finding::Severity::{Error, Note, Warning};
 use serde::Deserialize;
 
 use super::host::{Host, Needs};
 use super::{APPLICATION_NAME, Findings, Sql};
-use crate::connection::ConnectionError;
 use crate::server::{WrongServer, identifier, is_lakebed};
 use crate::source::{Address, Source};
 

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::{join_all, select_all};
+use lakebed_pgtls::connection::Connection;
 use lakebed_types::Lsn;
 use tokio::time::sleep;
 
 use super::{Worker, steps};
-use crate::connection::Connection;
 use crate::server::{Server, is_lakebed, size};
 use crate::slot;
 use crate::source::Address;

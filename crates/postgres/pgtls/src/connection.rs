@@ -7,16 +7,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use lakebed_pgtls::{Secured, TlsError};
 use lakebed_pgwire::auth::{AuthError, Login};
-use lakebed_pgwire::message::Authentication;
 use lakebed_pgwire::target::Host;
-use lakebed_pgwire::{Backend, Frames, ServerError, SslMode, Target, WireError, frontend};
+use lakebed_pgwire::{Backend, Frames, ServerError, SslMode, Target, WireError, frontend, reply};
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::environment;
+use crate::{Secured, TlsError};
 
 /// Default `connect_timeout`, which includes the login.
 const CONNECT: Duration = Duration::from_secs(10);
@@ -36,6 +34,7 @@ pub const MAX_ROWS: usize = 10_000;
 
 /// Why a connection is of no more use, or a command failed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ConnectionError {
     /// The operating system refused.
     #[error("{what}")]
@@ -101,11 +100,13 @@ fn io(what: &'static str) -> impl FnOnce(std::io::Error) -> ConnectionError {
     move |source| ConnectionError::Io { what, source }
 }
 
-trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+/// A stream of bytes in both directions.
+pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// Columns by name, and rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Rows {
     /// Names.
     pub columns: Vec<String>,
@@ -114,6 +115,14 @@ pub struct Rows {
 }
 
 impl Rows {
+    /// None yet.
+    pub fn new(columns: Vec<String>) -> Rows {
+        Rows {
+            columns,
+            rows: Vec::new(),
+        }
+    }
+
     /// The text in the first row of this column.
     pub fn text(&self, column: &str) -> Option<&str> {
         let at = self.columns.iter().position(|name| name == column)?;
@@ -147,44 +156,64 @@ impl Connection {
     ///
     /// # Errors
     /// See [`ConnectionError`].
-    pub async fn open(target: &Target, startup: &[(&str, &str)]) -> Result<Connection, ConnectionError> {
+    pub async fn open(
+        target: &Target,
+        password: Option<&str>,
+        startup: &[(&str, &str)],
+    ) -> Result<Connection, ConnectionError> {
         tokio::time::timeout(target.options.connect_timeout.unwrap_or(CONNECT), async {
             let (socket, end_point) = connect(target).await?;
-            let mut connection = Connection {
+            let login = Login::new(&target.user, password, target.ssl.binding, end_point);
+            Connection::log_in(
                 socket,
-                frames: Frames::default(),
-                out: BytesMut::new(),
-                parameters: BTreeMap::new(),
-            };
-            connection.log_in(target, startup, end_point).await?;
-            Ok(connection)
+                login,
+                &[&[("user", target.user.as_str())], startup].concat(),
+            )
+            .await
         })
         .await
         .unwrap_or(Err(ConnectionError::Late("connecting")))
     }
 
-    async fn log_in(
-        &mut self,
-        target: &Target,
+    /// Logs in on an open socket. The caller limits the time.
+    ///
+    /// # Errors
+    /// See [`ConnectionError`].
+    pub async fn log_in(
+        socket: Box<dyn Socket>,
+        mut login: Login,
         startup: &[(&str, &str)],
-        end_point: Option<Vec<u8>>,
-    ) -> Result<(), ConnectionError> {
-        let parameters = [&[("user", target.user.as_str())], startup].concat();
-        frontend::startup(&mut self.out, &parameters);
-        let password = environment::password(target);
-        let mut login = Login::new(&target.user, password.as_deref(), target.ssl.binding, end_point);
+    ) -> Result<Connection, ConnectionError> {
+        let mut connection = Connection {
+            socket,
+            frames: Frames::default(),
+            out: BytesMut::new(),
+            parameters: BTreeMap::new(),
+        };
+        frontend::startup(&mut connection.out, startup);
         let mut is_in = false;
         loop {
-            self.flush().await?;
-            match self.receive().await? {
-                Backend::Authentication(request) => {
-                    is_in = login.handle(&request, &mut self.out)? || matches!(request, Authentication::Ok);
-                }
-                Backend::Ready if is_in => return Ok(()),
+            connection.flush().await?;
+            match connection.receive().await? {
+                Backend::Authentication(request) => is_in = login.handle(&request, &mut connection.out)?,
+                Backend::Ready if is_in => return Ok(connection),
                 Backend::KeyData | Backend::NegotiateVersion => {}
                 _ => return Err(ConnectionError::Unexpected("in the login")),
             }
         }
+    }
+
+    /// For a relay: the socket, and what a server without authentication would have sent. The client cannot cancel queries.
+    pub fn into_relayed(mut self) -> (Box<dyn Socket>, BytesMut) {
+        let mut greeting = BytesMut::new();
+        reply::authentication_ok(&mut greeting);
+        for (name, value) in &self.parameters {
+            reply::parameter(&mut greeting, name, value);
+        }
+        reply::key_data(&mut greeting, 0, &[0; 4]);
+        reply::ready(&mut greeting);
+        greeting.extend_from_slice(self.frames.buffer());
+        (self.socket, greeting)
     }
 
     /// A setting that the server reported.
@@ -248,13 +277,21 @@ impl Connection {
         sent.map_err(io("sending to the server"))
     }
 
+    /// Sends messages in one write.
+    ///
+    /// # Errors
+    /// See [`ConnectionError`].
+    pub async fn send(&mut self, write: impl FnOnce(&mut BytesMut)) -> Result<(), ConnectionError> {
+        write(&mut self.out);
+        self.flush().await
+    }
+
     /// Sends a command without waiting for anything.
     ///
     /// # Errors
     /// See [`ConnectionError`].
     pub async fn send_command(&mut self, command: &str) -> Result<(), ConnectionError> {
-        frontend::query(&mut self.out, command);
-        self.flush().await
+        self.send(|out| frontend::query(out, command)).await
     }
 
     /// Runs a command to its end; the last rows that it answered.
@@ -268,12 +305,7 @@ impl Connection {
         loop {
             match self.receive_soon("a command").await {
                 Ok(Backend::Ready) => return failed.map_or(Ok(rows), Err),
-                Ok(Backend::RowDescription(columns)) => {
-                    rows = Rows {
-                        columns,
-                        ..Rows::default()
-                    }
-                }
+                Ok(Backend::RowDescription(columns)) => rows = Rows::new(columns),
                 Ok(Backend::DataRow(row)) if rows.rows.len() < MAX_ROWS => rows.rows.push(row),
                 Ok(Backend::CommandComplete | Backend::EmptyQuery) => {}
                 Ok(_) => return Err(ConnectionError::Unexpected("in the answer to a command")),
@@ -310,8 +342,7 @@ impl Connection {
     /// # Errors
     /// See [`ConnectionError`].
     pub async fn send_data(&mut self, data: &[u8]) -> Result<(), ConnectionError> {
-        frontend::copy_data(&mut self.out, data);
-        self.flush().await
+        self.send(|out| frontend::copy_data(out, data)).await
     }
 
     /// Ends a stream, also one that failed, so that the next command can follow.
@@ -319,8 +350,7 @@ impl Connection {
     /// # Errors
     /// See [`ConnectionError`].
     pub async fn end_stream(&mut self) -> Result<(), ConnectionError> {
-        frontend::copy_done(&mut self.out);
-        self.flush().await?;
+        self.send(frontend::copy_done).await?;
         loop {
             match self.receive_soon("ending a stream").await {
                 Ok(Backend::Ready) => return Ok(()),
@@ -360,8 +390,7 @@ async fn connect(target: &Target) -> Result<Connected, ConnectionError> {
             keep_alive(&socket).map_err(io("enabling TCP keepalives"))?;
             if target.ssl.mode != SslMode::Disable {
                 if speaks_tls(&mut socket).await? {
-                    let Secured { stream, end_point } =
-                        lakebed_pgtls::secure(socket, host, &target.ssl).await?;
+                    let Secured { stream, end_point } = crate::secure(socket, host, &target.ssl).await?;
                     return Ok((Box::new(stream), end_point));
                 }
                 if target.ssl.mode > SslMode::Prefer {
