@@ -3,7 +3,7 @@
 //! A row reserves its timeline for the feed of one *epoch*. Epochs come from one counter, and each has its own range of the
 //! safekeepers' terms, so an election in a later epoch fences all earlier feeds.
 
-pub(crate) mod copies;
+mod copies;
 mod table;
 
 use lakebed_types::{Generation, Lsn, NodeId, TenantId, TimelineId};

@@ -46,6 +46,7 @@ pub mod encryption;
 pub mod endpoint;
 pub mod entry;
 pub mod expiry;
+mod fill;
 mod fleet;
 pub mod followers;
 pub mod history;

@@ -8,13 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use lakebed_types::{Generation, Lsn, NodeId, TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
-use crate::apply::purge_subtree;
-use crate::endpoint::{EndpointChange, Mode};
-use crate::followers::copies::imported;
 use crate::lake::{Claim, CopyEntry, CopyState, Job, LakeRejection};
 use crate::records::RecordChange;
 use crate::records::lake::LakeRecordChange;
-use crate::{ClusterIdentity, Name, Outcome, Rejection, State, TenantState, TimelineState};
+use crate::{ClusterIdentity, Name, Outcome, Rejection, State, TenantState, TimelineState, fill};
 
 const MICROS: i64 = 1_000_000;
 /// A complete root must not expire before the reset.
@@ -167,23 +164,15 @@ impl Renewals {
                 if state.timeline_mut(tenant, timeline)?.state != TimelineState::Importing {
                     return Ok(Outcome::Unchanged);
                 }
-                imported(
+                fill::imported(
                     state,
                     (tenant, timeline),
                     cluster,
                     (start, last_record, Lsn::INVALID),
                     shards,
                 )?;
-                let create = EndpointChange::Create {
-                    tenant,
-                    timeline,
-                    name: None,
-                    id: (u128::from_be_bytes(timeline.0) >> 64) as u64,
-                    mode: Mode::Primary,
-                    options: Default::default(),
-                };
                 // If the tenant was deleted, the worker finds no endpoint and reports that.
-                let _ = state.execute(create.into());
+                fill::add_primary(state, (tenant, timeline), Default::default());
                 for endpoint in state.timeline_mut(tenant, timeline)?.endpoints.values_mut() {
                     endpoint.lake_job = Some(claim.job);
                 }
@@ -302,14 +291,7 @@ impl Renewal {
         let name: Name = format!("copy-{:.8}", timeline.to_string())
             .parse()
             .map_err(|_| out_of_order())?;
-        let owner = state.tenant_mut(tenant)?;
-        if !owner.split.is_empty() {
-            return Err(Rejection::Invalid(
-                "the copy's tenant is being split; refresh the job afterwards",
-            ));
-        } else if owner.branches.contains_key(&name) {
-            return Err(Rejection::BranchExists(name));
-        }
+        let owner = fill::admit(state, tenant, Some(&name))?;
         let shards = (
             owner.shards.len() as u32,
             owner.shards.first().ok_or_else(out_of_order)?.generation,
@@ -332,10 +314,8 @@ impl Renewal {
         if let Some(root) = self.root.take().filter(|root| !root.is_filled)
             && let Some(tenant) = state.tenants.get_mut(&root.tenant)
             && tenant.children(root.timeline).count() == 0
-            && let Some(timeline) = tenant.timelines.get_mut(&root.timeline)
         {
-            timeline.protected = false;
-            purge_subtree(tenant, root.timeline);
+            fill::discard(tenant, root.timeline);
         }
     }
 }

@@ -10,9 +10,8 @@ use super::branches::named;
 use crate::branch_point::family;
 use crate::compat::ORIGIN;
 use crate::endpoint::Mode;
-use crate::recovery::site_of;
 use crate::versions::Origin;
-use crate::{ClusterIdentity, Name, Outcome, Rejection, State, Tenant, TimelineState};
+use crate::{ClusterIdentity, Name, Outcome, Rejection, State, Tenant, TimelineState, fill};
 
 /// An import that is not finished after this long expires.
 const IMPORT_MICROS: i64 = 3_600_000_000;
@@ -110,7 +109,7 @@ impl UpgradeStep {
                         "the imported cluster is not an upgrade of the branch's parent",
                     ));
                 }
-                check_shards(state, id, shards, generation)?;
+                fill::check_shards(state, id, shards, generation)?;
                 let now = state.clock_unix_micros;
                 let found = state.timeline_mut(id, timeline)?;
                 found.state = TimelineState::Creating;
@@ -137,24 +136,6 @@ fn is_successor(old: ClusterIdentity, new: ClusterIdentity) -> bool {
         && (old.wal_segment_bytes, old.data_checksums) == (new.wal_segment_bytes, new.data_checksums)
 }
 
-/// Neither a split nor a recovery copies an unfinished import.
-pub(crate) fn check_shards(
-    state: &mut State,
-    id: TenantId,
-    count: u32,
-    generation: Generation,
-) -> Result<(), Rejection> {
-    let tenant = state.tenant_mut(id)?;
-    let site = tenant.shards.first().map(|shard| site_of(shard.generation));
-    if !tenant.split.is_empty() || tenant.shards.len() != count as usize || site != Some(site_of(generation))
-    {
-        return Err(Rejection::Invalid(
-            "the tenant was split or recovered during the import; try again",
-        ));
-    }
-    Ok(())
-}
-
 fn begin(
     state: &mut State,
     (id, timeline): (TenantId, TimelineId),
@@ -168,12 +149,7 @@ fn begin(
     let cluster = state
         .cluster_of(id, parent)
         .ok_or(Rejection::NoTimeline(parent))?;
-    let tenant = state.tenant_mut(id)?;
-    if !tenant.split.is_empty() {
-        return Err(Rejection::Invalid(
-            "the tenant is being split; try again when the split has finished",
-        ));
-    }
+    let tenant = fill::admit(state, id, None)?;
     if let Some(&earlier) = tenant.branches.get(&name)
         && abort(state, id, earlier)? == Outcome::Unchanged
     {

@@ -2,18 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use lakebed_types::{Generation, Lsn, NodeId, TenantId, TimelineId};
+use lakebed_types::{Lsn, NodeId, TimelineId};
 
 use super::{Follower, STALE, Stage};
-use crate::apply::upgrade::check_shards;
-use crate::apply::{check_import, purge_subtree};
-use crate::compat::ORIGIN;
-use crate::endpoint::{EndpointChange, Mode};
+use crate::endpoint::Mode;
 use crate::records::BranchRef;
-use crate::versions::Origin;
-use crate::{ClusterIdentity, Command, Name, Rejection, State, TimelineState};
+use crate::{Command, Name, Rejection, State, TimelineState, fill};
 
-/// Every attempt gets a new timeline, so that the pages of two never mix.
 pub(super) fn begin(
     state: &mut State,
     row: &mut Follower,
@@ -35,14 +30,7 @@ pub(super) fn begin(
             .with_suffix(&format!("-copy-{:.8}", id.to_string()))
             .map_err(|_| STALE)?,
     };
-    let owner = state.tenant_mut(tenant)?;
-    if !owner.split.is_empty() {
-        return Err(Rejection::Invalid(
-            "the tenant is being split; the copy begins when that has finished",
-        ));
-    } else if !is_first && owner.branches.contains_key(&name) {
-        return Err(Rejection::BranchExists(name));
-    }
+    let owner = fill::admit(state, tenant, (!is_first).then_some(&name))?;
     owner.timelines.insert(id, root);
     if is_first {
         row.copy = Some(std::mem::replace(&mut row.branch.timeline, id));
@@ -56,40 +44,9 @@ pub(super) fn begin(
 pub(super) fn discard_refresh(state: &mut State, row: &mut Follower) {
     if let Some(copy) = row.copy.take_if(|copy| *copy != row.branch.timeline)
         && let Some(tenant) = state.tenants.get_mut(&row.branch.tenant)
-        && let Some(timeline) = tenant.timelines.get_mut(&copy)
     {
-        timeline.protected = false;
-        purge_subtree(tenant, copy);
+        fill::discard(tenant, copy);
     }
-}
-
-/// Every shard has stored the import of a new root.
-pub(crate) fn imported(
-    state: &mut State,
-    (tenant, id): (TenantId, TimelineId),
-    cluster: ClusterIdentity,
-    lsns @ (start_lsn, ..): (Lsn, Lsn, Lsn),
-    (shards, generation): (u32, Generation),
-) -> Result<(), Rejection> {
-    check_import(lsns, cluster)?;
-    check_shards(state, tenant, shards, generation)?;
-    let copy = state.timeline_mut(tenant, id)?;
-    if copy.state != TimelineState::Importing {
-        return (copy.start_lsn == start_lsn).then_some(()).ok_or(STALE);
-    }
-    copy.state = TimelineState::Creating;
-    (copy.start_lsn, copy.start_last_record, copy.consistent_lsn) = lsns;
-    if *state.tenant_mut(tenant)?.cluster.get_or_insert(cluster) != cluster {
-        ORIGIN.set(
-            state,
-            id,
-            &Origin {
-                cluster,
-                branch_lsn: start_lsn,
-            },
-        );
-    }
-    Ok(())
 }
 
 /// Makes the copy the branch. `keep_as` names the previous state, if there is one.
@@ -134,17 +91,7 @@ fn add_primary(state: &mut State, row: &Follower, timeline: TimelineId) {
     if timeline == row.branch.timeline && !row.options.admin_role.is_empty() {
         options.admin_role.clone_from(&row.options.admin_role);
     }
-    let id = (u128::from_be_bytes(timeline.0) >> 64) as u64;
-    let create = EndpointChange::Create {
-        tenant,
-        timeline,
-        name: None,
-        id,
-        mode: Mode::Primary,
-        options,
-    };
-    // It may have one already.
-    let _ = state.execute(create.into());
+    fill::add_primary(state, (tenant, timeline), options);
 }
 
 /// The primary endpoint begins or ceases to run as a replica, which ends its assignment.

@@ -288,7 +288,7 @@ fn edit_row(
             shards,
             ..
         } => {
-            copies::imported(
+            crate::fill::imported(
                 state,
                 (row.branch.tenant, row.written()),
                 cluster,
