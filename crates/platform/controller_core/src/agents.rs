@@ -37,6 +37,8 @@ pub(crate) struct Agent {
     stranded: BTreeSet<String>,
     /// The endpoints whose computes have confirmed their assignment since its last heartbeat.
     confirmed: BTreeSet<String>,
+    /// The endpoints that are being moved from it without a takeover, as decided since its last heartbeat.
+    leaving: BTreeSet<String>,
 }
 
 impl Agent {
@@ -170,6 +172,7 @@ impl Agents {
                 .map(|known| known.confirmed.clone())
                 .unwrap_or_default(),
             confirmed: BTreeSet::new(),
+            leaving: BTreeSet::new(),
         };
         let own = name;
         for v1::EndpointReport { name, status } in request.endpoints {
@@ -308,6 +311,7 @@ impl Agents {
     pub(crate) fn expect(&mut self, agent: &Name, endpoint: &str, minimum: Resources) {
         let now = self.peers.now();
         if let Some(agent) = self.peers.get_mut(agent) {
+            agent.leaving.remove(endpoint);
             let reserved = agent.active.entry(endpoint.to_owned()).or_default();
             *reserved = reserved.combine(minimum, u64::max);
             // A higher minimum may be reserved but not stored yet.
@@ -330,6 +334,19 @@ impl Agents {
         if let Some(agent) = self.peers.get_mut(agent) {
             agent.confirmed.insert(endpoint.to_owned());
         }
+    }
+
+    /// Notes a move that will not fence the agent's compute.
+    pub(crate) fn leave(&mut self, agent: &Name, endpoint: &str) {
+        if let Some(agent) = self.peers.get_mut(agent) {
+            agent.leaving.insert(endpoint.to_owned());
+        }
+    }
+
+    pub(crate) fn is_leaving(&self, agent: &Name, endpoint: &str) -> bool {
+        self.peers
+            .get(agent)
+            .is_some_and(|agent| agent.leaving.contains(endpoint))
     }
 
     /// Whether agents may exist that this leader has yet to hear from.

@@ -98,6 +98,9 @@ pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
 }
 
 fn assign(agents: &mut Agents, found: Located<'_>, agent: Name, take_over: bool) -> Step {
+    if let Some(owner) = found.endpoint.agent.as_ref().filter(|_| !take_over) {
+        agents.leave(owner, found.name.as_str());
+    }
     agents.expect(&agent, found.name.as_str(), minimum(found));
     Step::Assign(Box::new(EndpointChange::Assign {
         name: found.name.clone(),
@@ -399,10 +402,24 @@ pub fn confirm(
     if Assignment::of_primary(state, tenant, timeline).as_ref() == Some(assignment) {
         return Ok(());
     }
-    Err(Reason::EndpointMoved.status(
+    Err(moved())
+}
+
+/// Follows [`confirm`]. A move that is decided but not logged yet would leave the compute to block its successor.
+pub fn admit(agents: &mut Agents, found: Located<'_>) -> Result<(), Status> {
+    let (name, owner) = (found.name.as_str(), found.endpoint.agent.as_ref());
+    let agent = owner
+        .filter(|agent| !agents.is_leaving(agent, name))
+        .ok_or_else(moved)?;
+    agents.confirmed(agent, name);
+    Ok(())
+}
+
+fn moved() -> Status {
+    Reason::EndpointMoved.status(
         Code::FailedPrecondition,
         "the endpoint was moved or deleted while its compute was starting",
-    ))
+    )
 }
 
 /// Whether an agent may start a compute.

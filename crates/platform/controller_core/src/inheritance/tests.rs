@@ -473,3 +473,46 @@ fn readers_that_are_placed_at_once_get_different_agents() {
         assert!(core.agents.expecting(reader).eq([&name(agent)]), "{reader}");
     }
 }
+
+#[test]
+fn a_compute_that_starts_while_its_endpoint_moves_is_fenced_or_refused() {
+    use lakebed_placement::endpoint::EndpointChange;
+
+    for starts_first in [true, false] {
+        let (mut site, mut core) = (Site::new("main"), Leader::new(TIMEOUTS));
+        let place = |core: &mut Leader, site: &Site, agent| {
+            let info = v1::AgentInfo {
+                max_computes: 9,
+                ..Default::default()
+            };
+            let request = v1::RegisterAgentRequest {
+                agent: Some(info),
+                ..Default::default()
+            };
+            core.agents
+                .record(&name(agent), request, &Default::default(), &Default::default())
+                .unwrap();
+            match endpoints::place(core, site.primary("dev")).unwrap() {
+                endpoints::Step::Assign(change) => Some(*change),
+                _ => None,
+            }
+        };
+        let wait = |core: &mut Leader| crate::peers::testing::wait(&mut core.agents.peers, 600);
+        wait(&mut core);
+        site.command(place(&mut core, &site, "frozen").unwrap());
+        // The claim expires, and the agent then freezes.
+        wait(&mut core);
+        assert_eq!(place(&mut core, &site, "frozen"), None);
+        wait(&mut core);
+        core.agents.orphans();
+        if starts_first {
+            endpoints::admit(&mut core.agents, site.primary("dev")).unwrap();
+        }
+        let is_fenced = matches!(
+            place(&mut core, &site, "next").unwrap(),
+            EndpointChange::Assign { take_over: true, .. }
+        );
+        let serves = endpoints::admit(&mut core.agents, site.primary("dev")).is_ok();
+        assert_eq!([is_fenced, serves], [starts_first; 2]);
+    }
+}

@@ -170,12 +170,8 @@ pub fn confirm_start(
     if let Some(assignment) = assignment {
         controller.decide(|core, state| {
             endpoints::confirm(state, timeline, &assignment)?;
-            if let Ok(found) = core.index.find(state, &branch.endpoint)
-                && let Some(agent) = &found.endpoint.agent
-            {
-                core.agents.confirmed(agent, found.name.as_str());
-            }
-            Ok::<_, Status>(())
+            let found = core.index.find(state, &branch.endpoint);
+            found.map_or(Ok(()), |found| endpoints::admit(&mut core.agents, found))
         })?;
     }
     Ok(branch)
