@@ -110,7 +110,7 @@ pub async fn run(command: FollowCommand, as_json: bool) -> anyhow::Result<()> {
             if !drop_way_back && before.is_ok_and(|it| it.get_ref().promoted_lsn != 0) {
                 eprintln!(
                     "note: without --drop-way-back, slots and publications named lakebed_way_back... stay on the branch and retain WAL, \
-                     until you run pg_drop_replication_slot() and DROP PUBLICATION"
+                     until you run pg_drop_replication_slot(); the next CREATE or ALTER TABLE then removes the publications and their triggers"
                 );
             }
             if !yes {

@@ -239,7 +239,7 @@ async fn examine(
         if !published.is_empty() {
             findings.push(Warning.finding(
                 "migrations",
-                "while it is followed, a migration fails on the source if it drops a table's primary key and then updates or deletes its rows",
+                "while it is followed, a migration fails on the source if it drops a table's primary key and then updates or deletes its rows; from Postgres 18, also if it adds a generated column under REPLICA IDENTITY FULL",
                 match source.scope.publication {
                     None => "run `lakebed follow pause` before such a migration, and `lakebed follow refresh` after it",
                     Some(_) => "give the table REPLICA IDENTITY FULL first",

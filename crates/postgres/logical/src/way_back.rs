@@ -37,7 +37,7 @@ pub(crate) async fn prepare(destination: &Destination, databases: &[String]) -> 
     Ok(())
 }
 
-/// The statements that create an event trigger for the tables that follow a promotion.
+/// The statements that create event triggers for the tables that follow a promotion.
 ///
 /// `FOR ALL TABLES` would publish Lakebed's own tables, and break the updates of a new table without a key.
 /// The replica role keeps users' event triggers from running as the function's owner.
@@ -54,8 +54,9 @@ fn guard(name: &str) -> String {
         create function lakebed.way_back() returns event_trigger language plpgsql security definer
             set search_path = pg_catalog, pg_temp set session_replication_role = replica as {};
         create event trigger lakebed_way_back on ddl_command_end
-            when tag in ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'ALTER TABLE', 'CREATE SCHEMA') execute function lakebed.way_back();
-        alter event trigger lakebed_way_back enable always",
+            when tag in ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'ALTER TABLE', 'CREATE SCHEMA', 'ALTER SCHEMA', 'ALTER TYPE') execute function lakebed.way_back();
+        create event trigger lakebed_way_back_drop on sql_drop execute function lakebed.way_back();
+        alter event trigger lakebed_way_back enable always; alter event trigger lakebed_way_back_drop enable always",
         escape_literal(&body)
     )
 }
@@ -106,7 +107,7 @@ pub async fn problems(source: &crate::Source) -> anyhow::Result<Vec<Finding>> {
     for database in source.databases(&source.open_any().await?).await? {
         let rules = vec![
             rule(Severity::Warning, "way_back", "the way back is not applying changes",
-                format!("select subname, 'read the old source''s log, and repeat the branch''s migrations there' from pg_subscription s
+                format!("select subname, 'read the old source''s log, and repeat the branch''s migrations there; it also needs tables under their interim names, and a key on tables with json' from pg_subscription s
                     where {own} and not exists (select from pg_stat_subscription where subid = s.oid and received_lsn is not null)")),
             rule(Severity::Warning, "way_back", "the way back lacks these tables",
                 format!("select c.oid::regclass, format('on the old source, SET default_transaction_read_only = off; then ALTER SUBSCRIPTION %I REFRESH PUBLICATION; its log shows a failing copy', subname)
@@ -184,7 +185,7 @@ pub async fn instructions(destination: &Destination, url: &str) -> anyhow::Resul
             format!("{url}{separator}dbname={database}&password=<password>")
         } else {
             let server = if url.is_empty() {
-                "<the branch's host, port and user>"
+                "<the branch's host, port, user and options>"
             } else {
                 url
             };

@@ -1,20 +1,39 @@
 -- Keeps the way back's publication complete, and its tables writable. See `guard` in way_back.rs.
 declare
     way_back oid[] := array(select oid from pg_publication where pubname in ('{name}', '{name}_later'));
-    changed oid[] := array(
-        select coalesce(relid, objid) from pg_event_trigger_ddl_commands() left join pg_partition_tree(objid) on true
-        where classid = 'pg_class'::regclass and schema_name not in ('pg_temp', 'lakebed'));
+    changed oid[] := '{}';
     relation regclass;
+    is_full boolean;
+    computed int2[];
+    callers text;
+    may_rename boolean := tg_event <> 'sql_drop' and tg_tag in ('ALTER SCHEMA', 'ALTER TYPE');
 begin
-    if changed = '{}' then
+    get diagnostics callers = pg_context;
+    if callers like '%lakebed.way_back()%lakebed.way_back()%' then
+        return;
+    elsif tg_event <> 'sql_drop' then
+        changed := array(
+            with recursive family(id) as (
+                select objid from pg_event_trigger_ddl_commands() where classid = 'pg_class'::regclass and schema_name not in ('pg_temp', 'lakebed')
+                union select inhrelid from pg_inherits join family on id = inhparent)
+            table family);
+    elsif tg_tag <> 'ALTER TABLE' and exists (select from pg_event_trigger_dropped_objects() where object_type = 'index' and not is_temporary) then
+        -- It may have been any table's key.
+        changed := array(select prrelid from pg_publication_rel where prpubid = any(way_back));
+    end if;
+    if changed = '{}' and not may_rename then
         return;
     end if;
     -- A child branch inherits everything but the slot.
     if cardinality(way_back) < 2 or not exists (select from pg_replication_slots where slot_name = '{name}') then
         drop publication if exists {name}, {name}_later;
-        drop event trigger if exists lakebed_way_back;
+        drop event trigger if exists lakebed_way_back, lakebed_way_back_drop;
         drop function if exists lakebed.way_back();
         return;
+    end if;
+    if may_rename or tg_tag = 'ALTER TABLE' and exists (select from pg_publication_rel where prrelid = any(changed) and prpubid = any(way_back)) then
+        raise warning 'the way back to the old source does not carry this change'
+            using hint = 'Repeat it there before the next write. Otherwise a rename or conversion silently gives other rows there, as a volatile default always does.';
     end if;
     for relation in select c.oid from pg_class c where c.oid = any(changed) and {is_published}
         and not exists (select from pg_publication_rel where prrelid = c.oid and prpubid = any(way_back))
@@ -23,16 +42,22 @@ begin
         raise warning 'the way back to the old source now includes table %', relation
             using hint = 'Create the table there too, without rows, and run ALTER SUBSCRIPTION {name} REFRESH PUBLICATION.';
     end loop;
-    -- Each ALTER TABLE fires this trigger again, which then finds nothing to do.
-    for relation in select t.id from ({without_identity}) t(id) join pg_class c on c.oid = t.id
-        where t.id::oid = any(changed) and relreplident <> 'f'
+    for relation, is_full in select t.id, relreplident = 'f' from ({without_identity}) t(id) join pg_class c on c.oid = t.id
+        where t.id::oid = any(changed)
     loop
-        -- Postgres 18 refuses updates if the identity has a generated column, so FULL would also defeat a key that is added later.
-        if current_setting('server_version_num')::int >= 180000 and exists (select from pg_attribute where attrelid = relation and attgenerated <> '') then
-            raise warning 'updates of table % need a primary key without generated columns, because the way back publishes it', relation;
-            continue;
+        -- Postgres 18 refuses updates and deletes if the identity has a generated column.
+        computed := array(select attnum from pg_attribute
+            where attrelid = relation and attgenerated <> '' and current_setting('server_version_num')::int >= 180000);
+        if computed = '{}' then
+            continue when is_full;
+            execute format('alter table only %s replica identity full', relation);
+            raise warning 'table % now has REPLICA IDENTITY FULL, because the way back publishes it and it has no key', relation
+                using hint = 'With a type that has no equality, such as json, the old source needs a key to apply its updates.';
+        elsif exists (select from pg_index where indrelid = relation and indisprimary and indimmediate and not indkey::int2[] && computed) then
+            execute format('alter table only %s replica identity default', relation);
+            raise warning 'table % now has its primary key as replica identity, because the way back publishes it and it has a generated column', relation;
+        else
+            raise warning 'updates and deletes of table % need a primary key without generated columns, because the way back publishes it', relation;
         end if;
-        execute format('alter table only %s replica identity full', relation);
-        raise warning 'table % now has REPLICA IDENTITY FULL, because the way back publishes it and it has no key', relation;
     end loop;
 end

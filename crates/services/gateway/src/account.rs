@@ -124,7 +124,7 @@ impl Account {
     pub fn password_hint(&self) -> String {
         let name = self.group().map_or(&self.endpoint.name, |group| &group.primary);
         format!(
-            "A role needs a password to log in through the gateway. `lakebed endpoint password {name}` sets one."
+            "A role needs a password to log in through the gateway, and for the pool a SCRAM one. `lakebed endpoint password {name}` sets one."
         )
     }
 

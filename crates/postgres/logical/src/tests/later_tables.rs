@@ -7,9 +7,17 @@ const MIGRATION: &str = "create role migrator; create schema later authorization
     create table later.log_1 partition of later.log for values in (1);
     create table later.keyed (id int primary key); create unlogged table later.scratch ();
     alter table later.keyed drop constraint keyed_pkey;
-    create table later.computed (id int, twice int generated always as (2 * id) stored); alter table later.computed add primary key (id)";
+    create table later.computed (id int, twice int generated always as (2 * id) stored); alter table later.computed add primary key (id);
+    create table later.grown (id int); alter table later.grown add primary key (id);
+    alter table later.grown add twice int generated always as (2 * id) stored;
+    create domain later.code as int; create table later.coded (code later.code primary key, id int); drop domain later.code cascade;
+    create table later.indexed (id int not null); create unique index one on later.indexed (id);
+    alter table later.indexed replica identity using index one; drop index later.one;
+    create table later.parent (id int primary key, n int); create table later.child (primary key (id)) inherits (later.parent);
+    alter table later.parent drop id";
 const WRITES: &str = "insert into later.log values (1, 'a'); update later.log set note = note || 'b';
-    insert into later.keyed values (1); update later.keyed set id = id + 1; update later.computed set id = 1";
+    insert into later.keyed values (1); update later.keyed set id = id + 1; update later.computed set id = 1;
+    delete from later.grown; delete from later.coded; delete from later.indexed; delete from later.child";
 const ROWS: &str = "table later.log order by note; table later.keyed order by id; table early";
 
 /// `origin` subscribes to `branch`, whose table `early` is older than the subscription.
