@@ -27,11 +27,12 @@ pub(super) async fn store(
     node.complete(key, async move {
         owner.table.check_importable(key, generation, timeline)?;
         let place = Place::new(&owner.storage.store(generation), tenant, shard, timeline);
-        if place
-            .current(generation)
-            .await
-            .map_err(TimelineError::from)?
-            .is_some()
+        if owner.table.is_described(key, timeline)
+            || place
+                .current(generation)
+                .await
+                .map_err(TimelineError::from)?
+                .is_some()
         {
             return Err(
                 ImportError::Unsuitable("its timeline already has data; begin another import").into(),

@@ -66,7 +66,7 @@ impl StreamedImport {
     pub async fn take(&mut self, chunk: &FileChunk) -> Result<bool, NodeError> {
         let layer_bytes = self.node.config.flush_bytes as u64;
         let shards = u64::from(self.layers.identity().shard.count().get());
-        let is_large = chunk.file_bytes / shards >= layer_bytes / LARGE_DIVISOR;
+        let is_large = chunk.file_bytes / shards >= (layer_bytes / LARGE_DIVISOR).max(1);
         let (FileKind::Relation { rel, segment }, true) = (classify(&chunk.path), is_large) else {
             return Ok(false);
         };

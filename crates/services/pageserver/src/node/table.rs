@@ -73,7 +73,8 @@ type Shards = HashMap<ShardKey, Shard>;
 #[derive(Default)]
 pub(super) struct ShardTable {
     shards: RwLock<Shards>,
-    turns: Mutex<HashMap<ShardKey, Arc<tokio::sync::Mutex<()>>>>,
+    turns: Turns,
+    import_turns: Turns,
     pending: PendingOpens,
 }
 
@@ -92,8 +93,20 @@ impl ShardTable {
 
     /// Waits for the shard's turn, which excludes any other attach, import or removal of it.
     pub fn turn(&self, key: ShardKey) -> impl Future<Output = OwnedMutexGuard<()>> + use<> {
-        let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
-        turns.entry(key).or_default().clone().lock_owned()
+        self.turns.next(key)
+    }
+
+    /// Excludes other imports of a root while one gives up its [turn](Self::turn). It is taken first.
+    pub fn import_turn(&self, key: ShardKey) -> impl Future<Output = OwnedMutexGuard<()>> + use<> {
+        self.import_turns.next(key)
+    }
+
+    /// Whether a controller has described the timeline, which it does only once that has its data or a parent.
+    pub fn is_described(&self, key: ShardKey, id: TimelineId) -> bool {
+        let shards = self.read();
+        shards
+            .get(&key)
+            .is_some_and(|it| it.timelines.contains_key(&id) || it.unopened.contains_key(&id))
     }
 
     pub fn timeline(
@@ -444,6 +457,17 @@ impl ShardTable {
         let mut shards = self.write();
         self.pending.remove(key);
         replace(&mut shards, key, released)
+    }
+}
+
+/// A lock for each shard.
+#[derive(Debug, Default)]
+struct Turns(Mutex<HashMap<ShardKey, Arc<tokio::sync::Mutex<()>>>>);
+
+impl Turns {
+    fn next(&self, key: ShardKey) -> impl Future<Output = OwnedMutexGuard<()>> + use<> {
+        let mut turns = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        turns.entry(key).or_default().clone().lock_owned()
     }
 }
 

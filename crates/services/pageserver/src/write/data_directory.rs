@@ -147,6 +147,10 @@ fn visit_file<E: From<DataDirectoryError>>(
         FileKind::Wal | FileKind::Transient => Ok(()),
         FileKind::Relation { rel, segment } => {
             let pages = Pages::open(full)?;
+            // A truncation leaves the later segments empty.
+            if segment > 0 && pages.count == 0 {
+                return Ok(());
+            }
             let first = u64::from(segment) * u64::from(RELATION_SEGMENT_BLOCKS);
             let blocks = u32::try_from(first + pages.count).map_err(|_| pages.torn())?;
             visitor(Item::Fork { rel, blocks })?;

@@ -11,7 +11,7 @@
 
 pub(crate) mod branch;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,6 +19,7 @@ use bytes::Bytes;
 use lakebed_ingest::ControlState;
 use lakebed_layer::{Memtable, SpareMemory, ValueKind};
 use lakebed_redo::{checksum, page};
+use lakebed_types::data_directory::RELATION_SEGMENT_BLOCKS;
 use lakebed_types::data_directory::tablespace_directory;
 use lakebed_types::{Lsn, PAGE_SIZE, PageKey, RelTag, ShardIdentity};
 use lakebed_wal::boot::first_record_position;
@@ -186,7 +187,7 @@ impl Import {
             import: self,
             images: empty_table(),
             changes: Changes::default(),
-            sizes: self.streamed_sizes.clone(),
+            segment_ends: self.streamed_sizes.clone().into_iter().collect(),
         };
         visit_spool(&self.root, &self.cipher, &mut |item| {
             reading.take(item)?;
@@ -228,8 +229,8 @@ struct Reading<'a> {
     images: Memtable,
     /// What is no page.
     changes: Changes,
-    /// Blocks of each fork.
-    sizes: BTreeMap<RelTag, u32>,
+    /// The block after the last of each segment.
+    segment_ends: BTreeSet<(RelTag, u32)>,
 }
 
 impl Reading<'_> {
@@ -250,8 +251,7 @@ impl Reading<'_> {
                 }
             }
             Item::Fork { rel, blocks } => {
-                let size = self.sizes.entry(rel).or_insert(0);
-                *size = blocks.max(*size);
+                self.segment_ends.insert((rel, blocks));
             }
             Item::File(path, content) => {
                 if keeps {
@@ -271,7 +271,18 @@ impl Reading<'_> {
     /// Everything but images.
     fn rest(&mut self) -> Changes {
         if self.import.shard.keeps_catalogue() {
-            for (rel, blocks) in std::mem::take(&mut self.sizes) {
+            let mut sizes = BTreeMap::new();
+            for (rel, end) in std::mem::take(&mut self.segment_ends) {
+                let size: &mut u32 = sizes.entry(rel).or_default();
+                // Postgres stops at the first segment that is not full. In a base backup, the WAL may yet fill that one.
+                let first = end.saturating_sub(1) / RELATION_SEGMENT_BLOCKS * RELATION_SEGMENT_BLOCKS;
+                if first == *size || self.import.circumstances.running.is_some() {
+                    *size = end;
+                } else {
+                    tracing::warn!(%rel, first, "ignoring a segment that follows a short one, as Postgres does");
+                }
+            }
+            for (rel, blocks) in sizes {
                 self.entry(Entry::Size(rel, blocks));
             }
             for (oid, place) in &self.import.circumstances.tablespaces {

@@ -14,6 +14,7 @@ mod objects;
 mod read_images;
 pub mod records;
 mod replication_slots;
+mod segments;
 mod small_disk;
 mod table_memory;
 pub mod takeover;
