@@ -252,6 +252,27 @@ impl LayerMap {
         self.superseded(id)?.until()
     }
 
+    /// Gives the history of earlier releases, whose steps may omit images of zeros, a safe limit. `None` if there is none.
+    /// A compaction moves a value to history only if it has seen its end, so that precedes the partition's `through`.
+    pub fn with_safe_dates(&self) -> Option<LayerMap> {
+        let mut next = self
+            .superseded
+            .values()
+            .any(Superseded::is_open)
+            .then(|| self.clone())?;
+        let mut partitions = Vec::from_iter(&self.partitions);
+        // A shared layer gets the latest.
+        partitions.sort_by_key(|partition| std::cmp::Reverse(partition.through));
+        for partition in partitions {
+            for id in &partition.history {
+                next.superseded
+                    .entry(*id)
+                    .and_modify(|it| it.close(Lsn(partition.through.0.saturating_add(1))));
+            }
+        }
+        Some(next)
+    }
+
     /// The layers for which [`LayerMap::read_until`] is known.
     pub(crate) fn dated(&self) -> impl Iterator<Item = (LayerId, Lsn)> {
         self.superseded

@@ -429,22 +429,26 @@ fn what_is_written_again_grows_with_the_logarithm_of_a_database_s_size() {
 }
 
 #[test]
-fn history_that_an_earlier_release_kept_for_branch_points_never_expires_unread() {
+fn history_of_an_earlier_release_never_expires_unread() {
     let level0 = with_level0(&LayerMap::default(), &[(1, (0, 9))]);
     let (pages, of) = level0.partitions().next().unwrap();
     let rows = [
         ("null", true),
         (r#"{"steps":[["0/1E",100]],"pinned":1}"#, true),
-        (r#"{"steps":[["0/1E",100]],"pinned":0}"#, false),
+        // An image of zeros may be needed beyond the last step.
+        (r#"{"steps":[["0/1E",100]],"pinned":0}"#, true),
+        (r#"{"steps":[["0/1E",100],["0/1E",0]],"pinned":0}"#, false),
     ];
     for (noted, is_undated) in rows {
+        let parsed: Option<crate::Superseded> = serde_json::from_str(noted).unwrap();
+        assert_eq!(serde_json::to_string(&parsed).unwrap(), noted);
         let merged = Merged {
             pages,
             of: of.clone(),
             through: Lsn(500),
             current: Some(desc(10, LayerKind::Current, (1, 500), Some((0, 9)))),
             history: Some(desc(20, LayerKind::History, (1, 20), Some((0, 9)))),
-            superseded: serde_json::from_str(noted).unwrap(),
+            superseded: parsed,
             pinned: Vec::new(),
             reclaimed: None,
         };
@@ -521,7 +525,11 @@ fn with_history(lsns: (u64, u64), superseded: &str, pinned: &[Lsn]) -> LayerMap 
 
 #[test]
 fn expired_history_is_reclaimed_however_little_it_is() {
-    let mostly_pinned = with_history((1, 20), r#"{"steps":[["0/6",99],["0/190",1]],"pinned":0}"#, &[]);
+    let mostly_pinned = with_history(
+        (1, 20),
+        r#"{"steps":[["0/6",99],["0/190",1],["0/190",0]],"pinned":0}"#,
+        &[],
+    );
     let rows = [
         (
             "a later base of a detached branch",
@@ -655,4 +663,17 @@ fn an_idle_branch_frees_the_history_of_a_deleted_snapshot() {
     assert_eq!(next(ReadPoints::since(Lsn(400)).and(Lsn(30))), None);
     let after = next(ReadPoints::since(Lsn(400)));
     assert!(matches!(after, Some(Compaction::Rewrite(job)) if job.kind == RewriteKind::Thin));
+}
+
+#[test]
+fn history_of_an_earlier_release_is_read_up_to_its_last_compaction() {
+    let stored = with_history((1, 100), r#"{"steps":[["0/C8",99]],"pinned":0}"#, &[]);
+    let map = stored.with_safe_dates().unwrap();
+    assert_eq!(
+        [250, 500, 501].map(|lsn| map.read_order(&key(3), Lsn(lsn)).count()),
+        [2, 2, 1]
+    );
+    let change = serde_json::to_string(&stored.change_to(&map).then(map.change_to(&map))).unwrap();
+    let reopened = stored.changed(serde_json::from_str(&change).unwrap()).unwrap();
+    assert_eq!((reopened.with_safe_dates(), reopened), (None, map));
 }

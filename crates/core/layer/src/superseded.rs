@@ -14,12 +14,49 @@ const MOST: usize = 16;
 
 /// See the module header. Bytes are those of the values, before compression.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(from = "Stored", into = "Stored")]
 pub struct Superseded {
     /// Bytes that were superseded at this LSN or after the step before; ascending.
     steps: Vec<(Lsn, u64)>,
     /// Bytes that an earlier release kept for single LSNs, without noting for which.
     pinned: u64,
+    /// The steps may omit images of zeros, so they are only an estimate.
+    is_open: bool,
+}
+
+/// A complete list ends with a step of no bytes at its last LSN. That changes nothing for earlier releases, which never
+/// write one, and which drop it when they combine lists.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Stored {
+    steps: Vec<(Lsn, u64)>,
+    pinned: u64,
+}
+
+impl From<Stored> for Superseded {
+    fn from(Stored { mut steps, pinned }: Stored) -> Superseded {
+        let is_closed = matches!(steps[..], [.., (last, _), (end, 0)] if last == end);
+        let is_open = !is_closed && !steps.is_empty();
+        steps.pop_if(|_| is_closed);
+        Superseded {
+            steps,
+            pinned,
+            is_open,
+        }
+    }
+}
+
+impl From<Superseded> for Stored {
+    fn from(
+        Superseded {
+            mut steps,
+            pinned,
+            is_open,
+        }: Superseded,
+    ) -> Stored {
+        steps.extend(steps.last().filter(|_| !is_open).map(|(lsn, _)| (*lsn, 0)));
+        Stored { steps, pinned }
+    }
 }
 
 impl Superseded {
@@ -51,8 +88,19 @@ impl Superseded {
     pub fn until(&self) -> Option<Lsn> {
         self.steps
             .last()
-            .filter(|_| self.pinned == 0)
+            .filter(|_| self.pinned == 0 && !self.is_open)
             .map(|(lsn, _)| *lsn)
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_open
+    }
+
+    /// Completes the steps with an LSN by which every value was superseded.
+    pub(crate) fn close(&mut self, bound: Lsn) {
+        if std::mem::take(&mut self.is_open) {
+            self.add(bound, 1);
+        }
     }
 
     /// Bytes, with the LSN from which on no read needs them; ascending.
@@ -82,6 +130,7 @@ impl Superseded {
     pub(crate) fn add_all(&mut self, other: &Superseded) {
         other.steps.iter().for_each(|(lsn, bytes)| self.add(*lsn, *bytes));
         self.add_pinned(other.pinned);
+        self.is_open |= other.is_open;
     }
 
     /// Of `bytes`, the part that was superseded after one LSN and up to another.

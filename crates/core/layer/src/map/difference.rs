@@ -33,7 +33,7 @@ pub struct MapChange {
     partitions: Vec<Partition>,
     /// All of the catalogue.
     catalogue: Vec<LayerId>,
-    /// Of new layers.
+    /// Those that are new or have changed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     superseded: BTreeMap<LayerId, Superseded>,
 }
@@ -44,6 +44,7 @@ impl MapChange {
         let (mut gone, mut new, mut joined) = (self.gone, self.new, self.joined);
         let mut superseded = self.superseded;
         for id in later.gone {
+            superseded.remove(&id);
             // What came in between was never in the map before both.
             if new.remove(&id).is_none() {
                 gone.insert(id);
@@ -51,7 +52,6 @@ impl MapChange {
         }
         new.extend(later.new);
         superseded.extend(later.superseded);
-        superseded.retain(|id, _| new.contains_key(id));
         let changed = self.partitions.into_iter().chain(later.partitions);
         let mut partitions: BTreeMap<PageKey, Partition> =
             changed.map(|partition| (partition.from, partition)).collect();

@@ -107,6 +107,7 @@ impl LayerSet {
 
     /// Installs the layers of a manifest, and loads the catalogue from them.
     pub async fn load(&self, map: Arc<LayerMap>) -> Result<(), TimelineError> {
+        let map = map.with_safe_dates().map_or(map, Arc::new);
         let handle = |desc: &LayerDesc| match self.common.fetcher.provisional() {
             Some(_) => (desc.id, LayerHandle::of_provisional(desc, &self.files)),
             None => (desc.id, LayerHandle::of_stored(desc, &self.files)),
