@@ -27,6 +27,8 @@ pub(crate) const MIB: usize = 1 << 20;
 const GRANULE: usize = 32 << 10;
 /// An upload holds at most three parts of 8 MiB.
 const UPLOAD_BYTES: usize = 24 * MIB;
+/// The read buffer, index block and decoded block of a layer that is being compacted.
+const INPUT_BYTES: usize = 256 << 10;
 
 /// How a node's memory budget is used.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -42,7 +44,7 @@ pub struct MemoryUse {
     pub index_cache_bytes: usize,
     /// Reserved for the page and block caches.
     pub read_cache_bytes: usize,
-    /// Reserved by WAL feeds, flushes and imports.
+    /// Reserved by WAL feeds, flushes, imports and compactions.
     pub transfer_bytes: usize,
     /// Timelines whose ingest is waiting for memory.
     pub feeds_waiting: usize,
@@ -58,6 +60,7 @@ pub(crate) struct Memory {
     pub feeds_waiting: Waiters,
     uploads: Pool,
     imports: Pool,
+    pub compactions: Pool,
     accounts: Mutex<Accounts>,
     next_id: AtomicU64,
     freed: Notify,
@@ -85,6 +88,7 @@ impl Memory {
             feeds_waiting: Waiters::default(),
             uploads: Pool::new(shares.uploads),
             imports: Pool::new(shares.imports),
+            compactions: Pool::new(shares.compactions),
             accounts: Mutex::new(Accounts {
                 ledger: Ledger::new(shares.timelines),
                 flushers: HashMap::new(),
@@ -139,6 +143,16 @@ impl Memory {
         }
     }
 
+    /// Reserves an estimate of what a compaction holds: its inputs' buffers, its outputs' keys and one upload.
+    pub async fn reserve_compaction(&self, owner: Owner, inputs: usize, output_bytes: usize) -> Reservation {
+        let bytes =
+            (inputs * INPUT_BYTES).min(output_bytes) + output_bytes / 128 + output_bytes.min(UPLOAD_BYTES);
+        // At most half, so that one long compaction does not stall all others.
+        self.compactions
+            .reserve(owner, bytes.clamp(1, self.shares.compactions / 2 / MIB * MIB))
+            .await
+    }
+
     /// Reserves one portion of an import, of at most `max_bytes`, and its upload.
     pub async fn reserve_import(self: &Arc<Self>, owner: Owner, max_bytes: usize) -> ImportPortion {
         let bytes = (self.shares.imports / 4).min(max_bytes);
@@ -152,7 +166,7 @@ impl Memory {
 
     pub fn used(&self) -> MemoryUse {
         let total = self.accounts().ledger.total();
-        let pools = [&self.feeds, &self.uploads, &self.imports];
+        let pools = [&self.feeds, &self.uploads, &self.imports, &self.compactions];
         MemoryUse {
             budget_bytes: self.shares.budget,
             write_buffer_bytes: total.buffered,

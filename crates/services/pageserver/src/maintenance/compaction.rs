@@ -230,7 +230,13 @@ async fn merge(node: &Node, timeline: &Arc<Timeline>, running: Box<Running>) -> 
         if goes_on {
             next = Some(running);
             if metrics.pages.get() > served {
-                let times = rests(timeline.layers_until_late());
+                // A compaction that waits for this one's memory may be late.
+                let is_awaited = node.disk.memory().compactions.is_contended();
+                let times = rests(if is_awaited {
+                    0
+                } else {
+                    timeline.layers_until_late()
+                });
                 tokio::time::sleep(worked.saturating_mul(times)).await;
             }
         }

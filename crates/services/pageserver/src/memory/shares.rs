@@ -13,7 +13,7 @@ const MAX_DEFAULT_BUDGET: usize = 4096 * MIB;
 /// The program, its threads and the allocator.
 const PROCESS_BYTES: usize = 96 * MIB;
 
-/// Limits in bytes. At least a sixteenth remains for compaction and reads in progress.
+/// Limits in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Shares {
     pub budget: usize,
@@ -22,6 +22,7 @@ pub(crate) struct Shares {
     pub feeds: usize,
     pub uploads: usize,
     pub imports: usize,
+    pub compactions: usize,
     pub index_cache: usize,
     pub page_cache: usize,
     pub block_cache: usize,
@@ -71,6 +72,7 @@ impl Shares {
             feeds: 2 * sixteenth,
             uploads: sixteenth,
             imports: sixteenth,
+            compactions: sixteenth,
             index_cache: sixteenth,
             page_cache,
             block_cache,

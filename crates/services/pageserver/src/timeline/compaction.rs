@@ -25,6 +25,7 @@ use crate::catalogue::Catalogue;
 use crate::catalogue::thin::{Progress, ThinnedTimes};
 use crate::catalogue::times::two_phase_ends;
 use crate::maintenance::background;
+use crate::memory::Reservation;
 use crate::storage::disk_space::Room;
 use crate::storage::layer_store::{LayerSink, LayerStoreError};
 
@@ -69,6 +70,7 @@ pub struct Running {
     staged: Vec<Staged>,
     /// Disk space for the outputs that are not uploaded, and its size.
     room: (Option<Room>, u64),
+    _memory: Reservation,
     /// Whether the outputs that `room` was reserved for are finished.
     is_between_outputs: bool,
     /// LSNs that it keeps.
@@ -263,7 +265,7 @@ impl Compactor {
         Ok(Next::Merge(running))
     }
 
-    /// Reserves disk space for the outputs, and opens the inputs.
+    /// Reserves memory, and disk space for the outputs, and opens the inputs.
     async fn begin(
         &self,
         (inputs, pages): (&[LayerId], Option<PageRange>),
@@ -284,9 +286,13 @@ impl Compactor {
             .sum();
         // A current and a history layer are open at a time. Images can make them larger than the inputs.
         let room_bytes = rules.layer_bytes.saturating_mul(2).min(input_bytes * 4);
-        let room = disk
-            .room_to_compact(self.common.identity.owner(), room_bytes)
+        let owner = self.common.identity.owner();
+        // First, because a compaction that has its memory waits for disk space between its outputs.
+        let memory = disk
+            .memory()
+            .reserve_compaction(owner, inputs.len(), room_bytes as usize)
             .await;
+        let room = disk.room_to_compact(owner, room_bytes).await;
         let readers = input::open(
             &self.common,
             layers,
@@ -301,6 +307,7 @@ impl Compactor {
             finished: Vec::new(),
             staged: Vec::new(),
             room: (Some(room), room_bytes),
+            _memory: memory,
             is_between_outputs: false,
             points,
             read_often: false,
