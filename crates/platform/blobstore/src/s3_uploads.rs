@@ -71,7 +71,7 @@ impl S3Uploads {
     }
 
     /// Empty if the store or the credentials do not allow the request, which must not block a purge.
-    pub async fn page(&self, prefix: &str, (key, id): &Cursor) -> object_store::Result<Page> {
+    pub async fn page(&self, prefix: &str, cursor @ (key, id): &Cursor) -> object_store::Result<Page> {
         let filters = [
             ("prefix", prefix),
             ("key-marker", key.as_str()),
@@ -88,6 +88,11 @@ impl S3Uploads {
         *request.uri_mut() = url.as_str().parse().map_err(failed)?;
         let response = self.client()?.execute(request).await.map_err(failed)?;
         let status = response.status();
+        // MinIO takes a prefix for a whole key. The caller filters the listing anyway.
+        let server = response.headers().get("server");
+        if !prefix.is_empty() && server.is_some_and(|name| name.as_bytes().starts_with(b"MinIO")) {
+            return Box::pin(self.page("", cursor)).await;
+        }
         let body = response.into_body().bytes().await.map_err(failed)?;
         match status.as_u16() {
             200 => quick_xml::de::from_reader(&body[..]).map_err(failed),
