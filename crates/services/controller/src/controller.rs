@@ -330,7 +330,7 @@ impl Controller {
 
     pub(crate) fn open_store(&self, address: &str) -> anyhow::Result<BlobStore> {
         // Opening would create it, and a backup on the controller's own disk is none.
-        if self.config.store.is_none()
+        if self.config.store.as_deref() != Some(address)
             && let Some(directory) = file_address::directory(address)
         {
             anyhow::ensure!(

@@ -56,11 +56,7 @@ fn due(records: &VecDeque<AuditRecord>, now: i64) -> usize {
 async fn archive(controller: &Controller, saved: &mut (i64, usize)) -> anyhow::Result<()> {
     let (cluster, address, now, records): (_, _, _, Vec<AuditRecord>) = {
         let state = controller.raft.state();
-        let Some((cluster, address)) = state
-            .cluster
-            .as_ref()
-            .and_then(|cluster| Some((cluster, cluster.store.clone()?)))
-        else {
+        let Some((cluster, address)) = state.cluster.as_ref().zip(controller.recorded_store(&state)) else {
             return Ok(());
         };
         let records = &cluster.audit.records;

@@ -34,6 +34,12 @@ impl Controller {
             .or_else(|| self.decide(|core, state| core.nodes.store(state)))
     }
 
+    /// The store that `state` records, unless the cluster has moved to another, which it records soon.
+    pub(crate) fn recorded_store(&self, state: &lakebed_placement::State) -> Option<String> {
+        let recorded = state.cluster.as_ref()?.store.clone();
+        recorded.filter(|recorded| self.config.store.as_ref().is_none_or(|own| own == recorded))
+    }
+
     /// Waits until the present state is backed up, unless there is no working store or that takes too long.
     pub(crate) async fn backed_up(&self) {
         let Some(version) = self.raft.state().version().cloned() else {

@@ -32,11 +32,12 @@ pub(super) async fn run(controller: Arc<Controller>) {
             }
             State::clone(&state)
         };
-        due = Instant::now() + REPEAT;
-        let Some(address) = state.cluster.as_ref().and_then(|cluster| cluster.store.as_ref()) else {
+        due = Instant::now() + RETRY;
+        let Some(address) = controller.recorded_store(&state) else {
             continue;
         };
-        let delete = async { recoveries::delete_set_aside(&controller.open_store(address)?, &state).await };
+        due = Instant::now() + REPEAT;
+        let delete = async { recoveries::delete_set_aside(&controller.open_store(&address)?, &state).await };
         if let Err(error) = delete.await {
             tracing::warn!("cannot delete objects that a recovery may have set aside; retrying: {error:#}");
             due = Instant::now() + RETRY;
