@@ -1,9 +1,11 @@
 //! `lakebed up`: every role of one machine as a child process, wired together.
 
 mod detach;
+pub mod disk;
 pub mod down;
 pub mod logs;
 mod main_branch;
+mod options;
 
 use std::io::IsTerminal;
 use std::net::Ipv4Addr;
@@ -13,7 +15,8 @@ use lakebed_admin::telemetry;
 use lakebed_agent::computes::Common;
 use lakebed_agent::config::default_max_computes;
 use lakebed_agent::daemons::{
-    Daemons, Told, start_daemons, start_gateway_on, start_lake, start_main_gateway, wait_for_controllers,
+    Daemons, Told, start_daemons_retaining, start_gateway_on, start_lake, start_main_gateway,
+    wait_for_controllers,
 };
 use lakebed_agent::endpoints::Agent;
 use lakebed_agent::layout::{self, MoreNeeds, Needs, PASSWORD_VARIABLE, USUAL_PG_PORT, UpDirectory};
@@ -29,6 +32,9 @@ use crate::cli::{ProgramArgs, ServerArgs, UpArgs};
 use crate::roles;
 use crate::roles::shutdown_on_signals;
 
+/// As long as replaced layers stay. Each tenant's retention period decides beyond that.
+const WAL_RETENTION_S: u64 = 3600;
+
 /// Runs until a signal or `lakebed down`.
 pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     if args.detach && !args.detached {
@@ -39,12 +45,13 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         .listen
         .map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip());
     let password = main_branch::password(host)?;
+    let path = layout::directory(args.dir.as_deref())?;
+    let options = options::Options::merge(&path, &args)?;
     let ServerArgs {
         programs: ProgramArgs { pg_bin, run_as },
         settings,
-        local_cache,
-        encrypt_scratch,
         shim,
+        ..
     } = args.server;
     let key = args.encryption_key.as_deref();
     crate::client::encryption::check(key)?;
@@ -53,13 +60,16 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     if let Some(shim) = &shim {
         anyhow::ensure!(shim.is_file(), "--shim: {} is not a file", shim.display());
     }
-    if args.lake {
+    if options.lake {
         roles::lake::program()?;
     }
     let owner = owner_of(&run_as)?;
     let needs = Needs {
         controllers: args.controllers,
-        safekeepers: args.safekeepers,
+        safekeepers: match args.given.has("safekeepers") || layout::read(&path).is_err() {
+            true => args.safekeepers,
+            false => 1,
+        },
         shards: args.shards,
         pg_port: args
             .pg_port
@@ -71,7 +81,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     let mut more = MoreNeeds::default();
     more.console_port = args.console_port;
     more.port_option = args.pg_port.is_none().then_some("--listen");
-    let directory = UpDirectory::take_with(layout::directory(args.dir.as_deref())?, &needs, &more)?;
+    let directory = UpDirectory::take_with(path, &needs, &more)?;
     telemetry::init_in_file(logs::open_for_appending(&directory.log("supervisor"))?, "info")?;
     let shutdown = shutdown_on_signals()?;
     let _socket = down::Socket::listen(&directory.path, shutdown.clone())?;
@@ -131,12 +141,12 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             pg_bin,
             run_as,
             shim,
-            local_cache_bytes: local_cache.0,
-            encrypt_scratch,
+            local_cache_bytes: options.local_cache,
+            encrypt_scratch: options.encrypt_scratch,
             settings,
         },
     )?;
-    if let Some(bytes) = args.kept_files {
+    if let Some(bytes) = options.kept_files {
         agent.limit_kept_files(bytes);
     }
     if args.pg_port.is_some() {
@@ -159,10 +169,11 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         }
     };
     let started = async {
-        start_daemons(&directory, &daemons, &told).await?;
+        let wal_seconds = options.wal_retention.or(Some(WAL_RETENTION_S));
+        start_daemons_retaining(&directory, &daemons, &told, wal_seconds).await?;
         wait_for_controllers(&layout).await?;
         let gateway = start_gateway_on(&directory, &daemons, &told, host).await?;
-        if args.lake {
+        if options.lake {
             start_lake(&directory, &daemons, &told, &lake).await?;
         }
         tenant::ensure_with_key(&directory, &for_initdb, owner, key).await?;
@@ -192,6 +203,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
                 true => "`lakebed compute start main`".to_owned(),
                 false => format!("`lakebed endpoint start {}`", main.endpoint),
             };
+            options.store(&directory.path)?;
             eprintln!("the tier stays up for the repair; afterwards run {start}");
             warn_of_password();
             if let Some(launcher) = launcher.take() {
@@ -215,7 +227,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         Ok((Some(connection), gateway))
     };
     let result = tokio::select! {
-        result = started => result.map(Some),
+        result = started => result.and_then(|ready| options.store(&directory.path).map(|()| Some(ready))),
         () = shutdown.cancelled() => Ok(None),
     };
     if let Ok(Some((connection, gateway))) = &result {

@@ -37,7 +37,7 @@ pub struct UpArgs {
     /// Number of controllers: 1, 3 or 5. A higher number at a later start adds controllers.
     #[arg(long, default_value_t = 1, value_parser = odd_up_to_five, value_name = "N")]
     pub controllers: u8,
-    /// Number of safekeepers, 1 to 9.
+    /// Number of safekeepers, 1 to 9. The default applies only to a new directory.
     ///
     /// A higher number at a later start adds empty safekeepers for use with `lakebed safekeeper change`.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9), value_name = "N")]
@@ -57,6 +57,12 @@ pub struct UpArgs {
     /// Default: a quarter of the space that they could take.
     #[arg(long, value_parser = lakebed_input::bytes, value_name = "SIZE")]
     pub kept_files: Option<u64>,
+    /// Minimum time for which WAL is kept. A tenant's retention period keeps it longer. Default: 1h.
+    #[arg(long, value_parser = lakebed_input::seconds, value_name = "DURATION")]
+    pub wal_retention: Option<u64>,
+    /// Do not reuse --lake, --kept-files, --wal-retention, --local-cache and --encrypt-scratch of the last start.
+    #[arg(long)]
+    pub forget_options: bool,
     #[command(flatten)]
     pub server: ServerArgs,
     #[arg(skip)]

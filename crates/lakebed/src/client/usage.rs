@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use indicatif::{HumanBytes, HumanCount};
 use lakebed_controller::http::{Retainer, TenantUsage, UsageFigures};
@@ -38,7 +39,28 @@ pub async fn run(args: UsageArgs, as_json: bool) -> anyhow::Result<()> {
         _ if as_json => output::list(&all),
         _ => print(&all),
     }
+    if !as_json && tenant.is_empty() && args.scope.client.connect.is_none() {
+        print_directory(&lakebed_agent::layout::directory(
+            args.scope.client.dir.as_deref(),
+        )?);
+    }
     Ok(())
+}
+
+fn print_directory(directory: &Path) {
+    let parts = match crate::up::disk::measure(directory) {
+        Ok(parts) => parts,
+        Err(error) => return eprintln!("warning: cannot measure {}: {error}", directory.display()),
+    };
+    let (mut out, name) = (
+        table(&["ON THIS DISK", "SIZE", "HOW TO FREE IT"]),
+        directory.to_string_lossy(),
+    );
+    let total = (&*name, parts.iter().map(|(_, bytes, _)| bytes).sum(), "");
+    for (name, bytes, remedy) in parts.into_iter().chain([total]) {
+        out.add_row([name, &HumanBytes(bytes).to_string(), remedy]);
+    }
+    println!("\n{out}");
 }
 
 async fn list(channel: &Channel, tenant: &str, hours: u32) -> anyhow::Result<Vec<TenantUsage>> {

@@ -94,6 +94,19 @@ pub struct Told {
 /// # Errors
 /// One of them does not come to serve.
 pub async fn start_daemons(directory: &UpDirectory, daemons: &Daemons, told: &Told) -> anyhow::Result<()> {
+    start_daemons_retaining(directory, daemons, told, None).await
+}
+
+/// As [`start_daemons`], with the safekeepers' `retention_s`.
+///
+/// # Errors
+/// One of them does not start.
+pub async fn start_daemons_retaining(
+    directory: &UpDirectory,
+    daemons: &Daemons,
+    told: &Told,
+    wal_seconds: Option<u64>,
+) -> anyhow::Result<()> {
     let _step = Step::begin("starting controller, safekeepers and pageservers");
     let layout = &directory.layout;
     let mut admin = layout.admin_ports.iter().map(|port| local(*port));
@@ -146,7 +159,7 @@ pub async fn start_daemons(directory: &UpDirectory, daemons: &Daemons, told: &To
     let mut safekeepers = Vec::new();
     for (number, port) in (1u64..).zip(&layout.safekeeper_ports) {
         let name = format!("safekeeper-{number}");
-        let config = json!({
+        let mut config = json!({
             "node": node(&name),
             "safekeeper": {
                 "node_id": number,
@@ -156,6 +169,9 @@ pub async fn start_daemons(directory: &UpDirectory, daemons: &Daemons, told: &To
                 "backup": { "store": store },
             },
         });
+        if let Some(seconds) = wal_seconds {
+            config["safekeeper"]["backup"]["retention_s"] = json!(seconds);
+        }
         safekeepers.push(recipe((directory, told), "safekeeper", &name, &config)?);
     }
     daemons.safekeepers.start(safekeepers).await?;

@@ -3,6 +3,7 @@
 //! | name | content |
 //! |---|---|
 //! | `lakebed.json` | format, ports, numbers of nodes: a port changes only if it is in use at a start |
+//! | `options.json` | the options that later starts reuse |
 //! | `lock` | held while it runs |
 //! | `config/` | TOML file of each role, written at each start, and the socket for `lakebed down` |
 //! | `controller/`, `controller-N/`, `safekeeper-N/`, `pageserver-N/`, `objects/` | their data |

@@ -162,7 +162,7 @@ impl From<v1::Retainer> for Retainer {
             "template" => (format!("copied databases on {branch}"), "drop them"),
             "wal_archive" => (
                 "WAL before the retention period".to_owned(),
-                "wait for `retention_s`",
+                "wait for `retention_s`, or --wal-retention of `lakebed up`",
             ),
             "compaction" => ("expired history".to_owned(), "wait for compaction"),
             "rewind" => ("replaced layers".to_owned(), "wait for `rewind_s`"),
