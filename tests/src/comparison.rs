@@ -201,8 +201,8 @@ impl Comparer<'_> {
             (PageKey::Rel { block, .. }, _) => {
                 if *self.writer != Writer::Recovery {
                     sequence_as_logged(ours, theirs);
-                    forget_last_used_pages(ours);
-                    forget_last_used_pages(theirs);
+                    mask::against_primary(ours, *block);
+                    mask::against_primary(theirs, *block);
                 }
                 // The WAL is not at hand, so any GiST page may have lost tuples.
                 let history = History {
@@ -253,19 +253,6 @@ impl Comparer<'_> {
                 self.result.differences.push(what);
             }
         }
-    }
-}
-
-/// The last two bytes of an SP-GiST page (`SPGIST_PAGE_ID`), and its flags that tell the metapage (`SPGIST_META`).
-const SPGIST_KIND: [u8; 2] = [0x82, 0xFF];
-const SPGIST_META: [u8; 2] = [1, 0];
-
-/// The metapage of an SP-GiST index remembers pages with free space, 8 pairs behind its magic number. Postgres stores
-/// that as a hint, without a record (`SpGistUpdateMetaPage`).
-fn forget_last_used_pages(bytes: &mut PageBytes) {
-    let special = page::special(bytes);
-    if bytes.get(special..special + 2) == Some(&SPGIST_META[..]) && bytes.ends_with(&SPGIST_KIND) {
-        bytes[PAGE_HEADER + 4..PAGE_HEADER + 4 + 8 * 8].fill(0);
     }
 }
 

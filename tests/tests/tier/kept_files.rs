@@ -76,6 +76,23 @@ fn storage() -> Deployment {
     cluster
 }
 
+fn hosted() -> Deployment {
+    let agent = format!(
+        "pg_bin = '{}'\nkept_files_bytes = '1GiB'",
+        Installation::default_15().bin_dir.display()
+    );
+    let gateway = "trust_loopback = true".to_owned();
+    Hosted::on(Deployment::start(
+        Settings {
+            agent,
+            gateway,
+            ..settings()
+        },
+        &["s1", "p101", "g1", "a1"],
+    ))
+    .0
+}
+
 fn start(cluster: &Deployment, branch: &str, more: &[&str]) -> Compute {
     let connect = cluster.connect(&format!("acme/{branch}"));
     let more = [more, &["--set=autovacuum=off"]].concat();
@@ -169,15 +186,7 @@ fn a_compute_says_why_it_discards_files() {
 
 #[test]
 fn an_agent_deletes_the_files_of_deleted_branches_and_revoked_keys() {
-    let agent = format!(
-        "pg_bin = '{}'\nkept_files_bytes = '1GiB'",
-        Installation::default_15().bin_dir.display()
-    );
-    let mut cluster = Hosted::on(Deployment::start(
-        Settings { agent, ..settings() },
-        &["s1", "p101", "g1", "a1"],
-    ))
-    .0;
+    let mut cluster = hosted();
     let (key, directory) = (cluster.path("key"), cluster.path("a1"));
     let option = format!(
         "--encryption-key={}",
@@ -331,5 +340,94 @@ fn up_keeps_files_by_default() {
     assert_eq!(adoptions(Up::run(limited, &directory)), expected);
     assert_eq!(adoptions(start(&[])), expected);
     assert_eq!(adoptions(start(&["--kept-files=0"])), expected);
+    // The limit and the number of safekeepers are remembered.
+    let mut plain = up_command(&directory, port);
+    plain.env_remove(KEPT_FILES_VARIABLE);
+    let up = Up::run(plain, &directory);
+    let usage = lakebed(&["usage", "--dir", directory.to_str().unwrap()]);
+    assert!(usage.contains("safekeepers' recent WAL"), "{usage}");
+    assert_eq!(adoptions(up), expected);
+    assert!(!directory.join("safekeeper-2").exists());
     assert!(sets(&directory).is_empty());
+}
+
+fn query(cluster: &Deployment, branch: &str, statement: &str) -> String {
+    sql(cluster.run(&["connection-string", branch]).trim(), statement)
+}
+
+/// To a compute, wrong redo and a wrong kept page look the same.
+#[test]
+fn pages_that_differ_from_the_tiers_are_reported() {
+    let cluster = hosted();
+    query(&cluster, "acme/main", CREATE);
+    cluster.run(&["endpoint", "suspend", "acme-main", "--force"]);
+    let files = fs::read_dir(&sets(&cluster.path("a1"))[0]).unwrap().flatten();
+    let table = files.max_by_key(|file| file.metadata().unwrap().len()).unwrap();
+    let modified = table.metadata().unwrap().modified().unwrap();
+    let file = File::options().write(true).open(table.path()).unwrap();
+    for end in 1..=1000 {
+        file.write_all_at(b"y", end * 8192 - 100).unwrap();
+    }
+    file.set_modified(modified).unwrap();
+    assert_eq!(query(&cluster, "acme/main", SUM), "1000");
+    wait_until("the doctor's finding", || {
+        let report = cluster.command(&["doctor"]).output().unwrap().stdout;
+        String::from_utf8_lossy(&report).contains("kept pages of endpoint acme-main differ")
+    });
+}
+
+#[test]
+fn logs_outlast_a_deletion_but_not_a_purge() {
+    let cluster = hosted();
+    let is_logged = |branch: &str| {
+        let mut grep = Command::new("grep");
+        grep.args(["-rqs", &format!("row of {branch}")])
+            .arg(cluster.path("a1"))
+            .status()
+            .unwrap()
+            .success()
+    };
+    for (branch, option) in [("acme/deleted", "--yes"), ("acme/purged", "--purge")] {
+        cluster.run(&["branch", "create", branch]);
+        query(
+            &cluster,
+            branch,
+            &format!("do $$ begin raise log 'row of {branch}'; end $$"),
+        );
+        assert!(is_logged(branch));
+        cluster.run(&["branch", "delete", branch, option]);
+    }
+    wait_until("the purge", || !is_logged("acme/purged"));
+    assert!(is_logged("acme/deleted"));
+}
+
+#[test]
+fn a_killed_postmaster_leaves_no_shared_memory() {
+    for postgres in Installation::default_15().or_all_majors() {
+        let cluster = Deployment::start(
+            Settings {
+                postgres,
+                ..settings()
+            },
+            &["s1", "p101"],
+        );
+        cluster.create_tenant("acme", 1);
+        let compute = start(&cluster, "main", &[]);
+        let maps = compute.sql(&["select pg_read_file('/proc/self/maps')"]);
+        let files = Vec::from_iter(
+            maps.split_whitespace()
+                .filter(|it| it.starts_with("/dev/shm/PostgreSQL.")),
+        );
+        let creator = compute.postmaster().to_string();
+        let left = || {
+            let table = fs::read_to_string("/proc/sysvipc/shm").unwrap();
+            let segments = table
+                .lines()
+                .filter(|row| row.split_whitespace().nth(4) == Some(&creator));
+            segments.count() + files.iter().filter(|file| Path::new(file).exists()).count()
+        };
+        assert!(left() >= 3, "{maps}");
+        run(Command::new("sh").args(["-c", &format!("kill -KILL {creator}")]));
+        wait_until("their removal", || left() == 0);
+    }
 }

@@ -217,3 +217,42 @@ fn a_transaction_sees_its_own_rows_in_their_order() {
     wait_until("the files to keep their bound", || is_bounded(&compute));
     compute.stop();
 }
+
+#[test]
+fn evicted_pages_take_no_space_on_xfs_and_btrfs() {
+    use std::io::Write;
+
+    use lakebed_scratch::space;
+    use rustix::fs::{FallocateFlags, fallocate, fstatvfs, syncfs};
+
+    const MIB: u64 = 1 << 20;
+    for kind in ["xfs", "btrfs"] {
+        let home = lakebed_pgtest::temp_dir();
+        let _disk = lakebed_pgtest::SmallDisk::of_kind(kind, &home.path().join("disk"), 1024 * MIB);
+        let mut file = std::fs::File::create_new(home.path().join("disk/table")).unwrap();
+        (0..40).for_each(|_| file.write_all(&vec![1; MIB as usize]).unwrap());
+        let measure = || {
+            syncfs(&file).and_then(|()| syncfs(&file)).unwrap();
+            let disk = fstatvfs(&file).unwrap();
+            [
+                space::used(&file.metadata().unwrap(), || Some(&file)),
+                disk.f_bfree * disk.f_frsize,
+            ]
+            .map(|bytes| bytes / MIB)
+        };
+        let [full, free] = measure();
+        for start in 0..40 {
+            fallocate(
+                &file,
+                FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+                start * MIB,
+                MIB - 8192,
+            )
+            .unwrap();
+        }
+        space::release_holes(&file, 0..40 * MIB).unwrap();
+        let [rest, now_free] = measure();
+        assert_eq!((full, rest), (40, 0), "{kind}");
+        assert!(now_free >= free + 38, "{kind}: {free} and {now_free} MiB free");
+    }
+}

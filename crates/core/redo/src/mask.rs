@@ -64,6 +64,27 @@ pub fn by_layout(page: &mut PageBytes, block: u32) {
     }
 }
 
+/// As [`by_layout`], for a comparison with the files of the primary, which differ from replayed ones in two more ways.
+pub fn against_primary(page: &mut PageBytes, block: u32) {
+    /// `SPGIST_PAGE_ID`.
+    const SPGIST: u16 = 0xFF82;
+    match (
+        PAGE_SIZE.saturating_sub(page::special(page)),
+        get_u16(page, PAGE_SIZE - 2),
+    ) {
+        // Postgres never reads this flag, and does not always set it.
+        (16, gist::PAGE_KIND) => put_u16(
+            page,
+            gist::FLAGS,
+            get_u16(page, gist::FLAGS) & !gist::flag::TUPLES_DELETED,
+        ),
+        // After its magic number, the metapage lists 8 pages with free space, without WAL (`SpGistUpdateMetaPage`).
+        (8, SPGIST) if block == 0 => page[page::HEADER_BYTES + 4..][..8 * 8].fill(0),
+        _ => {}
+    }
+    by_layout(page, block);
+}
+
 /// Masks a visibility map page: only LSN and checksum may differ.
 pub fn visibility_map(page: &mut PageBytes) {
     lsn_and_checksum(page);

@@ -4,6 +4,8 @@
 
 mod fscrypt;
 pub mod kept;
+mod shared_memory;
+pub mod space;
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -74,6 +76,7 @@ impl Scratch {
     /// # Errors
     /// They cannot be moved.
     pub fn discard(&self) -> anyhow::Result<()> {
+        shared_memory::remove(&self.home);
         self.key()
             .map_or(Ok(()), Key::destroy)
             .and_then(|()| discard(&self.all(), &self.home.join(DISCARDED)))
@@ -88,6 +91,7 @@ impl Scratch {
             }
             _ => {}
         };
+        shared_memory::remove(&self.home);
         let key = self.key();
         for directory in self.all().into_iter().chain([self.home.join(DISCARDED)]) {
             // A task that is being cancelled may still add a file.

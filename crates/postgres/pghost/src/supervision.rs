@@ -33,6 +33,9 @@ pub struct Progress {
     pub responses: u64,
     /// The time for which backpressure has delayed Postgres.
     pub throttled_ms: u64,
+    /// Kept pages that differed from the tier's.
+    #[serde(default)]
+    pub differing_pages: u64,
 }
 
 /// How much of the configuration is reverted. Each includes the earlier ones, and none includes `pg_hba.conf`.

@@ -120,6 +120,8 @@ pub(crate) struct Computes {
     pub kept: Arc<KeptFiles>,
     /// The disk's first failure.
     pub(crate) lost_write: OnceLock<String>,
+    /// When each endpoint last reported that kept pages differ from the tier's.
+    pub(crate) differing: Mutex<BTreeMap<String, std::time::Instant>>,
     users: Option<Arc<Users>>,
     entries: Mutex<BTreeMap<Key, Entry>>,
 }
@@ -148,6 +150,7 @@ impl Computes {
         Ok(Computes {
             kept: Arc::new(kept),
             lost_write: OnceLock::new(),
+            differing: Mutex::default(),
             policies: Arc::default(),
             first_starts: Arc::default(),
             shared_owner: owner_of(&common.run_as)?,

@@ -267,9 +267,11 @@ impl Agent {
         lock(&self.trouble).clone()
     }
 
-    /// What `/healthz` reports: [`Agent::trouble`], or a write that the disk has lost since the start.
+    /// What `/healthz` reports: [`Agent::trouble`], a write that the disk has lost since the start, or wrong pages.
     pub fn problem(&self) -> Option<String> {
-        self.trouble().or_else(|| self.computes.lost_write.get().cloned())
+        self.trouble()
+            .or_else(|| self.computes.lost_write.get().cloned())
+            .or_else(|| kept_files::problem(self))
     }
 
     /// What `/v1/status` shows.

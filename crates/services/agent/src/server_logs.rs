@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lakebed_fs::beneath::Beneath;
-use lakebed_pghost::server_log::{COLLECTED, collected};
+use lakebed_pghost::server_log::{COLLECTED, STANDARD_ERROR, collected};
 use lakebed_proto::v1;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -35,6 +35,7 @@ use tail::{Positions, Tail};
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Of all journals, after a sweep.
 const MAX_TOTAL_BYTES: u64 = 4 << 30;
+const ORIGINALS: [&str; 2] = [STANDARD_ERROR, "postgres.log.1"];
 const VERSION: u32 = 1;
 
 /// The state of one compute's directory.
@@ -59,16 +60,35 @@ pub(crate) struct ServerLogs {
 
 /// The ID alone is not unique: the backup that a restore leaves gets an endpoint with the original's.
 fn journal_of(endpoint: &v1::EndpointInfo) -> String {
-    let tenant = endpoint
-        .timeline
+    let tenant = endpoint.timeline.as_ref().map(|timeline| &timeline.tenant[..]);
+    journal_name(tenant.unwrap_or_default(), endpoint.id, &endpoint.name)
+}
+
+fn journal_name(tenant: &[u8], id: u64, name: &str) -> String {
+    let tenant = tenant.iter().fold(0_u128, |id, byte| id << 8 | u128::from(*byte));
+    format!("{tenant:032x}-{id:016x}-{}", name.replace('/', "_"))
+}
+
+/// The names of standard error in `home`, and where they go in `logs` when `home` passes to another user.
+pub(crate) fn moved_logs(home: &Path, logs: &Path) -> [(&'static str, PathBuf); 2] {
+    let compute = home.file_name().unwrap_or_default().display();
+    // Not `*.log`: it may be a link, which the rotation of logs would follow.
+    ORIGINALS.map(|name| (name, logs.join(format!("compute-{compute}.{name}.old"))))
+}
+
+/// Deletes what Postgres has logged in a compute's directory.
+fn remove_originals(home: &Path) -> io::Result<()> {
+    if !home.exists() {
+        return Ok(());
+    }
+    let home = Beneath::open(home)?;
+    for (name, _) in collected(&home)? {
+        home.directory(COLLECTED)?.remove(&name)?;
+    }
+    let mut files = ORIGINALS
         .iter()
-        .flat_map(|timeline| timeline.tenant.iter());
-    let tenant = tenant.fold(0_u128, |id, byte| id << 8 | u128::from(*byte));
-    format!(
-        "{tenant:032x}-{:016x}-{}",
-        endpoint.id,
-        endpoint.name.replace('/', "_")
-    )
+        .filter(|name| home.status(name).is_ok_and(|it| it.is_file()));
+    files.try_for_each(|name| home.remove(name.as_ref()))
 }
 
 fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
@@ -158,12 +178,9 @@ impl ServerLogs {
             }
             // The same endpoint would continue the copy, but another skips or deletes what is left.
             copied?;
-            if previous.as_ref().is_some_and(|previous| *previous != journal) && home.exists() {
-                // `pg_ls_logdir()` would show them.
-                let home = Beneath::open(home)?;
-                for (name, _) in collected(&home)? {
-                    home.directory(COLLECTED)?.remove(&name)?;
-                }
+            if previous.as_ref().is_some_and(|previous| *previous != journal) {
+                // `pg_ls_logdir()` would show them, and a purge would miss them.
+                remove_originals(home)?;
             }
             let mut source = Source {
                 version: VERSION,
@@ -240,8 +257,7 @@ impl ServerLogs {
         backward: bool,
     ) -> io::Result<v1::ComputeLog> {
         let journal = journal_of(endpoint);
-        let is_own = |(home, holder): (&PathBuf, &String)| (*holder == journal).then(|| home.clone());
-        let homes: Vec<_> = lock(&self.holders).iter().filter_map(is_own).collect();
+        let homes = self.homes_of(&journal);
         let (mut log, directory) = (v1::ComputeLog::default(), self.journals.join(&journal));
         (log.generations, log.expired_before) = journal::generations(&directory)?;
         let page = log.page.get_or_insert_default();
@@ -259,6 +275,52 @@ impl ServerLogs {
             page.blocks.push(block);
         }
         Ok(log)
+    }
+
+    /// The endpoints that have a journal.
+    pub fn list(&self) -> io::Result<Vec<v1::KeptLog>> {
+        let parse = |path: &PathBuf| {
+            let (mut parts, mut log) = (path.file_name()?.to_str()?.splitn(3, '-'), v1::KeptLog::default());
+            log.tenant = u128::from_str_radix(parts.next()?, 16)
+                .ok()?
+                .to_be_bytes()
+                .to_vec()
+                .into();
+            log.endpoint_id = u64::from_str_radix(parts.next()?, 16).ok()?;
+            // A compute that was started by hand may have no endpoint.
+            log.endpoint = parts.next().filter(|name| !name.is_empty())?.to_owned();
+            Some(log)
+        };
+        Ok(entries(&self.journals)?.iter().filter_map(parse).collect())
+    }
+
+    /// Deletes every line of an endpoint, unless a compute still writes there. The journal goes last, so a failure is retried.
+    pub fn purge(&self, log: &v1::KeptLog) -> io::Result<()> {
+        let journal = journal_name(&log.tenant, log.endpoint_id, &log.endpoint);
+        self.locked(&journal, |_| {
+            let homes = self.homes_of(&journal);
+            if homes.iter().any(|home| {
+                home.join("data/postmaster.pid").exists()
+                    && !home.join(lakebed_scratch::FAILED_START).exists()
+            }) {
+                return Ok(());
+            }
+            for home in homes {
+                remove_originals(&home)?;
+                let moved = moved_logs(&home, self.journals.parent().unwrap_or(&self.journals));
+                moved
+                    .into_iter()
+                    .for_each(|(_, path)| drop(fs::remove_file(path)));
+                fs::remove_file(self.record(&home))?;
+                lock(&self.holders).remove(&home);
+            }
+            fs::remove_dir_all(self.journals.join(&journal))
+        })
+    }
+
+    fn homes_of(&self, journal: &str) -> Vec<PathBuf> {
+        let is_own = |(home, holder): (&PathBuf, &String)| (holder == journal).then(|| home.clone());
+        lock(&self.holders).iter().filter_map(is_own).collect()
     }
 
     /// Copies what the computes of an earlier agent left, and applies the limits on age and total size.
@@ -331,7 +393,8 @@ mod tests {
         logs.assign(&home, &second).unwrap_err();
         fs::remove_dir(unwritable).unwrap();
         logs.assign(&home, &second).unwrap();
-        write("unknown\nfirst\nsecond\n");
+        assert!(!home.join("postgres.log").exists());
+        write("second\n");
         logs.sweep().unwrap();
         for (endpoint, expected) in [(first, "first\n"), (second, "second\n")] {
             let blocks = logs.read("a", &endpoint, 0, false).unwrap().page.unwrap().blocks;

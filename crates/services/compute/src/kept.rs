@@ -12,6 +12,7 @@
 pub(crate) mod pool;
 pub(crate) mod record;
 pub(crate) mod rules;
+pub(crate) mod sample;
 #[cfg(test)]
 mod simulation;
 

@@ -87,6 +87,16 @@ pub(crate) fn encode_storage(encoder: &mut DescriptorEncoder<'_>, storage: &Stor
             "Pages adopted from kept files",
             &storage.files.kept.pages_adopted,
         ),
+        (
+            "kept_pages_compared",
+            "Adopted pages compared with the tier's",
+            &storage.files.kept.sample.compared,
+        ),
+        (
+            "kept_pages_differing",
+            "Those that differed",
+            &storage.files.kept.sample.differing,
+        ),
         ("files_whole", "Files fetched whole", &files.whole),
         (
             "pages_evicted",

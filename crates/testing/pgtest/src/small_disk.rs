@@ -30,6 +30,13 @@ impl SmallDisk {
         Self::prepared_ext4(at, bytes, |_| {})
     }
 
+    /// Like [`Self::ext4`], for `xfs` or `btrfs`, which need 300 MiB.
+    pub fn of_kind(kind: &str, at: &Path, bytes: u64) -> SmallDisk {
+        Self::formatted(at, bytes, kind, |image| {
+            drop(run(Command::new(format!("mkfs.{kind}")).arg("-q").arg(image)))
+        })
+    }
+
     /// Like [`Self::ext4`], with fscrypt enabled.
     pub fn ext4_with_encryption(at: &Path, bytes: u64) -> SmallDisk {
         Self::prepared_ext4(at, bytes, |image| {
@@ -40,16 +47,22 @@ impl SmallDisk {
     /// An image can be changed only before its first mount: a mount namespace that another test creates keeps it mounted
     /// after `umount`.
     fn prepared_ext4(at: &Path, bytes: u64, prepare: impl FnOnce(&Path)) -> SmallDisk {
+        Self::formatted(at, bytes, "ext4", |image| {
+            // Usually a part is kept for root, as which these tests run.
+            run(Command::new("mkfs.ext4")
+                .args(["-q", "-b", "4096", "-m", "0"])
+                .arg(image));
+            prepare(image);
+        })
+    }
+
+    fn formatted(at: &Path, bytes: u64, kind: &str, format: impl FnOnce(&Path)) -> SmallDisk {
         fs::create_dir_all(at).expect("a directory");
-        let image = at.with_extension("ext4");
+        let image = at.with_extension(kind);
         File::create(&image)
             .and_then(|file| file.set_len(bytes))
             .expect("a file for a disk");
-        // Usually a part is kept for root, as which these tests run.
-        run(Command::new("mkfs.ext4")
-            .args(["-q", "-b", "4096", "-m", "0"])
-            .arg(&image));
-        prepare(&image);
+        format(&image);
         run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(at));
         SmallDisk(at.to_owned())
     }

@@ -61,6 +61,7 @@ fn kept_files_give_the_results_of_stock_postgres() {
                 events.dedup();
             }
             events.shuffle(&mut random);
+            let mut compared = 0;
             // These take the places of the history's own events.
             for step in history::generate(seed, 2) {
                 if events.is_empty() {
@@ -78,6 +79,8 @@ fn kept_files_give_the_results_of_stock_postgres() {
                     pair.compare();
                 }
                 let kept = &pair.status()["kept_files"];
+                assert_eq!(kept["pages_differing"], 0, "{kept}");
+                compared += kept["pages_compared"].as_u64().unwrap();
                 match event {
                     Wake | Restart | Handover => assert_ne!(kept["pages_adopted"], 0, "{kept}"),
                     MoveAndBack | Crash | PowerCut => assert_eq!(kept["pages_adopted"], 0, "{kept}"),
@@ -86,6 +89,7 @@ fn kept_files_give_the_results_of_stock_postgres() {
                 }
             }
             pair.compare();
+            assert_ne!(compared, 0);
             // The tier alone has the same rows.
             pair.apply(MoveAndBack);
             pair.compare();

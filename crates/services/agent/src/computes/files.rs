@@ -110,10 +110,7 @@ fn discard_all_but_logs(directory: &Path) -> anyhow::Result<()> {
 
 /// Moves the logs of Postgres to the agent's own. The next user of `home` must not get them: they may be a namesake's.
 pub(super) fn keep_logs(home: &Path, logs: &Path) {
-    let compute = home.file_name().unwrap_or_default().display();
-    for name in ["postgres.log", "postgres.log.1"] {
-        // Not `*.log`: it may be a link, which the rotation of logs would follow.
-        let kept = logs.join(format!("compute-{compute}.{name}.old"));
+    for (name, kept) in crate::server_logs::moved_logs(home, logs) {
         if let Err(error) = fs::rename(home.join(name), kept)
             && error.kind() != io::ErrorKind::NotFound
         {

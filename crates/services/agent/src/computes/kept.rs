@@ -291,7 +291,8 @@ fn trim(path: &Path, allowed: u64) -> anyhow::Result<u64> {
             status.is_file() && files.len() <= MAX_FILES,
             "their directory has other content"
         );
-        files.push((status.blocks().max(8) * 512, name));
+        let bytes = lakebed_scratch::space::used(&status, || directory.file(&name).ok());
+        files.push((bytes.max(4096), name));
     }
     let mut total = files.iter().map(|(bytes, _)| bytes).sum();
     files.retain(|(_, name)| name != RECORD);

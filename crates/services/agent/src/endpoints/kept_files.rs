@@ -1,9 +1,11 @@
-//! Evicts [kept files](crate::computes::kept) when their space is needed, and deletes those that the controllers rule out.
+//! Evicts [kept files](crate::computes::kept) when their space is needed, and deletes those files and server logs that
+//! the controllers rule out.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use lakebed_pghost::supervision::{PROGRESS_PATH, Progress};
 use lakebed_proto::{convert, v1};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -11,9 +13,15 @@ use tokio::time::sleep;
 use super::Agent;
 use super::run::Run;
 use crate::computes::lost_writes;
+use crate::lock;
 
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
+/// Between two searches for differing pages, or for logs to delete.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a difference is reported after its compute has stopped.
+const DIFFERENCE_KEPT: Duration = Duration::from_secs(86_400);
+const LOGS_PER_REQUEST: usize = 1024;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Never returns. The loops are separate so that eviction waits for no peer.
@@ -39,7 +47,66 @@ pub(super) async fn maintain(agent: &Agent) {
             sleep(REVIEW_INTERVAL).await;
         }
     };
-    tokio::join!(evictions, reviews, lost_writes::watch(&agent.computes));
+    tokio::join!(
+        evictions,
+        reviews,
+        lost_writes::watch(&agent.computes),
+        watch_samples(agent),
+        purge_logs(agent)
+    );
+}
+
+async fn watch_samples(agent: &Agent) {
+    loop {
+        sleep(AUDIT_INTERVAL).await;
+        for (name, slot) in agent.slots() {
+            if let Some(run) = slot.run()
+                && let Ok((_, body)) = run.process.admin_get(PROGRESS_PATH, STATUS_TIMEOUT).await
+                && serde_json::from_slice(&body).is_ok_and(|it: Progress| it.differing_pages > 0)
+            {
+                lock(&agent.computes.differing).insert(name, Instant::now());
+            }
+        }
+        lock(&agent.computes.differing).retain(|_, seen| seen.elapsed() < DIFFERENCE_KEPT);
+    }
+}
+
+pub(super) fn problem(agent: &Agent) -> Option<String> {
+    let differing = lock(&agent.computes.differing);
+    let names = Vec::from_iter(differing.keys().map(String::as_str).take(10)).join(", ");
+    let advice = "dump the data before the compute stops, and see docs/operate/kept-files.md";
+    (!names.is_empty()).then(|| format!("kept pages of endpoint {names} differ from the tier's; {advice}"))
+}
+
+/// A log is listed before the controllers are queried, so its endpoint cannot be too new for them.
+async fn purge_logs(agent: &Agent) {
+    let mut pending = Vec::new();
+    loop {
+        sleep(AUDIT_INTERVAL).await;
+        let purge = async {
+            let logs = agent.computes.server_logs.clone();
+            if pending.is_empty() {
+                let logs = logs.clone();
+                pending = spawn_blocking(move || logs.list()).await??;
+            }
+            let mut request = v1::KeptTimelines::default();
+            request.logs = pending.split_off(pending.len().saturating_sub(LOGS_PER_REQUEST));
+            // The heartbeat reports controllers that do not respond.
+            if !request.logs.is_empty()
+                && let Ok(response) = agent.controllers.check_kept_files(&request).await
+            {
+                let all = move || Vec::from_iter(response.purged_logs.iter().map(|log| logs.purge(log)));
+                spawn_blocking(all)
+                    .await?
+                    .into_iter()
+                    .collect::<Result<(), _>>()?;
+            }
+            anyhow::Ok(())
+        };
+        if let Err(error) = purge.await {
+            tracing::warn!(%error, "cannot delete the logs of purged branches");
+        }
+    }
 }
 
 /// Deletes what may not stay while no agent runs.

@@ -13,11 +13,12 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use lakebed_redo::page;
+use lakebed_scratch::space;
 use lakebed_shim_abi::SEGMENT_BLOCKS;
 use lakebed_shim_abi::backpressure::{Consumer, MAX_PAUSES, PAUSE};
 use lakebed_shim_abi::region::SlotRef;
@@ -112,7 +113,10 @@ impl Files {
         };
         for (of, file) in self.slots.all() {
             // What cannot be looked at is being removed.
-            let here = file.file.metadata().map_or(0, |status| status.blocks() * 512);
+            let here = file
+                .file
+                .metadata()
+                .map_or(0, |status| space::used(&status, || Some(&file.file)));
             bytes.all += here;
             // Small ones are many, and no sum that matters.
             if here >= u64::from(FEW_BLOCKS) * PAGE_SIZE as u64 {
@@ -215,7 +219,15 @@ impl<'a> Sweep<'a> {
             if !self.pass.is_short() {
                 break;
             }
-            *hand = match self.evict_from(of, file, blocks)? {
+            let freed = self.pass.freed;
+            let stopped = self.evict_from(of, file, blocks.clone())?;
+            let swept = offset(blocks.start)..offset(stopped.unwrap_or(blocks.end));
+            if self.pass.freed > freed
+                && let Err(error) = space::release_holes(&file.file, swept)
+            {
+                tracing::warn!(%error, "evicted pages may still take disk space");
+            }
+            *hand = match stopped {
                 Some(block) => Hand { slot: of.slot, block },
                 None => Hand {
                     slot: of.slot + 1,

@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -40,6 +40,9 @@ pub(super) fn adopt(files: &Files, path: &str, pages: Pages, blocks: u32) -> Opt
 
 fn install(files: &Files, entry: &Entry, pages: Pages, blocks: u32) -> anyhow::Result<SlotRef> {
     let (file, map) = files.kept.prepare(entry, blocks)?;
+    for block in (0..blocks).filter(|block| map.has(*block)) {
+        files.kept.sample.offer(&file, block, pages.key(block))?;
+    }
     let path = files.data.join(&entry.path);
     make_directories(path.parent().unwrap_or(&files.data), files.owner)?;
     let file = SlotFile {
@@ -61,6 +64,12 @@ fn install(files: &Files, entry: &Entry, pages: Pages, blocks: u32) -> anyhow::R
     }
     files.kept.pages_adopted.fetch_add(count, Ordering::Relaxed);
     Ok(of)
+}
+
+/// Compares a [sample](crate::kept::sample) of the pages that are adopted from now on. Never returns.
+pub(crate) fn verify(files: Arc<Files>) -> impl Future<Output = ()> {
+    let start = files.pages.read_lsn();
+    async move { files.kept.sample.compare(&files.pages, start).await }
 }
 
 /// Moves out the files of a Postgres that has exited, and publishes their record. Returns their number and size. Blocks.

@@ -17,6 +17,7 @@ use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, renameat, unlinkat};
 
 use super::record::{BlockMap, Entry, MAX_BYTES, Record, Stamp};
+use super::sample::Sample;
 use super::{refuse, rules};
 
 pub(crate) fn offset(block: u32) -> u64 {
@@ -35,6 +36,7 @@ pub(crate) struct Pool {
     entries: Mutex<BTreeMap<String, Entry>>,
     bytes: AtomicU64,
     pub(crate) pages_adopted: AtomicU64,
+    pub(crate) sample: Sample,
 }
 
 impl Pool {
@@ -85,6 +87,7 @@ impl Pool {
         check(&record)?;
         let entries = BTreeMap::from_iter(record.files.into_iter().map(|entry| (entry.path.clone(), entry)));
         self.bytes = AtomicU64::new(entries.values().map(Entry::bytes).sum());
+        self.sample = Sample::of(self.bytes() / offset(1));
         (self.entries, self.directory) = (entries.into(), Some(directory));
         Ok(())
     }
@@ -123,6 +126,8 @@ impl Pool {
             "state": state,
             "reason": self.refusal,
             "pages_adopted": self.pages_adopted.load(Relaxed),
+            "pages_compared": self.sample.compared.load(Relaxed),
+            "pages_differing": self.sample.differing.load(Relaxed),
             "unopened_bytes": self.bytes(),
         })
     }

@@ -190,6 +190,7 @@ impl Instance {
             old_wal,
         );
         let files = Arc::new(files.after(start, kept));
+        self.spawn(crate::files::keep::verify(files.clone()));
         let (socket, connected) = (self.listen(&config.shim_socket())?, self.shim_connected.clone());
         tokio::spawn(server::serve(socket, files.clone(), connected, self.stop.clone()));
         Ok(Storage {

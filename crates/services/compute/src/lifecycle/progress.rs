@@ -1,5 +1,6 @@
 //! What an agent polls each second to tell a hang from a wait. Unlike the status page, it rarely reads a file.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -31,6 +32,13 @@ pub(crate) fn source(running: Running, acks: Option<Arc<Acks>>) -> impl Fn() -> 
         (progress.requests, progress.responses) =
             crate::files::server::begun_and_ended(&running.storage.files);
         progress.throttled_ms = region.control().backpressure.waited_ms();
+        progress.differing_pages = running
+            .storage
+            .files
+            .kept
+            .sample
+            .differing
+            .load(Ordering::Relaxed);
         progress
     }
 }

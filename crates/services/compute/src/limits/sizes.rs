@@ -1,10 +1,11 @@
 //! Measures a data directory.
 
 use std::collections::HashSet;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use lakebed_scratch::space;
 use lakebed_shim_abi::path::{PathKind, classify};
+use rustix::fs::{Mode, OFlags, open};
 
 use crate::files::names::database_of;
 use crate::files::untouched::Untouched;
@@ -68,6 +69,7 @@ impl Sizes {
                 self.database += status.len();
             }
             let relation = name.split(['.', '_']).next().unwrap_or_default();
+            let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
             *match kind {
                 PathKind::Managed if unlogged.contains(relation) => &mut self.unlogged,
                 PathKind::Managed => &mut self.cached,
@@ -76,7 +78,7 @@ impl Sizes {
                     &mut self.temporary
                 }
                 _ => &mut self.other,
-            } += status.blocks() * 512;
+            } += space::used(status, || open(data.join(&path), flags, Mode::empty()).ok());
         }
     }
 }

@@ -1,6 +1,9 @@
 //! Tells an agent which files of stopped computes it must delete.
 
+use std::collections::BTreeSet;
+
 use lakebed_placement::endpoint::Mode;
+use lakebed_placement::recovery::aftermath;
 use lakebed_placement::{State, TenantState, TimelineState};
 use lakebed_proto::convert;
 use lakebed_proto::v1::{self, KeptVerdict, KeyState};
@@ -14,9 +17,9 @@ use crate::lock;
 const MAX_TIMELINES: usize = 4096;
 
 pub async fn check(controller: &Controller, request: v1::KeptTimelines) -> Result<v1::KeptVerdicts> {
-    if request.timelines.len() > MAX_TIMELINES {
+    if request.timelines.len().max(request.logs.len()) > MAX_TIMELINES {
         return Err(Status::invalid_argument(format!(
-            "a request may name at most {MAX_TIMELINES} timelines"
+            "a request may name at most {MAX_TIMELINES} timelines or logs"
         )));
     }
     let worst_key_state = |tenant| {
@@ -32,9 +35,41 @@ pub async fn check(controller: &Controller, request: v1::KeptTimelines) -> Resul
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
             response.push_verdicts(verdict(state, ids, &request.agent, worst_key_state(ids.0)));
         }
+        response.purged_logs = purged(state, request.logs);
         Ok(response)
     });
     verdicts.await
+}
+
+fn purged(state: &State, mut logs: Vec<v1::KeptLog>) -> Vec<v1::KeptLog> {
+    // A tenant that a recovery has left out may return.
+    if aftermath::held_until(state, crate::environment::unix_micros()).is_some() {
+        return Vec::new();
+    }
+    let mut known = BTreeSet::new();
+    for id in BTreeSet::from_iter(
+        logs.iter()
+            .filter_map(|log| TenantId::from_slice(&log.tenant).ok()),
+    ) {
+        let timelines = state
+            .tenants
+            .get(&id)
+            .into_iter()
+            .flat_map(|it| it.timelines.values());
+        let endpoints = timelines.flat_map(|it| &it.endpoints);
+        known.extend(endpoints.map(|(name, it)| (id, it.id, name.as_str())));
+    }
+    // An undelete adds a suffix to a name that was taken meanwhile.
+    let exists = |key: (TenantId, u64, &str)| {
+        known
+            .range(key..)
+            .next()
+            .is_some_and(|next| (next.0, next.1) == (key.0, key.1) && next.2.starts_with(key.2))
+    };
+    logs.retain(|log| {
+        TenantId::from_slice(&log.tenant).is_ok_and(|id| !exists((id, log.endpoint_id, &log.endpoint)))
+    });
+    logs
 }
 
 fn verdict(state: &State, ids: (TenantId, TimelineId), agent: &str, key: Option<KeyState>) -> KeptVerdict {
