@@ -497,7 +497,10 @@ fn a_compute_that_starts_while_its_endpoint_moves_is_fenced_or_refused() {
                 _ => None,
             }
         };
-        let wait = |core: &mut Leader| crate::peers::testing::wait(&mut core.agents.peers, 600);
+        let wait = |core: &mut Leader| {
+            let until = core.agents.peers.now().as_secs() + 600;
+            crate::peers::testing::wait(&mut core.agents.peers, until);
+        };
         wait(&mut core);
         site.command(place(&mut core, &site, "frozen").unwrap());
         // The claim expires, and the agent then freezes.
