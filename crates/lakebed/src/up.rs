@@ -231,6 +231,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         () = shutdown.cancelled() => Ok(None),
     };
     if let Ok(Some((connection, gateway))) = &result {
+        directory.note_started();
         if as_json {
             let tier = format!("lakebed://{}/{}", layout.controllers().join(","), tenant::TENANT);
             println!(

@@ -363,3 +363,37 @@ fn up_serves_another_version_and_starts_computes_of_a_second() {
     assert_eq!(up.sql("select count(*) from t"), "1000");
     up.interrupt();
 }
+
+#[test]
+fn a_copied_directory_leaves_its_original_alone() {
+    let home = temp_dir();
+    fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let [original, copy] = ["original", "copy"].map(|name| home.path().join(name));
+    let start = |directory: &Path| {
+        let mut command = up_command(directory, free_port());
+        command.args(["--safekeepers=1", "--shards=1"]);
+        Up::run(command, directory)
+    };
+    let up = start(&original);
+    up.sql("create table t as select 0 n");
+    up.interrupt();
+    run(Command::new("cp").arg("-a").args([&original, &copy]));
+
+    let up = start(&original);
+    let mut list = Command::new(build_dir().join("lakebed"));
+    assert!(refused(list.args(["branch", "list", "--dir"]).arg(&copy)).contains("is not running"));
+    assert!(refused(&mut up_command(&copy, free_port())).contains("is a copy of"));
+    up.interrupt();
+
+    let both =
+        [&copy, &original].map(|directory| (start(directory), format!("--dir={}", directory.display())));
+    for (number, (up, dir)) in (1..).zip(&both) {
+        up.sql(&format!("update t set n = n + {number}"));
+        lakebed(&["branch", "create", "cold", dir]);
+        assert_eq!(
+            sql(&lakebed(&["connection-string", "cold", dir]), "table t"),
+            number.to_string()
+        );
+    }
+    both.into_iter().for_each(|(up, _)| up.interrupt());
+}

@@ -28,7 +28,7 @@ async fn supervisor(args: &ClientArgs) -> anyhow::Result<SupervisorClient<Channe
         );
     }
     let directory = layout::directory(args.dir.as_deref())?;
-    let address = layout::read(&directory)?.supervisor();
+    let address = layout::read_for_client(&directory)?.supervisor();
     let channel = connect(&address).await;
     let channel = channel.with_context(|| {
         format!(

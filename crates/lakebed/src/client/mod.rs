@@ -83,7 +83,7 @@ pub fn addresses(args: &ClientArgs) -> anyhow::Result<(Vec<String>, Option<Strin
             Ok((connection.controllers, connection.tenant))
         }
         None => {
-            let layout = layout::read(&layout::directory(args.dir.as_deref())?)
+            let layout = layout::read_for_client(&layout::directory(args.dir.as_deref())?)
                 .map_err(|error| failure(Code::Unavailable, error))?;
             Ok((layout.controllers(), Some(tenant_of_up::TENANT.to_owned())))
         }

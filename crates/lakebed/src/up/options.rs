@@ -65,7 +65,7 @@ impl Options {
     pub fn store(&self, directory: &Path) -> anyhow::Result<()> {
         let path = directory.join(FILE);
         if read(&path).ok().as_ref() != Some(self) {
-            let written = lakebed_fs::atomic::replace_with_mode(&path, &serde_json::to_vec(self)?, 0o644);
+            let written = lakebed_fs::atomic::replace_with_mode(&path, &serde_json::to_vec(self)?, 0o600);
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         Ok(())

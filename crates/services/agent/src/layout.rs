@@ -12,7 +12,9 @@
 //! | `mask.key` | wraps the mask keys in the controllers' state |
 //! | `log/` | standard error of each process, in two files at most |
 
-use std::fs::{self, File};
+mod origin;
+
+use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -23,11 +25,11 @@ use lakebed_fs::atomic;
 use lakebed_fs::owner::Owner;
 use lakebed_fs::permissions;
 use lakebed_pghost::directory::check_compute_directory;
-use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
-use super::ports::{Reservation, reserve_all};
+use super::ports::{Reservation, has_listener, reserve_all};
 use super::tenant::BRANCH;
+use origin::Origin;
 
 /// Newest format of the directory that this version knows.
 /// 2 has more than one controller; a directory with one stays at 1.
@@ -78,6 +80,7 @@ pub struct UpDirectory {
     pub postgres: Reservation,
     _ports: Vec<Reservation>,
     _lock: File,
+    origin: Option<Origin>,
 }
 
 /// Requirements for an [`UpDirectory`].
@@ -174,7 +177,30 @@ pub fn read(path: &Path) -> anyhow::Result<Layout> {
     serde_json::from_str(&text).with_context(damaged)
 }
 
+/// As [`read`], for a client. The ports of a stopped tier may be those of another, such as the original of a copy.
+///
+/// # Errors
+/// Also if they are.
+pub fn read_for_client(path: &Path) -> anyhow::Result<Layout> {
+    let layout = read(path)?;
+    let is_stopped = match File::open(path.join("lock")) {
+        Ok(lock) => !matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)),
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    };
+    anyhow::ensure!(
+        !(is_stopped && has_listener(layout.controller_port)),
+        "`lakebed up` is not running in {}, and another process has its port",
+        path.display()
+    );
+    Ok(layout)
+}
+
 impl UpDirectory {
+    /// Call it once the tier serves. If the directory is a copy, its original can then start again.
+    pub fn note_started(&self) {
+        self.origin.iter().for_each(Origin::release);
+    }
+
     /// URL of its object storage.
     pub fn store(&self) -> String {
         lakebed_blobstore::file_address::of_directory(&self.path.join("objects"))
@@ -210,7 +236,13 @@ impl UpDirectory {
         check_owner(&file, needs.owner)?;
         permissions::create_traversable(&path)?;
         let lock = File::create(path.join("lock")).with_context(|| format!("cannot write to {shown}"))?;
-        if rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+        // A command that looks for a running tier holds the lock for a moment.
+        let try_lock = |_| {
+            lock.try_lock()
+                .inspect_err(|_| std::thread::sleep(Duration::from_millis(50)))
+                .is_ok()
+        };
+        if !(0..20).any(try_lock) {
             bail!(
                 "`lakebed up` is already running in {shown}: stop it with `lakebed down`, or choose another directory with --dir"
             );
@@ -219,6 +251,7 @@ impl UpDirectory {
         wait_for_orphans(&path.join("computes"));
         let postgres = Reservation::exactly(needs.pg_port, more.port_option.unwrap_or("--pg-port"))?;
         let mut layout = stored.clone().unwrap_or_else(|| Layout::new(needs.shards.into()));
+        let origin = Origin::leave(&path, &mut layout)?;
         layout.grow(needs.safekeepers.into());
         while layout.controllers().len() < needs.controllers.into() {
             layout.more_controllers.push([0; 2]);
@@ -273,6 +306,7 @@ impl UpDirectory {
             postgres,
             _ports: ports,
             _lock: lock,
+            origin,
         })
     }
 

@@ -145,7 +145,7 @@ pub fn reserve_all(ports: Vec<&mut u16>, postgres: u16) -> anyhow::Result<Vec<Re
 }
 
 /// Reads the kernel's socket tables, which unlike a test connection does not disturb the listener.
-fn has_listener(port: u16) -> bool {
+pub(crate) fn has_listener(port: u16) -> bool {
     const LISTEN: &str = "0A";
     let suffix = format!(":{port:04X}");
     let tables =
