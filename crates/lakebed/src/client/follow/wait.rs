@@ -137,12 +137,13 @@ pub async fn for_promotion(
             cancelled
                 .with_context(|| format!("the promotion continues; see `lakebed operation show {id}`"))?;
         }
+        // First, so that all warnings of the rehearsal precede "ready".
+        let now = poller.follower().await?.context("the follower was deleted")?;
         let operation = poller
             .read(async |channel| operations::get(channel, id).await)
             .await?;
         let operation =
             operation.context("the promotion is no longer listed; check `lakebed follow list`")?;
-        let now = poller.follower().await?.context("the follower was deleted")?;
         for notice in &operation.notices {
             if !begun.findings.iter().any(|shown| shown.message == *notice) {
                 progress = None;
@@ -157,7 +158,7 @@ pub async fn for_promotion(
         }
         match operation.state() {
             OperationState::Running => {}
-            OperationState::Done => return Ok(now),
+            OperationState::Done => return poller.follower().await?.context("the follower was deleted"),
             _ => bail!(
                 "the promotion of {} did not complete: {}",
                 target.follower,
