@@ -10,11 +10,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use lakebed_blobstore::BlobStore;
+use lakebed_layer::MapError;
 use lakebed_pageserver::config::PageserverConfig;
 use lakebed_pageserver::import::Circumstances;
 use lakebed_pageserver::metrics::Metrics;
 use lakebed_pageserver::node::{Attachment, Node, Taken, TimelineSpec, wait_for};
 use lakebed_pageserver::timeline::Timeline;
+use lakebed_pageserver::timeline::TimelineError;
 use lakebed_pageserver::timeline::compaction::Next;
 use lakebed_pageserver::timeline::history::Kept;
 use lakebed_pghost::initdb::Initial;
@@ -211,7 +213,13 @@ impl Replayed {
         let deadline = Instant::now() + PATIENCE;
         for timeline in &self.timelines {
             // A merge that runs is in the plan until it is committed.
-            while !matches!(timeline.plan_compaction().await?, Next::Nothing) {
+            loop {
+                match timeline.plan_compaction().await {
+                    Ok(Next::Nothing) => break,
+                    // Planning also expires layers, and the node's own task may have been first.
+                    Ok(_) | Err(TimelineError::Map(MapError::Stale(_))) => {}
+                    Err(error) => return Err(error.into()),
+                }
                 ensure!(Instant::now() < deadline, "timed out waiting for compaction");
                 tokio::time::sleep(LOOK).await;
             }
