@@ -214,7 +214,13 @@ fn an_application_changes_only_its_connection_string() {
             query(&format!("{inside} dbname=postgres@{tenant}-main"), count).unwrap()
         };
         assert_ne!(left(), "0|0");
-        tier.run(&["follow", "delete", tenant, "--drop-way-back"]);
+        query(
+            &format!("{inside} dbname=postgres@{tenant}-main"),
+            "select lo_create(0)",
+        )
+        .unwrap();
+        let report = tier.run(&["follow", "delete", tenant, "--drop-way-back", "--json"]);
+        assert_eq!(report.contains("large objects"), tenant == "logical", "{report}");
         assert_eq!(left(), "0|0");
     }
 }

@@ -110,20 +110,16 @@ pub async fn run(command: FollowCommand, as_json: bool) -> anyhow::Result<()> {
             if !drop_way_back && before.is_ok_and(|it| it.get_ref().promoted_lsn != 0) {
                 eprintln!(
                     "note: without --drop-way-back, slots and publications named lakebed_way_back... stay on the branch and retain WAL, \
-                     until you run pg_drop_replication_slot(); the next CREATE or ALTER TABLE then removes the publications and their triggers"
+                     until you run pg_drop_replication_slot(); the next schema change then removes the publications and their triggers"
                 );
             }
             if !yes {
                 confirm::ask(&format!("Disconnect {tenant}/{branch} from its source?"))?;
             }
+            let mut findings = Vec::new();
             if drop_way_back {
-                accepted(
-                    tasks(&target.client)
-                        .await?
-                        .drop_way_back(reference(&target)?)
-                        .await,
-                    as_json,
-                )?;
+                let mut tasks = tasks(&target.client).await?;
+                findings = accepted(tasks.drop_way_back(reference(&target)?).await, as_json)?.findings;
             }
             let request = v1::DeleteFollowerRequest {
                 tenant,
@@ -137,6 +133,7 @@ pub async fn run(command: FollowCommand, as_json: bool) -> anyhow::Result<()> {
             wait::for_deletion(&target).await?;
             eprintln!("{} no longer has a source", target.follower);
             response.follower = None;
+            response.findings.extend(findings);
             response
         }
     };

@@ -492,11 +492,11 @@ impl<'a> Follower<'a> {
                     .await
                     .unwrap_or_else(|error| {
                         let message = format!("the way back cannot be prepared: {error:#}");
-                        Some(Severity::Error.finding(
+                        vec![Severity::Error.finding(
                             "way_back",
                             message,
                             "correct that, or use --no-way-back",
-                        ))
+                        )]
                     }),
             );
         }

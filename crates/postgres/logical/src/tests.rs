@@ -1,6 +1,7 @@
 //! Between two stock servers. The source imitates a managed service: no superuser, no physical replication, hidden passwords.
 
 mod later_tables;
+mod migrations;
 mod providers;
 
 use std::os::unix::fs::MetadataExt;

@@ -7,7 +7,7 @@ use postgres_protocol::escape::escape_literal;
 use crate::check::{apply, rule, without_identity};
 use crate::destination::Destination;
 use crate::finding::{Finding, Severity};
-use crate::scope::is_published;
+use crate::scope::{IS_USERS, is_published};
 use crate::session::Session;
 use crate::{relay, slots};
 
@@ -37,13 +37,16 @@ pub(crate) async fn prepare(destination: &Destination, databases: &[String]) -> 
     Ok(())
 }
 
-/// The statements that create event triggers for the tables that follow a promotion.
+/// The statements that create event triggers for the migrations that follow a promotion.
 ///
 /// `FOR ALL TABLES` would publish Lakebed's own tables, and break the updates of a new table without a key.
 /// The replica role keeps users' event triggers from running as the function's owner.
 fn guard(name: &str) -> String {
-    let body = include_str!("way_back.sql")
+    let alterations = "'ALTER TABLE', 'ALTER INDEX', 'ALTER SCHEMA', 'ALTER TYPE'";
+    let body = include_str!("way_back/trigger.sql")
+        .replace("{barrier}", include_str!("way_back/barrier.sql"))
         .replace("{name}", name)
+        .replace("{alterations}", alterations)
         .replace("{is_published}", &is_published())
         .replace("{without_identity}", &without_identity());
     format!(
@@ -53,10 +56,12 @@ fn guard(name: &str) -> String {
         drop function if exists lakebed.way_back() cascade;
         create function lakebed.way_back() returns event_trigger language plpgsql security definer
             set search_path = pg_catalog, pg_temp set session_replication_role = replica as {};
-        create event trigger lakebed_way_back on ddl_command_end
-            when tag in ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'ALTER TABLE', 'CREATE SCHEMA', 'ALTER SCHEMA', 'ALTER TYPE') execute function lakebed.way_back();
+        create event trigger lakebed_way_back_start on ddl_command_start when tag in ({alterations}) execute function lakebed.way_back();
+        create event trigger lakebed_way_back on ddl_command_end execute function lakebed.way_back();
         create event trigger lakebed_way_back_drop on sql_drop execute function lakebed.way_back();
-        alter event trigger lakebed_way_back enable always; alter event trigger lakebed_way_back_drop enable always",
+        create event trigger lakebed_way_back_rewrite on table_rewrite execute function lakebed.way_back();
+        alter event trigger lakebed_way_back enable always; alter event trigger lakebed_way_back_drop enable always;
+        alter event trigger lakebed_way_back_rewrite enable always; alter event trigger lakebed_way_back_start enable always",
         escape_literal(&body)
     )
 }
@@ -71,7 +76,7 @@ pub(crate) async fn open(writer: &Session) -> anyhow::Result<()> {
 }
 
 /// Takes the steps of [`prepare`] and [`open`] without leaving anything, and then tries the source's own.
-pub(crate) async fn rehearse(feed: &crate::Feed, databases: &[String]) -> anyhow::Result<Option<Finding>> {
+pub(crate) async fn rehearse(feed: &crate::Feed, databases: &[String]) -> anyhow::Result<Vec<Finding>> {
     for (number, database) in databases.iter().enumerate() {
         let (writer, name) = (
             feed.destination.open(database).await?,
@@ -87,14 +92,21 @@ pub(crate) async fn rehearse(feed: &crate::Feed, databases: &[String]) -> anyhow
             .await?;
     }
     let Some(database) = databases.first() else {
-        return Ok(None);
+        return Ok(Vec::new());
     };
     let subscribe = "begin; create subscription lakebed_trial connection 'password=unused' publication unused with (connect = false); rollback";
     let refusal = feed.source.open(database).await?.execute(subscribe).await.err();
-    Ok(refusal.map(|error| {
+    let message = "while the way back exists, the branch refuses a new column with a computed default, and a rename, conversion or drop after writes to its table in the same transaction";
+    let limits = Severity::Note.finding(
+        "way_back",
+        message,
+        "if the application does that, use --no-way-back",
+    );
+    let refusal = refusal.map(|error| {
         let message = format!("the way back needs a subscription on the source, which the follower's role cannot create: {error:#}");
         Severity::Warning.finding("way_back", message, "make sure that another role can, or use --no-way-back")
-    }))
+    });
+    Ok(refusal.into_iter().chain([limits]).collect())
 }
 
 /// What the old source shows of a way back that misses changes.
@@ -107,11 +119,11 @@ pub async fn problems(source: &crate::Source) -> anyhow::Result<Vec<Finding>> {
     for database in source.databases(&source.open_any().await?).await? {
         let rules = vec![
             rule(Severity::Warning, "way_back", "the way back is not applying changes",
-                format!("select subname, 'read the old source''s log, and repeat the branch''s migrations there; it also needs tables under their interim names, and a key on tables with json' from pg_subscription s
+                format!("select subname, 'read the old source''s log, and repeat the branch''s migrations there; if it names lakebed.migration_N, search the branch''s log for that name; it also needs tables under their interim names, and a key on tables with json' from pg_subscription s
                     where {own} and not exists (select from pg_stat_subscription where subid = s.oid and received_lsn is not null)")),
             rule(Severity::Warning, "way_back", "the way back lacks these tables",
-                format!("select c.oid::regclass, format('on the old source, SET default_transaction_read_only = off; then ALTER SUBSCRIPTION %I REFRESH PUBLICATION; its log shows a failing copy', subname)
-                    from pg_class c, pg_subscription s where {own} and {}
+                format!("select c.oid::regclass, format('once the old source has all of the branch''s migrations, SET default_transaction_read_only = off; then ALTER SUBSCRIPTION %I REFRESH PUBLICATION; its log shows a failing copy', subname)
+                    from pg_class c, pg_subscription s where {own} and {} and not starts_with(c.oid::regclass::text, 'lakebed.migration_')
                         and not exists (select from pg_subscription_rel where (srsubid, srrelid) = (s.oid, c.oid) and srsubstate in ('s', 'r'))", is_published())),
         ];
         findings.extend(apply(rules, &source.open(&database).await?, Some(&database)).await?);
@@ -120,22 +132,48 @@ pub async fn problems(source: &crate::Source) -> anyhow::Result<Vec<Finding>> {
 }
 
 /// Drops the slots and publications that a promotion has created for the old source, physical or logical.
+/// Returns the data that a logical way back has not carried.
 ///
 /// # Errors
 /// The old source still uses one, or the branch cannot be queried.
-pub async fn close(primary: &Destination) -> anyhow::Result<()> {
-    let server = primary.open("postgres").await?;
+pub async fn close(primary: &Destination) -> anyhow::Result<Vec<Finding>> {
+    let (server, mut findings) = (primary.open("postgres").await?, Vec::new());
+    let databases = server
+        .texts("select datname from pg_database where datallowconn and datconnlimit <> -2")
+        .await?;
+    if server
+        .is_true(&format!(
+            "select count(*) > 0 from pg_replication_slots where {IS_OWN}"
+        ))
+        .await?
+    {
+        let query = format!(
+            "select name, 'if you return to the old source, copy or refresh them there first' from (
+                select 'large objects' where exists (select from pg_largeobject_metadata)
+                union all select pg_describe_object(c.tableoid, c.oid, 0) from pg_class c
+                where relkind in ('r', 'm') and {IS_USERS} and relnamespace::regnamespace::text <> 'lakebed' and not exists (
+                    select from pg_publication_rel join pg_publication p on p.oid = prpubid, pg_replication_slots
+                    where prrelid = c.oid and {IS_OWN} and database = current_database() and starts_with(pubname, slot_name))
+            ) t(name) order by 1"
+        );
+        for database in &databases {
+            let rules = vec![rule(
+                Severity::Warning,
+                "way_back",
+                "the way back has not carried the contents of",
+                &query,
+            )];
+            findings.extend(apply(rules, &primary.open(database).await?, Some(database)).await?);
+        }
+    }
     let drop = format!(
         "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name = 'lakebed_way_back' or {IS_OWN} order by not active"
     );
     server.execute(&drop).await?;
-    for database in server
-        .texts("select datname from pg_database where datallowconn and datconnlimit <> -2")
-        .await?
-    {
-        drop_objects(&primary.open(&database).await?).await?;
+    for database in &databases {
+        drop_objects(&primary.open(database).await?).await?;
     }
-    Ok(())
+    Ok(findings)
 }
 
 pub(crate) async fn remove(destination: &Destination, databases: &[String]) -> anyhow::Result<()> {
@@ -148,10 +186,11 @@ pub(crate) async fn remove(destination: &Destination, databases: &[String]) -> a
 }
 
 async fn drop_objects(writer: &Session) -> anyhow::Result<()> {
-    let query = "select format('drop publication %I', pubname) from pg_publication where starts_with(pubname, 'lakebed_way_back_')
-        union all select 'drop function lakebed.way_back() cascade;
+    // The triggers go first, or they would react to the rest.
+    let query = "select 'drop function lakebed.way_back() cascade;
             do $$ begin drop schema lakebed; exception when dependent_objects_still_exist then null; end $$'
-        where to_regprocedure('lakebed.way_back()') is not null";
+        where to_regprocedure('lakebed.way_back()') is not null
+        union all select format('drop publication %I', pubname) from pg_publication where starts_with(pubname, 'lakebed_way_back_') order by 1";
     writer.execute_each(query).await
 }
 
@@ -193,7 +232,7 @@ pub async fn instructions(destination: &Destination, url: &str) -> anyhow::Resul
         };
         let message = format!(
             "for a way back, subscribe in database {database} of the old source, and repeat each later migration there; otherwise run `lakebed follow delete --drop-way-back`, \
-             because the slot {slot} retains WAL"
+             because the slot {slot} retains WAL and the branch refuses migrations that the old source cannot repeat"
         );
         let statement = format!(
             "CREATE SUBSCRIPTION {slot} CONNECTION {} PUBLICATION {slot} WITH (create_slot = false, copy_data = false); \

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const MIGRATION: &str = "create role migrator; create schema later authorization migrator; set role migrator;
+const MIGRATION: &str = "begin; create role migrator; create schema later authorization migrator; set role migrator;
     create table later.log (day int, note text) partition by list (day);
     create table later.log_1 partition of later.log for values in (1);
     create table later.keyed (id int primary key); create unlogged table later.scratch ();
@@ -14,7 +14,7 @@ const MIGRATION: &str = "create role migrator; create schema later authorization
     create table later.indexed (id int not null); create unique index one on later.indexed (id);
     alter table later.indexed replica identity using index one; drop index later.one;
     create table later.parent (id int primary key, n int); create table later.child (primary key (id)) inherits (later.parent);
-    alter table later.parent drop id";
+    alter table later.parent drop id; commit";
 const WRITES: &str = "insert into later.log values (1, 'a'); update later.log set note = note || 'b';
     insert into later.keyed values (1); update later.keyed set id = id + 1; update later.computed set id = 1;
     delete from later.grown; delete from later.coded; delete from later.indexed; delete from later.child";

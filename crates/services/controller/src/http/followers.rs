@@ -284,19 +284,23 @@ async fn delete_follower(
     Query(removal): Query<Removal>,
 ) -> Answer<FollowerResult> {
     let (tenant, branch) = path.names()?;
+    let mut findings = Vec::new();
     if removal.drop_way_back == Some(true) {
         let (tenant, branch) = (tenant.clone(), branch.clone());
-        tasks(&api)
+        let dropped = tasks(&api)
             .await?
             .drop_way_back(v1::FollowerRef { tenant, branch })
             .await?;
+        findings = dropped.into_inner().findings;
     }
     let request = v1::DeleteFollowerRequest {
         tenant,
         branch,
         force: removal.force.unwrap_or(false),
     };
-    result(client(&api).await?.delete_follower(request).await?, false)
+    let mut response = client(&api).await?.delete_follower(request).await?;
+    response.get_mut().findings.extend(findings);
+    result(response, false)
 }
 
 /// Take a new copy of the source. It has the branch's name once `copies` has risen.

@@ -68,7 +68,7 @@ impl FeedTasks for Steps {
         respond(
             lakebed_logical::way_back::close(&primary)
                 .await
-                .map(|()| Default::default()),
+                .map(|findings| (findings, Vec::new())),
         )
     }
 }

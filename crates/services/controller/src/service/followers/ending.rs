@@ -45,7 +45,7 @@ pub async fn drop_way_back(controller: &Controller, request: v1::FollowerRef) ->
             "only a promoted branch with an endpoint has a way back",
         ));
     };
-    steps::cut_over(controller, &row, &endpoint, CutOver::CloseWayBack)
+    let closed = steps::cut_over(controller, &row, &endpoint, CutOver::CloseWayBack)
         .await
         .map_err(|status| {
             Status::new(
@@ -56,7 +56,7 @@ pub async fn drop_way_back(controller: &Controller, request: v1::FollowerRef) ->
                 ),
             )
         })?;
-    respond(controller, row.id, Vec::new())
+    respond(controller, row.id, closed.findings)
 }
 
 pub async fn delete(controller: &Controller, request: v1::DeleteFollowerRequest) -> Response {

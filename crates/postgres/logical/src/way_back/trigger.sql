@@ -6,42 +6,68 @@ declare
     is_full boolean;
     computed int2[];
     callers text;
-    may_rename boolean := tg_event <> 'sql_drop' and tg_tag in ('ALTER SCHEMA', 'ALTER TYPE');
+    -- What this transaction has done. An OID is a new table, which the old source will copy whole.
+    notes jsonb := coalesce(nullif(current_setting('lakebed.way_back_notes', true), ''), '{}');
+    -- The setting with the names from before this statement. Statements can be nested.
+    before text;
 begin
     get diagnostics callers = pg_context;
+    before := 'lakebed.way_back_before_' || regexp_count(callers, 'PL/pgSQL');
     if callers like '%lakebed.way_back()%lakebed.way_back()%' then
         return;
-    elsif tg_event <> 'sql_drop' then
+    elsif tg_event = 'ddl_command_start' then
+        perform set_config(before, jsonb_object_agg(key, value)::text, true) from (
+            select c.oid::text, jsonb_build_array(c.oid::regclass, relnatts) from pg_class c join pg_publication_rel on prrelid = c.oid where prpubid = any(way_back)
+            union all select 'label ' || e.oid, to_jsonb(enumlabel) from pg_enum e where tg_tag = 'ALTER TYPE') names(key, value);
+        return;
+    elsif tg_event = 'table_rewrite' then
+        changed := array[pg_event_trigger_table_rewrite_oid()];
+        perform from pg_publication_rel where prrelid = any(changed);
+    elsif tg_event = 'sql_drop' then
+        if tg_tag <> 'ALTER TABLE' and exists (select from pg_event_trigger_dropped_objects() where object_type = 'index' and not is_temporary) then
+            -- It may have been any table's key.
+            changed := array(select prrelid from pg_publication_rel where prpubid = any(way_back));
+        end if;
+        perform from pg_event_trigger_dropped_objects() where original and not is_temporary and schema_name is distinct from 'lakebed';
+    else
         changed := array(
             with recursive family(id) as (
                 select objid from pg_event_trigger_ddl_commands() where classid = 'pg_class'::regclass and schema_name not in ('pg_temp', 'lakebed')
                 union select inhrelid from pg_inherits join family on id = inhparent)
             table family);
-    elsif tg_tag <> 'ALTER TABLE' and exists (select from pg_event_trigger_dropped_objects() where object_type = 'index' and not is_temporary) then
-        -- It may have been any table's key.
-        changed := array(select prrelid from pg_publication_rel where prpubid = any(way_back));
+        perform from pg_event_trigger_ddl_commands() where coalesce(schema_name, '') not in ('pg_temp', 'lakebed') and tg_tag <> 'REINDEX' and not in_extension;
     end if;
-    if changed = '{}' and not may_rename then
+    if not found then
         return;
     end if;
     -- A child branch inherits everything but the slot.
     if cardinality(way_back) < 2 or not exists (select from pg_replication_slots where slot_name = '{name}') then
-        drop publication if exists {name}, {name}_later;
-        drop event trigger if exists lakebed_way_back, lakebed_way_back_drop;
-        drop function if exists lakebed.way_back();
+        if tg_event <> 'table_rewrite' and pg_try_advisory_xact_lock(hashtextextended('{name}', 0)) then
+            drop publication if exists {name}, {name}_later;
+            drop event trigger if exists lakebed_way_back, lakebed_way_back_start, lakebed_way_back_drop, lakebed_way_back_rewrite;
+            drop function if exists lakebed.way_back();
+        end if;
         return;
     end if;
-    if may_rename or tg_tag = 'ALTER TABLE' and exists (select from pg_publication_rel where prrelid = any(changed) and prpubid = any(way_back)) then
-        raise warning 'the way back to the old source does not carry this change'
-            using hint = 'Repeat it there before the next write. Otherwise a rename or conversion silently gives other rows there, as a volatile default always does.';
+    if coalesce(nullif(current_setting('lakebed.guard_way_back', true), '')::boolean, true) then
+        {barrier}
+    end if;
+    if tg_event = 'table_rewrite' then
+        changed := '{}';
     end if;
     for relation in select c.oid from pg_class c where c.oid = any(changed) and {is_published}
         and not exists (select from pg_publication_rel where prrelid = c.oid and prpubid = any(way_back))
     loop
         execute format('alter publication {name}_later add table only %s', relation);
         raise warning 'the way back to the old source now includes table %', relation
-            using hint = 'Create the table there too, without rows, and run ALTER SUBSCRIPTION {name} REFRESH PUBLICATION.';
+            using hint = 'Create the table there too, without rows. Once all migrations are repeated, run ALTER SUBSCRIPTION {name} REFRESH PUBLICATION.';
+        notes := notes || jsonb_build_object(relation::oid, true, 'warned', true);
     end loop;
+    if tg_event <> 'table_rewrite' and not notes ? 'warned' then
+        raise warning 'the way back to the old source does not carry %', tg_tag using hint = 'Repeat this transaction''s schema changes there, in order.';
+        notes := notes || '{"warned": true}';
+    end if;
+    perform set_config('lakebed.way_back_notes', notes::text, true);
     for relation, is_full in select t.id, relreplident = 'f' from ({without_identity}) t(id) join pg_class c on c.oid = t.id
         where t.id::oid = any(changed)
     loop
