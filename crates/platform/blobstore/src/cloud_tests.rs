@@ -178,3 +178,33 @@ async fn azure_supports_every_operation() {
     let missing = open("az://missing", &server.address).get("a").await.unwrap_err();
     assert!(missing.to_string().contains("create it"), "{missing}");
 }
+
+#[tokio::test]
+async fn partial_uploads_are_found_although_minio_takes_a_prefix_for_a_key() {
+    use std::io::{BufRead, BufReader, Write};
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let store = open(&listener.local_addr().unwrap().to_string());
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let lines = BufReader::new(&client).lines().map(Result::unwrap);
+            let head: String = lines.take_while(|line| !line.is_empty()).collect();
+            let uploads = ["p/a/1", "p/ab/1", "q/a/1"]
+                .map(|key| format!("<Upload><Key>{key}</Key><UploadId>7</UploadId></Upload>"));
+            let listed = if head.contains("prefix=") {
+                String::new()
+            } else {
+                uploads.concat()
+            };
+            write!(
+                client,
+                "HTTP/1.1 200 OK\r\nServer: MinIO\r\nConnection: close\r\n\r\n<Result>{listed}</Result>"
+            )
+            .unwrap();
+        }
+    });
+    assert_eq!(
+        format!("{:?}", PartialUpload::list(&store, "a").await.unwrap()),
+        "[a/1#7]"
+    );
+}

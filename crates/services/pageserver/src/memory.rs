@@ -364,4 +364,21 @@ mod tests {
             assert_eq!(other.has_spare_room(), is_stuck);
         }
     }
+
+    #[tokio::test]
+    async fn compactions_queue_for_their_share_and_none_takes_it_all() {
+        use futures::FutureExt;
+
+        let memory = Memory::default();
+        let reserve = || {
+            memory
+                .reserve_compaction(Owner::default(), 1 << 20, 1 << 40)
+                .now_or_never()
+        };
+        let mut running: Vec<_> = std::iter::from_fn(reserve).take(9).collect();
+        assert_eq!(running.len(), 2);
+        assert_eq!(memory.shares.compactions / memory.used().transfer_bytes, 1);
+        running.pop();
+        assert!(reserve().is_some());
+    }
 }

@@ -363,7 +363,7 @@ impl Node {
 
     /// How its memory budget is used.
     pub fn memory_use(&self) -> MemoryUse {
-        self.disk.memory().used()
+        self.disk.memory_use()
     }
 
     /// Why its requests to object storage keep failing.

@@ -281,6 +281,13 @@ impl Chunks {
             space.grow(length);
             let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
             if !chunk.is_present() {
+                // Btrfs frees only whole extents, so each chunk gets its own. The write reports a full disk.
+                let _ = fallocate(
+                    &self.file,
+                    FallocateFlags::empty(),
+                    number as u64 * CHUNK_BYTES,
+                    length,
+                );
                 self.file.write_all_at(bytes, number as u64 * CHUNK_BYTES)?;
                 self.disk.count(length);
                 segment.bytes.fetch_add(length, Relaxed);
@@ -409,5 +416,31 @@ mod tests {
             Some(2 << 20..4 << 20),
             "most of it was evicted unread"
         );
+    }
+
+    #[test]
+    fn an_eviction_frees_space_on_xfs_and_btrfs() {
+        for kind in ["xfs", "btrfs"] {
+            let home = lakebed_pgtest::temp_dir();
+            let _disk = lakebed_pgtest::SmallDisk::of_kind(kind, &home.path().join("disk"), 1 << 30);
+            let file = tempfile::tempfile_in(home.path().join("disk")).unwrap();
+            let chunks = Chunks::new(file, 40 << 20, &Arc::default(), Owner::default());
+            let free = || {
+                (0..2).for_each(|_| rustix::fs::syncfs(&chunks.file).unwrap());
+                let disk = rustix::fs::fstatvfs(&chunks.file).unwrap();
+                disk.f_bfree * disk.f_frsize
+            };
+            let (empty, mut pins) = (free(), Vec::new());
+            for offset in (0..chunks.length).step_by(8 << 20) {
+                chunks.write(offset, &vec![1; 8 << 20]).unwrap();
+                pins.push(chunks.pin(chunks.covering(&(offset..offset + 1))));
+            }
+            assert_eq!((empty - free()) >> 20, 40, "{kind}");
+            for (group, ..) in chunks.resident() {
+                chunks.evict(group).unwrap();
+            }
+            assert_eq!(chunks.bytes(), 5 * CHUNK_BYTES);
+            assert!(empty - free() < 2 << 20, "{kind}");
+        }
     }
 }

@@ -310,6 +310,11 @@ impl LayerDisk {
         LayerDisk { memory, ..self }
     }
 
+    /// How the timelines on this disk use their memory budget.
+    pub fn memory_use(&self) -> crate::MemoryUse {
+        self.memory.used()
+    }
+
     /// The memory budget of the timelines on this disk.
     pub(crate) fn memory(&self) -> &Arc<Memory> {
         &self.memory

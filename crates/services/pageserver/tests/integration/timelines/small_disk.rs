@@ -300,6 +300,7 @@ async fn early_uploads_are_listed_until_their_commit_and_deleted_without_one() {
         };
         assert!(running.is_of_level0());
         for uploaded in 0.. {
+            assert!(disk.memory_use().transfer_bytes > 0);
             let slice = timeline.merge_for(running, Duration::MAX).await.unwrap();
             assert_eq!(unnamed_after_sweep().await, uploaded);
             disk.make_room(0);
@@ -314,6 +315,7 @@ async fn early_uploads_are_listed_until_their_commit_and_deleted_without_one() {
             };
         }
         assert_eq!(unnamed_after_sweep().await, 0);
+        assert_eq!(disk.memory_use().transfer_bytes, 0);
         read(&timeline, 0..40).await;
     }
 }
