@@ -204,6 +204,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
                 false => format!("`lakebed endpoint start {}`", main.endpoint),
             };
             options.store(&directory.path)?;
+            directory.note_started();
             eprintln!("the tier stays up for the repair; afterwards run {start}");
             warn_of_password();
             if let Some(launcher) = launcher.take() {

@@ -383,7 +383,23 @@ fn a_copied_directory_leaves_its_original_alone() {
     let mut list = Command::new(build_dir().join("lakebed"));
     assert!(refused(list.args(["branch", "list", "--dir"]).arg(&copy)).contains("is not running"));
     assert!(refused(&mut up_command(&copy, free_port())).contains("is a copy of"));
+    let mut worker = Command::new(build_dir().join("lakebed"));
+    assert!(refused(worker.args(["lake", "serve", "--dir"]).arg(&copy)).contains("is not running"));
     up.interrupt();
+
+    let [objects, aside] = [copy.join("objects"), home.path().join("aside")];
+    fs::rename(&objects, &aside).unwrap();
+    std::os::unix::fs::symlink(original.join("objects"), &objects).unwrap();
+    assert!(refused(&mut up_command(&copy, free_port())).contains("is shared with"));
+    fs::remove_file(&objects)
+        .and_then(|()| fs::rename(&aside, &objects))
+        .unwrap();
+
+    fs::rename(&original, &aside).unwrap();
+    let up = start(&aside);
+    assert!(refused(&mut up_command(&copy, free_port())).contains("perhaps by its original"));
+    up.interrupt();
+    fs::rename(&aside, &original).unwrap();
 
     let both =
         [&copy, &original].map(|directory| (start(directory), format!("--dir={}", directory.display())));

@@ -35,7 +35,7 @@ pub fn serve(args: ServeArgs) -> anyhow::Result<()> {
         Some(config) => config,
         None => {
             let directory = layout::directory(args.dir.as_deref())?;
-            let text = toml::to_string(&local_config(&directory, &layout::read(&directory)?))?;
+            let text = toml::to_string(&local_config(&directory, &layout::read_for_client(&directory)?))?;
             // `lake.toml` belongs to the worker of `lakebed up --lake`.
             let path = directory.join("config/lake-serve.toml");
             std::fs::write(&path, text).with_context(|| {

@@ -60,6 +60,22 @@ impl Origin {
             path.display(),
             original = place.display()
         );
+        // The original may have been moved too, and then has kept its controllers' ports.
+        ensure!(
+            is_related || !super::has_listener(layout.controller_port),
+            "{} was moved or copied, and port {} is in use, perhaps by its original: stop that for this one start",
+            path.display(),
+            layout.controller_port
+        );
+        for name in ["objects", "objects/tenants", "objects/safekeepers"] {
+            let own = path.join(name);
+            ensure!(
+                !is_related || !own.exists() || identity(&own) != identity(&place.join(name)),
+                "{} is shared with {}: replace the link by a copy of its target",
+                own.display(),
+                place.display()
+            );
+        }
         if is_related && marked.is_none() {
             std::os::unix::fs::symlink(&place, &marker)
                 .with_context(|| format!("cannot create {}", marker.display()))?;
