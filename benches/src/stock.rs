@@ -134,14 +134,20 @@ impl Stock {
     /// # Errors
     /// They do not come to receive.
     pub fn receive(&mut self, ports: [u16; 3]) -> anyhow::Result<()> {
+        let mut client = self.connect()?;
         for (name, port) in ["r1", "r2", "r3"].into_iter().zip(ports) {
+            // Otherwise a checkpoint ends a receiver that lags, and commits then wait forever.
+            let slot = "select pg_create_physical_replication_slot($1, true) where $1 not in (select slot_name from pg_replication_slots)";
+            client.execute(slot, &[&name])?;
             let directory = self.home.join(name);
             fs::create_dir(&directory)?;
             if let Some((uid, gid)) = self.owner {
                 chown(&directory, Some(uid), Some(gid))?;
             }
             let mut command = Command::new(self.pg_bin.join("pg_receivewal"));
-            command.args(["--synchronous", "--no-loop", "-D"]).arg(&directory);
+            command
+                .args(["--synchronous", "--no-loop", "--slot", name, "-D"])
+                .arg(&directory);
             command.arg("-d").arg(format!(
                 "host=127.0.0.1 port={port} user=postgres application_name={name}"
             ));
@@ -149,7 +155,6 @@ impl Stock {
             command.stdout(log.try_clone()?).stderr(log);
             self.receivers.push(spawn(command, &self.home, self.owner)?);
         }
-        let mut client = self.connect()?;
         client.batch_execute("alter system set synchronous_standby_names = 'ANY 2 (r1, r2, r3)'")?;
         client.batch_execute("select pg_reload_conf()")?;
         let began = Instant::now();
