@@ -7,6 +7,7 @@ declare
     widened oid[] := '{}';
     written oid[];
     barrier text := 'lakebed.migration_' || pg_current_xact_id();
+    statement text := concat(current_query(), ';', substring(callers from '"(.*)"'));
     culprit text;
     subject text;
     otherwise text := 'Or run `lakebed follow delete --drop-way-back`, or SET lakebed.guard_way_back = off and repair the old source by hand.';
@@ -48,6 +49,17 @@ begin
             raise feature_not_supported using message = format('the way back to the old source cannot reproduce the values of the new column %s', culprit),
                 hint = 'Add the column without a default. In later statements, set the default and UPDATE the rows. ' || otherwise;
         end if;
+        -- These expressions reach no catalog, so only the text shows them.
+        culprit := substring(statement from '(?i)\mdefault\s+(''(?:now|today|tomorrow|yesterday)'')');
+        if tg_event = 'table_rewrite' then
+            select word[1] into culprit from regexp_matches(statement, '\mtype\M[^;]*\musing\M([^;]*)', 'gi') clause, regexp_matches(clause[1], '(\w+)"?\s*(\()?', 'g') word
+                where word[1] ~* '^(current_(date|time|timestamp|user)|localtime(stamp)?)$' or word[2] = '(' and exists (select from pg_proc p
+                    where proname in (word[1], lower(word[1])) and provolatile <> 'i' and (p.oid >= 16384 or provolatile = 'v' or pronargs = 0));
+        end if;
+        if culprit is not null then
+            raise feature_not_supported using message = format('the way back to the old source cannot reproduce the values of %s', culprit),
+                hint = 'Fill a new column with UPDATE instead. ' || otherwise;
+        end if;
         -- TRUNCATE leaves a share lock.
         written := array(select l.relation from pg_locks l where pid = pg_backend_pid() and l.relation = any(altered || widened)
             and (mode = 'RowExclusiveLock' or mode = 'ShareLock' and case when l.relation = any(moved) then coalesce(pg_relation_size(l.relation), 0) = 0 end));
@@ -70,7 +82,7 @@ begin
             execute format('insert into %1$s default values; drop table %1$s', barrier);
             notes := notes || '{"barrier": true, "warned": true}';
             raise warning 'the way back to the old source waits before this transaction, at %', barrier
-                using detail = format('The first such change is %s.', subject),
+                using detail = format('The first such change is %s. Postpone constraints that need this transaction''s rows, and keep the interim names of new tables until it has passed.', subject),
                     hint = format('Once the old source''s log names that table, repeat this transaction''s schema changes there, and run CREATE SCHEMA IF NOT EXISTS lakebed; CREATE TABLE %s ();', barrier);
         end if;
     end if;
