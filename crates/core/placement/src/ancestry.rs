@@ -214,7 +214,10 @@ impl Ancestry {
                     .filter(|(_, child)| blocks(**child))
                     .map(|(name, _)| *name);
                 deletion::check_deletable_with(tenant, timeline, &name, blockers)?;
-                if !children.is_empty() && operations.running().any(|operation| operation.concerns(timeline))
+                if !children.is_empty()
+                    && operations
+                        .running()
+                        .any(|it| it.concerns(timeline) && it.kind.adoption().is_none())
                 {
                     return Err(Rejection::Invalid(
                         "an operation is using this branch; see `lakebed operation list`, and try again",

@@ -114,7 +114,7 @@ fn is_needed(operations: &Operations, tenant: &Tenant, id: TimelineId, name: &En
         .filter(|found| found.primary() == Some(name));
     timeline.is_some_and(|timeline| {
         operations.running().any(|operation| {
-            operation.concerns(id) && !matches!(operation.kind, Kind::Handover(_))
+            operation.concerns(id) && !matches!(operation.kind, Kind::Handover(_) | Kind::Adoption(_))
                 || rehearses(operation, timeline.parent, timeline.expires_unix_micros)
         })
     })

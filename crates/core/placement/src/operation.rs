@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::records::BranchRef;
 use crate::{Name, RequestTag};
-pub use kind::{Kind, Replacement, Upgrade};
+pub use kind::{Adoption, Kind, Replacement, Upgrade};
 pub use table::{Effect, MAX_RUNNING, OperationChange, Operations};
 
 /// Limits on a record's text, which a tenant's code can influence.
@@ -80,7 +80,7 @@ pub enum Phase {
     Replacing,
     /// Assigns the endpoint to another agent.
     Moving,
-    /// Starts the new compute of a handover.
+    /// Starts the new compute of a handover or adoption.
     Resuming,
     /// Stops the endpoint on the agent that has failed to start it.
     Recalling,
@@ -208,7 +208,7 @@ impl Operation {
                 Kind::Rename(_) | Kind::Activation => Some(branch.timeline),
                 Kind::Switch { to, .. } => Some(*to),
                 Kind::Follow(own) => own.goal.target().or(Some(branch.timeline)),
-                Kind::Upgrade(_) | Kind::Handover(_) => None,
+                Kind::Upgrade(_) | Kind::Handover(_) | Kind::Adoption(_) => None,
             },
             head: None,
             is_changed: false,
@@ -261,13 +261,17 @@ impl Operation {
 
     /// Whether the two may not run at the same time.
     pub fn excludes(&self, other: &Operation) -> bool {
-        let is_exclusive = |own: &Operation| own.phase < Phase::Analyzing && !own.kind.only_reads();
+        let is_exclusive = |own: &Operation| own.phase < Phase::Analyzing && own.kind.is_exclusive();
         let overlaps = [other.branch.timeline]
             .into_iter()
             .chain(other.target)
             .any(|id| self.occupies(id) && other.occupies(id));
         match (&self.kind, &other.kind) {
             (Kind::Handover(own), Kind::Handover(other)) => own.endpoint == other.endpoint,
+            (Kind::Adoption(_), Kind::Adoption(_)) => overlaps,
+            (Kind::Adoption(_), kind) | (kind, Kind::Adoption(_)) => {
+                overlaps && kind.replacement().is_none() && (is_exclusive(self) || is_exclusive(other))
+            }
             _ => overlaps && is_exclusive(self) && is_exclusive(other),
         }
     }

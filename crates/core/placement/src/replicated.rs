@@ -61,6 +61,7 @@ impl TableChange {
             TableChange::Follower(FollowerChange::Create(row, _)) if row.options.scope.is_some() => {
                 SCOPE_FORMAT
             }
+            TableChange::Operation(change) => change.operation.kind.format(),
             _ => TABLE_FORMAT,
         }
     }

@@ -28,7 +28,7 @@ use crate::retention::{Horizon, Retention};
 /// 7: [branches of another Postgres version](crate::versions). A state has it only while one exists.
 /// 8: [records](crate::records) and permanent drains. A state keeps it from their first use.
 /// 9: [tables](crate::replicated) beside the state, also kept from their first use.
-/// 10: a follower's [scope](crate::followers::Scope), likewise.
+/// 10: a follower's [scope](crate::followers::Scope) or an [adoption](crate::operation::Adoption), likewise.
 pub const FORMAT: u32 = 10;
 /// The format of a recovered cluster.
 pub(crate) const RECOVERY_FORMAT: u32 = 5;

@@ -136,6 +136,9 @@ fn print_list(all: &v1::PlatformList) {
 fn print_adoption(request: &v1::AdoptPlatformRequest, adoption: &v1::PlatformAdoption) {
     let (name, agent, count) = (&request.endpoint, &adoption.agent, adoption.object_count);
     let size = |bytes: u64| format!("{} MiB", bytes.div_ceil(1 << 20));
+    if !request.check && !adoption.differences.is_empty() {
+        eprintln!("before this adoption:");
+    }
     adoption
         .differences
         .iter()

@@ -37,8 +37,8 @@ pub(crate) struct Agent {
     stranded: BTreeSet<String>,
     /// The endpoints whose computes have confirmed their assignment since its last heartbeat.
     confirmed: BTreeSet<String>,
-    /// The endpoints that are being moved from it without a takeover, as decided since its last heartbeat.
-    leaving: BTreeSet<String>,
+    /// The endpoints that are being moved from it without a takeover, with their generations.
+    leaving: BTreeMap<String, (u64, Duration)>,
 }
 
 impl Agent {
@@ -172,8 +172,16 @@ impl Agents {
                 .map(|known| known.confirmed.clone())
                 .unwrap_or_default(),
             confirmed: BTreeSet::new(),
-            leaving: BTreeSet::new(),
+            leaving: self
+                .peers
+                .get(name)
+                .map(|it| it.leaving.clone())
+                .unwrap_or_default(),
         };
+        // A proposal is over long before that.
+        agent
+            .leaving
+            .retain(|_, (_, at)| self.peers.now() - *at < Duration::from_secs(60));
         let own = name;
         for v1::EndpointReport { name, status } in request.endpoints {
             let status = status.unwrap_or_default();
@@ -337,16 +345,15 @@ impl Agents {
     }
 
     /// Notes a move that will not fence the agent's compute.
-    pub(crate) fn leave(&mut self, agent: &Name, endpoint: &str) {
+    pub(crate) fn leave(&mut self, agent: &Name, endpoint: &str, generation: u64) {
+        let now = self.peers.now();
         if let Some(agent) = self.peers.get_mut(agent) {
-            agent.leaving.insert(endpoint.to_owned());
+            agent.leaving.insert(endpoint.to_owned(), (generation, now));
         }
     }
 
-    pub(crate) fn is_leaving(&self, agent: &Name, endpoint: &str) -> bool {
-        self.peers
-            .get(agent)
-            .is_some_and(|agent| agent.leaving.contains(endpoint))
+    pub(crate) fn leaving(&self, agent: &Name, endpoint: &str) -> Option<u64> {
+        Some(self.peers.get(agent)?.leaving.get(endpoint)?.0)
     }
 
     /// Whether agents may exist that this leader has yet to hear from.

@@ -99,7 +99,7 @@ pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
 
 fn assign(agents: &mut Agents, found: Located<'_>, agent: Name, take_over: bool) -> Step {
     if let Some(owner) = found.endpoint.agent.as_ref().filter(|_| !take_over) {
-        agents.leave(owner, found.name.as_str());
+        agents.leave(owner, found.name.as_str(), found.endpoint.generation);
     }
     agents.expect(&agent, found.name.as_str(), minimum(found));
     Step::Assign(Box::new(EndpointChange::Assign {
@@ -409,7 +409,7 @@ pub fn confirm(
 pub fn admit(agents: &mut Agents, found: Located<'_>) -> Result<(), Status> {
     let (name, owner) = (found.name.as_str(), found.endpoint.agent.as_ref());
     let agent = owner
-        .filter(|agent| !agents.is_leaving(agent, name))
+        .filter(|agent| agents.leaving(agent, name) != Some(found.endpoint.generation))
         .ok_or_else(moved)?;
     agents.confirmed(agent, name);
     Ok(())

@@ -100,6 +100,7 @@ fn title(kind: &Kind, branch: &str) -> String {
             Goal::Refresh(..) => format!("Refresh {branch}"),
             _ => format!("Disconnect {branch} from its source"),
         },
+        Kind::Adoption(own) => format!("Adopt the platform of agent {} for {branch}", own.agent),
         Kind::Switch { .. } => format!("Switch {branch}"),
         Kind::Handover(handover) => match &handover.pressure {
             Some(reason) => format!("Move endpoint {}: {reason}", handover.endpoint),

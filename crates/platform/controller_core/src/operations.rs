@@ -5,6 +5,7 @@
 //! can be repeated, so any leader can continue from the record.
 
 mod admission;
+pub mod adoption;
 pub mod compat;
 pub mod follow;
 pub mod handover;
@@ -148,6 +149,8 @@ pub enum Action {
     Handover(handover::Call),
     /// A step of an operation on a follower.
     Follow(follow::Call),
+    /// Orders an adoption or asks about it: [`Report::Ordered`] or [`Report::Running`] until it has succeeded.
+    Adopt(lakebed_placement::operation::Adoption),
 }
 
 /// The result of an [`Action`] that has succeeded.
@@ -196,6 +199,10 @@ pub enum Report {
         /// The default name of its previous state.
         keep_as: Name,
     },
+    /// An agent has accepted the work.
+    Ordered,
+    /// The work continues.
+    Running,
 }
 
 /// Whether the request may succeed later, or may even have succeeded.

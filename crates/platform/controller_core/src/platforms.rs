@@ -299,7 +299,13 @@ pub fn adopt(agents: &mut Agents, found: Located<'_>, to: &Name) -> Result<Optio
     let (name, owner) = (found.name.as_str(), found.endpoint.agent.as_ref());
     let is_move = owner != Some(to);
     if is_move {
+        if owner.is_some_and(|owner| agents.peers.is_awaited(owner)) {
+            return Err(Status::unavailable(
+                "the new leader has not heard from all agents yet",
+            ));
+        }
         reserve_room(agents, found, to)?;
+        owner.inspect(|owner| agents.leave(owner, name, found.endpoint.generation));
     }
     agents
         .platforms

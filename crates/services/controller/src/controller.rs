@@ -73,7 +73,7 @@ pub struct Controller {
     pub(crate) endpoints: Endpoints,
     pub(crate) waiters: waiters::Waiters,
     /// Held from the admission of an operation, or of a new branch's request ID, until it is recorded.
-    pub(crate) beginning_operation: tokio::sync::Mutex<()>,
+    pub(crate) beginning_operation: tokio::sync::RwLock<()>,
     pub(crate) accounting: crate::accounting::shared::Accounting,
     pub(crate) keys: Keys,
     pub(crate) mask_keys: MaskKeys,

@@ -7,7 +7,6 @@ use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::FuturesUnordered;
 use lakebed_placement::{State, Timeline};
-use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, NodeId, TenantId, Term, TimelineId};
 use tokio::time::{Instant, timeout_at};
@@ -49,12 +48,8 @@ impl Members {
     ) -> FuturesUnordered<BoxFuture<'a, (NodeId, Result<v1::SafekeeperTimelineStatus, NodeError>)>> {
         let all = FuturesUnordered::new();
         for (node, address) in &self.addresses {
-            let call = async |channel| {
-                SafekeeperClient::new(channel)
-                    .get_timeline_status(self.name.clone())
-                    .await
-            };
-            all.push(async move { (*node, nodes.call(address, OVERLOAD_TIMEOUT, call).await) }.boxed());
+            let status = nodes.timeline_status(address, OVERLOAD_TIMEOUT, self.name.clone());
+            all.push(async move { (*node, status.await) }.boxed());
         }
         all
     }

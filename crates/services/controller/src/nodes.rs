@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lakebed_proto::connect;
+use lakebed_proto::v1::{self, safekeeper_client::SafekeeperClient};
 use lakebed_transport::with_causes;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -109,6 +110,16 @@ impl Nodes {
             self.channels().remove(address);
         }
         result.map(Response::into_inner)
+    }
+
+    pub(crate) async fn timeline_status(
+        &self,
+        safekeeper: &str,
+        patience: Duration,
+        of: v1::TimelineRef,
+    ) -> Result<v1::SafekeeperTimelineStatus, NodeError> {
+        let call = async |channel| SafekeeperClient::new(channel).get_timeline_status(of).await;
+        self.call(safekeeper, patience, call).await
     }
 
     /// The connection to an address, which is opened if necessary.

@@ -1,5 +1,6 @@
 //! Runs [operations](lakebed_controller_core::operations). A request stores a record and waits; the leader's [`driver`] does the rest.
 
+pub(crate) mod adoption;
 pub(crate) mod computes;
 pub(crate) mod driver;
 pub(crate) mod follow;
@@ -204,7 +205,7 @@ pub(crate) async fn await_others(controller: &Controller, selects: impl Fn(&Oper
     let earlier: Vec<_> = controller.operations(|view| {
         let own = view
             .running()
-            .filter(|other| selects(other) && other.kind.upgrade().is_none());
+            .filter(|other| selects(other) && other.kind.is_exclusive() && other.kind.upgrade().is_none());
         own.map(|other| other.id).collect()
     });
     let attempts = earlier.into_iter().map(|id| await_attempt(controller, id, false));

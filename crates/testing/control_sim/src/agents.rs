@@ -59,6 +59,8 @@ pub struct Slot {
     replaced: Option<(String, v1::ComputeReplacement)>,
     /// A move has stopped the compute of this generation, which must not start before this time.
     leaving: (u64, Duration),
+    /// When the rebuild of the last adoption ends.
+    pub adopted: Option<Duration>,
 }
 
 impl Slot {

@@ -244,6 +244,7 @@ impl Clients {
                 timeline,
                 purge_unix_micros: self.later(now),
             },
+            10 if chosen.deleted.is_none() => return Some(Command::ExpireBranch { tenant, timeline }),
             8..10 => Change::UndeleteBranch {
                 tenant,
                 timeline,

@@ -98,8 +98,8 @@ pub enum Mutant {
 #[rustfmt::skip]
 pub const MUTANTS: [(Mutant, Rule, u64); 36] = [
     (Mutant::UnfencedSafekeepers, Rule::MembersKeepTimelines, 12),
-    (Mutant::UnfencedPageservers, Rule::PageserversMatchState, 60),
-    (Mutant::UnconfirmedLeader, Rule::MembersKeepTimelines, 28),
+    (Mutant::UnfencedPageservers, Rule::PageserversMatchState, 60 + (4 << 32)),
+    (Mutant::UnconfirmedLeader, Rule::MembersKeepTimelines, 28 + (5 << 32)),
     (Mutant::TokenOutlivesTimeout, Rule::MembersKeepTimelines, 28),
     (Mutant::MoveKeepsGeneration, Rule::Invariant("a new owner has a higher generation"), 0),
     (Mutant::ProgressIsCompletion, Rule::BranchesAreReadable, 64),
@@ -107,10 +107,10 @@ pub const MUTANTS: [(Mutant, Rule, u64); 36] = [
     (Mutant::UnconfirmedRelease, Rule::OwnersKeepShards, 112),
     (Mutant::DeposedLeaderAnswers, Rule::AgentsKeepOwnComputes, 10),
     (Mutant::StartIgnoresWriter, Rule::OnlyTakeoverFences, 6),
-    (Mutant::StartIgnoresAssignment, Rule::TakeoverFencesPredecessors, 12),
+    (Mutant::StartIgnoresAssignment, Rule::TakeoverFencesPredecessors, 12 + (1 << 32)),
     (Mutant::DeletesBeforeBackup, Rule::BackupPrecedesDeletion, 0),
     (Mutant::IgnoresObjections, Rule::OutdatedLeaderRests, 4),
-    (Mutant::RecoveryTrustsBackup, Rule::QuorumsHaveCommits, 80),
+    (Mutant::RecoveryTrustsBackup, Rule::QuorumsHaveCommits, 80 + (2 << 32)),
     (Mutant::RefusalIsSilence, Rule::AgentsGetTheirTimeout, 2),
     (Mutant::LeaderForgetsOperations, Rule::OperationsEnd, 2),
     (Mutant::RequestLosesItsId, Rule::RequestsActOnce, 54),

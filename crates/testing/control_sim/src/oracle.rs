@@ -344,7 +344,7 @@ fn check_exclusion(view: View<'_>, record: &Operation) -> Checked {
             .target
             .filter(|_| own.is_changed)
             .unwrap_or(own.branch.timeline);
-        (own.phase < Phase::Analyzing && !own.kind.only_reads()).then_some(timeline)
+        (own.phase < Phase::Analyzing && own.kind.is_exclusive()).then_some(timeline)
     };
     let rival = view.running().find(|other| match (&record.kind, &other.kind) {
         _ if other.id == record.id || changing(record).is_none() => false,
@@ -364,6 +364,14 @@ fn stored(site: &mut Site, record: &Operation) -> Checked {
     if let (true, Some(target)) = (has_warning, record.target) {
         site.oracle.expected(target).may_lack_password = true;
     }
+    if let Some(target) = record.target
+        && record
+            .notices
+            .iter()
+            .any(|it| it.starts_with("the source was purged"))
+    {
+        site.oracle.expected(target).settings.clear();
+    }
     // The user has replaced the branch again, and found it stopped.
     record
         .supersedes
@@ -377,7 +385,7 @@ fn stored(site: &mut Site, record: &Operation) -> Checked {
     else {
         return Ok(());
     };
-    if !record.kind.only_reads() && !matches!(record.kind, Kind::Handover(_)) {
+    if record.kind.is_exclusive() && !matches!(record.kind, Kind::Handover(_)) {
         let has_traces = request.result.is_some()
             || request
                 .import

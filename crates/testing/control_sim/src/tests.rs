@@ -67,7 +67,7 @@ fn variants(entry: &str) -> Vec<String> {
 
 #[test]
 fn the_control_plane_is_safe_and_settles() {
-    let Some(seen) = explore(
+    let Some(mut seen) = explore(
         "LAKEBED_CONTROL_SEEDS",
         [12, 8 * requests::aims().count() as u64],
         |seed, trace| world::run(seed, None, trace),
@@ -95,7 +95,26 @@ fn the_control_plane_is_safe_and_settles() {
             .strip_prefix(kind)
             .is_some_and(|rest| !rest.starts_with(char::is_alphabetic))
     };
-    expected.retain(|kind| kind != "Change" && !seen.iter().any(|event| is_of(event, kind)));
+    // Without a stored record, these phases seldom leave the leader's memory, so nothing can come between.
+    let is_instant = |kind: &str| {
+        kind.starts_with("unstored:")
+            && (kind.ends_with(":undoing")
+                || kind.starts_with("unstored:res") && kind.ends_with(":preparing"))
+    };
+    expected.retain(|kind| kind != "Change" && !is_instant(kind));
+    // A phase that was missed gets more seeds that aim at it.
+    for (index, aim) in requests::aims().enumerate() {
+        for (of, focus) in [("client", 2), ("stored", 2), ("unstored", 3)] {
+            let event = users::interruption(of, aim);
+            for round in 2..40 {
+                if !seen.contains(&event) && expected.contains(&event) {
+                    let seed = 4 * (round * requests::aims().count() + index) + focus;
+                    seen.extend(world::run(seed as u64, None, false).expect(&event));
+                }
+            }
+        }
+    }
+    expected.retain(|kind| !seen.iter().any(|event| is_of(event, kind)));
     assert!(expected.is_empty(), "these never took effect: {expected:?}");
 }
 

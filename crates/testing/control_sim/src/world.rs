@@ -11,7 +11,6 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 use tokio::time::sleep;
-use tonic::Code;
 
 use crate::agents::{AGENTS, starts};
 use crate::clients::{self, Clients};
@@ -237,11 +236,7 @@ fn settled(s: &mut Site) -> Checked {
         &s.group.leader().standing(),
     )?;
     // One whose result is deleted waits for an undelete or a purge.
-    let running = s.running(|it| {
-        it.obstacle
-            .as_ref()
-            .is_none_or(|it| it.code != Code::NotFound as i32)
-    });
+    let running = s.running(|it| !(it.is_stuck() && users::result(s, it).is_none()));
     Rule::OperationsEnd.require(running.is_none(), &running)?;
     followers::settled(s)?;
     abort_imports(s);
@@ -303,6 +298,8 @@ fn abort_imports(s: &mut Site) {
     aborts.into_iter().for_each(|entry| drop(s.append(entry)));
 }
 
+#[cfg(test)]
+mod adoption;
 #[cfg(test)]
 mod capacity;
 #[cfg(test)]

@@ -220,6 +220,27 @@ fn a_branch_changes_its_collation_library_only_on_request() {
     assert_eq!(adopt(&cluster, "acme-trial", &[])["object_count"], 2);
     assert!(!doctor(&cluster).contains("not rebuilt"));
 
+    // An endless rebuild begins again after a restart of its agent, and a reset ends it.
+    cluster.run(&["branch", "create", "acme/slow"]);
+    let marks = lakebed_pgtest::temp_dir();
+    fs::set_permissions(marks.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
+    let mark = marks.path().join("rebuilding");
+    let function = "create or replace function slow(t text) returns text immutable language plpgsql as";
+    let statements = format!(
+        "{function} 'begin return t; end'; create table one as select 'a' t, lo_create(7);
+        create index on one (slow(t) collate \"en-x-icu\");
+        {function} $$ begin perform lo_export(7, '{}'), pg_sleep(900); end $$",
+        mark.display()
+    );
+    cluster.sql("acme-slow", &statements);
+    adopt(&cluster, "acme-slow", &["--to-agent=a2", "--wait=0"]);
+    wait_long("the rebuild", PATIENCE, || fs::remove_file(&mark).is_ok());
+    cluster.0.stop("a2");
+    cluster.0.up("a2");
+    wait_long("the second rebuild", PATIENCE, || mark.exists());
+    cluster.run(&["branch", "reset", "acme/slow"]);
+    cluster.run(&["branch", "delete", "acme/slow", "--yes"]);
+
     // A replica follows its primary to the new library, and the past stays with the old one.
     cluster.run(&["endpoint", "create", "reports", "--branch=acme/main", "--replica"]);
     let mut reader = cluster.client("reports");

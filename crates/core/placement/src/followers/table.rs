@@ -74,7 +74,7 @@ impl Followers {
             } => {
                 let new = &change.operation;
                 let is_harmless =
-                    new.kind.only_reads() || matches!(new.kind, Kind::Follow(_) | Kind::Handover(_));
+                    !new.kind.is_exclusive() || matches!(new.kind, Kind::Follow(_) | Kind::Handover(_));
                 let mut timelines = new.target.into_iter().chain([new.branch.timeline]);
                 new.revision == 0 && !is_harmless && timelines.any(|id| self.reserving(id).is_some())
             }

@@ -128,7 +128,9 @@ impl Pending {
                     Kind::Upgrade(_) | Kind::Switch { .. } => (Cause::Switch, None),
                     Kind::Follow(own) if matches!(own.goal, Goal::Rewind(_)) => (Cause::Restore, None),
                     Kind::Follow(_) => (Cause::Switch, None),
-                    Kind::Rename(_) | Kind::Handover(_) | Kind::Activation => return None,
+                    Kind::Rename(_) | Kind::Handover(_) | Kind::Activation | Kind::Adoption(_) => {
+                        return None;
+                    }
                 };
                 clock_skew_micros = change.clock_skew_micros;
                 let branch = &change.operation.branch;

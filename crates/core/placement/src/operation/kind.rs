@@ -36,6 +36,8 @@ pub enum Kind {
     Follow(Follow),
     /// Activates a tenant's first branch, or finishes a restore or rename of which an earlier leader recorded only the activation.
     Activation,
+    /// Restarts the primary so that it adopts an agent's platform.
+    Adoption(Adoption),
 }
 
 impl Kind {
@@ -50,6 +52,7 @@ impl Kind {
             Kind::Handover(_) => "handover",
             Kind::Follow(own) => own.goal.name(),
             Kind::Activation => "activation",
+            Kind::Adoption(_) => "adoption",
         }
     }
 
@@ -69,6 +72,7 @@ impl Kind {
             Kind::Handover(_) => handover::PHASES,
             Kind::Follow(own) => own.goal.phases(),
             Kind::Activation => &[Creating, Activating, Starting],
+            Kind::Adoption(_) => &[Moving, Resuming],
         }
     }
 
@@ -76,6 +80,24 @@ impl Kind {
     pub fn only_reads(&self) -> bool {
         self.upgrade()
             .is_some_and(|upgrade| upgrade.check || upgrade.name.is_some())
+    }
+
+    /// Whether all other changes must wait for it. A restore or reset interrupts an adoption instead, whose rebuild can take hours.
+    pub fn is_exclusive(&self) -> bool {
+        !self.only_reads() && self.adoption().is_none()
+    }
+
+    /// The first controller format that has it.
+    pub fn format(&self) -> u32 {
+        self.adoption().map_or(crate::replicated::TABLE_FORMAT, |_| 10)
+    }
+
+    /// The arguments of an adoption.
+    pub fn adoption(&self) -> Option<&Adoption> {
+        match self {
+            Kind::Adoption(own) => Some(own),
+            _ => None,
+        }
     }
 
     /// The arguments of a restore or reset.
@@ -199,5 +221,35 @@ impl Upgrade {
     /// Notes that a step has begun.
     pub fn step(&mut self, text: &str) {
         super::append(&mut self.steps, text);
+    }
+}
+
+/// The adoption of a platform.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Adoption {
+    /// The primary's name.
+    pub endpoint: String,
+    /// The agent that has the platform.
+    pub agent: Name,
+    /// The affected indexes are only marked.
+    pub no_rebuild: bool,
+    /// How often the agent has accepted the order.
+    pub orders: u32,
+    /// When the present obstacle appeared, in microseconds since 1970.
+    pub blocked_unix_micros: i64,
+}
+
+impl Adoption {
+    /// See the fields.
+    pub fn new(endpoint: String, agent: Name, no_rebuild: bool) -> Adoption {
+        Adoption {
+            endpoint,
+            agent,
+            no_rebuild,
+            orders: 0,
+            blocked_unix_micros: 0,
+        }
     }
 }

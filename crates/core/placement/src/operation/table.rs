@@ -253,7 +253,9 @@ impl Operations {
     pub(crate) fn recovered(&mut self) {
         let unchanged: Vec<_> = self
             .running()
-            .filter(|own| own.phase <= Phase::Changing || matches!(own.kind, Kind::Handover(_)))
+            .filter(|own| {
+                own.phase <= Phase::Changing || matches!(own.kind, Kind::Handover(_) | Kind::Adoption(_))
+            })
             .cloned()
             .collect();
         for mut operation in unchanged {

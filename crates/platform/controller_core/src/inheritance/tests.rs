@@ -515,6 +515,13 @@ fn a_compute_that_starts_while_its_endpoint_moves_is_fenced_or_refused() {
             place(&mut core, &site, "next").unwrap(),
             EndpointChange::Assign { take_over: true, .. }
         );
+        let beat = v1::RegisterAgentRequest {
+            agent: Some(Default::default()),
+            ..Default::default()
+        };
+        core.agents
+            .record(&name("frozen"), beat, &Default::default(), &Default::default())
+            .unwrap();
         let serves = endpoints::admit(&mut core.agents, site.primary("dev")).is_ok();
         assert_eq!([is_fenced, serves], [starts_first; 2]);
     }

@@ -18,6 +18,9 @@ pub fn after(context: Context<'_>, operation: &Operation, result: Result<Report,
     if let Kind::Handover(own) = &operation.kind {
         return super::handover::after(context, operation, own, result);
     }
+    if let Kind::Adoption(_) = operation.kind {
+        return super::adoption::after(context, operation.clone(), result);
+    }
     if let Some(next) = super::follow::after(context, operation, &result) {
         return next;
     }
@@ -117,6 +120,10 @@ fn unsuccessful(context: Context<'_>, mut next: Operation, status: &Status) -> O
         }
         Phase::Preparing if next.keeps_passwords => {}
         phase if phase <= Phase::Changing => return failed(next, status),
+        // It gets them after its undeletion.
+        Phase::CopyingPasswords if !context.is_live(&next, serving(&next)) => {
+            return obstructed(next, status);
+        }
         // Only if the user is told. But an older agent admits clients regardless, and a later copy could undo their changes.
         Phase::CopyingPasswords
             if (context.is_attended && !is_transient) || status.code() == Code::Unimplemented =>

@@ -33,6 +33,9 @@ pub fn next(context: Context<'_>, operation: &Operation) -> Step {
     if let Kind::Handover(own) = &operation.kind {
         return super::handover::next(context, operation, own);
     }
+    if let Kind::Adoption(own) = &operation.kind {
+        return super::adoption::next(context, operation, own);
+    }
     if let Some(step) = interruption(context, operation).or_else(|| compat::mirror(context, operation)) {
         return step;
     }
@@ -322,10 +325,14 @@ fn inherit(context: Context<'_>, operation: &Operation, target: TimelineId) -> S
     if let Some(change) = edit_primary(state, tenant, operation.branch.timeline, keep) {
         return Step::Propose(Box::new(Effect::of(change)));
     }
-    let next = advanced(operation.clone());
+    let mut next = advanced(operation.clone());
     let Some(new) = operation.kind.replacement() else {
         return Step::store(next);
     };
+    let source = context.timeline(operation, new.settings_from);
+    if matches!(operation.kind, Kind::Reset(_)) && source.is_none_or(|it| it.is_retained()) {
+        next.notice("the source was purged, so its endpoint's settings were not inherited");
+    }
     let change = edit_primary(state, tenant, target, |options| {
         *options = inheritance::settings(options.clone(), source_options(context, operation, new));
         compat::record(context, &next, options);
@@ -376,7 +383,7 @@ fn discard(context: Context<'_>, operation: &Operation) -> Step {
         .zip(operation.kind.replacement())
         .is_some_and(|(name, new)| *name != new.keep_as)
         || context.view.running().any(|other| {
-            other.id != operation.id && other.branch.timeline == timeline && !other.kind.only_reads()
+            other.id != operation.id && other.branch.timeline == timeline && other.kind.is_exclusive()
         });
     let unread = context
         .timeline(operation, timeline)

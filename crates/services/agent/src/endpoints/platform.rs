@@ -33,6 +33,8 @@ const MAX_FINDING_BYTES: u64 = 2 << 20;
 pub(super) struct Knowledge {
     /// For the start that an adoption makes.
     order: Option<(v1::TimelineRef, Mode)>,
+    /// Since the last adoption began.
+    is_cancelled: bool,
     /// Of the last start.
     finding: Option<Finding>,
     needs: Option<v1::PlatformNeeds>,
@@ -67,7 +69,7 @@ impl Knowledge {
 
     /// A forced stop or a restore must not wait for a rebuild.
     pub fn cancel_adoption(&mut self) {
-        self.order = None;
+        self.is_cancelled = true;
     }
 
     pub fn is_adopting(&self) -> bool {

@@ -177,6 +177,10 @@ impl UpgradeSteps for Upgrades {
         let (events, stream) = mpsc::channel(1);
         detached(async move {
             let slot = agent.slot(&name);
+            // A rebuild holds the lock until the release that follows ends it.
+            if lock(&slot.state).platform.is_adopting() {
+                return Ok(());
+            }
             let _changing = slot.changing.lock().await;
             if let Some(run) = slot.run().filter(|run| run.process.is_pinned()) {
                 let wanted = Wanted {

@@ -74,9 +74,7 @@ impl Ask<'_> {
     async fn report(&self, node: NodeId, timeline: TimelineId) -> Result<Report, String> {
         let address = self.address(node).ok_or("it is not registered")?;
         let request = self.name(timeline);
-        let status = self.nodes.call(address, OVERLOAD_TIMEOUT, async |channel| {
-            SafekeeperClient::new(channel).get_timeline_status(request).await
-        });
+        let status = self.nodes.timeline_status(address, OVERLOAD_TIMEOUT, request);
         let status = status.await.map_err(|error| error.to_string())?;
         if !status.stopped_reason.is_empty() {
             return Err(format!(

@@ -191,6 +191,7 @@ async fn act(
         Action::Start(endpoint, limit) => computes::start(controller, &endpoint, limit).await?,
         Action::Analyze(endpoint, limit) => upgrade::analyze(controller, &endpoint, limit).await?,
         Action::Follow(call) => return follow::act(journal, operation, call).await,
+        Action::Adopt(own) => return super::adoption::act(controller, operation, &own).await,
         Action::Handover(call) => return handover::act(controller, call).await,
         action => return Err(Status::internal(format!("no code carries out {action:?}"))),
     }

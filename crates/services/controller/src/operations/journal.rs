@@ -31,14 +31,22 @@ impl<'a> Journal<'a> {
 
     /// `effect` is the change of an operation that begins with it.
     pub async fn begin(self, mut operation: Operation, effect: Option<Effect>) -> Result<OperationId> {
-        let is_stored = Log::of(self.controller).begin_tables_if_possible().await?;
+        let (log, format) = (Log::of(self.controller), operation.kind.format());
+        log.begin_tables_if_possible().await?;
         self.adopt();
         // Limits, and conflicts with unstored operations, are checked only here.
-        let _beginning = self.controller.beginning_operation.lock().await;
+        let _beginning = self.controller.beginning_operation.write().await;
         operation.term = self.term;
+        // No older controller may join between the check and the entry.
+        let members = match log.has_tables() && log.format() < format {
+            true => Some(self.controller.changing_members.lock().await),
+            false => None,
+        };
+        let is_stored =
+            log.format() >= format || members.is_some() && log.controllers_before(format).is_empty();
         let operation = decide(self.controller, |context| admit(context, operation))?;
         let id = operation.id;
-        let is_begun = match is_stored || self.controller.raft.tables().is_enabled() {
+        let is_begun = match is_stored {
             true => self
                 .replicate(OperationChange::new(operation, effect))
                 .await
@@ -94,6 +102,10 @@ impl<'a> Journal<'a> {
             .controller
             .operations(|view| view.is_unstored(change.operation.id))
         {
+            // An unstored record is gone with its leader's core, and must not raise the format.
+            if Log::of(self.controller).format() < change.operation.kind.format() {
+                return Err(ProposeError::NoLeader);
+            }
             return self.replicate(change).await;
         }
         if let Some(effect) = change.effect {
@@ -103,10 +115,6 @@ impl<'a> Journal<'a> {
     }
 
     async fn replicate(self, mut change: OperationChange) -> Result<bool, ProposeError> {
-        // An unstored record is gone with its leader's core, and must not raise the format.
-        if !self.controller.raft.tables().is_enabled() {
-            return Err(ProposeError::NoLeader);
-        }
         let branch = &change.operation.branch;
         change.clock_skew_micros = self
             .controller

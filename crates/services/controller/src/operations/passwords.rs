@@ -9,7 +9,7 @@ use lakebed_placement::operation::{Kind, Operation};
 use lakebed_placement::records::BranchRef;
 use lakebed_proto::v1;
 use lakebed_proto::v1::endpoint_passwords_client::EndpointPasswordsClient;
-use tonic::Response;
+use tonic::{Response, Status};
 
 use crate::controller::Controller;
 use crate::notices;
@@ -52,7 +52,7 @@ pub(super) async fn copy(
     };
     let (first, second) = (request(), request());
     let save = async |channel| EndpointPasswordsClient::new(channel).save_passwords(first).await;
-    let has_none = calls.call(&info, TIMEOUT, save).await?.roles == 0;
+    let saved = calls.call(&info, TIMEOUT, save).await;
     let (agent, is_past) = (
         crate::wire::name(&info.agent)?,
         matches!(operation.kind, Kind::Restore(_)),
@@ -62,6 +62,17 @@ pub(super) async fn copy(
             .find(state, &info.name)
             .is_ok_and(|found| may_refuse(&core.agents, &agent, found, is_past))
     });
+    let warn = |status: Status| match needs_trial {
+        true => Status::new(
+            status.code(),
+            format!(
+                "{}; if endpoint {endpoint} does not start either, run `lakebed platform adopt {endpoint}`",
+                status.message()
+            ),
+        ),
+        false => status,
+    };
+    let has_none = saved.map_err(warn)?.roles == 0;
     if has_none && !needs_trial {
         return Ok(Vec::new());
     }

@@ -349,17 +349,11 @@ async fn where_to_join(
     timeline: TimelineId,
     peers: &[String],
 ) -> Result<(u64, Vec<v1::TermStart>), CallError> {
-    let ask = |address: &String| {
-        let (address, request) = (address.clone(), convert::timeline_ref(tenant, timeline));
-        async move {
-            nodes
-                .call(&address, PEER_PATIENCE, async |channel| {
-                    SafekeeperClient::new(channel).get_timeline_status(request).await
-                })
-                .await
-        }
-    };
-    let said = futures::future::join_all(peers.iter().map(ask)).await;
+    let of = convert::timeline_ref(tenant, timeline);
+    let asked = peers
+        .iter()
+        .map(|it| nodes.timeline_status(it, PEER_PATIENCE, of.clone()));
+    let said = futures::future::join_all(asked).await;
     let mut best: Option<v1::SafekeeperTimelineStatus> = None;
     let mut trouble = None;
     for answer in said {

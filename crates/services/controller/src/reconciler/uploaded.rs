@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use lakebed_proto::convert;
-use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_types::{TenantId, TimelineId};
 
 use super::PEER_PATIENCE;
@@ -68,13 +67,8 @@ async fn wait_for_one(
     let mut goal = None;
     loop {
         let asked = addresses.iter().map(|address| {
-            controller
-                .nodes
-                .call(address, PEER_PATIENCE, async move |channel| {
-                    SafekeeperClient::new(channel)
-                        .get_timeline_status(convert::timeline_ref(tenant, timeline))
-                        .await
-                })
+            let of = convert::timeline_ref(tenant, timeline);
+            controller.nodes.timeline_status(address, PEER_PATIENCE, of)
         });
         let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         goal = goal.or(answers.iter().map(|status| status.commit_lsn).max());

@@ -192,7 +192,7 @@ pub async fn create_branch(
     };
     let mut turn = None;
     if let Some(tag) = &tag {
-        turn = Some(controller.beginning_operation.lock().await);
+        turn = Some(controller.beginning_operation.read().await);
         controller.operations(|view| repeated(view, id, tag).map(drop))?;
     }
     propose_creation(controller, command, source, point.parent).await?;

@@ -214,6 +214,11 @@ impl<'a> Log<'a> {
         Ok(outcome)
     }
 
+    pub fn format(self) -> u32 {
+        let state = self.state();
+        self.0.raft.tables().format(&state)
+    }
+
     pub fn has_tables(self) -> bool {
         self.0.raft.tables().is_enabled()
     }

@@ -6,7 +6,6 @@
 use futures::future::join_all;
 use lakebed_controller_core::safekeepers::{MembershipChange, awaits_learners, awaits_settling};
 use lakebed_placement::{Command, State, Tenant, Timeline};
-use lakebed_proto::v1::safekeeper_client::SafekeeperClient;
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Generation, NodeId, TenantId, TimelineId};
 use tonic::{Code, Status};
@@ -162,10 +161,7 @@ async fn ask(nodes: &Nodes, known: v1::SafekeeperInfo, timeline: &v1::TimelineRe
             ..known
         };
     }
-    let request = timeline.clone();
-    let said = nodes.call(&address, PEER_PATIENCE, async |channel| {
-        SafekeeperClient::new(channel).get_timeline_status(request).await
-    });
+    let said = nodes.timeline_status(&address, PEER_PATIENCE, timeline.clone());
     match said.await {
         Ok(status) => v1::SafekeeperInfo {
             error: status.stopped_reason,

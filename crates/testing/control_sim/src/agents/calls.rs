@@ -53,6 +53,7 @@ pub async fn execute(agent: NodeId, call: &Call) -> Result<Reply, Status> {
             }
             reply(found)
         }),
+        "RunPlatformStep" => reply(site(|s| adopt(s, agent, call.message()))?),
         "GetHostLoad" => reply(site(|s| load(s, agent))),
         "RunFeedStep" => reply(followers::feeds::step(agent, call.message()).await?),
         "FindBinaries" | "AnalyzeMissing" | "CheckSettings" | "TryCutOver" | "EndLockouts" | "ReadMeter" => {
@@ -60,6 +61,18 @@ pub async fn execute(agent: NodeId, call: &Call) -> Result<Reply, Status> {
         }
         method => panic!("an agent has no model of {method}"),
     }
+}
+
+fn adopt(s: &mut Site, agent: NodeId, step: v1::PlatformStep) -> Result<v1::PlatformAdoption, Status> {
+    let (now, end) = (s.log.now, &mut s.agents.slot(agent, &step.endpoint).adopted);
+    match step.request {
+        Some(_) if *end > Some(now) => return Err(Status::failed_precondition("already adopting")),
+        Some(_) => *end = Some(now + Duration::from_secs(60)),
+        None => {}
+    }
+    Ok(message!(PlatformAdoption {
+        running: end.ok_or(Status::not_found("no adoption"))? > now
+    }))
 }
 
 fn load(s: &mut Site, agent: NodeId) -> v1::HostLoad {

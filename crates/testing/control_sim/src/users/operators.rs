@@ -109,6 +109,7 @@ pub async fn act() -> Option<()> {
         6 => drop(limit(&tenant, is_on.then_some(2)).await),
         7 => site(|s| s.agents.busy = [AGENTS[index]].into()),
         8 if clients::owns(branch.tenant) => drop(super::start_by_hand(branch).await),
+        9 => drop(rpc!(adopt_platform, AdoptPlatformRequest { endpoint: endpoint? }).await),
         _ => drop(starts::connect(endpoint?).await),
     }
     Some(())

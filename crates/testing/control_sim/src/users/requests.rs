@@ -155,11 +155,11 @@ fn new(s: &mut Site, id: usize, branch: Option<Name>) -> Option<Attempt> {
             } else {
                 "none".to_owned()
             };
+            // A repetition must not break the endpoint again after its rollback.
+            let set = super::set(&endpoint, BAD_SETTING, &bad).map(drop).shared();
             Box::new(move || {
                 let hand_over = hand_over();
-                super::set(&endpoint, BAD_SETTING, &bad)
-                    .then(|_| hand_over)
-                    .boxed()
+                set.clone().then(|()| hand_over).boxed()
             })
         }
     })

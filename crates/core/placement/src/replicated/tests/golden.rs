@@ -245,3 +245,18 @@ fn the_needs_of_a_branch_keep_their_bytes() {
         [entry.encode().unwrap(), rows].into_iter(),
     );
 }
+
+#[test]
+fn an_adoption_has_format_10() {
+    let kind = Kind::Adoption(crate::operation::Adoption::new(
+        "main".to_owned(),
+        name("a2"),
+        true,
+    ));
+    let entries = [store(Operation::new(OperationId(1), main_of(1), kind, 3), None)];
+    assert_eq!(replay(&entries).format(), 10);
+    golden(
+        "controller-adoption-10.jsonl",
+        entries.iter().map(|entry| entry.encode().unwrap()),
+    );
+}

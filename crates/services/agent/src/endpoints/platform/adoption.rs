@@ -62,7 +62,7 @@ async fn supervise(agent: &Agent, slot: &Slot, endpoint: &v1::EndpointInfo) -> s
             Ok(now) => (now.id, now.generation) != (endpoint.id, endpoint.generation),
             Err(status) => status.code() == Code::NotFound,
         };
-        if is_gone || lock(&slot.state).platform.order.is_none() || agent.stopping.is_cancelled() {
+        if is_gone || lock(&slot.state).platform.is_cancelled || agent.stopping.is_cancelled() {
             agent.computes.cancel_start(&Key::of(endpoint));
         }
     }
@@ -93,6 +93,9 @@ async fn restart(
             claimed => break claimed?,
         }
     };
+    if lock(&slot.state).platform.is_cancelled {
+        return Err(Status::aborted("the endpoint was stopped meanwhile"));
+    }
     lock(&slot.state).platform.order = step.timeline.clone().map(|timeline| (timeline, mode));
     let started = tokio::select! {
         started = agent.ensure_running(&step.endpoint, slot, by_hand) => started,
@@ -118,6 +121,11 @@ async fn adopt(agent: Arc<Agent>, slot: Arc<Slot>, step: v1::PlatformStep, mode:
         .map(|status| status.message().to_owned())
         .unwrap_or_default();
     let mut state = lock(&slot.state);
+    if state.platform.is_cancelled && !adoption.error.is_empty() {
+        adoption.error =
+            "a restore, reset or forced stop has interrupted the rebuild; run `lakebed platform adopt` again"
+                .to_owned();
+    }
     (state.platform.order, state.platform.adoption, state.changed) =
         (None, Some(adoption), Some(Instant::now()));
 }
@@ -136,12 +144,17 @@ impl ComputePlatforms for Service {
             request => request.as_ref().map(|_| Mode::Rebuild),
         };
         let known = &mut lock(&slot.state).platform;
+        // The rebuild that this stop has ended is ordered again after the next start.
+        if agent.stopping.is_cancelled() {
+            return Err(Status::unavailable("the agent is stopping"));
+        }
         if let Some(mode) = mode {
             if known.is_adopting() {
                 return Err(Status::failed_precondition(format!(
                     "endpoint {name} is already adopting a platform; wait until it has started"
                 )));
             }
+            known.is_cancelled = false;
             let adoption = known.adoption.insert(Default::default());
             (adoption.agent, adoption.running) = (agent.info.name.clone(), true);
             tokio::spawn(adopt(agent.clone(), slot.clone(), step, mode));

@@ -3,6 +3,7 @@
 use lakebed_control_client::endpoint::control;
 use lakebed_controller_core::platforms;
 use lakebed_placement::Name;
+use lakebed_placement::operation::Adoption;
 use lakebed_placement::replicated::TableChange;
 use lakebed_proto::v1::compute_platforms_client::ComputePlatformsClient;
 use lakebed_proto::v1::{self, EndpointAction, EndpointMode};
@@ -10,6 +11,7 @@ use tonic::{Code, Status};
 
 use super::{CONTROL_TIMEOUT, control_endpoint};
 use crate::controller::Controller;
+use crate::operations::adoption;
 use crate::service::agent_calls::has_agent;
 use crate::service::{AgentCalls, Log, Result, Views, lists};
 use crate::wire;
@@ -64,7 +66,7 @@ pub async fn list_platforms(
     listed.await
 }
 
-async fn step(
+pub(crate) async fn step(
     controller: &Controller,
     info: &v1::EndpointInfo,
     request: Option<v1::AdoptPlatformRequest>,
@@ -116,6 +118,12 @@ pub(crate) async fn refresh(controller: &Controller, info: &v1::EndpointInfo, to
     }
 }
 
+fn running(agent: &Name) -> v1::PlatformAdoption {
+    let mut adoption = v1::PlatformAdoption::default();
+    (adoption.agent, adoption.running) = (agent.to_string(), true);
+    adoption
+}
+
 pub async fn adopt_platform(
     controller: &Controller,
     request: v1::AdoptPlatformRequest,
@@ -147,18 +155,18 @@ pub async fn adopt_platform(
             "agent {to} is not running, or has reported no platform; see `lakebed platform list`"
         )));
     }
-    if request.check {
-        // A start that is refused lists the affected objects too.
-        let _ = control_endpoint(controller, control(&name, EndpointAction::Start)).await;
-    } else if let Some(change) = controller
-        .decide(|core, state| platforms::adopt(&mut core.agents, core.index.find(state, &name)?, &to))?
-    {
-        controller.assign_endpoint(change).await?;
+    if !request.check {
+        let own = Adoption::new(name, to.clone(), request.no_rebuild);
+        return adoption::begin(controller, &info, own)
+            .await
+            .map(|()| running(&to));
     }
+    // A start that is refused lists the affected objects too.
+    let _ = control_endpoint(controller, control(&name, EndpointAction::Start)).await;
     let now = views.endpoint_info(&name).await?;
-    if now.timeline != info.timeline || !request.check && now.agent != to.as_str() {
+    if now.timeline != info.timeline {
         return Err(Status::aborted(format!(
-            "endpoint {name} was moved or restored meanwhile; try again"
+            "endpoint {name} was restored meanwhile; try again"
         )));
     }
     if now
@@ -178,6 +186,18 @@ pub async fn get_platform_adoption(
     request: v1::PlatformAdoptionRef,
 ) -> Result<v1::PlatformAdoption> {
     let info = Views::of(controller).endpoint_info(&request.endpoint).await?;
+    if let Some((own, last)) = adoption::last(controller, &info) {
+        if last.is_running() {
+            return Ok(running(&own.agent));
+        }
+        if let Some(failure) = last.failure {
+            // The agent may remember an earlier success.
+            let known = step(controller, &info, None, Vec::new()).await.ok();
+            let mut failed = known.filter(|it| !it.error.is_empty()).unwrap_or_default();
+            (failed.agent, failed.error) = (own.agent.to_string(), failure.message);
+            return Ok(failed);
+        }
+    }
     if !has_agent(&info) && controller.core().agents.is_new() {
         return Err(Status::unavailable(
             "the new leader has not heard from all agents yet",
