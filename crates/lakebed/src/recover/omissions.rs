@@ -57,9 +57,9 @@ async fn timelines(store: &BlobStore, id: TenantId, tenant: &Tenant) -> Result<O
         let listed = store.list(&paths::shard(id, shard)).await?;
         let manifests = listed.iter().filter(|path| path.contains(paths::MANIFESTS));
         for timeline in manifests.filter_map(|path| paths::timeline_in(path)) {
-            // The backup may have missed the end of a branch's import, and commits after it.
+            // The backup may have missed the end of an import, and commits after it.
             let known = tenant.timelines.get(&timeline);
-            if known.is_none_or(|known| known.state == TimelineState::Importing && known.parent.is_some()) {
+            if known.is_none_or(|known| known.state == TimelineState::Importing) {
                 found.insert(format!(
                     "the controllers' backup does not know the branch or restore of tenant {} in {}, so it is not recovered",
                     tenant.name,
@@ -69,4 +69,28 @@ async fn timelines(store: &BlobStore, id: TenantId, tenant: &Tenant) -> Result<O
         }
     }
     Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_first_import_whose_end_the_backup_missed_is_reported() {
+        let mut state = crate::recover::simulation::first_state().unwrap();
+        let (id, mut tenant) = state.tenants.pop_first().unwrap();
+        let (store, main) = (
+            BlobStore::open("memory:").unwrap(),
+            tenant.branches[&"main".parse::<lakebed_placement::Name>().unwrap()],
+        );
+        let directory = paths::timeline(id, tenant.shards_in_force().next().unwrap().0, main);
+        store
+            .put(&format!("{directory}/manifests/1"), "".into())
+            .await
+            .unwrap();
+        for (state, count) in [(TimelineState::Active, 0), (TimelineState::Importing, 1)] {
+            tenant.timelines.get_mut(&main).unwrap().state = state;
+            assert_eq!(timelines(&store, id, &tenant).await.unwrap().len(), count);
+        }
+    }
 }

@@ -307,7 +307,7 @@ fn with_nodes(incarnation: u64) -> anyhow::Result<State> {
     Ok(state)
 }
 
-fn first_state() -> anyhow::Result<State> {
+pub(super) fn first_state() -> anyhow::Result<State> {
     let (mut state, tenant) = (with_nodes(1)?, TENANT);
     let ready = |timeline| Command::TimelineReady {
         tenant,

@@ -87,6 +87,17 @@ impl Clients {
             .tenants
             .iter()
             .filter(|(id, tenant)| owns(**id) && tenant.state != TenantState::Deleting);
+        // As a leader of an earlier release does.
+        for (&tenant, found) in tenants.clone().filter(|_| log.now.as_secs().is_multiple_of(8)) {
+            let is_due = |id: &&TimelineId| {
+                found.timelines[id]
+                    .expires_unix_micros
+                    .is_some_and(|at| at < log.unix_micros())
+            };
+            if let Some(&timeline) = found.branches.values().find(is_due) {
+                return Some(log.stamp(Command::ExpireBranch { tenant, timeline }));
+            }
+        }
         Some(log.stamp(match tenants.choose(&mut self.random) {
             None => self.tenant(),
             Some((&id, tenant)) if tenant.cluster.is_none() => import(id, tenant, store),
@@ -244,7 +255,6 @@ impl Clients {
                 timeline,
                 purge_unix_micros: self.later(now),
             },
-            10 if chosen.deleted.is_none() => return Some(Command::ExpireBranch { tenant, timeline }),
             8..10 => Change::UndeleteBranch {
                 tenant,
                 timeline,

@@ -41,7 +41,13 @@ pub async fn lose_log(copy: Contents, stale_seconds: u64) {
                 }),
             }
     };
-    if copy.version() >= backup.state().version()
+    // `lakebed recover` reports such a tenant as not recovered.
+    let misses_import = backup.state().tenants.iter().any(|(id, known)| {
+        known.cluster.is_none()
+            && site(|s| s.log.state.tenants.get(id).is_some_and(|it| it.cluster.is_some()))
+    });
+    if misses_import
+        || copy.version() >= backup.state().version()
         || backup.state().tenants.is_empty()
         || !site(|s| s.log.lost.is_none() && nodes::all().any(|node| is_witness(s, node)))
     {
