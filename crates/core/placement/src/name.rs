@@ -74,7 +74,7 @@ impl FromStr for Name {
         }
         if !text
             .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'))
         {
             return Err(bad("only ASCII letters, digits, '.', '_' and '-' are allowed"));
         }

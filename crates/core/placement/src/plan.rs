@@ -14,7 +14,7 @@ mod intent;
 mod observed;
 mod purge;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_types::{NodeId, ShardIdentity, TenantId, TimelineId};
 
@@ -27,7 +27,7 @@ pub use purge::Purge;
 
 /// What is to be done now, in an order in which it may be done. Empty when everything is as it should be.
 pub fn plan(state: &State, observed: &Observed) -> Vec<Intent> {
-    let mut intents = Vec::new();
+    let (mut intents, has_upgrades) = (Vec::new(), state.has_branch_versions());
     for (&id, tenant) in &state.tenants {
         let mut children: BTreeMap<TimelineId, Vec<TimelineId>> = BTreeMap::new();
         for (&child, timeline) in &tenant.timelines {
@@ -37,6 +37,7 @@ pub fn plan(state: &State, observed: &Observed) -> Vec<Intent> {
         }
         let mut planner = Planner {
             children,
+            has_upgrades,
             state,
             observed,
             id,
@@ -84,18 +85,22 @@ struct Planner<'a> {
     tenant: &'a Tenant,
     /// The children of each timeline that has any, so that planning is linear in the number of timelines.
     children: BTreeMap<TimelineId, Vec<TimelineId>>,
+    has_upgrades: bool,
     intents: &'a mut Vec<Intent>,
 }
 
-impl Planner<'_> {
+/// A timeline that shards must have. Every plan compares all of them, so a [`TimelineSpec`] is built only for a call.
+type Wanted<'a> = (TimelineId, &'a Timeline, Kept);
+
+impl<'a> Planner<'a> {
     fn shards(&mut self) {
-        let specs = self.shard_timelines();
+        let wanted = self.shard_timelines();
         for (shard, placed) in self.tenant.shards_in_force() {
-            self.attach(shard, &placed, &specs);
+            self.attach(shard, &placed, &wanted);
         }
         // Nobody who reads there takes a lease before they are in force: until then nothing may be given up.
-        let mut to_be = specs;
-        to_be.iter_mut().for_each(|spec| spec.kept = Kept::default());
+        let mut to_be = wanted;
+        to_be.iter_mut().for_each(|(.., kept)| *kept = Kept::default());
         let (mut there, mut any) = (true, false);
         for (shard, placed) in self.tenant.shards_to_be() {
             any = true;
@@ -134,10 +139,10 @@ impl Planner<'_> {
     }
 
     /// Has an owner attach a shard, and tells it of its timelines. Whether it has all of them.
-    fn attach(&mut self, shard: ShardIdentity, owner: &ShardPlacement, specs: &[TimelineSpec]) -> bool {
+    fn attach(&mut self, shard: ShardIdentity, owner: &ShardPlacement, wanted: &[Wanted<'_>]) -> bool {
         let (node, named) = (owner.node, placed(shard, owner));
         let Some(attached) = self.observed.attachment(self.id, shard, owner) else {
-            let timelines = specs.to_vec();
+            let timelines = self.specs(wanted);
             self.call(
                 node,
                 Action::AttachShard {
@@ -148,17 +153,20 @@ impl Planner<'_> {
             return false;
         };
         let mut complete = true;
-        for spec in specs {
-            let told = attached.timelines.get(&spec.timeline);
+        for one @ (id, timeline, kept) in wanted {
+            let told = attached.timelines.get(id);
             complete &= told.is_some();
-            if !told.is_some_and(|told| told.matches(spec))
-                && spec.parent.is_none_or(|p| attached.timelines.contains_key(&p))
+            if !told.is_some_and(|told| told.matches(self.safekeepers(timeline), kept, self.tenant.images))
+                && timeline
+                    .parent
+                    .is_none_or(|p| attached.timelines.contains_key(&p))
+                && let Some(timeline) = self.spec(one)
             {
                 self.call(
                     node,
                     Action::CreateOnShard {
                         shard: named,
-                        timeline: spec.clone(),
+                        timeline,
                     },
                 );
             }
@@ -167,9 +175,9 @@ impl Planner<'_> {
     }
 
     /// Has a new shard filled; it is not there yet. A timeline that is made later begins on it as on any shard.
-    fn fill(&mut self, (shard, owner): (ShardIdentity, &ShardPlacement), specs: &[TimelineSpec]) -> bool {
+    fn fill(&mut self, (shard, owner): (ShardIdentity, &ShardPlacement), wanted: &[Wanted<'_>]) -> bool {
         if let Some((from, _)) = self.tenant.whole_of(shard) {
-            let timelines = specs.iter().map(|spec| spec.timeline).collect();
+            let timelines = self.specs(wanted).iter().map(|spec| spec.timeline).collect();
             self.call(
                 owner.node,
                 Action::FillShard {
@@ -218,46 +226,59 @@ impl Planner<'_> {
         }
     }
 
-    /// What shards must have: every timeline with WAL that is not being deleted, parents first.
-    fn shard_timelines(&self) -> Vec<TimelineSpec> {
-        let Some(cluster) = self.tenant.cluster else {
-            return Vec::new();
-        };
+    /// Every timeline with WAL that is not being deleted.
+    fn shard_timelines(&self) -> Vec<Wanted<'a>> {
         let live = |t: &Timeline| matches!(t.state, TimelineState::Creating | TimelineState::Active);
-        let live = self
-            .tenant
-            .timelines
-            .iter()
-            .filter(|(_, timeline)| live(timeline));
-        let depths = self.depths();
-        let mut by_depth: Vec<_> = live
-            .map(|(id, timeline)| (depths.get(id).copied().unwrap_or(0), *id, timeline))
-            .collect();
-        by_depth.sort_by_key(|(depth, id, _)| (*depth, *id));
-        let spec = |(_, timeline, t): (usize, TimelineId, &Timeline)| TimelineSpec {
-            timeline,
-            parent: t.parent,
-            start_lsn: self.state.branch_lsn(timeline, t),
-            safekeepers: t
-                .safekeepers
-                .members()
-                .iter()
-                .filter_map(|n| self.address(*n))
-                .collect(),
-            cluster: self.state.cluster_of(self.id, timeline).unwrap_or(cluster),
-            kept: self.kept(timeline, t),
+        let all = self.tenant.timelines.iter();
+        all.filter(|(_, t)| self.tenant.cluster.is_some() && live(t))
+            .map(|(&id, t)| (id, t, self.kept(id, t)))
+            .collect()
+    }
+
+    /// Parents come first.
+    fn specs(&self, wanted: &[Wanted<'_>]) -> Vec<TimelineSpec> {
+        let (mut specs, depths) = (
+            Vec::from_iter(wanted.iter().filter_map(|one| self.spec(one))),
+            self.depths(),
+        );
+        specs.sort_by_cached_key(|spec| depths.get(&spec.timeline));
+        specs
+    }
+
+    fn spec(&self, (id, timeline, kept): &Wanted<'_>) -> Option<TimelineSpec> {
+        Some(TimelineSpec {
+            timeline: *id,
+            parent: timeline.parent,
+            start_lsn: self.state.branch_lsn(*id, timeline),
+            safekeepers: self.safekeepers(timeline).map(str::to_owned).collect(),
+            cluster: self.state.cluster_of(self.id, *id)?,
+            kept: kept.clone(),
             images: self.tenant.images,
-        };
-        by_depth.into_iter().map(spec).collect()
+        })
+    }
+
+    fn safekeepers<'b>(&'b self, timeline: &'b Timeline) -> impl Iterator<Item = &'b str> {
+        let set = &timeline.safekeepers;
+        let members = set
+            .current
+            .union(set.next.as_ref().unwrap_or(const { &BTreeSet::new() }));
+        members.filter_map(|node| self.state.address(*node))
     }
 
     /// The horizon with the branches below it. None is made there any more, so the list is complete for ever.
     fn kept(&self, id: TimelineId, timeline: &Timeline) -> Kept {
         let horizon = timeline.horizon.lsn;
+        if !horizon.is_valid() {
+            return Kept::default();
+        }
         let below = |id: &&TimelineId| {
             let child = self.tenant.timelines.get(id);
             child.is_some_and(|child| {
-                child.state != TimelineState::Deleting && self.state.branch_lsn(**id, child) < horizon
+                child.state != TimelineState::Deleting
+                    && match self.has_upgrades {
+                        true => self.state.branch_lsn(**id, child) < horizon,
+                        false => child.start_lsn < horizon,
+                    }
             })
         };
         Kept {

@@ -551,13 +551,14 @@ impl State {
     pub fn loads(&self) -> BTreeMap<NodeId, usize> {
         let mut loads: BTreeMap<NodeId, usize> = self.nodes.keys().map(|node| (*node, 0)).collect();
         for tenant in self.tenants.values() {
-            let owners = tenant.all_shards().map(|(_, placed)| placed.node);
-            let keepers = tenant
-                .timelines
-                .values()
-                .flat_map(|timeline| &timeline.keepers() | &timeline.leaving);
-            for node in owners.chain(keepers) {
-                *loads.entry(node).or_default() += 1;
+            let mut count = |node: &NodeId| *loads.entry(*node).or_default() += 1;
+            tenant.all_shards().for_each(|(_, placed)| count(&placed.node));
+            for timeline in tenant.timelines.values() {
+                // Few are changing, and the others need no allocation.
+                match timeline.is_changing() || !timeline.leaving.is_empty() {
+                    true => timeline.keepers().union(&timeline.leaving).for_each(&mut count),
+                    false => timeline.safekeepers.current.iter().for_each(&mut count),
+                }
             }
         }
         loads

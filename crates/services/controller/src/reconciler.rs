@@ -34,7 +34,7 @@ pub(crate) use call::{CallError, PEER_PATIENCE, Progress};
 /// Steps that failed or are under way, as shown to people.
 const MAX_WAITING_SHOWN: usize = 100;
 const MAX_PROGRESS_SHOWN: usize = 1000;
-const SLOW_PLAN: Duration = Duration::from_millis(10);
+const SLOW_PLAN: Duration = Duration::from_millis(2);
 
 struct Reconciler {
     controller: Arc<Controller>,
@@ -109,16 +109,13 @@ impl Reconciler {
 
     fn count(&self, state: &State) {
         let metrics = &self.controller.metrics;
-        let timelines = || {
-            state
-                .tenants
-                .values()
-                .flat_map(|tenant| tenant.timelines.values())
-        };
+        let timelines = state.tenants.values().map(|tenant| &tenant.timelines);
         metrics.nodes.set(gauge(state.nodes.len()));
         metrics.tenants.set(gauge(state.tenants.len()));
-        metrics.timelines.set(gauge(timelines().count()));
-        let changing = timelines().filter(|timeline| timeline.is_changing());
+        metrics
+            .timelines
+            .set(gauge(timelines.clone().map(|all| all.len()).sum::<usize>()));
+        let changing = timelines.flatten().filter(|(_, timeline)| timeline.is_changing());
         metrics.safekeepers_changing.set(gauge(changing.count()));
     }
 

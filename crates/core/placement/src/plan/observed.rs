@@ -43,9 +43,15 @@ pub(super) struct Told {
 }
 
 impl Told {
-    pub(super) fn matches(&self, spec: &TimelineSpec) -> bool {
+    pub(super) fn matches<'a>(
+        &self,
+        safekeepers: impl Iterator<Item = &'a str>,
+        kept: &Kept,
+        images: ImageBounds,
+    ) -> bool {
         !self.is_in_doubt
-            && (&self.safekeepers, &self.kept, self.images) == (&spec.safekeepers, &spec.kept, spec.images)
+            && (&self.kept, self.images) == (kept, images)
+            && self.safekeepers.iter().map(String::as_str).eq(safekeepers)
     }
 }
 
