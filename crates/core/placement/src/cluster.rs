@@ -74,4 +74,9 @@ impl State {
     pub fn version(&self) -> Option<&StateVersion> {
         self.cluster.as_ref().map(|cluster| &cluster.version)
     }
+
+    /// The epoch of its version, which each recovery raises.
+    pub fn epoch(&self) -> u64 {
+        self.version().map_or(0, |version| version.epoch)
+    }
 }

@@ -115,6 +115,7 @@ impl Leader {
         store: Option<&str>,
         is_store_checked: bool,
     ) -> Standing {
+        self.nodes.follow_epoch(state);
         let objection = objection.or_else(|| self.nodes.objection());
         Standing::of(state, objection, store, is_store_checked)
     }

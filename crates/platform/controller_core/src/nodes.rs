@@ -27,6 +27,8 @@ pub struct Nodes {
     timeout: Duration,
     /// Nodes whose last heartbeat showed that the state is outdated, and how.
     objections: BTreeMap<NodeId, String>,
+    /// Of the state that they object to.
+    epoch: u64,
     /// When and from which address a second process last claimed a pageserver's ID.
     duplicates: BTreeMap<NodeId, (Duration, String)>,
     /// The incarnations that took a pageserver's ID from a process that was still up.
@@ -49,6 +51,7 @@ impl Nodes {
             ceilings: BTreeMap::new(),
             timeout: timeouts.down,
             objections: BTreeMap::new(),
+            epoch: 0,
             duplicates: BTreeMap::new(),
             takeovers: BTreeMap::new(),
         }
@@ -80,6 +83,7 @@ impl Nodes {
                 || known.role != role
                 || role == NodeRole::Safekeeper && known.incarnation != incarnation
         });
+        self.follow_epoch(state);
         let objection = objection(state, &report, seen);
         // A node that is about to be refused must not keep the real one alive.
         if !is_impostor || objection.is_some() || needs_recovery {
@@ -146,6 +150,12 @@ impl Nodes {
         self.objections
             .retain(|node, _| !self.peers.condition(node).is_down());
         self.objections.values().next().cloned()
+    }
+
+    pub(crate) fn follow_epoch(&mut self, state: &State) {
+        if std::mem::replace(&mut self.epoch, state.epoch()) != self.epoch {
+            self.clear_objections();
+        }
     }
 
     /// After a recovery, the objections were to another state.

@@ -41,7 +41,7 @@ impl Standing {
                 "{objection}. It changes nothing until you run `lakebed recover --from {}` with this controller's --connect; add --dry-run to see what that restores",
                 store.map_or("STORE".to_owned(), quote)
             )),
-            None if is_store_checked => Standing::Active(state.version().map_or(0, |version| version.epoch)),
+            None if is_store_checked => Standing::Active(state.epoch()),
             None => Standing::Checking,
         }
     }

@@ -183,7 +183,14 @@ impl Controller {
     pub(crate) fn judge(&self) -> Standing {
         let backup = self.backup.borrow().clone();
         self.decide(|core, state| {
-            core.judge(state, backup.objection, backup.store.as_deref(), backup.checked)
+            // A recovery may have replaced that state.
+            let objection = backup.objection.filter(|(_, epoch)| *epoch == state.epoch());
+            core.judge(
+                state,
+                objection.map(|(reason, _)| reason),
+                backup.store.as_deref(),
+                backup.checked,
+            )
         })
     }
 

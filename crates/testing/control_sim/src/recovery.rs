@@ -2,6 +2,8 @@
 //! own simulation.
 
 use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
 use lakebed_control_client::backups;
@@ -87,16 +89,27 @@ async fn recover() -> Option<()> {
     backups::write(&store, version, &tables.encode(&state).expect("JSON"))
         .await
         .ok()?;
-    rpc!(
+    let request = rpc!(
         recover,
         RecoverRequest {
             store: STORE,
             state: version_to_wire(version)
         }
-    )
-    .await
-    .ok()
-    .map(drop)
+    );
+    // The request may end just as the state is installed, before its handler has finished.
+    let is_abandoned = site(|s| s.one_in(2));
+    let installed = poll_fn(|_| {
+        if site(|s| s.log.lost.is_none()) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    });
+    tokio::select! {
+        biased;
+        () = installed, if is_abandoned => Some(()),
+        result = request => result.ok().map(drop),
+    }
 }
 
 /// `None` if the recovery refuses for now.
@@ -131,4 +144,22 @@ fn adapt_backup(s: &Site, state: &mut State) -> Option<()> {
         adopt_membership(timeline, search.finish().ok()?);
     }
     Some(())
+}
+
+#[test]
+fn objections_end_with_the_state_that_they_were_to() {
+    use crate::{tests::scenario, users, world};
+    for seed in 0..12 {
+        scenario(seed, async {
+            world::form(lakebed_placement::state::FORMAT).await;
+            let copy = site(|s| s.log.state.clone());
+            users::create_tenant(message!(CreateTenantRequest { name: users::TENANT }))
+                .await
+                .unwrap();
+            wait(3).await;
+            lose_log(copy, 0).await;
+            wait(15).await;
+            assert_eq!(site(|s| s.group.leader().standing()), Standing::Active(1));
+        });
+    }
 }

@@ -27,8 +27,8 @@ pub(crate) struct BackupStatus {
     pub confirmed: Option<Instant>,
     /// Why the last attempt failed.
     pub error: Option<String>,
-    /// Why the store shows that the state is empty or outdated.
-    pub objection: Option<String>,
+    /// Why the store shows that the state is empty or outdated, and the epoch of that state.
+    pub objection: Option<(String, u64)>,
     /// Counts the requests for an immediate attempt.
     pub nudges: u64,
 }

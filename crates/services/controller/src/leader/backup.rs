@@ -150,6 +150,7 @@ async fn attempt_backup(
     opened: &mut Option<Opened>,
     next_pulse: &mut Instant,
 ) -> bool {
+    let epoch = controller.raft.state().epoch();
     let work = async {
         let current = match opened.take().filter(|known| known.address == address) {
             Some(known) => known,
@@ -187,7 +188,7 @@ async fn attempt_backup(
             backup.confirmed = Some(Instant::now());
         }
         match result {
-            Ok(objection) => (backup.objection, backup.error) = (objection, None),
+            Ok(objection) => (backup.objection, backup.error) = (objection.zip(Some(epoch)), None),
             Err(error) => {
                 let error = format!("cannot back up the controllers' state to {address}: {error:#}");
                 if backup.error.is_none() {
