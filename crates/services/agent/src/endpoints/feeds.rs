@@ -32,6 +32,8 @@ use crate::lock;
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
+/// For the requests that begin and finish a copy.
+const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this many copies that have read data and failed, the follower is broken.
 const MAX_FAILED_COPIES: u32 = 3;
 
@@ -44,6 +46,8 @@ struct Running {
     stop: CancellationToken,
     ended: CancellationToken,
     lag: Arc<Mutex<lag::Lag>>,
+    /// The timeline of the copy that it has begun.
+    copy: Option<v1::TimelineRef>,
 }
 
 /// See the module header.
@@ -105,6 +109,21 @@ impl Feeds {
             *lock(&self.client) = None;
         }
         result
+    }
+
+    async fn begin_copy(&self, feed: v1::FeedRef) -> anyhow::Result<v1::BranchInfo> {
+        let note = |copy| {
+            lock(&self.running)
+                .get_mut(&(feed.id, feed.epoch))
+                .map(|running| running.copy = copy)
+        };
+        note(None);
+        let begun = self.call(COPY_TIMEOUT, async |mut client| {
+            client.begin_feed_copy(feed).await
+        });
+        let branch = begun.await.map_err(told)?;
+        note(branch.timeline.clone());
+        Ok(branch)
     }
 
     /// Waits until a leader confirms that the epoch is current, or refuses.
@@ -173,13 +192,18 @@ pub(super) async fn supervise(agent: &Arc<Agent>) {
             agent: agent.info.name.clone(),
             reports: agent.feeds.reports(),
         };
+        let copies = Vec::from_iter(
+            lock(&agent.feeds.running)
+                .values()
+                .filter_map(|feed| feed.copy.clone()),
+        );
         // The heartbeat reports controllers that do not respond.
         if let Ok(list) = agent
             .feeds
             .call_on(SYNC_TIMEOUT, |channel| sync(channel, request))
             .await
         {
-            reconcile(agent, list);
+            reconcile(agent, list, &copies);
         }
         let _ = tokio::time::timeout(SYNC_INTERVAL, agent.feeds.news.notified()).await;
     }
@@ -208,7 +232,8 @@ async fn sync(
     }
 }
 
-fn reconcile(agent: &Arc<Agent>, mut list: v1::ScopedFeedList) {
+/// `copies` had begun before the list was requested.
+fn reconcile(agent: &Arc<Agent>, mut list: v1::ScopedFeedList, copies: &[v1::TimelineRef]) {
     let assigned: BTreeMap<_, _> = list
         .feeds
         .into_iter()
@@ -216,7 +241,8 @@ fn reconcile(agent: &Arc<Agent>, mut list: v1::ScopedFeedList) {
         .collect();
     let mut running = lock(&agent.feeds.running);
     running.retain(|key, feed| {
-        if !assigned.contains_key(key) {
+        let copy = feed.copy.as_ref().filter(|copy| copies.contains(copy));
+        if assigned.get(key).is_none_or(|order| is_replaced(copy, order)) {
             feed.stop.cancel();
         }
         !feed.ended.is_cancelled()
@@ -237,6 +263,12 @@ fn reconcile(agent: &Arc<Agent>, mut list: v1::ScopedFeedList) {
     }
 }
 
+/// A request to begin a copy can arrive after its repetition. The feed must then start over.
+fn is_replaced(copy: Option<&v1::TimelineRef>, order: &v1::Feed) -> bool {
+    let ordered = order.branch.as_ref().and_then(|branch| branch.timeline.as_ref());
+    order.task() == v1::FeedTask::Copy && copy.zip(ordered).is_some_and(|(own, ordered)| own != ordered)
+}
+
 fn is_logical(feed: &v1::Feed) -> bool {
     feed.options.as_ref().is_some_and(|options| options.logical)
 }
@@ -252,6 +284,7 @@ fn start(agent: Arc<Agent>, feed: v1::Feed, scope: v1::FollowerScope) -> Running
         stop: agent.stopping.child_token(),
         ended: CancellationToken::new(),
         lag: Arc::default(),
+        copy: None,
     };
     let (orders, stop, ended) = (
         running.orders.subscribe(),
@@ -350,5 +383,27 @@ impl Steps {
             _ => steps::run(agent, &feed, &request).await?,
         };
         Ok(Response::new(response))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_copy_on_another_timeline_is_replaced() {
+        let [own, other] = [1, 2].map(|id| v1::TimelineRef {
+            timeline: vec![id; 16].into(),
+            ..Default::default()
+        });
+        let mut order = v1::Feed::default();
+        order.branch.get_or_insert_default().timeline = Some(other.clone());
+        for (task, expected) in [(v1::FeedTask::Copy, true), (v1::FeedTask::Follow, false)] {
+            order.set_task(task);
+            assert_eq!(
+                [Some(&own), Some(&other), None].map(|copy| is_replaced(copy, &order)),
+                [expected, false, false]
+            );
+        }
     }
 }

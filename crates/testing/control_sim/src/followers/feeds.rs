@@ -28,6 +28,7 @@ pub async fn sync(agent: NodeId) -> Result<(), Status> {
         return Ok(());
     }
     let reports = site(|s| Vec::from_iter(s.agents.get(agent).feed.as_ref().map(|it| it.report.clone())));
+    let written = site(|s| s.agents.get(agent).feed.as_ref()?.timeline);
     let request = rpc!(
         sync_scoped_feeds,
         SyncFeedsRequest {
@@ -42,6 +43,17 @@ pub async fn sync(agent: NodeId) -> Result<(), Status> {
         .filter(|it| it.task() != v1::FeedTask::Watch);
     site(|s| {
         let own = &mut s.agents.get(agent).feed;
+        // A late request has replaced its copy.
+        let copy = order
+            .as_ref()
+            .filter(|it| it.task() == v1::FeedTask::Copy)
+            .and_then(|it| it.branch.as_ref());
+        own.take_if(|it| {
+            it.timeline == written
+                && written
+                    .zip(copy)
+                    .is_some_and(|(own, copy)| own != grpc::named(&copy.timeline))
+        });
         if order.as_ref().map(|it| (it.id, it.epoch))
             != own.as_ref().map(|it| (it.report.id, it.report.epoch))
         {

@@ -18,7 +18,6 @@ use crate::endpoints::Agent;
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 /// Each copy costs the source a checkpoint and a read of its files.
 const COPY_RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a promotion needs to know of the source.
 #[derive(Clone, Default)]
@@ -110,12 +109,7 @@ impl Feed {
                 epoch: feed.epoch,
             },
         );
-        let begun = feeds
-            .call(TIMEOUT, async |mut client| {
-                client.begin_feed_copy(reference).await
-            })
-            .await;
-        feed.branch = Some(begun.map_err(told)?);
+        feed.branch = Some(feeds.begin_copy(reference).await?);
         let last = self.work(feed.clone(), None).await?;
         let request = v1::FinishFeedCopyRequest {
             feed: Some(reference),
@@ -125,7 +119,9 @@ impl Feed {
         loop {
             let request = request.clone();
             match feeds
-                .call(TIMEOUT, async |mut client| client.finish_feed_copy(request).await)
+                .call(super::COPY_TIMEOUT, async |mut client| {
+                    client.finish_feed_copy(request).await
+                })
                 .await
             {
                 // An outage of the controllers must not cost the copy.

@@ -63,13 +63,7 @@ pub(super) async fn create_timeline(
         settings.write_all(survey.settings().as_bytes())
     })??;
     let directory = DataDirectory::open(&initial.data(), None)?;
-    let branch = agent
-        .feeds
-        .call(CONTROLLER_TIMEOUT, async |mut client| {
-            client.begin_feed_copy(feed).await
-        })
-        .await
-        .map_err(told)?;
+    let branch = agent.feeds.begin_copy(feed).await?;
     let (tenant, timeline) = convert::timeline(branch.timeline.as_ref())?;
     let target = ImportTarget {
         tenant,
