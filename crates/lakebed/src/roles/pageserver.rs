@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use lakebed_admin::axum::extract::Query;
@@ -14,6 +14,8 @@ use lakebed_admin::vitals::{self, Process};
 use lakebed_admin::{AdminServer, Health, StatusSource, telemetry};
 use lakebed_auth::Role;
 use lakebed_blobstore::BlobStore;
+use lakebed_control_client::controller::told;
+use lakebed_control_client::controllers::Controllers;
 use lakebed_control_client::health::Checks;
 use lakebed_control_client::registration::{Registration, Report, fresh_incarnation, keep_reporting};
 use lakebed_fs::permissions::make_private;
@@ -22,7 +24,9 @@ use lakebed_pageserver::config::{PageserverConfig, PageserverLimits};
 use lakebed_pageserver::daemon::{HotQuery, Managers, Pageserver, hot_json, layers_json, status_json};
 use lakebed_pageserver::node::Node;
 use lakebed_proto::v1;
+use lakebed_types::{TenantId, TimelineId};
 use prometheus_client::registry::Registry;
+use tonic::Code;
 
 use super::admission::{Admission, Proof};
 use super::keys::OfPageserver;
@@ -34,6 +38,8 @@ const HEAD_START: Duration = Duration::from_secs(3);
 
 /// The memory that a scheduler such as Kubernetes has reserved for this process.
 const MEMORY_REQUEST: &str = "LAKEBED_MEMORY_REQUEST";
+/// How long an agent's import waits for the controllers to confirm it.
+const IMPORT_CHECK: Duration = Duration::from_secs(60);
 
 /// The tables `[node]` and `[pageserver]`.
 fn read(path: &Path) -> anyhow::Result<(NodeSettings, PageserverConfig, PageserverLimits)> {
@@ -97,6 +103,10 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
     let server = server?;
     probed?;
     keys.serve(OfPageserver(server.node()));
+    let controllers = node.controllers.clone();
+    server.node().import_check.get_or_init(|| {
+        Box::new(move |tenant, timeline| Box::pin(is_importing(controllers.clone(), tenant, timeline)))
+    });
     let services = lakebed_control_client::meter::add_service(keys.routes());
     make_private(&config.data_dir);
     if let Some(objects) = store.local_directory() {
@@ -246,5 +256,32 @@ fn sample(node: &Node, samples: &mut Samples) {
             &[("tenant_id", &tenant)],
             bytes as f64,
         );
+    }
+}
+
+async fn is_importing(
+    controllers: Vec<String>,
+    tenant: TenantId,
+    timeline: TimelineId,
+) -> anyhow::Result<bool> {
+    let request = v1::ResolveBranchRequest {
+        tenant: tenant.to_string(),
+        branch: timeline.to_string(),
+        read_only: true,
+    };
+    let (controllers, began, request) = (Controllers::new(controllers), Instant::now(), &request);
+    loop {
+        match controllers
+            .call(IMPORT_CHECK / 4, |mut client| async move {
+                client.resolve_branch(request.clone()).await
+            })
+            .await
+        {
+            Err(status) if status.code() == Code::Unavailable && began.elapsed() < IMPORT_CHECK => {
+                tokio::time::sleep(Duration::from_secs(1)).await
+            }
+            Err(status) if status.code() == Code::NotFound => return Ok(false),
+            found => return Ok(found.map_err(told)?.state() == v1::BranchState::Importing),
+        }
     }
 }

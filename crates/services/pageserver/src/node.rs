@@ -124,6 +124,11 @@ pub struct Taken {
 
 type ShardKey = (TenantId, ShardIdentity);
 
+/// Asks the controllers whether a timeline is waiting for its import.
+pub type ImportCheck = Box<
+    dyn Fn(TenantId, TimelineId) -> futures::future::BoxFuture<'static, anyhow::Result<bool>> + Send + Sync,
+>;
+
 /// The pageserver's state, shared by its services and tasks.
 pub struct Node {
     /// As configured.
@@ -153,6 +158,8 @@ pub struct Node {
     secondaries: Secondaries,
     pub(crate) flush_interval: Duration,
     pub(crate) lags: Lags,
+    /// Without it, agents may import nothing.
+    pub import_check: std::sync::OnceLock<ImportCheck>,
     pub(crate) watches: Watches,
     /// Turns of sweeps: after an attach, those of all timelines are due together.
     pub(crate) sweeps: FairQueue,
@@ -227,6 +234,7 @@ impl Node {
             fills: Fills::default(),
             provisional: ProvisionalTimelines::default(),
             lags: Lags::default(),
+            import_check: Default::default(),
             watches: Watches::default(),
             sweeps: FairQueue::new(SWEEPS),
             kept_news: Notify::new(),

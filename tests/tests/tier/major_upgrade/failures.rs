@@ -6,6 +6,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use lakebed_pgtest::{Installation, temp_dir, wait_long, wait_until};
+use lakebed_proto::v1::controller_client::ControllerClient;
 use lakebed_proto::v1::{self, import_message::Message, pageserver_client::PageserverClient};
 use lakebed_tests::deployment::{Deployment, Settings};
 use lakebed_tests::{lakebed, process_exists};
@@ -287,34 +288,56 @@ fn a_switch_fails_with_the_way_back_if_the_new_endpoint_does_not_start() {
 }
 
 #[test]
-fn an_agent_cannot_import_a_tenant() {
+fn an_agent_imports_only_what_the_controllers_expect() {
     let settings = Settings {
         controllers: 1,
+        controller: "default_safekeepers = 1\n".to_owned(),
         tls: Some("require"),
         ..Settings::default()
     };
     let cluster = Deployment::start(settings, &["s1", "p101"]);
-    let start = v1::ImportStart {
-        shard: Some(v1::ShardRef {
-            tenant: vec![1; 16].into(),
-            index: 0,
-            count: 1,
-        }),
-        timeline: vec![2; 16].into(),
-        generation: 9,
+    cluster.create_tenant_with("acme", &Installation::default_15(), &["--shards=1"]);
+    let channel = |role, name, node| {
+        Security::client(&cluster.credentials(role, name), None)
+            .unwrap()
+            .channel(&cluster.address(node))
+            .unwrap()
     };
-    let messages = [Message::Start(start)];
-    let messages = messages.map(|message| v1::ImportMessage {
-        message: Some(message),
-    });
-    let status = tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let security = Security::client(&cluster.credentials("agent", "a1"), None).unwrap();
-        let mut client = PageserverClient::new(security.channel(&cluster.address("p101")).unwrap());
-        client
-            .import_timeline(tonic::codegen::tokio_stream::iter(messages))
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let request = v1::ResolveBranchRequest {
+            tenant: "acme".to_owned(),
+            branch: "main".to_owned(),
+            read_only: true,
+        };
+        let main = ControllerClient::new(channel("pageserver", "p101", "c1"))
+            .resolve_branch(request)
             .await
-            .unwrap_err()
+            .unwrap()
+            .into_inner();
+        let (known, unknown) = (main.timeline.unwrap(), || vec![1_u8; 16].into());
+        for (tenant, timeline) in [
+            (unknown(), unknown()),
+            (known.tenant.clone(), unknown()),
+            (known.tenant, known.timeline),
+        ] {
+            let start = v1::ImportStart {
+                shard: Some(v1::ShardRef {
+                    tenant,
+                    index: 0,
+                    count: 1,
+                }),
+                timeline,
+                generation: main.shards[0].generation,
+            };
+            let messages = tonic::codegen::tokio_stream::iter([v1::ImportMessage {
+                message: Some(Message::Start(start)),
+            }]);
+            let status = PageserverClient::new(channel("agent", "a1", "p101"))
+                .import_timeline(messages)
+                .await
+                .unwrap_err();
+            assert_eq!(status.code(), tonic::Code::PermissionDenied, "{status}");
+            assert_mentions(status.message(), &["the import of a tenant"]);
+        }
     });
-    assert_eq!(status.code(), tonic::Code::PermissionDenied, "{status}");
-    assert_mentions(status.message(), &["the import of a tenant"]);
 }

@@ -113,7 +113,7 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
             { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
         GetEndpoint(EndpointRef) -> EndpointInfo { Resend, VIEWERS, Never, |r| endpoint(&r.name), name }
         ResolveBranch(ResolveBranchRequest) -> BranchInfo
-            { Resend, BRANCH_USERS, Never, |r| named(&r.tenant, &r.branch), tenant, branch }
+            { Resend, &[Admin, TenantAdmin, Viewer, Compute, Replica, Pageserver], Never, |r| named(&r.tenant, &r.branch), tenant, branch }
 
         // Lake jobs.
         // A location makes a worker use its own files and credentials.

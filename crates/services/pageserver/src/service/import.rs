@@ -7,7 +7,7 @@ use lakebed_crypto::Access;
 use lakebed_proto::convert;
 use lakebed_proto::v1::{self, import_message};
 use lakebed_transport::Peer;
-use lakebed_types::{Generation, Lsn};
+use lakebed_types::{Generation, Lsn, TenantId, TimelineId};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{cluster, invalid, status, timeline_id};
@@ -16,6 +16,21 @@ use crate::node::{Node, Taken};
 use crate::timeline::Identity;
 use crate::write::receive::{Received, Spool};
 use crate::write::spool_cipher::SpoolCipher;
+
+/// They may import into any empty timeline.
+const IMPORTERS: &[Role] = &[Role::Admin, Role::Lake];
+
+async fn is_expected(node: &Node, tenant: TenantId, timeline: TimelineId) -> Result<bool, Status> {
+    let Some(check) = node.import_check.get() else {
+        return Ok(false);
+    };
+    let answer = check(tenant, timeline).await;
+    answer.map_err(|error| {
+        Status::unavailable(format!(
+            "the pageserver cannot confirm this import with the controllers: {error:#}"
+        ))
+    })
+}
 
 pub(super) async fn receive(
     node: &Arc<Node>,
@@ -35,6 +50,13 @@ pub(super) async fn receive(
     };
     let key = convert::shard(start.shard.as_ref()).map_err(invalid)?;
     let timeline = timeline_id(&start.timeline)?;
+    if !caller.principal.may(IMPORTERS, Target::Cluster) && !is_expected(node, key.0, timeline).await? {
+        caller.require(
+            "the import of a tenant, or of a timeline that no controller expects",
+            IMPORTERS,
+            Target::Cluster,
+        )?;
+    }
     let spool = Spool::new(&node.config.data_dir, &format!("{}-{timeline}", key.1))?;
     let mut cipher = match node.keyring().get(key.0).map_err(|error| status(error.into()))? {
         Access::Plain => SpoolCipher::default(),
@@ -74,11 +96,7 @@ pub(super) async fn receive(
     }
     if inheritance.is_none() && !node.is_importable(key, generation, timeline) {
         // Agents only add timelines to shards that a controller has attached.
-        caller.require(
-            "the import of a tenant",
-            &[Role::Admin, Role::Lake],
-            Target::Cluster,
-        )?;
+        caller.require("the import of a tenant", IMPORTERS, Target::Cluster)?;
         node.claim_for_import(key, generation).await.map_err(status)?;
     }
     let imported = node.import_spool(
