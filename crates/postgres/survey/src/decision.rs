@@ -134,7 +134,8 @@ impl<'a> Transition<'a> {
             .unwrap_or_default()
     }
 
-    fn is_interrupted(self) -> bool {
+    /// Whether a rebuild began and did not finish.
+    pub fn is_interrupted(self) -> bool {
         self.record.is_some_and(|record| record.is_changing)
     }
 

@@ -6,8 +6,10 @@ pub(crate) mod replica;
 pub(crate) mod single_user;
 pub(crate) mod upgraded;
 
+use std::collections::BTreeSet;
+
 use lakebed_proto::reason::Reason;
-use lakebed_survey::{FINDING_FILE, Finding, Uses};
+use lakebed_survey::{FINDING_FILE, Finding, Transition, Uses};
 
 use crate::lifecycle::data_dir::write_file;
 use crate::lifecycle::instance::Instance;
@@ -28,15 +30,26 @@ fn publish(instance: &Instance, finding: &Finding) {
     }
 }
 
-fn refusal(instance: &Instance, differences: &[String], uses: &Uses, remedy: &str) -> anyhow::Error {
+fn refusal(
+    instance: &Instance,
+    (transition, components): (Transition<'_>, &BTreeSet<String>),
+    uses: &Uses,
+    remedy: &str,
+) -> anyhow::Error {
     let gap = uses
         .gap
         .iter()
         .map(|gap| format!("\nThe check is incomplete: {gap}"));
+    // No host matches indexes that are partly rebuilt.
+    let advice = if transition.is_interrupted() {
+        "To finish,"
+    } else {
+        "Use a host that matches, or"
+    };
     let message = format!(
-        "this host does not suit the collations or extensions of branch {}: {}. Use a host that matches, or {remedy}{}",
+        "this host does not suit the collations or extensions of branch {}: {}. {advice} {remedy}{}",
         instance.branch.name,
-        differences.join("; "),
+        transition.differences(uses, components).join("; "),
         String::from_iter(gap)
     );
     Reason::HostOrBranch.error(message).into()

@@ -125,12 +125,7 @@ impl Check<'_> {
         let (during, after) = match transition.decide(&uses, self.mode) {
             Decision::Refuse(components) => {
                 publish(instance, &finding);
-                return Err(refusal(
-                    instance,
-                    &transition.differences(&uses, &components),
-                    &uses,
-                    REMEDY,
-                ));
+                return Err(refusal(instance, (transition, &components), &uses, REMEDY));
             }
             Decision::Unknown => {
                 notices.extend(

@@ -78,12 +78,7 @@ impl Guard {
         let conflicts = transition.conflicts(&uses);
         if !conflicts.is_empty() {
             publish(instance, &Finding::new(host.major, transition, &uses, &[]));
-            return Err(refusal(
-                instance,
-                &transition.differences(&uses, &conflicts),
-                &uses,
-                REMEDY,
-            ));
+            return Err(refusal(instance, (transition, &conflicts), &uses, REMEDY));
         }
         let origin = match record {
             Some(_) => Origin::default(),
