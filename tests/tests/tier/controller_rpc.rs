@@ -1,4 +1,4 @@
-//! The controller's gRPC service, called directly.
+//! The controller's gRPC service, called directly. Tests that need no real node or disk belong in `control_sim`.
 
 mod branches;
 mod client;
@@ -14,19 +14,15 @@ use client::Api;
 use lakebed_pgtest::Cluster;
 use lakebed_tests::deployment::{Deployment, Settings};
 
-/// `[controller]` with this `wait_ms`. A stopped node is never declared down, so placement changes only on request.
-fn controller_settings(wait_ms: u64) -> String {
-    format!(
-        "default_shards = 2\nraft_tick_ms = 20\nsnapshot_every_entries = 20\nwait_ms = {wait_ms}\n\
-         node_timeout_ms = 600000\ndelete_grace_s = 0"
-    )
-}
+/// `[controller]`. A stopped node is never declared down, so placement changes only on request.
+const CONTROLLER: &str = "default_shards = 2\nraft_tick_ms = 20\nsnapshot_every_entries = 20\n\
+                          wait_ms = 30000\nnode_timeout_ms = 600000\ndelete_grace_s = 0";
 
 /// Starts `c1`, safekeepers from `s1` and pageservers from `p11`.
 fn start(safekeepers: u64, pageservers: u64) -> (Deployment, Api) {
     let mut tier = Deployment::new(Settings {
         controllers: 1,
-        controller: controller_settings(30_000),
+        controller: CONTROLLER.to_owned(),
         flush_bytes: 64 << 20,
         upload_wal: false,
         zones: false,

@@ -303,8 +303,16 @@ mod adoption;
 #[cfg(test)]
 mod capacity;
 #[cfg(test)]
+mod expiry;
+#[cfg(test)]
 mod history;
 #[cfg(test)]
 mod overload;
 #[cfg(test)]
+mod port;
+#[cfg(test)]
+mod refusals;
+#[cfg(test)]
 mod sick_nodes;
+#[cfg(test)]
+mod tenants;

@@ -2,14 +2,13 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use lakebed_controller::bootstrap::{NewTenant, create_tenant};
-use lakebed_pgtest::{Cluster, DEADLINE, Stop};
+use lakebed_pgtest::{Cluster, Stop};
 use lakebed_proto::v1;
 use lakebed_tests::deployment::Deployment;
 use lakebed_types::Lsn;
 use tonic::Code;
 
-use super::client::{Api, At, new_tenant, pageserver, refused, safekeeper, until};
+use super::client::{Api, At, pageserver, refused, safekeeper, until};
 use super::wal::Wal;
 use super::{fresh_cluster, start};
 
@@ -330,47 +329,4 @@ async fn what_a_silent_safekeeper_may_have_is_not_left_out_of_a_branch() {
     tier.stop("s3");
     let head = api.branch("acme", "head", None).await.unwrap();
     assert_eq!(head.start_lsn, wal.end().0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_branch_goes_by_itself_only_when_its_time_is_over_by_a_pageservers_clock_too() {
-    let (mut tier, api) = start(3, 2);
-    let mut owners = Vec::new();
-    for name in ["one", "two"] {
-        let tenant = NewTenant {
-            shards: 1,
-            ..new_tenant(name)
-        };
-        let made = create_tenant(&tier.address("c1"), &tenant, &fresh_cluster(), DEADLINE).await;
-        owners.push(made.unwrap().branch.shards[0].node.as_ref().unwrap().node_id);
-    }
-    assert_ne!(owners[0], owners[1], "one pageserver each");
-    let brief = async |tenant: &str, name: &str, ttl_seconds: u64| {
-        let request = v1::CreateBranchRequest {
-            tenant: tenant.to_owned(),
-            name: name.to_owned(),
-            ttl_seconds,
-            ..Default::default()
-        };
-        api.controller().await.create_branch(request).await.unwrap();
-    };
-    let gone = async |tenant: &str| {
-        until("a branch to go by itself", || async {
-            (api.branch_names(tenant).await == ["main"]).then_some(())
-        })
-        .await;
-    };
-    brief("two", "early", 20).await;
-    // It must not go before its pageserver does.
-    tier.stop("c1");
-    tier.stop(&format!("p{}", owners[1]));
-    tier.up("c1");
-    // When the second of these goes, the controller has looked at all whose time was over when the first one went.
-    for (name, ttl_seconds) in [("later", 20), ("last", 1)] {
-        brief("one", name, ttl_seconds).await;
-        gone("one").await;
-    }
-    assert_eq!(api.branch_names("two").await, ["early", "main"]);
-    tier.up(&format!("p{}", owners[1]));
-    gone("two").await;
 }

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use lakebed_controller::bootstrap::{BootstrapError, Bootstrapped, NewTenant, create_tenant};
-use lakebed_controller::registration::{Registration, register};
 use lakebed_pgtest::DEADLINE;
 use lakebed_proto::v1::controller_client::ControllerClient;
 use lakebed_proto::v1::pageserver_client::PageserverClient;
@@ -61,23 +60,6 @@ impl Api {
 
     pub async fn controller(&self) -> ControllerClient<Channel> {
         ControllerClient::new(channel(&self.address).await)
-    }
-
-    pub async fn register(
-        &self,
-        node_id: u64,
-        role: v1::NodeRole,
-        address: &str,
-        incarnation: u64,
-    ) -> Result<(), Status> {
-        let registration = Registration {
-            controllers: vec![self.address.clone()],
-            node_id,
-            role,
-            address: address.to_owned(),
-            incarnation,
-        };
-        soon("a registration", register(&registration)).await
     }
 
     /// Makes a tenant of what `initdb` made.

@@ -3,9 +3,8 @@
 use lakebed_pgtest::{free_port, wait_until};
 use lakebed_proto::v1;
 use lakebed_tests::deployment::Deployment;
-use tonic::Code;
 
-use super::client::{refused, safekeeper, until};
+use super::client::{safekeeper, until};
 use super::{fresh_cluster, start};
 
 /// Restarts `p11`, and waits until the new process has registered.
@@ -77,15 +76,6 @@ async fn a_node_at_another_address_is_called_there() {
         status.unwrap().into_inner().waiting_for.is_empty().then_some(())
     })
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_safekeeper_without_its_disk_and_a_taken_id_are_refused() {
-    let (_tier, api) = start(1, 0);
-    let lost = api.register(1, v1::NodeRole::Safekeeper, "h:1", 99).await;
-    refused(lost, Code::FailedPrecondition, "another data directory");
-    let taken = api.register(1, v1::NodeRole::Pageserver, "h:1", 99).await;
-    refused(taken, Code::FailedPrecondition, "give this node another id");
 }
 
 #[tokio::test(flavor = "multi_thread")]
