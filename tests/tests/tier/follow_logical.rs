@@ -251,7 +251,7 @@ fn a_managed_service_is_branched_refreshed_and_left_with_a_way_back() {
     assert_eq!(source.sql(LEFTOVERS), "0|0");
 
     assert_eq!(value(&mut main, "show app.region"), "eu");
-    let way_back = "PUBLICATION lakebed_way_back_0 WITH (create_slot = false, copy_data = false); \
+    let way_back = "PUBLICATION lakebed_way_back_0 WITH (create_slot = false, copy_data = false, streaming = off); \
         ALTER SUBSCRIPTION lakebed_way_back_0 SET PUBLICATION lakebed_way_back_0, lakebed_way_back_0_later WITH (refresh = false); COMMIT;";
     assert!(promoted.contains(way_back), "{promoted}");
     source.sql(&format!(

@@ -12,6 +12,8 @@ use crate::session::Session;
 use crate::{relay, slots};
 
 pub(crate) const IS_OWN: &str = "starts_with(slot_name, 'lakebed_way_back_')";
+/// The tables of `barrier.sql`.
+const BARRIERS: &str = "select c.oid::regclass from pg_class c where relnamespace = to_regnamespace('lakebed') and relname ~ '^migration_[0-9]+$'";
 
 /// Replaces what an earlier attempt has left. The destination must run with `wal_level = logical`.
 pub(crate) async fn prepare(destination: &Destination, databases: &[String]) -> anyhow::Result<()> {
@@ -45,6 +47,7 @@ fn guard(name: &str) -> String {
     let alterations = "'ALTER TABLE', 'ALTER INDEX', 'ALTER SCHEMA', 'ALTER TYPE'";
     let body = include_str!("way_back/trigger.sql")
         .replace("{barrier}", include_str!("way_back/barrier.sql"))
+        .replace("{barriers}", BARRIERS)
         .replace("{name}", name)
         .replace("{alterations}", alterations)
         .replace("{is_published}", &is_published())
@@ -53,6 +56,7 @@ fn guard(name: &str) -> String {
         "create schema if not exists lakebed;
         do $$ begin if not (select rolsuper from pg_namespace join pg_roles r on r.oid = nspowner where nspname = 'lakebed') then
             raise exception 'the schema lakebed must be owned by a superuser; rename or drop it'; end if; end $$;
+        grant usage on schema lakebed to public;
         drop function if exists lakebed.way_back() cascade;
         create function lakebed.way_back() returns event_trigger language plpgsql security definer
             set search_path = pg_catalog, pg_temp set session_replication_role = replica as {};
@@ -187,11 +191,11 @@ pub(crate) async fn remove(destination: &Destination, databases: &[String]) -> a
 
 async fn drop_objects(writer: &Session) -> anyhow::Result<()> {
     // The triggers go first, or they would react to the rest.
-    let query = "select 'drop function lakebed.way_back() cascade;
+    let query = format!("select 'drop function lakebed.way_back() cascade;' || array_to_string(array(select format('drop table %s cascade;', t) from ({BARRIERS}) b(t)), '') || '
             do $$ begin drop schema lakebed; exception when dependent_objects_still_exist then null; end $$'
         where to_regprocedure('lakebed.way_back()') is not null
-        union all select format('drop publication %I', pubname) from pg_publication where starts_with(pubname, 'lakebed_way_back_') order by 1";
-    writer.execute_each(query).await
+        union all select format('drop publication %I', pubname) from pg_publication where starts_with(pubname, 'lakebed_way_back_') order by 1");
+    writer.execute_each(&query).await
 }
 
 /// The statement for each database of the old source, which reaches the branch at `url`. Only the user has a password for that.
@@ -234,8 +238,9 @@ pub async fn instructions(destination: &Destination, url: &str) -> anyhow::Resul
             "for a way back, subscribe in database {database} of the old source, and repeat each later migration there; otherwise run `lakebed follow delete --drop-way-back`, \
              because the slot {slot} retains WAL and the branch refuses migrations that the old source cannot repeat"
         );
+        // Streaming, the default from version 18, would deliver a barrier before earlier commits.
         let statement = format!(
-            "CREATE SUBSCRIPTION {slot} CONNECTION {} PUBLICATION {slot} WITH (create_slot = false, copy_data = false); \
+            "CREATE SUBSCRIPTION {slot} CONNECTION {} PUBLICATION {slot} WITH (create_slot = false, copy_data = false, streaming = off); \
              ALTER SUBSCRIPTION {slot} SET PUBLICATION {slot}, {slot}_later WITH (refresh = false)",
             escape_literal(&connection)
         );

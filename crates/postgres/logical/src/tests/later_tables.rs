@@ -51,6 +51,7 @@ pub(super) async fn reach_the_old_source(branch: &Cluster, origin: &Cluster, sou
     assert_mentions(&way_back::problems(source).await.unwrap(), "not applying");
 
     // A child branch has no slot.
+    shop(branch, "alter table later.keyed rename id to number");
     let server = destination(branch).open("postgres").await.unwrap();
     crate::slots::drop_where(&server, way_back::IS_OWN).await.unwrap();
     shop(
@@ -59,4 +60,11 @@ pub(super) async fn reach_the_old_source(branch: &Cluster, origin: &Cluster, sou
     );
     let left = "select relreplident, (select count(*) from pg_publication), to_regproc('lakebed.way_back') from pg_class where relname = 'orders'";
     assert_eq!(shop(branch, left), "d|0|");
+    assert_eq!(
+        shop(
+            branch,
+            "select count(*) from pg_tables where schemaname = 'lakebed'"
+        ),
+        "0"
+    );
 }

@@ -4,7 +4,7 @@ use super::*;
 
 const SCHEMA: &str = "create role app; grant create on database postgres to app; grant all on schema public to app; set role app;
     create type mood as enum ('up', 'down'); create domain moods as mood[]; create domain stamp as timestamptz default now();
-    create table a (id int primary key, x int, y int, m moods) partition by hash (id);
+    create table a (id int primary key, x int, y int, m moods, at timestamp(0) default '2020-01-01') partition by hash (id);
     create table a0 partition of a for values with (modulus 1, remainder 0);
     create schema s; create schema t; create table s.b (id int primary key); create table t.b (like s.b including all); create table s.c (like s.b including all)";
 const ROWS: &str = "table a order by id; select 's', * from s.b union select 't', * from t.b union select 'c', * from s.c order by 1, 2";
@@ -20,12 +20,31 @@ fn messages(cluster: &Cluster, statements: &str) -> String {
     String::from_utf8(output.stderr).unwrap()
 }
 
+fn after<'a>(warning: &'a str, words: &str) -> &'a str {
+    warning
+        .split_once(words)
+        .expect(warning)
+        .1
+        .lines()
+        .next()
+        .unwrap()
+}
+
+/// What a warning's hint says to run on the old source.
+fn repetition(warning: &str, migration: &str) -> String {
+    after(warning, "run there: ").replace("<this transaction's schema changes>", migration)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_migration_stops_the_way_back_at_its_place_or_is_refused() {
     for installation in majors(Installation::default_15()) {
         let [branch, origin] = [(); 2].map(|()| {
             let mut cluster = Cluster::init_with(&installation, &Default::default());
-            cluster.start(&["wal_level=logical", "wal_retrieve_retry_interval=50"]);
+            cluster.start(&[
+                "wal_level=logical",
+                "wal_retrieve_retry_interval=50",
+                "timezone=America/Lima",
+            ]);
             cluster.sql(SCHEMA);
             cluster
         });
@@ -38,6 +57,22 @@ async fn a_migration_stops_the_way_back_at_its_place_or_is_refused() {
             .unwrap();
         let url = format!("postgresql://postgres@/?host={}", branch.home().display());
         origin.sql(&way_back::instructions(&promoted, &url).await.unwrap()[0].fix);
+        let refresh = || {
+            String::from_utf8(
+                origin
+                    .client("psql")
+                    .args(["-Xc", "alter subscription lakebed_way_back_0 refresh publication"])
+                    .output()
+                    .unwrap()
+                    .stderr,
+            )
+            .unwrap()
+        };
+        let has_state = |table, state| {
+            origin.sql(&format!(
+                "select srsubstate from pg_subscription_rel where srrelid = '{table}'::regclass"
+            )) == state
+        };
         let writes = |id| {
             format!(
                 "insert into a (id, x, y, m) values ({id}, 1, 2, '{{up}}'); insert into s.b values ({id})"
@@ -52,39 +87,63 @@ async fn a_migration_stops_the_way_back_at_its_place_or_is_refused() {
             "alter table a rename x to z; alter table a rename y to x; alter table a rename z to y",
             "alter table a alter x type bigint using concat(x, '00')::int",
             "alter table a drop y, add y int",
+            "alter table a alter at type timestamp(6)",
+            "alter table a add word text default 'today'",
+            "set timezone = 'UTC'|alter table a alter at type timestamptz",
+            "set timezone = 'Asia/Tokyo'|alter table a alter at type timestamp",
+            "set datestyle = dmy|alter table a add day date default '01/02/2020'",
             "alter table a add u date default '2020-01-01'; alter table a alter u set default now()",
             "alter table a add v varchar(9) default 'x'; alter table a alter v drop default",
             "alter type mood rename value 'up' to 'z'; alter type mood rename value 'down' to 'up'",
             "drop table s.b; create table s.b (id int primary key)",
+            "alter table s.b alter id type bigint using id + 100",
         ]
         .into_iter()
         .enumerate()
         {
+            let (setting, migration) = migration.split_once('|').unwrap_or(("", migration));
             branch.sql(&writes(2 * id));
             let before = branch.sql(ROWS);
             let warning = messages(
                 &branch,
                 &format!(
-                    "{migration}; {}; alter table s.b set (fillfactor = 90)",
+                    "{setting}; {migration}; {}; alter table s.b set (fillfactor = 90)",
                     writes(2 * id + 1)
                 ),
             );
             assert!(!warning.contains("ERROR"), "{migration}: {warning}");
-            let after = |words| {
-                warning
-                    .split_once(words)
-                    .expect(migration)
-                    .1
-                    .lines()
-                    .next()
-                    .unwrap()
-            };
-            wait_until(migration, || origin.log().contains(after("transaction, at ")));
+            let barrier = after(&warning, "transaction, at ");
+            wait_until(migration, || origin.log().contains(barrier));
             assert_eq!(origin.sql(ROWS), before, "{migration}");
-            origin.sql(&format!("{migration}; {}", after("changes there, and run ")));
-            origin.sql("alter subscription lakebed_way_back_0 refresh publication");
-            wait_until(migration, || origin.sql(ROWS) == branch.sql(ROWS));
+            assert!(refresh().contains("does not exist"), "{migration}");
+            origin.sql(&repetition(&warning, migration));
+            assert_eq!(refresh(), "");
+            wait_until(migration, || {
+                origin.sql(ROWS) == branch.sql(ROWS) && has_state("s.b", "r")
+            });
         }
+
+        // The copy of a new table begins after its conversion.
+        let (create, convert) = (
+            "create table late (n int primary key)",
+            "alter table late alter n type int using n * 100",
+        );
+        messages(&branch, &format!("{create}; insert into late values (1)"));
+        origin.sql(&format!(
+            "{create}; alter table late add constraint held check (false)"
+        ));
+        assert_eq!(refresh(), "");
+        let warning = messages(&branch, convert);
+        let (barrier, resume) = (after(&warning, "transaction, at "), repetition(&warning, convert));
+        origin.sql("alter table late drop constraint held");
+        wait_until("the late copy", || {
+            has_state("late", "f") || has_state("late", "s")
+        });
+        assert!(
+            messages(&origin, &format!("reset role; {resume}")).contains("ERROR:  the copy of late overlaps")
+        );
+        origin.sql(&format!("create table {barrier} (n int)"));
+        wait_until("the copy's end", || has_state("late", "r"));
 
         let backfill = |column| {
             format!(
@@ -101,10 +160,13 @@ async fn a_migration_stops_the_way_back_at_its_place_or_is_refused() {
             "alter table a add n date default current_date",
             "alter table a add n uuid default gen_random_uuid()",
             "alter table a add n stamp",
+            "alter table a add n timestamp default timestamp 'now'",
+            "alter table late drop constraint late_pkey; delete from late; alter table late add m int default 1",
             "alter table a add n date default 'today'",
             "alter table a alter u type date using coalesce(u, current_date)",
             "create function f() returns int stable return (select max(id) from s.b); alter table a alter x type int using F ()",
             "alter table a add n serial",
+            "alter table a add n int; set timezone = 'Asia/Tokyo'; alter table a alter at type timestamptz",
             "alter table s.b add n int generated always as identity",
             "update a set x = 1; alter table a alter x type int using x + 1",
             "update a set y = x; alter table a drop x",
@@ -148,6 +210,21 @@ async fn a_migration_stops_the_way_back_at_its_place_or_is_refused() {
             ""
         );
 
+        branch.sql(&"alter table late rename n to m; alter table late rename m to n;".repeat(50));
+        assert_eq!(
+            branch.sql("select count(*) from pg_tables where schemaname = 'lakebed'"),
+            "100"
+        );
+        assert!(
+            branch
+                .client("pg_dump")
+                .args(["--role=app", "-n", "lakebed"])
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
+
         origin.sql("alter subscription lakebed_way_back_0 disable");
         wait_until("the worker's exit", || {
             origin.sql("select count(pid) from pg_stat_subscription") == "0"
@@ -161,5 +238,6 @@ async fn a_migration_stops_the_way_back_at_its_place_or_is_refused() {
         );
         assert_mentions(&findings, "of: table public.new");
         assert_eq!(messages(&branch, "alter table a add n serial"), "");
+        assert_eq!(branch.sql("select to_regnamespace('lakebed')"), "");
     }
 }

@@ -17,7 +17,9 @@ begin
         return;
     elsif tg_event = 'ddl_command_start' then
         perform set_config(before, jsonb_object_agg(key, value)::text, true) from (
-            select c.oid::text, jsonb_build_array(c.oid::regclass, relnatts) from pg_class c join pg_publication_rel on prrelid = c.oid where prpubid = any(way_back)
+            select c.oid::text, jsonb_build_array(c.oid::regclass, relnatts,
+                    array(select atttypid || ' ' || atttypmod from pg_attribute where attrelid = c.oid and attnum > 0 order by attnum))
+                from pg_class c join pg_publication_rel on prrelid = c.oid where prpubid = any(way_back)
             union all select 'label ' || e.oid, to_jsonb(enumlabel) from pg_enum e where tg_tag = 'ALTER TYPE') names(key, value);
         return;
     elsif tg_event = 'table_rewrite' then
@@ -40,10 +42,20 @@ begin
     if not found then
         return;
     end if;
-    -- A child branch inherits everything but the slot.
+    -- A child branch inherits everything but the slot. A logical follower has no publications, and must keep its source's schema.
     if cardinality(way_back) < 2 or not exists (select from pg_replication_slots where slot_name = '{name}') then
-        if tg_event <> 'table_rewrite' and pg_try_advisory_xact_lock(hashtextextended('{name}', 0)) then
-            drop publication if exists {name}, {name}_later;
+        if way_back <> '{}' and tg_event <> 'table_rewrite' and pg_try_advisory_xact_lock(hashtextextended('{name}', 0)) then
+            drop publication if exists {name};
+            begin
+                for relation in {barriers} loop
+                    execute format('lock table %1$s nowait; drop table %1$s cascade', relation);
+                end loop;
+            exception when lock_not_available then
+                -- A later statement finishes this.
+                alter publication {name}_later set (publish = '');
+                return;
+            end;
+            drop publication if exists {name}_later;
             drop event trigger if exists lakebed_way_back, lakebed_way_back_start, lakebed_way_back_drop, lakebed_way_back_rewrite;
             drop function if exists lakebed.way_back();
         end if;
